@@ -1,8 +1,8 @@
 """What does Muster say of jobs and nodes, for readers of any language?
 
 A reason is an English text: this text is stored, compared and printed. Beside it stand its parts, a kind and values,
-from which `sentences.json` makes the same sentence in another language; `refusals.json` has the sentences of ranks
-about programs and their state. This module must not know when something is said.
+from which the catalogs in `messages/` make the same sentence in another language. Worker messages arrive as text, and
+are matched against `refusals.json` and the kinds that start with `heard_`.
 """
 
 import json
@@ -15,13 +15,20 @@ Json = dict[str, Any]
 Value = str | int | Sequence[str]
 
 
-def _read(name: str) -> dict[str, tuple[str, str]]:
-    found = json.loads(files(__package__).joinpath(name).read_text(encoding="utf-8"))
-    return {kind: (english, chinese) for kind, (english, chinese) in found.items()}
+def _read_catalogs() -> dict[str, dict[str, tuple[str, str]]]:
+    """Return the English and Chinese message templates by catalog file name and message kind."""
+    paths = sorted(files(__package__).joinpath("messages").iterdir(), key=lambda path: path.name)
+    found = {path.name: json.loads(path.read_text(encoding="utf-8")) for path in paths if path.name.endswith(".json")}
+    return {name: {kind: (en, zh) for kind, (en, zh) in catalog.items()} for name, catalog in found.items()}
 
 
-REFUSALS: Final[Mapping[str, tuple[str, str]]] = _read("refusals.json")
-SENTENCES: Final[Mapping[str, tuple[str, str]]] = {**_read("sentences.json"), **REFUSALS}
+CATALOGS: Final = _read_catalogs()
+REFUSALS: Final[Mapping[str, tuple[str, str]]] = CATALOGS["refusals.json"]
+SENTENCES: Final[Mapping[str, tuple[str, str]]] = {
+    kind: templates
+    for catalog in (CATALOGS["sentences.json"], *CATALOGS.values())  # wrappers of other messages must match first
+    for kind, templates in catalog.items()
+}
 """Each kind of sentence in English and in Chinese, with its values in braces."""
 HEARD: Final[Mapping[str, re.Pattern[str]]] = {
     kind: re.compile(re.sub(r"\\{(\w+)\\}", r"(?P<\1>.+?)", re.escape(english)), re.DOTALL)
