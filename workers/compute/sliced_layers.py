@@ -13,6 +13,7 @@ from mindspore import Parameter, Tensor, nn, ops
 from workers.collectives.row import Row
 from workers.compute.sums import Gather, Pair, Spread, tree
 from workers.numerics.reduction import cover
+from workers.numerics.slices import SliceInfo
 
 Span = tuple[int, int]
 
@@ -180,8 +181,14 @@ def _dense(layer: nn.Dense, outputs: Span | None = None, inputs: Span | None = N
 
 
 def _cut(parameter: Parameter, *spans: Span | None) -> Parameter:
-    """Return some of a parameter's numbers as one of its own, by the place of the first: the same whoever holds it."""
+    """Return a slice of a parameter. It is named by its offset, so that the name is the same in every layout."""
     values = np.ascontiguousarray(parameter.asnumpy()[tuple(slice(*span or (None,)) for span in spans)])
-    first = next(span[0] for span in spans if span is not None)
-    name = f"{parameter.name}.{first}"
-    return Parameter(Tensor(values, parameter.dtype), name, requires_grad=parameter.requires_grad)
+    axis, offset = next((axis, span[0]) for axis, span in enumerate(spans) if span is not None)
+    made = Parameter(Tensor(values, parameter.dtype), f"{parameter.name}.{offset}", parameter.requires_grad)
+    made.muster_slice = SliceInfo(parameter.name, tuple(parameter.shape), axis, offset)
+    return made
+
+
+def get_slice_info(parameter: Parameter) -> SliceInfo | None:
+    """Return the position of a slice in the user's parameter, or None if the parameter is not a slice."""
+    return getattr(parameter, "muster_slice", None)
