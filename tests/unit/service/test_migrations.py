@@ -91,7 +91,7 @@ def named(queries: Queries, name: str) -> str:
 
 
 def test_the_releases_were_kept() -> None:
-    assert [path.name for path in RELEASES] == ["f36d8d5", "v0.1.0"]
+    assert [path.name for path in RELEASES] == ["6bc8056", "f36d8d5", "v0.1.0"]
 
 
 def test_jobs_keep_their_ends(kept: Databases) -> None:
