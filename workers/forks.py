@@ -13,6 +13,8 @@ ROOM = "MUSTER_ROOM"
 """A variable of the server, as long as any mark: each rank writes its own mark over it, for others to see."""
 
 
+JOB_PYTHONPATH = "MUSTER_JOB_PYTHONPATH"
+"""Carries the spec's PYTHONPATH to the rank, which resolves its relative entries."""
 VISIBLE = "ASCEND_RT_VISIBLE_DEVICES"
 """The variable by which Ray says which NPUs a process may use, and by which CANN shows it no others."""
 

@@ -17,7 +17,7 @@ import numpy as np
 
 from workers.collectives.row import Row
 from workers.compute.sums import Sum, refuse_tied
-from workers.compute.user_modules import step_aside
+from workers.compute.user_modules import apply_python_path, step_aside
 from workers.data.chance import rule_chance
 from workers.data.dataset import take
 from workers.errors import ProgramError
@@ -29,6 +29,7 @@ def load(entry: str, code: Path) -> Callable[[Context], Any]:
     """Import `module:function` from the code folder. ProgramError when there is no such thing."""
     module_name, _, function = entry.partition(":")
     step_aside(code)
+    apply_python_path(code)
     sys.path.insert(0, str(code))
     try:
         module = importlib.import_module(module_name)

@@ -1,20 +1,52 @@
-"""Which module does a program get by `import workers`, its own or Muster's?
+"""Import path of user code: the job's PYTHONPATH, and precedence over Muster's packages.
 
-Its own, if it has one: Muster's modules in this process are renamed then, and Muster's folder is taken off sys.path. An
+If user code has a package such as `workers`, Muster's modules are renamed and its folder is removed from sys.path. An
 import inside a function of Muster's that runs after that must be a relative one.
 """
 
 import contextlib
 import importlib
+import os
 import pkgutil
 import sys
+from importlib.machinery import PathFinder
 from pathlib import Path
 from types import FunctionType, ModuleType
+
+from workers.errors import ProgramError
+from workers.forks import JOB_PYTHONPATH
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = __name__.partition(".")[0]
 ELSEWHERE = "muster_"
 """The prefix of the new names."""
+
+
+def apply_python_path(code: Path) -> None:
+    """Add the job's PYTHONPATH for this process and its children. Relative entries start at the code folder."""
+    if not (value := os.environ.get(JOB_PYTHONPATH)):
+        return
+    entries = [os.path.normpath(code / entry) for entry in value.split(os.pathsep)]
+    for entry in entries:
+        if entry not in sys.path:
+            _check_shadowing(entry)
+        step_aside(Path(entry))
+    sys.path[1:] = dict.fromkeys([*entries, *sys.path[1:]])
+    inherited = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys([*entries, *inherited]))
+
+
+def _check_shadowing(entry: str) -> None:
+    """Refuse a vendored copy of an already imported library: plain Python would use it, and this process cannot."""
+    for name, module in list(sys.modules.items()):
+        if "." in name or name == "__main__" or not (spec := PathFinder.find_spec(name, [entry])) or not spec.origin:
+            continue
+        loaded = Path(getattr(module, "__file__", None) or "")
+        if {"site-packages", "dist-packages"} & {*loaded.parts} and not loaded.is_relative_to(ROOT):
+            raise ProgramError(
+                f"environment.PYTHONPATH provides {name}, which is imported before relative entries take effect; "
+                "use an absolute path, or install it through requirements.txt"
+            )
 
 
 def step_aside(code: Path) -> None:

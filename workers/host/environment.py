@@ -7,6 +7,8 @@ anything.
 from collections.abc import Mapping
 from pathlib import Path
 
+from workers.forks import JOB_PYTHONPATH
+
 MARK = "MUSTER_HOST"
 """The variable by which all processes of one host are found."""
 ALLOWED = (
@@ -21,7 +23,7 @@ FIXED = {
     "PYTHONPATH": str(Path(__file__).resolve().parents[2]), "PYTHONUNBUFFERED": "1", "PYTHONHASHSEED": "0",
     "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1",
 }  # fmt: skip
-"""What a spec may not change, since equal bits, threads and imports depend on it."""
+"""Variables that reproducibility and Muster's imports depend on. A spec can only extend PYTHONPATH."""
 
 
 LATE = (MARK, "ASCEND_RT_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "MUSTER_ROAD")
@@ -31,13 +33,24 @@ LATE = (MARK, "ASCEND_RT_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "MUSTER_ROAD"
 def environment(outer: Mapping[str, str], chosen: Mapping[str, str], mark: str) -> dict[str, str]:
     """Return a rank's environment out of its host's (`outer`), the spec's (`chosen`), Muster's own, and the mark."""
     kept = {name: outer[name] for name in ALLOWED if name in outer}
-    return kept | QUIET | dict(chosen) | FIXED | _for_cann(outer) | {MARK: mark}
+    return kept | QUIET | dict(chosen) | FIXED | python_path(outer, chosen) | {MARK: mark}
 
 
-def _for_cann(outer: Mapping[str, str]) -> dict[str, str]:
-    """Return where CANN, as its set_env.sh says, has what it imports while it compiles for an NPU."""
+def python_path(outer: Mapping[str, str], chosen: Mapping[str, str]) -> dict[str, str]:
+    """Return the import path variables.
+
+    The job's absolute entries apply at interpreter startup. Relative entries differ between hosts that share a fork
+    server, so each rank adds them itself.
+    """
+    requested = chosen.get("PYTHONPATH", "")
+    absolute = [entry for entry in requested.split(":") if entry.startswith("/")]
+    startup = ":".join([FIXED["PYTHONPATH"], *absolute, *_cann_paths(outer)])
+    return {"PYTHONPATH": startup} | ({JOB_PYTHONPATH: requested} if requested else {})
+
+
+def _cann_paths(outer: Mapping[str, str]) -> list[str]:
+    """Return the entries that CANN's set_env.sh adds for its operator compiler."""
     if "ASCEND_HOME_PATH" not in outer:
-        return {}
+        return []
     home = Path(outer["ASCEND_HOME_PATH"])
-    places = (home / "python" / "site-packages", home / "opp" / "built-in" / "op_impl" / "ai_core" / "tbe")
-    return {"PYTHONPATH": ":".join(map(str, (FIXED["PYTHONPATH"], *places)))}
+    return [str(home / "python/site-packages"), str(home / "opp/built-in/op_impl/ai_core/tbe")]

@@ -1,12 +1,9 @@
-"""How does a script run in a process that Python did not start for it?
-
-With the variables, arguments and folders that it would have under `msrun`, and as the main module. It must not know
-what the script does.
-"""
+"""In-process execution of a script or module as `__main__`, with the environment that `msrun` would provide."""
 
 import atexit
 import builtins
 import os
+import runpy
 import sys
 import threading
 import traceback
@@ -14,6 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType, TracebackType
 
+from workers.compute.user_modules import ROOT, apply_python_path, step_aside
 from workers.protocol import Plan
 
 TOPOLOGY_SECONDS = 600
@@ -37,14 +35,49 @@ def variables(plan: Plan, rank: int) -> dict[str, str]:
     }  # fmt: skip
 
 
+def set_up_environment(folder: Path, rank_variables: dict[str, str], *, has_path: bool) -> None:
+    """Set the script's environment variables and import path. `has_path`: whether the job sets its own PATH.
+
+    Muster's packages cannot be imported by their top-level names afterwards.
+    """
+    checkpoints = folder / "checkpoints"
+    checkpoints.mkdir(exist_ok=True)
+    os.environ.setdefault("MS_CPU_COMM_OP_TIMEOUT", str(ALONE_SECONDS))
+    os.environ.update(rank_variables | {CHECKPOINTS: str(checkpoints)})
+    if not has_path:  # `python` in a subprocess is this interpreter, as in an activated environment
+        os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
+    step_aside(folder)
+    apply_python_path(folder)
+    # The project root comes last, so it never shadows a module that plain Python would import.
+    sys.path[:] = [*_without_muster(sys.path), str(folder)]
+    inherited = _without_muster(os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    os.environ["PYTHONPATH"] = os.pathsep.join([*filter(None, inherited), str(folder)])
+
+
+def _without_muster(entries: Sequence[str]) -> list[str]:
+    return [entry for entry in entries if Path(entry).resolve() != ROOT]
+
+
 def run(words: Sequence[str], folder: Path) -> None:
-    """Run a script of the folder, which is where it works, with its arguments."""
-    path = folder / words[0]
+    """Run `FILE ARGUMENT...` or `-m MODULE ARGUMENT...` with `folder` as the working directory."""
     os.chdir(folder)
     main = ModuleType("__main__")
-    vars(main).update(__file__=str(path), __builtins__=builtins)
+    vars(main).update(__builtins__=builtins)
+    if words[0] == "-m":
+        sys.modules["__main__"], sys.argv, sys.path[0] = main, ["-m", *words[2:]], str(folder)
+        # This is what `python -m` calls. The public run_module() discards `__main__` before exit handlers run.
+        runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
+        return
+    path = folder / words[0]
+    step_aside(path.parent)
+    main.__file__ = str(path)
     sys.modules["__main__"], sys.argv, sys.path[0] = main, [*words], str(path.parent)
-    exec(compile(path.read_bytes(), str(path), "exec"), vars(main))  # noqa: S102 - to run it is the job
+    exec(compile(path.read_bytes(), str(path), "exec"), vars(main))  # noqa: S102 - running user code is the purpose
+
+
+def entry_name(words: Sequence[str]) -> str:
+    """Return the file or module that a command runs."""
+    return words[1] if words[0] == "-m" else words[0]
 
 
 def wind_up() -> None:
@@ -62,9 +95,9 @@ def summary_of(error: BaseException) -> str:
             f"in the job's Python: name one that has it in `python`, or a requirements.txt ({text})")  # fmt: skip
 
 
-def own_traceback(error: BaseException, script: Path) -> str:
-    """Return an error's traceback from the script's own first line on, as Python would print it."""
+def own_traceback(error: BaseException, code: Path) -> str:
+    """Format a traceback, starting at the first frame under `code`."""
     found: TracebackType | None = error.__traceback__
-    while found is not None and found.tb_frame.f_code.co_filename != str(script):
+    while found is not None and not Path(found.tb_frame.f_code.co_filename).is_relative_to(code):
         found = found.tb_next
     return "".join(traceback.format_exception(type(error), error, found or error.__traceback__))
