@@ -14,8 +14,7 @@ from typing import NoReturn
 from workers.activity import ActivityPage
 from workers.compute.script_cells import Cells, gather, joined, meet
 from workers.compute.script_model import watch
-from workers.compute.user_modules import ROOT, step_aside
-from workers.errors import StorageError, WorkerError
+from workers.errors import ProgramError, StorageError, WorkerError
 from workers.protocol import Plan, Work
 from workers.rank import rank_main
 from workers.rank.host_channel import HostChannel
@@ -25,7 +24,7 @@ from workers.script import told
 from workers.script.attempt import Attempt
 from workers.script.ending import end_together
 from workers.script.printed import Printed, hear
-from workers.script.running import ALONE_SECONDS, CHECKPOINTS, own_traceback, run, summary_of, variables, wind_up
+from workers.script.running import entry_name, own_traceback, run, set_up_environment, summary_of, variables, wind_up
 from workers.script.training import Stopped, Training
 from workers.storage.checkpoint import load_newest
 from workers.storage.folder import open_storage
@@ -49,6 +48,8 @@ def main(channel_number: int) -> int:
         except WorkerError as error:
             traceback.print_exc()
             kind = "storage" if isinstance(error, StorageError) else "muster"
+            if isinstance(error, ProgramError):
+                kind = "user"
             return _fail(channel, Failure(kind, str(error), traceback.format_exc(), -1))
 
 
@@ -84,22 +85,12 @@ def _take_part(work: Work, plan: Plan, channel: HostChannel, printed: Printed) -
 
 
 def _set_up(folder: Path, mine: dict[str, str], *, has_path: bool) -> None:
-    """Give the script its environment: its own modules win over Muster's, and `muster.script` is the one here.
-
-    `has_path`: whether the job's own variables say where commands are.
-    """
-    checkpoints = folder / "checkpoints"
-    checkpoints.mkdir(exist_ok=True)
-    os.environ.setdefault("MS_CPU_COMM_OP_TIMEOUT", str(ALONE_SECONDS))
-    os.environ.update(mine | {CHECKPOINTS: str(checkpoints), "PYTHONPATH": str(folder)})
-    if not has_path:  # `python` is the one that runs here, as in a shell where msrun is called
-        os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
+    """Bind `muster.script` to this rank, and set up the script's environment."""
     import muster
 
     muster.script = told  # type: ignore[attr-defined]
     sys.modules["muster.script"] = told
-    step_aside(folder)
-    sys.path[:] = [place for place in sys.path if Path(place).resolve() != ROOT]
+    set_up_environment(folder, mine, has_path=has_path)
 
 
 def _end_if_idle(newer: Plan, attempt: Attempt, training: Training) -> None:
@@ -121,12 +112,12 @@ def _run(attempt: Attempt, training: Training, printed: Printed, folder: Path) -
             if isinstance(error.code, str):
                 sys.stderr.write(f"{error.code}\n")
             code = error.code if isinstance(error.code, int) else 1
-            text = f"{words[0]} ended with code {code}"
+            text = f"{entry_name(words)} ended with code {code}"
             return _fail(attempt.channel, _failure(attempt, text, "\n".join(printed.last)))
     except WorkerError:  # of Muster's part in it, such as a storage that is away
         raise
     except BaseException as error:
-        text = own_traceback(error, folder / words[0])
+        text = own_traceback(error, folder)
         sys.stderr.write(text)
         return _fail(attempt.channel, _failure(attempt, summary_of(error), text))
     weights, checkpoint = training.finish()
