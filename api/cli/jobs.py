@@ -11,10 +11,10 @@ import typer
 from api.cli.follow import follow, follow_drill
 from api.cli.render import drill_text, job_text
 from api.cli.shell import JOB_FAILED, AsJson, Changes, Job, command, connect, err, out
-from api.client import Client, changed, of_script, read_spec
+from api.client import Client, changed, read_spec
 from service.clock import utc_now
 from service.control.spec_parts import Layout
-from workers.jobfolder.jobfile import left_behind
+from workers.jobfolder.jobfile import left_behind, spec_from_command
 from workers.jobfolder.names import did_you_mean
 from workers.local_spec import LocalFailed
 
@@ -71,12 +71,15 @@ def _keep_graphs(fields: dict[str, Any], folder: Path) -> None:
 
 @partial(command, allow_interspersed_args=False)
 def run(
-    script: Annotated[
-        Path, typer.Argument(help="a Python file that trains with MindSpore", exists=True, dir_okay=False)
-    ],
+    script: Annotated[str, typer.Argument(help="a Python file, or the start of a `python` or `msrun` command line")],
     arguments: Annotated[list[str] | None, typer.Argument(help="the script's own, and options for it")] = None,
-    ranks: Annotated[int, typer.Option(help="how many processes run it", min=1)] = 1,
-    code: Annotated[Path | None, typer.Option(help="the folder that goes along (default: the script's)")] = None,
+    is_module: Annotated[bool, typer.Option("--module", "-m", help="run SCRIPT as a module, like `python -m`")] = False,
+    ranks: Annotated[
+        int | None, typer.Option(help="number of ranks (default: 1, or msrun's --worker_num)", min=1)
+    ] = None,
+    code: Annotated[
+        Path | None, typer.Option(help="folder to upload (default: a bare script's folder, otherwise the current one)")
+    ] = None,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="print the job's id and do not follow it")] = False,
     changes: Changes = None,
     as_json: AsJson = False,
@@ -85,9 +88,12 @@ def run(
     ours = {"--ranks", "--code", "--detach", "--set"}
     if behind := sorted(ours & {word.partition("=")[0] for word in arguments or ()}):
         err.print(f"note: {', '.join(behind)} goes to the script; for Muster, write it before {script}", soft_wrap=True)
+    try:
+        spec, folder = spec_from_command([*(["-m"] if is_module else []), script, *(arguments or ())], ranks, code)
+    except FileNotFoundError as error:
+        raise typer.BadParameter(f"file {str(error.filename)!r} does not exist", param_hint="SCRIPT") from error
     with connect() as client:
-        spec, folder = of_script(script, arguments or (), ranks, code)
-        if lost := left_behind(arguments or (), folder):
+        if lost := left_behind(spec["script"][1:], folder):
             err.print(f"note: {', '.join(lost)} {LEFT_BEHIND.format(folder=folder)}", soft_wrap=True)
         done = client.submit(changed(spec, changes or ()), folder)
         _submitted(client, done, as_json, not detach)

@@ -52,9 +52,9 @@ def _content(draft: Draft, data: bytes) -> Iterator[Json]:
     program, python = draft.fields.program, draft.fields.python
     if script := draft.fields.script:
         try:
-            bundle.check_script(data, script[0])
+            bundle.check_script(data, script)
         except bundle.BundleError as error:
-            yield mistake("script", script[0], str(error))
+            yield mistake("script", script[0 if script[0].endswith(".py") else 1], str(error))
     elif draft.knows("program", "script"):
         try:
             bundle.check_program(data, program)

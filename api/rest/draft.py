@@ -15,6 +15,7 @@ from pydantic_core import CoreSchema, ErrorDetails, core_schema
 from api.rest.hints import FIELDS
 from api.rest.mistakes import WHOLE, mistake
 from api.rest.problems import field_errors
+from service.control.meant import expand_command
 from service.control.spec import OF_PROGRAMS, JobFields, JobSpec, misfits
 from workers.jobfolder.names import meant_by
 
@@ -44,7 +45,7 @@ class Draft:
         except ValidationError as error:
             if not isinstance(sent, dict):
                 raise
-            return cls._partly(sent, error)
+            return cls._partly(expand_command(sent), error)
 
     @classmethod
     def _partly(cls, sent: Json, error: ValidationError) -> Self:

@@ -9,12 +9,14 @@ import re
 import shlex
 import unicodedata
 from collections.abc import Iterator
+from contextlib import suppress
 from decimal import Decimal, InvalidOperation
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
 
 from workers.host.environment import FIXED
+from workers.jobfolder.command import apply_command, parse_command
 from workers.jobfolder.jobfile import as_text
 from workers.protocol import SPEEDS
 
@@ -104,10 +106,20 @@ def words(value: Any) -> Any:
     return json.loads(value) if value.startswith("[") else shlex.split(value)
 
 
-def of_python(value: list[str]) -> list[str]:
-    """Return the words of a script. ValueError if they do not begin with its file."""
-    if value and not value[0].endswith(".py"):
-        raise ValueError(f"begins with {value[0]!r}; begin with the script's file in the code folder, as train.py")
+def expand_command(fields: dict[str, Any]) -> dict[str, Any]:
+    """Move the launcher options in `script` to their own fields. An invalid command is left to `check_command`."""
+    with suppress(ValueError):
+        given = as_text(words(fields.get("script")))
+        if isinstance(given, list) and all(isinstance(word, str) for word in given):
+            return apply_command(fields, parse_command(given))
+    return fields
+
+
+def check_command(value: list[str]) -> list[str]:
+    """Return an expanded command. Raises ValueError if it is invalid, or if a conflict prevented its expansion."""
+    if value and (settings := parse_command(value).settings):
+        implied = ", ".join(f"{name}={item}" for name, item in settings.items())
+        raise ValueError(f"implies {implied}, but the job sets a different value; remove one")
     return value
 
 
@@ -118,7 +130,7 @@ def variables(value: dict[str, str]) -> dict[str, str]:
     for name, text in value.items():
         if not VARIABLE.fullmatch(name):
             raise ValueError(f"{name!r} is no name of a variable; use letters, digits and '_', no digit first")
-        if name in FIXED or name.startswith("MUSTER_"):
+        if (name in FIXED and name != "PYTHONPATH") or name.startswith("MUSTER_"):
             raise ValueError(f"{name} is set by Muster, since equal bits or its own work rest on it; leave it out")
         if len(text) > MAX_VARIABLE_CHARACTERS:
             raise ValueError(f"{name} must be at most {MAX_VARIABLE_CHARACTERS} characters")
@@ -151,7 +163,7 @@ Name = Annotated[Text, AfterValidator(name)]
 Script = Annotated[
     list[Text],
     BeforeValidator(words),
-    AfterValidator(of_python),
+    AfterValidator(check_command),
     WithJsonSchema({"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}]}),
 ]
 Speeds = Annotated[str, BeforeValidator(speeds), WithJsonSchema({"type": "string", "pattern": f"^{SPEEDS}$"})]

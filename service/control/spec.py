@@ -20,6 +20,7 @@ from service.control.meant import (
     Shards,
     Text,
     Variables,
+    expand_command,
     whole,
 )
 from service.control.spec_parts import (
@@ -73,7 +74,7 @@ class JobFields(Part):
     name: Name
     """A name for people, of up to 63 characters; the job's id is what commands take."""
     script: Script = []
-    """Instead of a program: a MindSpore script of the code folder and its arguments, as `msrun` would run it."""
+    """Instead of a program: `train.py` or `-m pkg.train` with arguments, or a `python` or `msrun` command line."""
     program: str
     """module:function in the code folder."""
     bundle: str
@@ -149,6 +150,7 @@ class JobFields(Part):
         """Fill in what a script needs not say. It keeps its number of ranks, unless others are allowed."""
         if not isinstance(value, dict) or not value.get("script"):
             return value
+        value = expand_command(value)
         ranks = value.get("ranks")
         if isinstance(ranks, dict) and ranks.get("min") is None and ranks.get("initial") is not None:
             value = value | {"ranks": ranks | {"min": ranks["initial"]}}
@@ -254,7 +256,7 @@ def _in_given_layout(spec: JobFields) -> JobFields:
 def _length(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield that a program's length is not said, or said twice."""
     if (spec.epochs is None) == (spec.steps is None):
-        yield ("epochs", "steps"), "give exactly one of epochs and steps"
+        yield ("epochs", "steps", "script"), "give exactly one of epochs and steps"
 
 
 def _out_of_place(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -266,7 +268,8 @@ def _out_of_place(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
             continue
         remedy = "is for programs: leave it out, or leave `script` out"
         if name in AS_ARGUMENTS:
-            remedy = f"is the script's own affair: give it as an argument, as in `script: {spec.script[0]} --{name} …`"
+            entry = " ".join(spec.script[: 1 if spec.script[0].endswith(".py") else 2])
+            remedy = f"is the script's own affair: give it as an argument, as in `script: {entry} --{name} …`"
         yield ("script", name), f"{name} {remedy}"
 
 

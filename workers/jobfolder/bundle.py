@@ -16,10 +16,11 @@ import struct
 import tempfile
 import zipfile
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
 from workers.errors import WorkerError
+from workers.jobfolder.shell_launcher import explain_launcher
 from workers.storage.folder import Storage
 
 MAX_FILES = 2000
@@ -114,12 +115,19 @@ def check_program(data: bytes, program: str) -> None:
         raise BundleError(f"{name} does not define {function!r}; define it, or name another function in `program`")
 
 
-def check_script(data: bytes, name: str) -> None:
-    """BundleError unless the bundle has a script of this name that Python can read."""
+def check_script(data: bytes, words: Sequence[str]) -> None:
+    """Raise BundleError unless the entry point of a parsed launch command is valid Python."""
     contents = files(data)
+    if words[0] == "-m":  # a module that is not here may be installed, or on PYTHONPATH
+        if (name := f"{words[1].replace('.', '/')}.py") in contents:
+            _parsed(contents, name)
+        return
+    name = words[1] if words[0] == "bash" else words[0]
     if name not in contents:
         there = ", ".join(sorted(item for item in contents if item.endswith(".py"))[:8])
         raise BundleError(f"the bundle has no file {name!r}; its scripts: {there or 'none'}")
+    if words[0] == "bash":
+        raise BundleError(explain_launcher(name, contents[name], words[2:]))
     _parsed(contents, name)
 
 

@@ -5,15 +5,19 @@ must not judge the fields.
 """
 
 import json
+import os
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import yaml
 
 from workers.jobfolder import yaml_text
+from workers.jobfolder.command import apply_command, parse_command
+from workers.jobfolder.shell_launcher import explain_launcher
 
 MAX_JOB_FILE_CHARACTERS = 1 << 20
 NAMES = ("job.yaml", "job.yml", "job.json")
@@ -52,6 +56,39 @@ def of_script(script: Path, arguments: Sequence[str], ranks: int, code: Path | N
         raise ValueError(f"{script} is not in {folder}, the folder that goes along; name one above it with --code")
     words = [file.relative_to(folder).as_posix(), *arguments]
     return {"name": script.stem, "script": words, "ranks": {"initial": ranks}}, folder
+
+
+def spec_from_command(words: Sequence[str], ranks: int | None, code: Path | None) -> tuple[dict[str, Any], Path]:
+    """Return the spec and code folder for a command typed in the current directory.
+
+    Raises ValueError for a command that Muster cannot run, and FileNotFoundError for a missing script.
+    """
+    command = parse_command(words)
+    entry, *arguments = command.words
+    if entry == "bash":
+        raise ValueError(explain_launcher(arguments[0], Path(arguments[0]).read_bytes(), arguments[1:]))
+    ranks = ranks or command.ranks or 1
+    if entry == "-m":
+        spec: dict[str, Any] = {"name": arguments[0][-63:], "script": command.words, "ranks": {"initial": ranks}}
+        folder = (code or Path()).resolve()
+    else:
+        # A full command line keeps its working directory, which its relative paths depend on.
+        keeps_directory = Path(entry).resolve(strict=True).is_relative_to(Path.cwd()) and len(words) > len(
+            command.words
+        )
+        spec, folder = of_script(Path(entry), arguments, ranks, code or (Path() if keeps_directory else None))
+    variables = dict(command.environment)
+    if "PYTHONPATH" in variables:
+        variables["PYTHONPATH"] = ":".join(_relocate(item, folder) for item in variables["PYTHONPATH"].split(":"))
+    python = command.python and os.path.abspath(command.python)  # not resolved: a venv's Python is a symlink
+    command = replace(command, words=tuple(spec["script"]), environment=variables, python=python)
+    return apply_command(spec, command), folder
+
+
+def _relocate(entry: str, folder: Path) -> str:
+    """Make a path within the code folder relative to it, so that it refers to the uploaded copy."""
+    path = Path(entry).resolve()
+    return str(path.relative_to(folder) if path.is_relative_to(folder) else path)
 
 
 def left_behind(arguments: Iterable[str], folder: Path) -> list[str]:

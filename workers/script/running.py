@@ -65,14 +65,23 @@ def run(words: Sequence[str], folder: Path) -> None:
     vars(main).update(__builtins__=builtins)
     if words[0] == "-m":
         sys.modules["__main__"], sys.argv, sys.path[0] = main, ["-m", *words[2:]], str(folder)
-        # This is what `python -m` calls. The public run_module() discards `__main__` before exit handlers run.
-        runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
+        _run_module(words[1])
         return
     path = folder / words[0]
     step_aside(path.parent)
     main.__file__ = str(path)
     sys.modules["__main__"], sys.argv, sys.path[0] = main, [*words], str(path.parent)
     exec(compile(path.read_bytes(), str(path), "exec"), vars(main))  # noqa: S102 - running user code is the purpose
+
+
+def _run_module(name: str) -> None:
+    try:
+        # This is what `python -m` calls. The public run_module() discards `__main__` before exit handlers run.
+        runpy._run_module_as_main(name)  # type: ignore[attr-defined]
+    except SystemExit as error:
+        if type(error.__context__).__module__ != "runpy":
+            raise
+        raise ModuleNotFoundError(str(error.__context__), name=name) from None
 
 
 def entry_name(words: Sequence[str]) -> str:

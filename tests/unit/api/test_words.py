@@ -53,6 +53,10 @@ WRONG: list[dict[str, Any]] = [
     {"layout": {"tensor": 2, "min": 1}, "ranks": {"initial": 2, "min": 2}}, {"redundancy": 1, "ranks": {"max": 2}},
     {"start_from": {"job": "j1", "step": 3}}, {"start_from": {"job": "j1"}, "seed": 5},
     {"start_from": {"job": "j1"}, "steps": 2},
+    *({"script": command, "program": None, "shard_batch": None, "steps": None} for command in (
+        "torchrun a.py", "python", "-m", "-m a.py", "python -O a.py", "msrun --sim_level=1 a.py", "msrun a.py",
+        "msrun --worker_num=x a.py", "msrun --node_rank=1 a.py", "empty.sh", "simple.sh", "complex.sh",
+    )),
 ]  # fmt: skip
 """What people write into the form, or its YAML."""
 
@@ -91,6 +95,8 @@ def told_of_wishes(bench: Bench) -> list[str]:
 def test_what_the_api_says_of_a_form_or_a_wish_is_known_in_chinese(bench: Bench, tmp_path: Path) -> None:
     """Each of these sentences by what leads to it, so that none changes without its translation."""
     write(tmp_path / "code", broken="def build(:\n")
+    for name, text in {"empty": "", "simple": "python a.py", "complex": "cd x; python a.py"}.items():
+        (tmp_path / "code" / f"{name}.sh").write_text(text)
     bench.digest, bench.data = packing.pack(tmp_path / "code")
     said = [*told_of_specs(bench), *told_of_wishes(bench)]
     known = {name.removeprefix("api: ") for name in words("refusals")}

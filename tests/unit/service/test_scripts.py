@@ -170,8 +170,7 @@ def test_a_script_is_read_as_people_write_it_and_keeps_its_number_of_ranks() -> 
         ("layout", {"tensor": 2}, "leave it out"),
         ("precision", {"compute": "fp16"}, "leave it out"),
         ("shards", 8, "leave it out"),
-        ("script", "python train.py", "begins with 'python'; begin with the script's file"),
-        ("script", ["gpt2/config.json"], "begin with the script's file"),
+        ("script", ["gpt2/config.json"], "cannot launch 'gpt2/config.json'"),
     ],
 )
 def test_what_says_nothing_to_a_script_is_refused_by_name(field: str, value: Any, words: str) -> None:

@@ -64,7 +64,7 @@ def test_max_follows_initial_and_shards_follow_max() -> None:
         ({"budgets": {"BAD_LUCK": 2}}, "USER"),
         ({"checkpoint": {"keep": 0}}, "greater than 0"),
         ({"pace_ms": float("nan")}, "finite"),
-        ({"environment": {"PYTHONPATH": "/x"}}, "PYTHONPATH is set by Muster"),
+        ({"environment": {"PYTHONHASHSEED": "1"}}, "PYTHONHASHSEED is set by Muster"),
         ({"environment": {"MUSTER_HOST": "x"}}, "MUSTER_HOST is set by Muster"),
         ({"environment": {"A=B": "x"}}, "'A=B' is no name of a variable"),
         ({"environment": {"A\n": "x"}}, "is no name of a variable"),

@@ -1,0 +1,89 @@
+"""Launch commands in job specs and on the command line, and the translation of shell launchers."""
+
+import shlex
+import subprocess
+
+import pytest
+
+from api.rest.draft import Draft
+from service.control.spec import JobSpec
+from workers.jobfolder.command import parse_command
+from workers.jobfolder.jobfile import spec_from_command
+from workers.jobfolder.shell_launcher import explain_launcher
+
+BASE = {"name": "s", "bundle": "0" * 64}
+
+
+@pytest.mark.parametrize(
+    ("command", "script", "ranks", "fields"),
+    [
+        ("./train.py -m 3 -u", "train.py -m 3 -u", 1, {}),
+        ("lr=0.1.py a.py", "lr=0.1.py a.py", 1, {}),
+        ("python3 -u train.py 'a b'", "train.py 'a b'", 1, {}),
+        ("-m pkg.train -m x", "-m pkg.train -m x", 1, {}),
+        ("python -umpkg.train", "-m pkg.train", 1, {}),
+        ("python -W ignore -Werror a.py", "a.py", 1, {"environment": {"PYTHONWARNINGS": "ignore,error"}}),
+        ("env C=b.py PYTHONPATH=src python a.py", "a.py", 1, {"environment": {"C": "b.py", "PYTHONPATH": "src"}}),
+        ("/opt/ms/bin/python3.11 a.py", "a.py", 1, {"python": "/opt/ms/bin/python3.11"}),
+        ("msrun --worker_num=4 --local_worker_num 2 --join=True a.py --worker_num=3", "a.py --worker_num=3", 4, {}),
+        ("msrun --worker_num 2 python -m pkg.train", "-m pkg.train", 2, {}),
+        ("msrun a.py", "a.py", 8, {}),
+    ],
+)
+def test_command_expands_to_spec_fields(command, script, ranks, fields):
+    spec = JobSpec.model_validate(BASE | {"script": command})
+    assert (spec.script, spec.ranks.initial, spec.ranks.min) == (shlex.split(script), ranks, ranks)
+    assert (spec.environment, spec.python) == (fields.get("environment", {}), fields.get("python"))
+    assert JobSpec.model_validate(spec.model_dump()) == spec
+
+
+@pytest.mark.parametrize(
+    ("command", "fields", "problem"),
+    [
+        ("torchrun a.py", {}, "cannot launch 'torchrun'"),
+        ("python -c pass", {}, "Python option -c is not supported"),
+        ("bash -c 'python a.py'", {}, "no script or module"),
+        ("python 'a.py", {}, "No closing quotation"),
+        ("msrun --worker_num=4 a.py", {"ranks": {"initial": 2}}, "implies ranks.initial=4"),
+        ("A=1 python a.py", {"environment": {"A": "2"}}, "implies environment.A=1"),
+        ("OMP_NUM_THREADS=4 python a.py", {}, "OMP_NUM_THREADS is set by Muster"),
+        ("venv/bin/python a.py", {}, "path of a Python"),
+    ],
+)
+def test_invalid_command_gives_exactly_one_error(command, fields, problem):
+    (error,) = Draft.of(BASE | {"script": command} | fields).errors
+    assert problem in error["problem"]
+
+
+def test_command_line_keeps_its_working_directory(tmp_path, monkeypatch):
+    (tmp_path / "tools").mkdir()
+    (tmp_path / "tools/train.py").touch()
+    monkeypatch.chdir(tmp_path)
+    spec, folder = spec_from_command([f"PYTHONPATH={tmp_path}/src:/x", "env/python", "tools/train.py"], 2, None)
+    assert (spec["script"], spec["environment"], folder) == (["tools/train.py"], {"PYTHONPATH": "src:/x"}, tmp_path)
+    assert spec["python"] == str(tmp_path / "env/python")
+    assert spec_from_command(["tools/train.py"], None, None)[1] == tmp_path / "tools"
+    with pytest.raises(ValueError, match="to 4, but the job sets it to 2"):
+        spec_from_command(["msrun", "--worker_num=4", "tools/train.py"], 2, None)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        '#!/bin/bash\nexport LEVEL=3\npython -m pkg.train "$@"\n',
+        'set -e\nN=${3:-4}  # it\'s optional\nLEVEL=$N python a.py \\\n  --n $N --name "$1" $1 2>&1 | tee log\n',
+        "LEVEL='a; b'; export LEVEL\nOPTS=\"--x 1 --y=$2\"\npython a.py $OPTS '#1' 2> log &\nwait",
+    ],
+)
+def test_suggested_command_matches_what_bash_runs(source, tmp_path):
+    arguments = ["two words", "x"]
+    spy = 'python() { printenv LEVEL; printf "%s\\n" "$@"; }\n'
+    expected = subprocess.check_output(["bash", "-c", spy + source, "start.sh", *arguments], cwd=tmp_path, text=True)
+    message = explain_launcher("start.sh", source.replace("\n", "\r\n").encode(), arguments)
+    command = parse_command(shlex.split(message.partition("the equivalent command is `muster run ")[2][:-1]))
+    assert [command.environment["LEVEL"], *command.words] == expected.splitlines()
+
+
+def test_untranslated_lines_are_listed():
+    message = explain_launcher("s.sh", b"source env.sh\nN=1\nif true; then\nN=2\nfi\npython a.py $N", [])
+    assert message.endswith("adapt `muster run python a.py '$N'` (lines not translated: 1, 3, 4, 5, 6)")
