@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from mindspore import nn
 
+from workers.compute.sliced_layers import ByInputs, ByOutputs, ByRows
 from workers.errors import ProgramError
 
 NONE, ALL = ("none",), ("all",)
@@ -21,8 +22,10 @@ def recompute(network: nn.Cell, asked: str | Sequence[str]) -> None:
     known = {name: cell for name, cell in network.cells_and_names() if name}
     strange = [] if chosen == ALL else [name for name in chosen if name not in known]
     if strange:
+        sliced = tuple(f"{name}." for name, cell in known.items() if isinstance(cell, ByInputs | ByOutputs | ByRows))
+        own = [name for name in known if not name.startswith(sliced)]
         raise ProgramError(f"recompute names {', '.join(strange)}, and the network has no such cell; it has "
-                           f"{', '.join([*known][:MOST_NAMED])} and so on")  # fmt: skip
+                           f"{', '.join(own[:MOST_NAMED])} and so on")  # fmt: skip
     for cell in _neighbours(network) if chosen == ALL else (known[name] for name in chosen):
         cell.recompute()
 

@@ -3,14 +3,16 @@
 slicing.py finds how their layers can be cut, sliced_layers.py computes them. It must not train.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 
 from mindspore import nn
 
 from workers.collectives.row import Row
-from workers.compute.sliced_layers import ByInputs, ByOutputs, ByRows
+from workers.compute.sliced_layers import ByInputs, ByOutputs, ByRows, get_slice_info
 from workers.compute.slicing import Cuts, find_cuts, spans_of
 from workers.compute.swapping import put
+from workers.compute.trying import Layers
 from workers.errors import ProgramError
 from workers.numerics.state import Array
 from workers.program import Program
@@ -35,11 +37,38 @@ def slice_marked(
         if not wanted:
             raise ProgramError(f"ctx.slice was given a {type(cell).__name__} without an nn.Dense or nn.Embedding that "
                                "the network has; give it the network, or a cell in it")  # fmt: skip
-        cuts = find_cuts(network, layers, wanted, inputs, parts)
+        sliced = {path for path, layer in layers.items() if any(map(get_slice_info, layer.get_parameters()))}
+        wanted -= sliced  # together with a cell that was marked earlier
+        if not wanted:
+            continue
+        excluded = sliced | _find_shared(program, layers)
+        cuts = find_cuts(program, layers, wanted, inputs, parts, excluded)
         for path in sorted(cuts.paths()):
             owner, _, name = path.rpartition(".")
-            put(known[owner], name, _in_parts(path, layers[path], cuts, parts, row))
+            put(
+                known[owner],
+                name,
+                _in_parts(path, layers[path], cuts, parts, Row() if path in cuts.replicated else row),
+            )
         yield _told(wanted, cuts, parts)
+        if cuts.replicated:
+            yield (
+                f"every rank holds all slices of {', '.join(sorted(cuts.replicated)[:MOST_NAMED])}: other weights "
+                "or a residual connection act between these layers; use ctx.Sum to distribute them"
+            )
+
+
+def _find_shared(program: Program, layers: Layers) -> set[str]:
+    """Return the layers with tied weights or declared buffers. Slices are copies, which other references would miss."""
+    roots = [root for root in (program.network, program.loss) if isinstance(root, nn.Cell)]
+    cells = {id(cell): cell for root in roots for _, cell in root.cells_and_names()}
+    uses = Counter(id(item) for cell in cells.values() for item in (*cell._cells.values(), *cell._params.values()))
+    return {
+        path
+        for path, layer in layers.items()
+        for item in layer.get_parameters()
+        if item.name in program.buffers or (item.requires_grad and max(uses[id(item)], uses[id(layer)]) > 1)
+    }
 
 
 def _in_parts(path: str, layer: nn.Cell, cuts: Cuts, parts: int, row: Row) -> nn.Cell:

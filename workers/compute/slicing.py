@@ -7,15 +7,18 @@ read in the source but tried: one part is changed, and nothing else may change. 
 
 import re
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
+import numpy as np
 from mindspore import Parameter, Tensor, nn
 
 from workers.compute.sliced_layers import Span
 from workers.compute.trying import Layers, Trial
 from workers.numerics.sampling import deal
 from workers.numerics.state import Array
+from workers.program import Program
 
 GROUPS = (1, 3, 2)
 """A layer may give several things side by side, as queries, keys and values, each of which has all parts."""
@@ -31,6 +34,8 @@ class Cuts:
     """With the number of things that each gives side by side."""
     by_inputs: set[str] = field(default_factory=set)
     by_rows: set[str] = field(default_factory=set)
+    replicated: set[str] = field(default_factory=set)
+    """Sliced layers of which every rank must hold all slices."""
 
     def paths(self) -> set[str]:
         """Return the layers that are cut."""
@@ -43,24 +48,77 @@ def spans_of(size: int, parts: int, groups: int = 1) -> list[list[Span]]:
     return [[(group * each + low, group * each + high) for low, high in deal(each, parts)] for group in range(groups)]
 
 
-def find_cuts(network: nn.Cell, layers: Layers, wanted: Collection[str], batch: Sequence[Array], parts: int) -> Cuts:
+def find_cuts(
+    program: Program,
+    layers: Layers,
+    wanted: Collection[str],
+    batch: Sequence[Array],
+    parts: int,
+    excluded: Collection[str],
+) -> Cuts:
     """Return how the wanted layers, and with them others, can be cut into so many parts.
 
-    `layers`: each nn.Dense and nn.Embedding of the network, by its path.
+    `layers`: each nn.Dense and nn.Embedding of the network, by its path. `excluded`: those that must stay whole.
     """
-    trial, cuts = Trial(network, layers, batch), Cuts()
-    dense = [path for path in trial.usual.inputs if isinstance(layers[path], nn.Dense)]
+    trial, cuts = Trial(program.network, layers, batch), Cuts()
+    dense = [path for path in trial.usual.inputs if isinstance(layers[path], nn.Dense) and path not in excluded]
+    regions: list[set[str]] = []
     for alike in _alike(dense):
         # First all layers of a kind at once, as those of all blocks; one by one if they depend on each other.
         for paths in (alike, *([path] for path in alike if len(alike) > 1)):
             free = [path for path in paths if path not in cuts.by_outputs and path not in cuts.by_inputs]
             found = next((each for groups in GROUPS if (each := _cut(trial, layers, free, parts, groups))), Cuts())
             mine = {*found.by_outputs, *found.by_inputs}
-            if not mine.isdisjoint(wanted) and found.by_inputs.isdisjoint(cuts.by_outputs):
+            if not mine.isdisjoint(wanted) and found.by_inputs.isdisjoint({*cuts.by_outputs, *excluded}):
+                regions.append(mine)
                 cuts.by_outputs.update(found.by_outputs)
                 cuts.by_inputs.update(found.by_inputs)
     cuts.by_rows.update(path for path in wanted if path in trial.usual.inputs and _is_large(layers[path], parts))
+    cuts.by_rows.difference_update(excluded)
+    cuts.replicated.update(_find_side_inputs(trial, layers, cuts, _find_updated(program, layers)))
+    while reached := [region for region in regions if region & cuts.replicated and region - cuts.replicated]:
+        cuts.replicated.update(*reached)
     return _without_used_elsewhere(trial, layers, cuts)
+
+
+def _find_updated(program: Program, layers: Layers) -> list[Parameter]:
+    """Return the parameters outside `layers` that training may update."""
+    found = {
+        id(item): item
+        for path, cell in program.network.cells_and_names()
+        if path not in layers
+        for attribute, item in cell.parameters_and_names(expand=False)
+        if item.requires_grad or item.name in program.buffers or attribute == "moving_mean"
+    }
+    return list(found.values())
+
+
+def _find_side_inputs(trial: Trial, layers: Layers, cuts: Cuts, updated: Sequence[Parameter]) -> set[str]:
+    """Return the row-parallel layers whose input depends on weights other than through column-parallel layers.
+
+    Examples are a BatchNorm between the two layers, or a residual connection around the first. Nothing all-reduces the
+    gradient along such a path, so a rank that held only some slices would compute only a part of it.
+    """
+    others = {path: _perturb for path in layers if path not in cuts.by_outputs}
+    with _perturbed(updated):
+        return cuts.by_inputs.intersection(trial.changed(others))
+
+
+def _perturb(values: Array) -> Array:
+    """Return other values, with a shift that varies by element: a softmax or normalization cancels a uniform one."""
+    return np.asarray(values + np.random.default_rng(0).uniform(0.5, 1.5, values.shape), values.dtype)
+
+
+@contextmanager
+def _perturbed(parameters: Sequence[Parameter]) -> Iterator[None]:
+    saved = [(item, item.asnumpy().copy()) for item in parameters]
+    try:
+        for item, values in saved:
+            item.set_data(Tensor(_perturb(values)))
+        yield
+    finally:
+        for item, values in saved:
+            item.set_data(Tensor(values))
 
 
 def _alike(paths: Sequence[str]) -> Iterator[list[str]]:
@@ -105,10 +163,7 @@ def _is_large(layer: nn.Cell, parts: int) -> bool:
 def _without_used_elsewhere(trial: Trial, layers: Layers, cuts: Cuts) -> Cuts:
     """Leave out embeddings whose tables are used by other code, too, as where they also give the logits."""
     for path in sorted(cuts.by_rows):
-        table: Parameter = layers[path].embedding_table
-        before = table.asnumpy().copy()
-        table.set_data(Tensor(1 - 1.5 * before))
-        if trial.changed({}):
-            cuts.by_rows.remove(path)
-        table.set_data(Tensor(before))
+        with _perturbed([layers[path].embedding_table]):
+            if trial.changed({}):
+                cuts.by_rows.remove(path)
     return cuts
