@@ -221,14 +221,16 @@ class Client(Connection):
         found: list[Any] = self._call("GET", f"{_path(job)}/{part}", params=query)["items"]
         return found
 
-    def export(self, job: str, target: Path, ckpt: bool = False) -> None:
-        """Write a job's archive to a file."""
-        answer = self._send("GET", f"{_path(job)}/export", params={"ckpt": ckpt}, timeout=None)
+    def export(self, job: str, target: Path, ckpt: bool = False, raw: bool = False) -> None:
+        """Write a job's archive to a file. With `raw`, the weights are as stored, with slices not merged."""
+        query = {"ckpt": ckpt} | ({"raw": True} if raw else {})  # older servers reject unknown parameters
+        answer = self._send("GET", f"{_path(job)}/export", params=query, timeout=None)
         target.write_bytes(answer.content)
 
-    def weights(self, job: str, target: Path) -> None:
-        """Write the weights of a job's newest checkpoint to a file, as safetensors."""
-        target.write_bytes(self._send("GET", f"{_path(job)}/weights", timeout=None).content)
+    def weights(self, job: str, target: Path, network: int | None = None) -> None:
+        """Write a job's newest weights as safetensors. `network` selects one of a script's networks, from 0."""
+        query = {} if network is None else {"network": network}
+        target.write_bytes(self._send("GET", f"{_path(job)}/weights", params=query, timeout=None).content)
 
     def link(self) -> str:
         """Return a URL that opens the page once, within two minutes."""

@@ -44,6 +44,10 @@ class RestoreError(WorkerError):
     """Checkpoints exist, but none of them verifies. To start from the beginning would hide the loss."""
 
 
+class ExportError(WorkerError):
+    """The user's parameters cannot be reconstructed from a checkpoint."""
+
+
 class WireError(WorkerError):
     """A message breaks the wire contract: wrong size, generation, sequence or secret."""
 

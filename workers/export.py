@@ -1,6 +1,6 @@
-"""How do safetensors become a MindSpore checkpoint? `python -m workers.export weights.safetensors weights.ckpt`.
+"""Conversion of safetensors to a MindSpore checkpoint: `python -m workers.export weights.safetensors weights.ckpt`.
 
-It is a process of its own, since the API, which starts it, must not load MindSpore. It must not know jobs.
+It runs as a subprocess because the API server must not import MindSpore.
 """
 
 import sys
@@ -11,13 +11,11 @@ import mindspore as ms
 from workers.storage.tensors import unpack
 
 
-def main() -> int:
-    """Process entry."""
-    source, target = sys.argv[1:]
-    tensors = unpack(Path(source).read_bytes())
-    ms.save_checkpoint([{"name": name, "data": ms.Tensor(value)} for name, value in sorted(tensors.items())], target)
-    return 0
+def convert(source: Path, target: Path) -> None:
+    """Write the tensors of a safetensors file as a MindSpore checkpoint."""
+    tensors = sorted(unpack(source.read_bytes()).items())
+    ms.save_checkpoint([{"name": name, "data": ms.Tensor(value)} for name, value in tensors], str(target))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    convert(Path(sys.argv[1]), Path(sys.argv[2]))

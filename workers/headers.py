@@ -46,3 +46,5 @@ class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The step of these gradients."""
     profile: tuple[int, int] = (0, 0)
     """The newest profile that it knows of, and the step with which that ends."""
+    tensor_keys: bytes = b""
+    """The tensors that it can checkpoint, when a generation begins (workers/rank/deduplication.py)."""

@@ -35,8 +35,12 @@ from workers.numerics.grid import is_many
 from workers.numerics.sampling import deal
 from workers.protocol import Layout, Member, Plan, Restore, encode
 from workers.reports import Exit, Failure, RankReport, Record, Result
+from workers.storage.folder import FolderStorage
+from workers.storage.verifying import find
+from workers.weights.reading import read_weights
 
 TERM = 1
+EXPORT_FOLDER = "muster-export"
 Told = Callable[[RankReport], None]
 """Called with a rank's report."""
 Wrote = Callable[[int, str], None]
@@ -256,14 +260,21 @@ def told(error: LocalFailed) -> str:
 def _set_aside(scratch: Path) -> None:
     """Move what an earlier run left into a folder of its own: its checkpoints would pass for the next run's."""
     place = next(path for number in count(1) if not (path := scratch / f"earlier-{number}").exists())
-    for path in [*scratch.glob("storage"), *scratch.glob("rank-*")]:
+    for path in [*scratch.glob("storage"), *scratch.glob("rank-*"), *scratch.glob(EXPORT_FOLDER)]:
         os.renames(path, place / path.name)
+
+
+def _export_weights(scratch: Path) -> None:
+    """Write the final weights to the scratch folder, as `muster export` would."""
+    storage = FolderStorage(scratch / "storage")
+    if (checkpoint := find(storage, "local", None)) is not None:
+        read_weights(storage, checkpoint).save(scratch / EXPORT_FOLDER)
 
 
 def train(path: Path, ranks: int, changes: Sequence[str] = (), scratch: Path | None = None) -> dict[str, Any]:
     """Train a job file, or the folder of one, and return what it left. LocalFailed.
 
-    What ranks write, and how far they are, is printed on standard error. `scratch` keeps logs and checkpoints.
+    What ranks write, and how far they are, is printed on standard error. `scratch` keeps logs, checkpoints and weights.
     """
     began, fields = time.monotonic(), read_spec(path, changes)
     folder = path if path.is_dir() else path.parent
@@ -272,6 +283,8 @@ def train(path: Path, ranks: int, changes: Sequence[str] = (), scratch: Path | N
     with tempfile.TemporaryDirectory(prefix="muster-local-") as temporary:
         ended = run_local(fields, folder, ranks, scratch or Path(temporary), Progress().show,
                           lambda rank, line: print(f"[{rank}] {line}", file=sys.stderr))  # fmt: skip
+    if scratch is not None:
+        _export_weights(scratch)
     body: dict[str, Any] = msgspec.to_builtins(ended.result)
     return body | {
         "metrics": ended.reports[0].metrics, "seconds": round(time.monotonic() - began, 2), "ranks": ranks,

@@ -201,11 +201,12 @@ def export(
     job: Job,
     target: Annotated[Path | None, typer.Argument(help="the archive to write (default: JOB.zip)")] = None,
     ckpt: Annotated[bool, typer.Option(help="with weights.ckpt, for MindSpore")] = False,
+    raw: Annotated[bool, typer.Option(help="weights as stored in the checkpoint, with slices not merged")] = False,
 ) -> None:
     """Write a job's spec, story, metrics and final weights into one archive."""
     path = target or Path(f"{job}.zip")
     with connect() as client:
-        client.export(job, path, ckpt)
+        client.export(job, path, ckpt, raw)
     out.print(str(path), soft_wrap=True)
 
 

@@ -10,6 +10,7 @@ from workers.local_spec import read_spec
 from workers.numerics.state import sha256_of
 from workers.storage.checkpoint import load_newest
 from workers.storage.folder import open_storage
+from workers.storage.tensors import unpack
 
 pytestmark = [pytest.mark.mindspore]
 TINY = ROOT / "tests" / "programs" / "tiny"
@@ -25,6 +26,7 @@ def test_each_run_leaves_its_own_checkpoint(tmp_path: Path, capsys: pytest.Captu
         saved = load_newest(open_storage(str(place / "storage")), "local", 100)
         weights = {name: value for name, value in saved.tensors.items() if "/" not in name}
         assert sha256_of(weights) == ended["weights_sha256"]
+        assert sha256_of(unpack((place / "muster-export/weights.safetensors").read_bytes())) == ended["weights_sha256"]
         assert (place / "rank-0" / "output.log").read_text().count("a sample that begins with") == lines / 2
 
 

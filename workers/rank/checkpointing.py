@@ -17,6 +17,7 @@ from workers.rank.host_channel import HostChannel
 from workers.rank.saving import Saving
 from workers.storage.checkpoint import Save, Saver
 from workers.storage.folder import Storage
+from workers.weights.index import Origins
 
 
 class Checkpointing:
@@ -28,6 +29,9 @@ class Checkpointing:
         self._job, self._sampling, self._channel, self._page = work.job, sampling, channel, page
         self.numeric_class: dict[str, str] = {}
         """What the state's bits depend on."""
+        self.origins: Origins = {}
+        self.duplicates: frozenset[str] = frozenset()
+        """Replicated tensors that other ranks write in this generation."""
         self.saving = Saving(work.checkpoint, Saver(storage, self._published, channel.tell_trouble), page)
 
     def begin(self, state: State, evaluation: dict[str, float], plan: Plan, group: Group) -> None:
@@ -45,7 +49,19 @@ class Checkpointing:
         }
         twins = place_of(plan, group.rank).twins
         share, weights = (twins.index(group.rank), len(twins)), frozenset(state.weights)
-        save = Save(self._job, state.step, plan.generation, group.rank, group.size, head, weights, share)
+        origins = msgspec.to_builtins(self.origins)
+        save = Save(
+            self._job,
+            state.step,
+            plan.generation,
+            group.rank,
+            group.size,
+            head,
+            weights,
+            share,
+            self.duplicates,
+            origins,
+        )
         others = state.arrays if plan.is_smaller(group.rank) else state.others  # whole replicas have all that it has
         mine = {name: array for name, array in state.arrays.items() if name not in others}
         self.saving.begin(save, mine, plan, group.look)

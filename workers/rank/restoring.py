@@ -10,34 +10,48 @@ import msgspec
 
 from workers.errors import DivergenceError, StorageError
 from workers.numerics.sampling import Sampling
-from workers.numerics.state import State
-from workers.protocol import Layout
+from workers.numerics.state import Array, State
+from workers.protocol import Plan
 from workers.reports import Restored
 from workers.storage.checkpoint import Loaded, load_newest
 from workers.storage.folder import Storage
+from workers.weights.index import Origins
 
 MACHINE = "mindspore", "numpy", "device", "instructions", "cores", "cann"
 """The parts of a numeric class that no user chooses with the program."""
 
 
-def restore(state: State, storage: Storage, job: str, below: int, sampling: Sampling, layout: Layout) -> Loaded:
+def restore(state: State, storage: Storage, plan: Plan, below: int, sampling: Sampling, origins: Origins) -> Loaded:
     """Write the newest valid checkpoint below number `below` into the state, if there is one, and return it.
 
     DivergenceError when it was made with another sampling.
     """
-    loaded = load_newest(storage, job, below)
+    loaded = load_newest(storage, plan.job, below)
     if loaded.number:
         theirs = msgspec.convert(loaded.head["sampling"], Sampling)
         if theirs != sampling:
             raise DivergenceError(f"the checkpoint was made with {theirs}, not {sampling}")
         tensors = loaded.tensors
-        if layout.ranks > 1:
+        _check_slicing(state, tensors, origins)
+        if plan.layout.ranks > 1:
             tensors = {name: tensor for name, tensor in tensors.items() if name in state.arrays}
         state.write(tensors)
         state.step = loaded.step
         state.ledger = bytes.fromhex(loaded.head["ledger"])
         state.epoch_ledger = bytes.fromhex(loaded.head["epoch_ledger"])
     return loaded
+
+
+def _check_slicing(state: State, stored: Mapping[str, Array], origins: Origins) -> None:
+    """Report a mismatch that involves slices by the user's parameter name. State.write reports all others."""
+    for key, origin in origins.items():
+        if key in stored and stored[key].shape == state.arrays[key].shape:
+            continue
+        if origin.slice is not None or f"{key}.0" in stored:
+            raise DivergenceError(
+                f"the checkpoint does not hold {origin.name} with this program's shape and slicing; use the same "
+                "network and ctx.slice parts as the job that wrote it, or load that job's exported weights in build"
+            )
 
 
 def notes_of_class(loaded: Loaded, mine: Mapping[str, str]) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -24,6 +24,7 @@ from workers.compute.advice import Given, of_build, of_graph
 from workers.compute.building import build, refuse_free_gradients
 from workers.compute.model import Model
 from workers.compute.optimizing import compare_schedule
+from workers.compute.origins import find_origins, record_loss_names
 from workers.compute.precision import with_borders
 from workers.compute.probe import numeric_class, probe
 from workers.compute.rates import compare_rate
@@ -48,6 +49,7 @@ from workers.rank.trainer import Trainer
 from workers.reports import Result
 from workers.storage.folder import Storage
 from workers.storage.lineage import put_result
+from workers.weights.index import Origins
 
 FORM_LIMIT = timedelta(minutes=30)
 """Long, as a newcomer waits until the others have ended their step. A newer plan ends the wait."""
@@ -66,6 +68,7 @@ class Prepared:
     """What the program's author should know about how it trains."""
     is_newcomer: bool
     code: Path = Path()
+    origins: Origins = field(default_factory=dict)
 
     def probe(self, page: ActivityPage) -> dict[str, str]:
         """Run the probe, which also compiles. ProgramError, with a remedy if one is known, when MindSpore refuses."""
@@ -105,6 +108,7 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
     context = Context(work.seed, work.params, code, work.steps, work.shards * work.shard_batch)
     row = _row_of(work, zeros)
     program = build(work.entry, code, context, row)
+    loss_names = record_loss_names(program)
     refuse_free_gradients(program, work.layout)
     notes = [*notes_of(work.params, code), *settle()]
     feed = Feed(program.dataset, program, work.seed)
@@ -128,7 +132,8 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
     notes += compare_rate(model.optimizer, context.batch)
     state = State(model.views, model.weight_names(), others=model.others)
     numbers = {**numeric_class(code, feed, sampling, work.threads), **device}
-    return Prepared(step, state, numbers, [*notes, *model.notes], work.is_newcomer, code)
+    origins = find_origins(model.program, model.views, loss_names)
+    return Prepared(step, state, numbers, [*notes, *model.notes], work.is_newcomer, code, origins)
 
 
 def _row_of(work: Work, zeros: Callable[[int], Floats]) -> Row:
@@ -155,6 +160,7 @@ class Session:
         self._storage = storage
         self._trainer = Trainer(work, prepared.step, prepared.state, channel, storage, page)
         self._trainer.checkpointing.numeric_class = prepared.numeric_class
+        self._trainer.checkpointing.origins = prepared.origins
         self._left_at: float | None = None
         if prepared.notes:
             channel.say(notes=tuple(prepared.notes))

@@ -24,6 +24,7 @@ from workers.numerics.state import State
 from workers.protocol import Plan, Work
 from workers.rank.agree import StateExtras, agree
 from workers.rank.checkpointing import Checkpointing
+from workers.rank.deduplication import announce_keys, find_duplicates
 from workers.rank.handover import give, take
 from workers.rank.host_channel import HostChannel
 from workers.rank.profiling import Profiling
@@ -67,7 +68,8 @@ class Trainer:
         if plan.restore is None or self._holds_state:
             return
         began = time.monotonic()
-        loaded = restore(self.state, self.storage, self.work.job, plan.restore.below, self.step.sampling, plan.layout)
+        origins = self.checkpointing.origins
+        loaded = restore(self.state, self.storage, plan, plan.restore.below, self.step.sampling, origins)
         if loaded.number:
             self._saving.take_published(loaded.step)
         self._holds_state = True
@@ -145,7 +147,9 @@ class Trainer:
     def _reconcile(self, plan: Plan, group: Group, tree: Reduce, place: Place) -> None:
         """Come to the newest state that a member holds."""
         has_twins = len(place.twins) > 1
-        headers = tree.talk(self._opening(plan, has_twins=has_twins))
+        keys = announce_keys(self.state.arrays.keys() - self.state.others, plan.layout, group.rank)
+        headers = tree.talk(msgspec.structs.replace(self._opening(plan, has_twins=has_twins), tensor_keys=keys))
+        self.checkpointing.duplicates = find_duplicates(self.state.names, headers, plan.layout, group.rank)
         if followed(headers) is not None:
             if self._whole.must_follow(headers, self.state.step):
                 self._apply(plan, self._whole.records)  # others' shares of the weights come below

@@ -44,6 +44,10 @@ class Save:
     """The tensors that must be finite: a job must not restart from weights that are NaN."""
     share: tuple[int, int] | None = None
     """This rank's number among those that hold the same tensors, and how many these are; by default all writers."""
+    duplicates: frozenset[str] = frozenset()
+    """Replicated tensors that ranks at another position in the layout write."""
+    origins: Mapping[str, Json] | None = None
+    """The user's parameter behind each weight tensor (workers/weights/index.py)."""
 
     @property
     def folder(self) -> str:
@@ -82,6 +86,8 @@ def write_piece(storage: Storage, save: Save, tensors: Mapping[str, Array]) -> N
     storage.put(f"{name}.safetensors", data)
     index = {key: {"dtype": value.dtype.name, "shape": list(value.shape)} for key, value in tensors.items()}
     done = {"key": f"{name}.safetensors", "size": len(data), "sha256": _sha(data), "tensors": index}
+    if save.origins is not None:
+        done["origins"] = {key: origin for key, origin in save.origins.items() if key in tensors}
     storage.put(f"{name}.done.json", json.dumps(done, sort_keys=True).encode())
 
 
@@ -128,7 +134,8 @@ class Saver:
         self._lost = set()
         place, among = save.share or (save.writer, save.writers)
         mine = assign({name: array.nbytes for name, array in state.items()}, among)[place]
-        copies = {name: np.array(state[name], copy=True, order="C") for name in mine}
+        # Duplicates are dropped after the assignment, which must match that of ranks running an earlier release.
+        copies = {name: np.array(state[name], copy=True, order="C") for name in mine if name not in save.duplicates}
         self._thread = threading.Thread(target=self._run, args=(save, copies), name="saver", daemon=True)
         self._thread.start()
 
@@ -197,7 +204,8 @@ class Saver:
 def _refuse_not_finite(save: Save, tensors: Mapping[str, Array]) -> None:
     for name in sorted(save.weights & set(tensors)):
         if is_float(tensors[name]) and not np.isfinite(tensors[name]).all():
-            raise LossNotFinite(f"the parameter {name} is not finite after step {save.step}")
+            parameter = save.origins[name]["name"] if save.origins else name
+            raise LossNotFinite(f"the parameter {parameter} is not finite after step {save.step}")
 
 
 def load_newest(storage: Storage, job: str, below: int) -> Loaded:

@@ -3,7 +3,9 @@
 The library's numpy functions can write that type but not read it. It must not know what the tensors are.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -36,19 +38,43 @@ def unpack(data: bytes) -> dict[str, Array]:
     }
 
 
-def select(pieces: Iterable[bytes], is_wanted: Callable[[str], bool], about: Mapping[str, str]) -> bytes:
-    """Return the wanted tensors out of several safetensors as one, with `about` as its metadata."""
-    found = {name: tensor for piece in pieces for name, tensor in library.deserialize(piece) if is_wanted(name)}
+@dataclass(frozen=True, slots=True)
+class RawTensor:
+    """A tensor as row-major bytes, so that processes without MindSpore can handle bfloat16."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    data: bytes
+
+
+def unpack_raw(data: bytes) -> dict[str, RawTensor]:
+    """Return the tensors of a safetensors file without interpreting their values."""
+    return {
+        name: RawTensor(_type_of(tensor), tuple(tensor["shape"]), tensor["data"])
+        for name, tensor in library.deserialize(data)
+    }
+
+
+def pack_raw(tensors: Mapping[str, RawTensor], metadata: Mapping[str, str]) -> bytes:
+    """Return tensors as a safetensors file."""
     specs = {
         name: library.TensorSpec(
-            dtype=_type_of(tensor),
-            shape=tensor["shape"],
-            data_ptr=np.frombuffer(tensor["data"], np.uint8).ctypes.data,
-            data_len=len(tensor["data"]),
+            dtype=tensor.dtype,
+            shape=tensor.shape,
+            data_ptr=np.frombuffer(tensor.data, np.uint8).ctypes.data,
+            data_len=len(tensor.data),
         )
-        for name, tensor in found.items()
+        for name, tensor in tensors.items()
     }
-    return bytes(library.serialize(specs, dict(about)))
+    return bytes(library.serialize(specs, dict(metadata)))
+
+
+def concatenate(tensors: Sequence[RawTensor], axis: int) -> RawTensor:
+    """Concatenate tensors of one dtype along an axis."""
+    first = tensors[0]
+    rows = [np.frombuffer(tensor.data, np.uint8).reshape(prod(first.shape[:axis]), -1) for tensor in tensors]
+    shape = (*first.shape[:axis], sum(tensor.shape[axis] for tensor in tensors), *first.shape[axis + 1 :])
+    return RawTensor(first.dtype, shape, np.concatenate(rows, 1).tobytes())
 
 
 def _type_of(tensor: Mapping[str, Any]) -> str:

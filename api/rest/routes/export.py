@@ -1,7 +1,6 @@
-"""How does one take a job away? One archive: spec, story, numbers, and the weights of its newest checkpoint.
+"""Job export: an archive of the spec, events, metrics and newest weights, or the weights alone.
 
-Weights are safetensors, which any framework reads, and on request a MindSpore checkpoint too, made by a process of its
-own. It must not change the job.
+Weights are safetensors files. A subprocess converts them to MindSpore checkpoints on request.
 """
 
 import csv
@@ -26,10 +25,11 @@ from api.rest.backend import Back, Backend
 from api.rest.problems import PROBLEMS, Problem, answers
 from api.rest.request_limits import known_parameters
 from service.store.metrics import Series
+from workers.errors import ExportError, StorageError
 from workers.jobfolder import bundle
-from workers.storage.lineage import Broken, files_folder
-from workers.storage.tensors import select
-from workers.storage.verifying import find, read_pieces
+from workers.storage.lineage import files_folder
+from workers.storage.verifying import find
+from workers.weights.reading import Weights, read_weights
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
 PAGE = 50_000
@@ -41,23 +41,35 @@ WEIGHTS = answers(BINARY, "safetensors, or a MindSpore checkpoint")
 
 @router.get("/v1/jobs/{job}/export", response_class=FileResponse, responses=DESCRIBED)
 def export(
-    job: str, back: Back, ckpt: Annotated[bool, Query(description="also weights.ckpt, for MindSpore")] = False
+    job: str,
+    back: Back,
+    ckpt: Annotated[bool, Query(description="also weights.ckpt, for MindSpore")] = False,
+    raw: Annotated[bool, Query(description="weights as stored in the checkpoint, with slices not merged")] = False,
 ) -> FileResponse:
     """One zip with job.json, generations, events, epochs, metrics.csv, the weights, and what a script has written."""
     shown = jsonable_encoder(back.queries.job(job))
     with _alone(back):
-        made = _archive(back, job, shown, has_ckpt=ckpt)
+        made = _archive(back, job, shown, has_ckpt=ckpt, raw=raw)
     return Archive(made, media_type="application/zip", filename=f"{shown['name']}-{job}.zip")
 
 
 @router.get("/v1/jobs/{job}/weights", response_class=Response, responses=WEIGHTS)
-def weights(job: str, back: Back, ckpt: Annotated[bool, Query(description="as MindSpore's .ckpt")] = False) -> Response:
+def weights(
+    job: str,
+    back: Back,
+    ckpt: Annotated[bool, Query(description="as MindSpore's .ckpt")] = False,
+    network: Annotated[int | None, Query(ge=0, description="which of a script's networks, counted from 0")] = None,
+) -> Response:
     """The weights of a job's newest checkpoint alone, as safetensors."""
     shown = back.queries.job(job)
     with _alone(back):
-        data = _weights(back, job)
-        if data is None:
+        found = _read_newest(back, job)
+        if found is None:
             raise Problem(404, f"job {job} has saved no weights yet; `muster checkpoint {job}` asks for some")
+        count = len(found.index.networks)
+        if network is not None and network >= count:
+            raise Problem(404, f"network is {network}, but the networks of job {job} are numbered 0 to {count - 1}")
+        data = found.serialize(found.index.networks[found.index.main if network is None else network])
         content = _converted(data) if ckpt else data
     name = quote(f"{shown['name']}-{job}.{'ckpt' if ckpt else 'safetensors'}")
     return Response(content, 200, {"Content-Disposition": f"attachment; filename*=utf-8''{name}"}, BINARY)
@@ -65,11 +77,13 @@ def weights(job: str, back: Back, ckpt: Annotated[bool, Query(description="as Mi
 
 @contextmanager
 def _alone(back: Backend) -> Iterator[None]:
-    """Let one request at a time hold a job's weights in memory."""
+    """Let one request at a time hold a job's weights in memory, and report why they cannot be exported."""
     if not back.exporting.acquire(blocking=False):
         raise Problem(503, "another archive is being made, which takes much memory; try again in a while")
     try:
         yield
+    except ExportError as error:
+        raise Problem(409, str(error)) from error
     finally:
         back.exporting.release()
 
@@ -86,7 +100,7 @@ class Archive(FileResponse):
             Path(self.path).unlink()
 
 
-def _archive(back: Backend, job: str, shown: Any, *, has_ckpt: bool) -> Path:
+def _archive(back: Backend, job: str, shown: Any, *, has_ckpt: bool, raw: bool) -> Path:
     """Write the archive into a temporary file."""
     with tempfile.NamedTemporaryFile(prefix=f"muster-{job}-", suffix=".zip", delete=False) as file:
         made = Path(file.name)
@@ -96,7 +110,8 @@ def _archive(back: Backend, job: str, shown: Any, *, has_ckpt: bool) -> Path:
             for part in ("generations", "events", "epochs", "checkpoints"):
                 archive.writestr(f"{part}.json", json.dumps(jsonable_encoder(_rows(back, job, part)), indent=2))
             archive.writestr("metrics.csv", "".join(_csv(back, job)))
-            _add_weights(archive, back, job, has_ckpt=has_ckpt)
+            if (found := _read_newest(back, job, raw=raw)) is not None:
+                _add_weights(archive, found, has_ckpt=has_ckpt)
             for name, path in _written(back, job, shown["spec"]):
                 archive.write(path, f"files/{name}")
     except BaseException:
@@ -144,27 +159,21 @@ def _csv(back: Backend, job: str) -> Iterator[str]:
     yield text.getvalue()
 
 
-def _add_weights(archive: zipfile.ZipFile, back: Backend, job: str, *, has_ckpt: bool) -> None:
-    data = _weights(back, job)
-    if data is None:
-        return
-    archive.writestr("weights.safetensors", data)
-    if has_ckpt:
-        archive.writestr("weights.ckpt", _converted(data))
+def _add_weights(archive: zipfile.ZipFile, found: Weights, *, has_ckpt: bool) -> None:
+    # Floating-point weights barely compress.
+    for name, data in found.serialize_all():
+        archive.writestr(f"{name}.safetensors", data, zipfile.ZIP_STORED)
+        if has_ckpt:
+            archive.writestr(f"{name}.ckpt", _converted(data), zipfile.ZIP_STORED)
 
 
-def _weights(back: Backend, job: str) -> bytes | None:
-    """Return the weights of the newest checkpoint as safetensors; None when nothing was saved."""
+def _read_newest(back: Backend, job: str, *, raw: bool = False) -> Weights | None:
+    """Return the weights of the newest checkpoint, or None if there is no checkpoint."""
     entry = find(back.storage, job, None)
-    if entry is None:
-        return None
-    pieces: list[bytes] = []
-    for piece in read_pieces(back.storage, entry):
-        if isinstance(piece, Broken):  # a newer one has taken its place since
-            raise Problem(503, f"{piece.why}; try again")
-        pieces.append(piece)
-    # What the optimizer and others keep stands under a prefix of its own.
-    return select(pieces, lambda name: "/" not in name, {"job": job, "step": str(entry.step)})
+    try:
+        return None if entry is None else read_weights(back.storage, entry, raw=raw)
+    except StorageError as error:  # retention has replaced the checkpoint with a newer one
+        raise Problem(503, f"{error}; try again") from error
 
 
 def _converted(data: bytes) -> bytes:

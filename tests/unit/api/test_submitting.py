@@ -65,6 +65,7 @@ def test_the_weights_of_the_newest_checkpoint_can_be_had_alone(bench: Bench) -> 
     state = pack({"w": np.arange(3, dtype=np.float32), "moment/w": np.zeros(3, np.float32)})
     bench.storage.put("piece", state)
     piece = {"key": "piece", "size": len(state), "sha256": bundle.digest_of(state)}
+    piece["tensors"] = {"w": {"shape": [3]}, "moment/w": {"shape": [3]}}
     publish(bench.storage, job, {"kind": "checkpoint", "job": job, "step": 4, "generation": 1, "pieces": [piece],
                                  "head": {}})  # fmt: skip
     answer = bench.user.get(f"/v1/jobs/{job}/weights")

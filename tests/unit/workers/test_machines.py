@@ -26,7 +26,6 @@ from workers.host.process import may_hurry, spawn
 from workers.rank.rank_main import _failure
 from workers.reports import RankReport
 from workers.storage.folder import FolderStorage
-from workers.storage.tensors import pack, select, unpack
 
 
 def refuse(code: int) -> object:
@@ -193,11 +192,3 @@ print(state.digest() == before, back["half"].dtype == half.dtype, is_float(half)
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, cwd=ROOT)
     assert done.stdout.split() == ["True", "True", "True", "1.6640625"], done.stderr
-
-
-def test_tensors_are_chosen_by_name_whatever_their_type() -> None:
-    first, second = pack({"a": np.ones(2, np.float32), "optimizer/a": np.ones(2)}), pack({"b": np.array(True)})
-    half = first.replace(b'"dtype":"F32"', b'"dtype":"I32"')
-    chosen = select([half, second], lambda name: "/" not in name, {"job": "j1"})
-    assert sorted(unpack(chosen)) == ["a", "b"]
-    assert b'"job":"j1"' in chosen

@@ -1,0 +1,6 @@
+name: exported
+program: program:build
+shards: 2
+shard_batch: 7
+steps: 3
+params: {kind: mixed}

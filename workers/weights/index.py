@@ -1,0 +1,31 @@
+"""Index from checkpoint tensors to the parameters of the user's cells."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Literal
+
+from workers.numerics.slices import SliceInfo
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The user's parameter that a checkpoint tensor stores, whole or in part. Manifests store these fields."""
+
+    name: str
+    cell: Literal["network", "loss"] = "network"
+    slice: SliceInfo | None = None
+
+
+Origins = Mapping[str, Origin]
+"""Origins by tensor key."""
+
+
+@dataclass(frozen=True, slots=True)
+class WeightIndex:
+    """The cells whose weights a checkpoint holds."""
+
+    networks: tuple[Origins, ...]
+    """In order of first use. Only scripts have several."""
+    main: int = 0
+    """The network that is exported by default."""
+    loss: Origins = field(default_factory=dict)
