@@ -12,6 +12,7 @@ from service.control.job import Generation, Job, Json
 from service.control.observation import Dead, HostSeen, Reporting, Seen
 from service.control.reason import Reason
 from workers.numerics.grid import is_many
+from workers.protocol import THREAD_POOL
 from workers.reports import Exit, HostReport, RankReport
 
 TRAINS = ("training", "evaluating", "saving", "stopped", "finished")
@@ -153,7 +154,7 @@ def differs(job: Job, report: RankReport) -> Reason | None:
         return Reason.of("knows_no_layouts")
     # The class first: a different class explains a different probe.
     pairs = (
-        ("class_differs", job.numeric_class, report.numeric_class),
+        ("class_differs", _with_defaults(job.numeric_class), _with_defaults(report.numeric_class)),
         ("probe_differs", job.probe, report.probe),
     )
     for kind, mine, theirs in pairs:
@@ -162,6 +163,11 @@ def differs(job: Job, report: RankReport) -> Reason | None:
             values = {"part": part, "its": repr(theirs.get(part)), "wanted": repr(mine.get(part))}
             return Reason.of(kind, parts=", ".join(parts), **values)
     return None
+
+
+def _with_defaults(numeric_class: Json) -> Json:
+    """Complete the class of an older release: its rank may pass the probe, and still differ in a later step."""
+    return {THREAD_POOL: "unpinned"} | numeric_class if numeric_class else numeric_class
 
 
 def packages(job: Job, report: RankReport) -> str:

@@ -36,10 +36,11 @@ def _cell(make: Callable[[], nn.Cell]) -> Callable[..., Any]:
     return run
 
 
-IMAGE: Shape = (8, 16, 24, 24)
-ROWS: Shape = (128, 300)
-LABELS = _codes(128, 300)
-PICKED = _codes(500, 128)
+IMAGE: Shape = (7, 16, 23, 25)
+ROWS: Shape = (131, 301)
+"""Odd sizes leave remainders when kernels split their work among threads and vector lanes."""
+LABELS = _codes(131, 301)
+PICKED = _codes(499, 127)
 
 
 def _attention(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
@@ -60,6 +61,18 @@ def _tensor_scatter(x: Tensor, update: Tensor) -> Tensor:
 
 
 # Each a function of its own: MindSpore cannot parse a lambda that shares its line.
+
+
+def _transposed_batch_matmul(x: Tensor, y: Tensor) -> Tensor:
+    return ops.BatchMatMul(transpose_a=True)(x, y)
+
+
+def _matmul_of_denormals(x: Tensor, y: Tensor) -> Tensor:
+    return ops.matmul(x * 1e-20, y * 1e-20)
+
+
+def _product_of_denormals(x: Tensor, y: Tensor) -> Tensor:
+    return (x * 1e-20) * (y * 1e-20)
 
 
 def _sum_over_all(x: Tensor) -> Tensor:
@@ -190,12 +203,16 @@ def reductions() -> list[Case]:
 
 def products() -> list[Case]:
     """Products of matrices, and attention."""
-    heads: Shape = (8, 4, 64, 32)
+    heads: Shape = (3, 3, 67, 33)
     return [
-        Case("matmul", ((128, 300), (300, 200)), ops.matmul),
-        Case("batch matmul", ((16, 64, 48), (16, 48, 32)), ops.matmul),
-        Case("Dense", (ROWS,), _cell(lambda: nn.Dense(300, 256))),
-        Case("bias add", (ROWS, (300,)), _bias_add),
+        Case("matmul", (ROWS, (301, 199)), ops.matmul),
+        Case("matmul, long inner dimension", ((5, 4099), (4099, 7)), ops.matmul),
+        Case("batch matmul, transposed", ((9, 128, 64), (9, 128, 128)), _transposed_batch_matmul),
+        Case("matmul of denormals", (ROWS, (301, 199)), _matmul_of_denormals),
+        Case("product of denormals", (ROWS, ROWS), _product_of_denormals),
+        Case("batch matmul", ((15, 67, 49), (15, 49, 33)), ops.matmul),
+        Case("Dense", (ROWS,), _cell(lambda: nn.Dense(301, 257))),
+        Case("bias add", (ROWS, (301,)), _bias_add),
         Case("attention", (heads, heads, heads), _attention),
     ]
 
@@ -206,7 +223,8 @@ def convolutions() -> list[Case]:
         Case("Conv2d same", (IMAGE,), _cell(lambda: nn.Conv2d(16, 24, 3))),
         Case("Conv2d valid, stride 2", (IMAGE,), _cell(lambda: nn.Conv2d(16, 24, 3, stride=2, pad_mode="valid"))),
         Case("Conv2d with bias", (IMAGE,), _cell(lambda: nn.Conv2d(16, 24, 1, has_bias=True))),
-        Case("Conv1d", ((8, 16, 200),), _cell(lambda: nn.Conv1d(16, 24, 5))),
+        Case("Conv2d, large", ((3, 64, 57, 55),), _cell(lambda: nn.Conv2d(64, 67, 3))),
+        Case("Conv1d", ((7, 16, 199),), _cell(lambda: nn.Conv1d(16, 24, 5))),
         Case("Conv2dTranspose", (IMAGE,), _cell(lambda: nn.Conv2dTranspose(16, 8, 3))),
         Case("Conv2d by groups", (IMAGE,), _cell(lambda: nn.Conv2d(16, 16, 3, group=16))),
         Case("MaxPool2d", (IMAGE,), _cell(lambda: nn.MaxPool2d(2, 2))),
@@ -220,10 +238,10 @@ def norms() -> list[Case]:
     """Normalisations, in training mode."""
     return [
         Case("BatchNorm2d", (IMAGE,), _cell(lambda: nn.BatchNorm2d(16))),
-        Case("BatchNorm1d", (ROWS,), _cell(lambda: nn.BatchNorm1d(300))),
-        Case("LayerNorm", (ROWS,), _cell(lambda: nn.LayerNorm((300,)))),
+        Case("BatchNorm1d", (ROWS,), _cell(lambda: nn.BatchNorm1d(301))),
+        Case("LayerNorm", (ROWS,), _cell(lambda: nn.LayerNorm((301,)))),
         Case("GroupNorm", (IMAGE,), _cell(lambda: nn.GroupNorm(4, 16))),
-        Case("RMS norm", (ROWS, (300,)), _rms_norm),
+        Case("RMS norm", (ROWS, (301,)), _rms_norm),
     ]
 
 
@@ -240,20 +258,20 @@ def losses() -> list[Case]:
 
 def movements() -> list[Case]:
     """Operators that move values about; gradients of gathers are sums."""
-    table: Shape = (128, 64)
+    table: Shape = (127, 65)
     return [
         Case("Embedding", (table,), _embedding),
-        Case("index_add", (table, (500, 64)), _tensor_scatter),
+        Case("index_add", (table, (499, 65)), _tensor_scatter),
         Case("concat", (ROWS, ROWS), _concat),
         Case("stack", (ROWS, ROWS), _stack),
         Case("transpose", (IMAGE,), _transpose),
         Case("tile", (ROWS,), _tile),
         Case("where", (ROWS, ROWS), _where),
         Case("clip", (ROWS,), _clip),
-        Case("clip by global norm", (ROWS, (300,)), _clip_by_global_norm),
+        Case("clip by global norm", (ROWS, (301,)), _clip_by_global_norm),
         Case("topk", (ROWS,), _topk),
         Case("sort", (ROWS,), _sort),
-        Case("LSTM", ((20, 8, 32),), _cell(lambda: _First(nn.LSTM(32, 24)))),
+        Case("LSTM", ((19, 7, 33),), _cell(lambda: _First(nn.LSTM(33, 25)))),
     ]
 
 

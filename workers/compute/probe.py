@@ -21,7 +21,7 @@ from workers.numerics.flat_buffer import average
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State, sha256_of
 
-RULES = "2"
+RULES = "3"
 """To be raised when a release computes other bits for a program, since the old ones were wrong or rounded."""
 
 

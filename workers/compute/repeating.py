@@ -25,7 +25,7 @@ from workers.compute.road import write
 from workers.compute.runtime import choose_device
 from workers.errors import ProgramError
 
-UPDATES = 5
+UPDATES = 20
 COPIED = 64 << 20
 """The bytes of the parameter by which copying is measured."""
 RUNS = 5
@@ -100,7 +100,7 @@ def operated(case: Case, calls: int) -> list[Digests]:
 def updated(make: Callable[[list[Parameter]], nn.Optimizer]) -> str:
     """Return the hash of weights after some updates by an optimizer."""
     draw = np.random.default_rng(9)
-    shapes = ((512, 256), (256,), (64, 16, 3, 3))
+    shapes = ((131, 301), (257,), (63, 17, 3, 3))
     weights = [Parameter(Tensor(draw.standard_normal(shape).astype(np.float32)), name=f"w{number}")
                for number, shape in enumerate(shapes)]  # fmt: skip
     optimizer = make(weights)

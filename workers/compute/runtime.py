@@ -10,10 +10,12 @@ from functools import cache
 import mindspore as ms
 
 from workers.compute.npu import Ascend, choose_npu
+from workers.compute.threads.pinning import pin_thread_pools
+from workers.protocol import THREAD_POOL
 
 
 @cache
-def choose_device(threads: int, *, is_npu: bool = False) -> Mapping[str, str]:
+def choose_device(threads: int, *, is_npu: bool = False, pins_threads: bool = True) -> Mapping[str, str]:
     """Set the device and the number of kernel threads; return what bits depend on besides the CPU.
 
     To be called before anything is built; it counts once in a process. ProgramError where there is no such device.
@@ -22,6 +24,8 @@ def choose_device(threads: int, *, is_npu: bool = False) -> Mapping[str, str]:
     if not is_npu:
         ms.set_device("CPU")
     ms.set_context(mode=ms.GRAPH_MODE)
+    if pins_threads and not is_npu:
+        return {THREAD_POOL: pin_thread_pools(threads)}
     ms.device_context.cpu.op_tuning.threads_num(threads)
     ms.runtime.dispatch_threads_num(threads)
     return found

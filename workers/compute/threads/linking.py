@@ -1,0 +1,77 @@
+"""Symbol rebinding in loaded shared libraries (64-bit ELF, glibc).
+
+A library calls an imported function through a slot of its global offset table. Writing another address into the slot
+has the effect of LD_PRELOAD for that library alone, needs no compiler, and works after a fork.
+"""
+
+import ctypes
+import itertools
+import mmap
+import os
+import struct
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+LIBC = ctypes.CDLL(None, use_errno=True)
+DT_PLTRELSZ, DT_STRTAB, DT_SYMTAB, DT_JMPREL = 2, 5, 6, 23
+RTLD_DI_LINKMAP = 2
+SYMBOL_BYTES = 24
+PROTECTIONS = {"r": mmap.PROT_READ, "w": mmap.PROT_WRITE, "x": mmap.PROT_EXEC}
+
+
+@dataclass(frozen=True, slots=True)
+class Region:
+    """One memory mapping of this process."""
+
+    addresses: range
+    protection: int
+    path: Path
+
+
+def list_regions() -> list[Region]:
+    """Return this process's mappings of files."""
+    regions = []
+    for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).split("\n"):
+        match line.split(maxsplit=5):
+            case [span, permissions, _, _, _, path] if path.startswith("/"):
+                begin, end = (int(address, 16) for address in span.split("-"))
+                protection = sum(PROTECTIONS.get(letter, 0) for letter in permissions)
+                regions.append(Region(range(begin, end), protection, Path(path)))
+            case _:
+                continue
+    return regions
+
+
+def open_loaded(path: Path) -> ctypes.CDLL:
+    """Return a handle of a library that is already loaded."""
+    return ctypes.CDLL(str(path), os.RTLD_NOLOAD)
+
+
+def find_slots(library: ctypes.CDLL, symbol: bytes) -> Iterator[int]:
+    """Yield the addresses of the slots through which a library calls the named function."""
+    link_map = ctypes.c_void_p()
+    LIBC.dlinfo(ctypes.c_void_p(library._handle), RTLD_DI_LINKMAP, ctypes.byref(link_map))
+    base, _, dynamic = struct.unpack("QQQ", ctypes.string_at(link_map, 24))
+    entries = (struct.unpack("qQ", ctypes.string_at(address, 16)) for address in itertools.count(dynamic, 16))
+    tags = dict(itertools.takewhile(lambda entry: entry[0], entries))
+    if DT_JMPREL not in tags:
+        return
+    for offset, info, _ in struct.iter_unpack("QQq", ctypes.string_at(tags[DT_JMPREL], tags[DT_PLTRELSZ])):
+        name = ctypes.c_uint32.from_address(tags[DT_SYMTAB] + (info >> 32) * SYMBOL_BYTES).value
+        if ctypes.string_at(tags[DT_STRTAB] + name) == symbol:
+            yield base + offset
+
+
+def write_slot(slot: int, function: ctypes.c_void_p, regions: Collection[Region]) -> None:
+    """Point a slot at a function. OSError if the operating system forbids it."""
+    protection = next(region.protection for region in regions if slot in region.addresses)
+    _protect_page(slot, protection | mmap.PROT_WRITE)
+    ctypes.c_void_p.from_address(slot).value = function.value
+    _protect_page(slot, protection)
+
+
+def _protect_page(address: int, protection: int) -> None:
+    page = ctypes.c_void_p(address - address % mmap.PAGESIZE)
+    if LIBC.mprotect(page, ctypes.c_size_t(mmap.PAGESIZE), protection):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
