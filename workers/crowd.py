@@ -9,6 +9,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 from statistics import fmean
@@ -28,21 +29,29 @@ Points = tuple[tuple[float, float], ...]
 Others = Sequence[Connection]
 
 
+@dataclass(frozen=True, slots=True)
+class Contention:
+    """How ranks that share cores slow each other down."""
+
+    mean_seconds: float
+    """Mean duration of a micro-batch without other ranks."""
+    slowdown: Points
+    """Pairs of ranks per core and slowdown factor."""
+
+
 def shard_of(step: Step) -> Callable[[], object]:
     """Return what computes a shard as a rank does."""
     page = ActivityPage(Path(f"phase-{os.getpid()}"))
     return lambda: step.release([*step.compute(0, (0, 1), page, lambda: None).sums.values()])
 
 
-def beside(others: Others, work: Work, run: Callable[[], object]) -> tuple[float, Points]:
-    """Return the seconds of a shard, and how many times as long it takes for some numbers of ranks a core.
+def measure_contention(others: Others, work: Work, run: Callable[[], object]) -> Contention | None:
+    """Time a micro-batch while other processes compute it too. None without `others`, or without memory for them.
 
-    All compute on so few cores that they fill these, and on neighbours, which may be one core in truth. There are no
-    such numbers without `others`, or without room for them.
+    All processes are pinned to a few neighbouring cores, which may be hardware threads of one physical core.
     """
-    run()
     if not others or psutil.virtual_memory().available < RANKS[-1] * psutil.Process().memory_info().rss:
-        return _mean(run, SECONDS), ()
+        return None
     found, cores = {ranks: list[float]() for ranks in RANKS}, _cores_for(work)
     try:
         for other in others:
@@ -50,13 +59,13 @@ def beside(others: Others, work: Work, run: Callable[[], object]) -> tuple[float
         for other in others:
             other.recv()
     except (EOFError, OSError):  # one has ended: there was no room for it after all
-        return _mean(run, SECONDS), ()
+        return None
     for _ in range(ROUNDS):  # in turns, since machines are faster at some times than at others
         for ranks, seconds in found.items():
             with _at_work(others[: ranks - 1], cores if ranks > 1 else os.sched_getaffinity(0)):
                 seconds.append(_mean(run, SECONDS / ROUNDS))
     alone = fmean(found[1])
-    return alone, tuple((ranks / len(cores), fmean(seconds) / alone) for ranks, seconds in found.items())
+    return Contention(alone, tuple((ranks / len(cores), fmean(seconds) / alone) for ranks, seconds in found.items()))
 
 
 def _mean(run: Callable[[], object], seconds: float) -> float:

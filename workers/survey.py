@@ -13,6 +13,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
@@ -24,18 +25,29 @@ from workers.compute.cutting import last_of, samples_like, survey_cells
 from workers.compute.model import Array, Model
 from workers.compute.step import Step
 from workers.costs import CellCost, Cost, Survey
-from workers.crowd import Others, beside, crowd, shard_of
+from workers.crowd import Contention, Others, crowd, measure_contention, shard_of
 from workers.errors import WorkerError
+from workers.interleaved_timing import time_interleaved
 from workers.local_spec import LocalFailed, checked, ranks_of, read_spec, work_of
 from workers.protocol import Layout, Work, decode
 from workers.rank.session import prepare
 from workers.survey_process import refuse_too_large
 
 RUNS = 7
-GIVES_WAY = 10
-"""The niceness of what measures beside ranks that train: lower, it would take minutes where these fill the cores."""
+TIMING_SECONDS = 3.0
+"""How long micro-batches are timed."""
 COPIED = 1 << 25
 """The bytes by whose copy the way from rank to rank is measured."""
+
+
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """The compiled program, either whole or as one tensor-parallel partition."""
+
+    step: Step
+    work: Work
+    batch: Sequence[Array]
+    activation_bytes: int
 
 
 def survey(work: Work, others: Others = ()) -> Survey:
@@ -47,28 +59,47 @@ def survey(work: Work, others: Others = ()) -> Survey:
     process, first = _memory(), msgspec.structs.replace(work, layout=Layout(), seat=0, pace_seconds=0.0)
     whole = prepare(first).step
     refuse_too_large(sum(item.nbytes for item in whole.model.weights))
-    found = _cost(whole, first, others)
+    variants = [_compile(whole, first)]
     # Where the program must see all gradients, a replica is one rank.
     parts = whole.row.most if whole.model.program.on_gradients is None else 1
-    part = None
     if parts > 1:
         first = msgspec.structs.replace(first, layout=Layout(tensor=parts))
-        part = _cost(prepare(first).step, first, others)
+        variants.append(_compile(prepare(first).step, first))
+    costs = _measure_costs(variants, others)
+    found, part = costs[0], costs[1] if parts > 1 else None
     machine, cores = int(psutil.virtual_memory().total), len(os.sched_getaffinity(0)) if others else 0
     halved = work.precision.gradients == "bf16", work.precision.activations == "fp16"
     return Survey(found, parts, part, process, _copied(), work.shards, cores, work.pace_seconds, machine, *halved)
 
 
-def _cost(step: Step, work: Work, others: Others) -> Cost:
-    model, sampling = step.model, step.sampling
-    arrays = step.feed.fetch(sampling.ids(0, 0), 0).arrays
-    first = _grown(lambda: model.gradient(arrays))
-    shard, slowness = beside(others, work, shard_of(step))
-    kept = _kept(model, arrays, first)
-    update = _seconds(step.apply)
-    state = sum(view.nbytes for view in model.views.values())
-    cells, loss = _cells(step, arrays, shard)
-    return Cost(cells, shard, update, state, kept, next(step.row.sums), loss, slowness)
+def _compile(step: Step, work: Work) -> Variant:
+    """Compile everything that will be timed, and measure the activation memory."""
+    batch = step.feed.fetch(step.sampling.ids(0, 0), 0).arrays
+    growth = _grown(lambda: step.model.gradient(batch))
+    shard_of(step)()
+    activation_bytes = _kept(step.model, batch, growth)
+    step.apply()
+    return Variant(step, work, batch, activation_bytes)
+
+
+def _measure_costs(variants: Sequence[Variant], others: Others) -> list[Cost]:
+    """Time the variants together: the choice of a layout depends on the ratio of their times."""
+    runs = [shard_of(variant.step) for variant in variants]
+    contention = [measure_contention(others, variant.work, run) for variant, run in zip(variants, runs, strict=True)]
+    if contention[0] is None:
+        shards = time_interleaved(runs, TIMING_SECONDS)
+    else:  # The machine is otherwise idle, so the mean predicts a step better than the minimum.
+        ratios = time_interleaved(runs, TIMING_SECONDS) if len(runs) > 1 else [1.0]
+        shards = [contention[0].mean_seconds * ratio / ratios[0] for ratio in ratios]
+    updates = time_interleaved([variant.step.apply for variant in variants], 0.0)
+    return [_build_cost(*each) for each in zip(variants, shards, updates, contention, strict=True)]
+
+
+def _build_cost(variant: Variant, shard: float, update: float, contention: Contention | None) -> Cost:
+    step, slowdown = variant.step, () if contention is None else contention.slowdown
+    state = sum(view.nbytes for view in step.model.views.values())
+    cells, loss = _cells(step, variant.batch, shard)
+    return Cost(cells, shard, update, state, variant.activation_bytes, next(step.row.sums), loss, slowdown)
 
 
 def _kept(model: Model, arrays: Sequence[Array], first: int) -> int:
@@ -133,9 +164,11 @@ def _of_folder(folder: Path, changes: Sequence[str], scratch: str) -> Work:
     return work_of(spec, (folder if folder.is_dir() else folder.parent).resolve(), 0, scratch)
 
 
-def _given_way() -> Work:
-    """Return the work of a job whose ranks train meanwhile: they come first, in CPU time and in memory."""
-    os.nice(GIVES_WAY)
+def _read_job_work() -> Work:
+    """Read the work of a running job, and make this process the first choice of the out-of-memory killer.
+
+    Its CPU priority stays that of the ranks: at a lower one it would mostly time its wait for a core.
+    """
     Path("/proc/self/oom_score_adj").write_text("1000")
     return decode(Work, sys.stdin.buffer.read())
 
@@ -151,7 +184,7 @@ def main() -> int:
     os.dup2(2, 1)  # what the program prints is no part of the answer
     with tempfile.TemporaryDirectory(prefix="muster-survey-") as scratch:
         try:
-            work = _given_way() if asked.of_work else _of_folder(asked.folder, asked.set, scratch)
+            work = _read_job_work() if asked.of_work else _of_folder(asked.folder, asked.set, scratch)
             os.chdir(scratch)  # MindSpore leaves files where it fails
             with nullcontext(()) if asked.of_work else crowd() as others:
                 answer.write(msgspec.json.encode(survey(work, others)))

@@ -26,7 +26,7 @@ def measure(python: str, words: Sequence[str], environment: Mapping[str, str], w
     """Return what the cells of a program take, or why they could not be measured. `work`: what the process reads."""
     command = [python, "-P", "-m", "workers.survey", *words]  # -P: the folder where one is may have a workers.py
     ended = subprocess.run(command, input=work, env=dict(environment), capture_output=True, check=False)
-    if ended.returncode == -signal.SIGKILL:  # by the kernel, of all processes first (`_given_way` there)
+    if ended.returncode == -signal.SIGKILL:  # by the kernel, of all processes first (`_read_job_work` there)
         return TOO_LARGE
     if ended.returncode:
         return (ended.stdout or ended.stderr[-MAX_TOLD:]).decode(errors="replace").strip() or "it was ended"

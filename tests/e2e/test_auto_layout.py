@@ -17,10 +17,18 @@ def test_ranks_stop_sharing_cells_where_that_makes_them_slow(muster: Muster) -> 
     long = {"epochs": None, "steps": 5000}
     job = muster.submit(SPREAD, **long, ranks={"initial": 2}, layout={"choice": "auto", "tensor": 2}, pace_ms=5)
     wait_step(muster, job, 1)
-    eventually(lambda: lived(muster, job)[-1]["layout"]["tensor"] == 1, 120)
-    told = [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "LAYOUT"]
-    assert "measures what the network's cells take" in told[0]
-    assert "by what its cells take" in told[1]
+
+    def read_events():
+        return [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "LAYOUT"]
+
+    def has_changed():
+        assert not [text for text in read_events() if "stay with tensor=2" in text or "it keeps" in text]
+        return lived(muster, job)[-1]["layout"]["tensor"] == 1
+
+    eventually(has_changed, 120)
+    events = read_events()
+    assert "measures what the network's cells take" in events[0]
+    assert "by what its cells take" in events[1]
     fastest = muster.client.rows(job, "layouts")[0]
     assert (fastest["tensor"], fastest["copies"]) == (1, 2)
     muster.client.cancel(job)

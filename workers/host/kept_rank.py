@@ -87,6 +87,7 @@ class KeptRank:
                 # The rank has ended, but a child that it forked may keep its end of the channel open.
                 with contextlib.suppress(OSError):
                     self.process.channel.shutdown(socket.SHUT_RDWR)
+            self.process.expire_low_priority()
             self._take_lines()
             before = self.stuck, self.usage
             self.stuck, self.usage = watcher.look(self.report), meter.look()

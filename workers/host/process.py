@@ -24,7 +24,9 @@ from workers.host.output import Output
 from workers.reports import Exit
 
 NEWCOMER_NICENESS = 10
-"""The niceness of a newcomer until it is ready."""
+"""The niceness of a joining rank while it starts."""
+LOW_PRIORITY_SECONDS = 5.0
+"""The longest it keeps that niceness. On a busy node it gets a tenth of a normal share, and would time out."""
 
 
 def mark_of(job: str, host: int) -> str:
@@ -53,6 +55,15 @@ class RankProcess:
     output: Output
     kills: int = 0
     """How many processes the kernel had killed for want of memory before this one began."""
+    low_priority_until: float | None = None
+    """Monotonic time at which its low priority expires; None if it has the host's priority."""
+
+    def expire_low_priority(self) -> None:
+        """Give all threads and child processes of the rank the host's priority, once that is due."""
+        if self.low_priority_until is not None and time.monotonic() >= self.low_priority_until:
+            self.low_priority_until = None
+            with contextlib.suppress(PermissionError, ProcessLookupError):
+                os.setpriority(os.PRIO_PGRP, self.pid, os.getpriority(os.PRIO_PROCESS, 0))
 
     def wait(self, limit: timedelta | None = None) -> Exit | None:
         """Wait for the process's end, and return how it ended; None if it still runs after `limit`."""
@@ -122,7 +133,8 @@ def spawn(
         forked = fork(asked, (theirs.fileno(), output.fileno()), env, servers)
         undone.pop_all()
     (folder / GROUP_FILE).write_text(str(forked.pid))
-    return RankProcess(mark, forked, mine, folder, Output(written), kills)
+    low_priority_until = time.monotonic() + LOW_PRIORITY_SECONDS if niceness else None
+    return RankProcess(mark, forked, mine, folder, Output(written), kills, low_priority_until)
 
 
 def may_hurry() -> bool:

@@ -1,6 +1,6 @@
 """What do the cells of a host's program take, and how fast is the way to another node? Measured while the rank trains.
 
-The cells are measured by another process, which gives way to ranks (workers/survey.py). What is found stays in the
+The cells are measured by another process (workers/survey.py). What is found stays in the
 job's storage, so that a job measures once. This file must not load MindSpore, or choose a layout.
 """
 

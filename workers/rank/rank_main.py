@@ -50,11 +50,9 @@ class Stopwatch:
 
 
 def take_full_share() -> None:
-    """Give every thread the host's priority. Only a rank that may do so was started at a lower one."""
-    usual = os.getpriority(os.PRIO_PROCESS, os.getppid())
-    for thread in Path("/proc/self/task").iterdir():
-        with contextlib.suppress(PermissionError, ProcessLookupError):
-            os.setpriority(os.PRIO_PROCESS, int(thread.name), usual)
+    """Give all threads and child processes, such as dataset workers, the host's priority."""
+    with contextlib.suppress(PermissionError, ProcessLookupError):  # Such a rank was not started at a lower one.
+        os.setpriority(os.PRIO_PGRP, os.getpid(), os.getpriority(os.PRIO_PROCESS, os.getppid()))
 
 
 class Tolerant(io.TextIOWrapper):
