@@ -13,36 +13,41 @@ from typing import Any
 import yaml
 
 from service.planning.accelerators import Cluster
-from service.planning.configs import FIELDS, language_of, transformer
+from service.planning.configs import ParsedModel, parse_config
 from service.planning.devices import Device, devices
 from service.planning.plan import REACHED, SAFE, SEARCHES, Plan, plans
 from service.planning.spread import RECOMPUTE
 from service.planning.transformer import Transformer
 from workers.jobfolder import yaml_text
-from workers.jobfolder.jobfile import with_field
-from workers.jobfolder.names import did_you_mean
+from workers.jobfolder.jobfile import decoded, with_field
 
 Json = dict[str, Any]
 GBIT = 1e9 / 8
 FILES = (".json", ".yaml", ".yml")
 
 
-def model_of(config: Path, changes: Sequence[str], length: int, flash: bool) -> Transformer:
-    """Read a transformer's `config.json`, or that of a folder. `length`: tokens of a sample; 0: as many as it takes."""
+def read_model(config: Path, changes: Sequence[str], length: int, *, approximate: bool) -> ParsedModel:
+    """Read a `config.json`, or the one in a folder. `length` is the sequence length (0: the model's maximum)."""
     config = config / "config.json" if config.is_dir() else config
     try:
-        told = json.loads(config.read_text(encoding="utf-8"))
+        fields = json.loads(decoded(config.read_bytes()))
+    except json.JSONDecodeError as error:
+        raise ValueError(f"{config} is not valid JSON: {error}") from error
     except ValueError as error:
-        raise ValueError(f"{config} is no JSON: {error}") from error
-    if not isinstance(told, dict):
+        raise ValueError(f"{config} {error}") from error
+    if not isinstance(fields, dict):
         raise ValueError(f"{config} holds no fields; with --device it must be a transformer's config.json")
-    for name in (change.partition("=")[0] for change in changes):
-        if name not in FIELDS:
-            there = sorted(FIELDS.intersection(told))
-            raise ValueError(f"--set {name}: no such field is planned with; {did_you_mean(name, FIELDS)}the config has "
-                             f"{', '.join(there)}")  # fmt: skip
-    told = reduce(with_field, changes, dict(language_of(told)))
-    return replace(transformer(told, length), flash=flash)
+    return parse_config(fields, reduce(with_field, changes, Json()), length, approximate=approximate)
+
+
+def describe_model(parsed: ParsedModel) -> str:
+    """Return the model's size, and the limits of that count."""
+    lines = [f"{parsed.model.weights:,} weights, samples of {parsed.model.length:,} tokens"]
+    if parsed.untested:
+        lines.append(f"Approximation: {parsed.untested}. Size, memory and step time may be far off.")
+    if parsed.is_multimodal:
+        lines.append("Language model only: vision and audio encoders are not counted.")
+    return "\n".join(lines)
 
 
 def cluster_of(device: str, network: float, memory: int) -> Cluster:

@@ -4,13 +4,14 @@ import os
 import re
 import sys
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
 import typer
 
-from api.cli.on_devices import cluster_of, model_of, on_devices, room_of
+from api.cli.on_devices import cluster_of, describe_model, on_devices, read_model, room_of
 from api.cli.plan_table import show_plan
 from api.cli.shell import AsJson, command, connect
 from service.control import meant
@@ -24,7 +25,7 @@ from workers.survey_process import measure
 
 Json = dict[str, Any]
 JOB = re.compile(r"[a-z0-9]{10}")
-ON_DEVICES = "batch", "network", "length", "flash", "recompute", "search"
+ON_DEVICES = "batch", "network", "length", "flash", "recompute", "search", "approximate"
 HERE = "cores", "speeds"
 """Parameters that go with --device; those of programs that are measured here."""
 
@@ -57,6 +58,9 @@ def plan(
         str, typer.Option(help=f"with --device: only {', '.join(RECOMPUTE)} (default: the best)")
     ] = "",
     search: Annotated[str, typer.Option(help=f"with --device: {', '.join(SEARCHES)}")] = "dynamic",
+    approximate: Annotated[
+        bool, typer.Option("--approximate", help="with --device: plan an untested model as a dense GPT or Llama")
+    ] = False,
     cores: Annotated[int, typer.Option(min=0, help="that the ranks share; default: this machine's")] = 0,
     speeds: Annotated[
         str, typer.Option(help="how fast each rank is beside the others, copy by copy, as 2-2-1-1; default: all alike")
@@ -67,9 +71,11 @@ def plan(
     limit, told = _read(meant.limit, "--memory", memory), ""
     if device:
         _refuse(context, HERE, "with --device")
-        known, cluster = model_of(model, changes or (), length, flash), cluster_of(device, network, limit)
-        found, limit = on_devices(known, cluster, ranks, batch, search, recompute), room_of(cluster)
-        told = f"{known.weights:,} weights, samples of {known.length:,} tokens"
+        parsed = read_model(model, changes or (), length, approximate=approximate)
+        cluster = cluster_of(device, network, limit)
+        layouts = on_devices(replace(parsed.model, flash=flash), cluster, ranks, batch, search, recompute)
+        labels = {"approximate": bool(parsed.untested), "language_model_only": parsed.is_multimodal}
+        found, limit, told = [layout | labels for layout in layouts], room_of(cluster), describe_model(parsed)
     elif not model.exists() and JOB.fullmatch(str(model)):
         _refuse(context, (*ON_DEVICES, *HERE, "changes"), "for a job, which is planned as it was measured")
         found = [dict(each) for each in connect().rows(str(model), "layouts", ranks=ranks, memory=memory)]

@@ -1,87 +1,228 @@
-"""Which transformer does a `config.json` tell of, as model hubs have it?
+"""Conversion of a Hugging Face `config.json` to the planner's model.
 
-Pure. Families name the same fields in other words. It must not guess: what is missing, or makes another kind of model,
-is refused by its name.
+Only the tested families of families.py are accepted, unless the caller allows an approximation.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from service.planning.families import (
+    FAMILIES,
+    HEAD_DIM,
+    INNER,
+    KV_HEADS,
+    MODEL_TYPES,
+    TIED,
+    VISION_LANGUAGE,
+    Bias,
+    Family,
+)
 from service.planning.transformer import Transformer
+from workers.jobfolder.names import did_you_mean
 
 Config = Mapping[str, Any]
-KNOWN: Final = {
-    "layers": ("num_hidden_layers", "n_layer", "num_layers", "n_layers"),
-    "hidden": ("hidden_size", "n_embd", "n_embed", "d_model", "dim"),
-    "heads": ("num_attention_heads", "n_head", "n_heads"),
-    "words": ("vocab_size", "padded_vocab_size"),
+Aliases = Mapping[str, tuple[str, ...]]
+POSITIONS: Final = "max_position_embeddings"
+COMMON_ALIASES: Final[Aliases] = {
+    names[0]: names
+    for names in (
+        ("num_hidden_layers", "n_layer", "num_layers", "n_layers"),
+        ("hidden_size", "n_embd", "n_embed", "d_model", "dim"),
+        ("num_attention_heads", "n_head", "n_heads"),
+        ("vocab_size", "padded_vocab_size"),
+        (INNER, "n_inner", "ffn_dim", "ffn_hidden_size", "hidden_dim"),
+        (KV_HEADS, "num_kv_heads", "multi_query_group_num"),
+        (HEAD_DIM, "kv_channels"),
+        (POSITIONS, "n_positions", "n_ctx", "seq_length", "max_seq_len"),
+        *(
+            (name,)
+            for name in (TIED, "rms_norm_eps", "rmsnorm", "hidden_act", "multi_query", "new_decoder_architecture")
+        ),
+    )
 }
-OPTIONAL: Final = {
-    "inner": ("intermediate_size", "n_inner", "ffn_dim", "ffn_hidden_size", "hidden_dim"),
-    "groups": ("num_key_value_heads", "num_kv_heads", "multi_query_group_num"),
-    "head": ("head_dim", "kv_channels"),
-}
-LENGTH: Final = "max_position_embeddings", "n_positions", "n_ctx", "seq_length", "max_seq_len"
-OTHERS: Final = {
-    "is_encoder_decoder": "an encoder beside the decoder",
-    **dict.fromkeys(("num_local_experts", "num_experts", "n_routed_experts"), "experts"),
-}
-"""Fields of models that cannot be planned, and what these have."""
-USUAL: Final[Mapping[str, Config]] = {
-    "gemma3_text": {
-        "vocab_size": 262208, "num_attention_heads": 8, "num_key_value_heads": 4, "head_dim": 256,
-        "max_position_embeddings": 131072, "rms_norm_eps": 1e-6,
-    },
-    "llama": {
-        "vocab_size": 32000, "hidden_size": 4096, "intermediate_size": 11008, "num_hidden_layers": 32,
-        "num_attention_heads": 32, "max_position_embeddings": 2048, "rms_norm_eps": 1e-6, "tie_word_embeddings": False,
-    },
-}  # fmt: skip
-"""What a language model within another model's config may leave out, as transformers 5.27 fills it in."""
+"""The fields that an approximation reads, with the names they commonly have."""
+UNTESTED_OPTIONS: Final = "add_cross_attention", "per_layer_config"
+LAYER_TYPES: Final = "full_attention", "sliding_attention"
+LANGUAGE_HEADS: Final = "ForCausalLM", "LMHeadModel", "ForConditionalGeneration"
 
 
-FIELDS: Final = frozenset(
-    ("rms_norm_eps", "rmsnorm", "hidden_act", "tie_word_embeddings", "multi_query", "new_decoder_architecture", *LENGTH)
-).union(OTHERS, *KNOWN.values(), *OPTIONAL.values())
-"""All that is read of a config."""
+@dataclass(frozen=True, slots=True)
+class ParsedModel:
+    """A model, and the limits of its parameter count."""
+
+    model: Transformer
+    untested: str
+    """Why the count is an approximation; empty if it is exact."""
+    is_multimodal: bool
+    """If so, only the language model is counted."""
 
 
-def transformer(config: Config, length: int = 0) -> Transformer:
-    """Return the model. `length`: tokens of a sample; 0: all that it takes. ValueError for another kind of model."""
-    for name, part in OTHERS.items():
-        if config.get(name):
-            raise ValueError(f"the model's config has {name}; so far only models without {part} can be planned")
-    found: dict[str, Any] = {field: _number(config, names) for field, names in KNOWN.items()}
-    found |= {field: _number(config, names) for field, names in OPTIONAL.items() if _first(config, names) is not None}
-    if config.get("multi_query") and not config.get("new_decoder_architecture"):
-        found["groups"] = 1  # Falcon's config may name another number, which is not used
-    if "head" not in found and found["hidden"] % found["heads"]:
-        raise ValueError(f"{found['heads']} heads cannot share the model's width {found['hidden']} evenly")
+def parse_config(
+    config: Config, overrides: Config | None = None, length: int = 0, *, approximate: bool = False
+) -> ParsedModel:
+    """Return the model that a config describes. ValueError if it is invalid, or untested without `approximate`.
+
+    `overrides` replace fields of the language model. `length` is the sequence length (0: the model's maximum).
+    """
+    overrides = dict(overrides or {})
+    config = {**config, "model_type": overrides.pop("model_type", config.get("model_type"))}
+    text = _extract_language_model(config)
+    family = FAMILIES.get(str(text.get("model_type")))
+    fields = _read_fields(text, overrides, family)
+    _reject_unsupported(config["model_type"], {**config, **text})
+    untested = _find_untested(config, text)
+    if untested and not approximate:
+        raise ValueError(
+            f"{untested}. Pass --approximate to plan it as a dense GPT or Llama model. "
+            f"Tested model types: {', '.join(MODEL_TYPES)}"
+        )
+    model = _build_approximate(fields, length) if family is None else _build_exact(fields, length, family)
+    is_multimodal = str(config["model_type"]) in VISION_LANGUAGE or bool({"text_config", "vision_config"} & set(config))
+    return ParsedModel(model, untested, is_multimodal)
+
+
+def _extract_language_model(config: Config) -> Config:
+    """Return the language model's fields. The output head, and so its tying, belongs to the top-level model."""
+    wrapper, text = VISION_LANGUAGE.get(str(config["model_type"])), config.get("text_config")
+    if text is not None and not isinstance(text, Mapping):
+        raise ValueError(f"text_config is {text!r}; it must be a JSON object")
+    if wrapper is None:
+        if text is None or config["model_type"] in MODEL_TYPES:
+            return config
+        return {**text, TIED: config[TIED]} if TIED in config else text
+    if text is None:  # Qwen2.5-VL was released with the language model's fields at the top level.
+        text = {**config, "model_type": wrapper.text_type} if config["model_type"] == "qwen2_5_vl" else {}
+    text = {"model_type": wrapper.text_type, **text}
+    family = FAMILIES.get(str(text["model_type"]))
+    inherited = wrapper.inherits_tying and text.get(TIED, family is not None and family.options[TIED])
+    return {**text, TIED: config.get(TIED, wrapper.tied) or inherited}
+
+
+def _read_fields(text: Config, overrides: Config, family: Family | None) -> Config:
+    """Return the fields that the family reads, under their standard names, with defaults and overrides applied."""
+    aliases = COMMON_ALIASES
+    if family is not None:
+        aliases = {name: family.aliases.get(name, (name,)) for name in family.defaults}
+    standard = {alias: name for name, names in aliases.items() for alias in (name, *names)}
+    _check_overrides(overrides, standard, text)
+    fields: dict[str, Any] = {} if family is None else family.defaults
+    for name, names in aliases.items():
+        if values := [text[alias] for alias in names if alias in text]:
+            fields[name] = next((value for value in values if value is not None), None)
+    return fields | {standard[name]: value for name, value in overrides.items()}
+
+
+def _check_overrides(overrides: Config, known: Collection[str], text: Config) -> None:
+    for name in overrides:
+        if name not in known:
+            present = ", ".join(sorted(set(known).intersection(text))) or "only defaults"
+            raise ValueError(
+                f"--set {name}: the planner does not use this field for this model; "
+                f"{did_you_mean(name, known)}the config has {present}"
+            )
+
+
+def _reject_unsupported(model_type: object, config: Config) -> None:
+    """Raise ValueError for architectures that a dense decoder does not even approximate."""
+    subject = f"the {model_type} config" if model_type else "the config"
+    for name, value in config.items():
+        if isinstance(value, Mapping):
+            _reject_unsupported(model_type, value)
+        elif value and "expert" in name:
+            raise ValueError(f"{subject} has {name}={value}; the planner does not support mixture-of-experts models")
+        elif value and name == "is_encoder_decoder":
+            raise ValueError(f"{subject} has {name}={value}; the planner supports only decoder-only models")
+
+
+def _find_untested(config: Config, text: Config) -> str:
+    """Return what makes the parameter count untested, or an empty string."""
+    if config["model_type"] is None:
+        return "the config has no model_type (set one with --set model_type=NAME)"
+    found = [f"model_type {config['model_type']!r}"] if config["model_type"] not in MODEL_TYPES else []
+    if str(text.get("model_type")) not in FAMILIES:
+        found.append(f"text_config.model_type {text.get('model_type')!r}")
+    found += [f"a model with {name}" for name in UNTESTED_OPTIONS if text.get(name)]
+    found += [f"layer_types {kind!r}" for kind in _get_names(text, "layer_types") if kind not in LAYER_TYPES]
+    found += [
+        f"architectures {name!r}" for name in _get_names(config, "architectures") if not name.endswith(LANGUAGE_HEADS)
+    ]
+    return f"the parameter count of {found[0]} is not tested" if found else ""
+
+
+def _build_shape(fields: Config, length: int, *, gated: bool) -> Transformer:
+    """Return the model with its matrices; biases and norms are those of GPT-2 or Llama."""
+    layers, hidden, heads, vocabulary = (
+        _get_size(fields, name) for name in ("num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size")
+    )
+    inner, kv_heads, head_dim = (
+        0 if fields.get(name) is None else _get_size(fields, name) for name in (INNER, KV_HEADS, HEAD_DIM)
+    )
+    if not head_dim and hidden % heads:
+        raise ValueError(f"hidden_size {hidden} is not divisible by num_attention_heads {heads}")
+    if fields.get("multi_query") is not None and not _get_flag(fields, "new_decoder_architecture"):
+        kv_heads = 1 if _get_flag(fields, "multi_query") else heads  # The original Falcon ignores num_kv_heads.
+    length = length or _get_size(fields, POSITIONS, "--length 2048")
     return Transformer(
-        **found,
-        length=length or _number(config, LENGTH, "--length 2048"),
-        gated="rms_norm_eps" in config or bool(config.get("rmsnorm")) or config.get("hidden_act") in ("silu", "swish"),
-        tied=bool(config.get("tie_word_embeddings", True)),
-        flash=False,
+        layers, hidden, heads, vocabulary, length, inner, kv_heads, head_dim, gated, _get_flag(fields, TIED)
     )
 
 
-def language_of(config: Config) -> Config:
-    """Return the fields of the language model, which those that also see images have in a part of their own."""
-    part = config.get("text_config")
-    told = part if isinstance(part, Mapping) else config
-    return {**USUAL.get(told.get("model_type", ""), {}), **told}
+def _build_approximate(fields: Config, length: int) -> Transformer:
+    gated = "rms_norm_eps" in fields or bool(fields.get("rmsnorm")) or fields.get("hidden_act") in ("silu", "swish")
+    return _build_shape({TIED: True, **fields}, length, gated=gated)
 
 
-def _first(config: Config, names: tuple[str, ...]) -> Any:
-    return next((config[name] for name in names if config.get(name) is not None), None)
+def _build_exact(fields: Config, length: int, family: Family) -> Transformer:
+    if family.options.get(INNER) is not None:
+        _get_size(fields, INNER)  # Null means four times the hidden size only where it is the default.
+    model = _build_shape(fields, length, gated=family.gated)
+    norm = model.hidden * (1 if family.gated else 2)
+    layer_norms = _count_norms(fields, family) * norm + 2 * model.head * family.qk_norm
+    positions = _get_size(fields, POSITIONS) if family.learned_positions else 0
+    return replace(
+        model,
+        layer_vectors=layer_norms + _count_biases(fields, family, model),
+        outer_parameters=(1 + family.embedding_norm) * norm + positions * model.hidden,
+    )
 
 
-def _number(config: Config, names: tuple[str, ...], remedy: str = "") -> int:
-    value = _first(config, names)
-    if not isinstance(value, int) or value < 1:
-        remedy = remedy or f"--set {names[0]}=NUMBER"
-        raise ValueError(
-            f"the model's config has no {names[0]} above 0, as that of a language model has; say it: {remedy}"
-        )
+def _count_norms(fields: Config, family: Family) -> int:
+    """Return the number of norms in a layer. Falcon's parallel attention and MLP can share one."""
+    if not _get_flag(fields, "parallel_attn"):
+        return family.norms_per_layer
+    if fields["num_ln_in_parallel_attn"] is None:
+        return 2 if _get_flag(fields, "new_decoder_architecture") else 1
+    return 2 if _get_size(fields, "num_ln_in_parallel_attn") == 2 else 1
+
+
+def _count_biases(fields: Config, family: Family, model: Transformer) -> int:
+    """Return the number of bias parameters in a layer's projections."""
+    sizes: list[tuple[Bias, int]] = [
+        (family.qkv_bias, model.head * (model.heads + 2 * model.groups)),
+        (family.output_bias, model.hidden),
+        (family.mlp_bias, (2 if model.gated else 1) * model.inner + model.hidden),
+    ]
+    return sum(size for bias, size in sizes if (_get_flag(fields, bias) if isinstance(bias, str) else bias))
+
+
+def _get_size(fields: Config, name: str, remedy: str = "") -> int:
+    value = fields.get(name)
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)
+    if isinstance(value, bool) or not isinstance(value, int) or value < 1:
+        shown = "missing" if value is None else repr(value)
+        raise ValueError(f"{name} is {shown}; it must be a positive integer: {remedy or f'--set {name}=NUMBER'}")
     return value
+
+
+def _get_flag(fields: Config, name: str) -> bool:
+    value = fields.get(name)
+    if value not in (True, False, None):
+        raise ValueError(f"{name} is {value!r}; it must be true or false, without quotes")
+    return bool(value)
+
+
+def _get_names(config: Config, name: str) -> list[str]:
+    value = config.get(name) or []
+    return [str(item) for item in value] if isinstance(value, list) else [str(value)]

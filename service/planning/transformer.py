@@ -29,6 +29,10 @@ class Transformer:
     """Whether the table of words also makes the logits."""
     flash: bool = False
     """Whether attention is one kernel, which keeps no scores but computes them again for the gradients."""
+    layer_vectors: int | None = None
+    """Bias and norm parameters per layer. None: as in Llama if `gated`, otherwise as in GPT-2."""
+    outer_parameters: int | None = None
+    """Norm and position-embedding parameters outside the layers. None: likewise."""
 
     def __post_init__(self) -> None:
         """Fill in what is usual."""
@@ -45,6 +49,8 @@ class Transformer:
     @property
     def of_layer(self) -> int:
         """All weights of a layer."""
+        if self.layer_vectors is not None:
+            return self.products + self.layer_vectors
         if self.gated:
             return self.products + 2 * self.hidden
         return self.products + 6 * self.hidden + self.head * (self.heads + 2 * self.groups) + self.inner
@@ -58,4 +64,5 @@ class Transformer:
     def weights(self) -> int:
         """All weights of the model."""
         norm, positions = (1, 0) if self.gated else (2, self.length)
-        return self.layers * self.of_layer + self.table * (1 if self.tied else 2) + (norm + positions) * self.hidden
+        outer = (norm + positions) * self.hidden if self.outer_parameters is None else self.outer_parameters
+        return self.layers * self.of_layer + self.table * (1 if self.tied else 2) + outer

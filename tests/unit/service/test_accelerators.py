@@ -12,17 +12,17 @@ from api.cli.__main__ import app
 from benchmarks.papers import peaks, recomputed, rows, steps
 from benchmarks.planner import GPT3, errors, on_a100, read
 from service.planning.accelerators import step_seconds
-from service.planning.configs import transformer
+from service.planning.configs import parse_config
 from service.planning.devices import devices
 from service.planning.plan import REACHED, SAFE, plans, stages_of
 from service.planning.spread import STATE, Cut, Spread, held, memory, needs
 from service.planning.transformer import Transformer
 
-CONFIG = {"n_layer": 96, "n_embd": 12288, "n_head": 96, "vocab_size": 51200, "n_positions": 2048}
-GPT2 = {"n_layer": 12, "n_embd": 768, "n_head": 12, "vocab_size": 50257, "n_positions": 1024, "n_ctx": 1024}
+CONFIG = {"model_type": "gpt2", "n_layer": 96, "n_embd": 12288, "n_head": 96, "vocab_size": 51200, "n_positions": 2048}
+GPT2 = {"model_type": "gpt2", "n_layer": 12, "n_embd": 768, "n_head": 12, "vocab_size": 50257, "n_positions": 1024}
 LLAMA = {
     "hidden_act": "silu", "hidden_size": 4096, "num_hidden_layers": 32, "num_attention_heads": 32, "rms_norm_eps": 1e-5,
-    "tie_word_embeddings": False,
+    "tie_word_embeddings": False, "model_type": "llama",
 }  # fmt: skip
 LLAMA2 = LLAMA | {"intermediate_size": 11008, "max_position_embeddings": 4096, "vocab_size": 32000}
 LLAMA3 = LLAMA | {
@@ -36,12 +36,12 @@ GIB = 1 << 30
     ("config", "published"), [(GPT2, 124_439_808), (LLAMA2, 6_738_415_616), (LLAMA3, 8_030_261_248)]
 )
 def test_weights_are_counted_as_published(config: dict[str, object], published: int) -> None:
-    assert transformer(config).weights == published
+    assert parse_config(config).model.weights == published
 
 
 def test_gpt3_has_700_gigabytes_of_weights_in_single_precision_and_350_in_half() -> None:
     """175 billion parameters: Brown et al., Language Models are Few-Shot Learners, arXiv 2005.14165, table 2.1."""
-    model = transformer(CONFIG | {"vocab_size": 50257})
+    model = parse_config(CONFIG | {"vocab_size": 50257}).model
     half = needs(model, Spread(1, 1, 1, 1, 1), Cut.even(model, 1, "none")).weights
     assert (4 * model.weights / 1e9, half / 1e9) == (pytest.approx(700, rel=0.005), pytest.approx(350, rel=0.005))
 
@@ -121,7 +121,7 @@ def test_the_command_reads_what_model_hubs_have(tmp_path: Path) -> None:
     [
         (CONFIG, "A1", "--device is 'A1'; known are A100, H100, H200"),
         ([], "A100", "holds no fields"),
-        ({"hidden_size": 8}, "A100", "no num_hidden_layers above 0"),
+        ({"hidden_size": 8}, "A100 --approximate", "num_hidden_layers is missing"),
         (LLAMA3 | {"num_local_experts": 8}, "A100", "has num_local_experts"),
         (CONFIG, "A100 --search random", "--search is 'random'; known are dynamic, exhaustive, greedy, genetic"),
         (CONFIG, "A100 --recompute some", "--recompute is 'some'; known are none, selective, full"),

@@ -1,62 +1,110 @@
-"""Are the configs of model hubs read, whatever their families call things?
+"""Parameter counts of Hugging Face configs, compared with those of transformers (see parameter_counts.py)."""
 
-The numbers of weights are those of the models that transformers 5.27.1 builds from the same fields. It has no class for
-ChatGLM3-6B, whose matrices, biases and norms were added up.
-"""
-
-from typing import Any
+import json
 
 import pytest
+from typer.testing import CliRunner
 
-from service.planning.configs import language_of, transformer
+from api.cli.__main__ import app
+from service.planning.configs import parse_config
+from service.planning.families import MODEL_TYPES
+from tests.unit.service.parameter_counts import FIXTURE
 
-GPT2 = {"n_layer": 12, "n_embd": 768, "n_head": 12, "vocab_size": 50257, "n_positions": 1024, "n_ctx": 1024}
-MISTRAL = {
-    "hidden_act": "silu", "hidden_size": 4096, "intermediate_size": 14336, "max_position_embeddings": 32768,
-    "num_attention_heads": 32, "num_hidden_layers": 32, "num_key_value_heads": 8, "rms_norm_eps": 1e-5,
-    "tie_word_embeddings": False, "vocab_size": 32000,
-}  # fmt: skip
-BLOOM = {"n_embed": 1024, "n_layer": 24, "num_attention_heads": 16, "vocab_size": 250880, "seq_length": 2048}
-FALCON = {
-    "hidden_size": 4544, "multi_query": True, "new_decoder_architecture": False, "num_attention_heads": 71,
-    "num_kv_heads": 71, "num_hidden_layers": 32, "vocab_size": 65024,
-}  # fmt: skip
+REFERENCES = [json.loads(line) for line in FIXTURE.read_text().splitlines()]
+LLAMA = {"model_type": "llama"}
 CHATGLM = {
-    "ffn_hidden_size": 13696, "hidden_size": 4096, "kv_channels": 128, "multi_query_attention": True,
-    "multi_query_group_num": 2, "num_attention_heads": 32, "num_layers": 28, "padded_vocab_size": 65024,
-    "rmsnorm": True, "seq_length": 8192, "tie_word_embeddings": False,
-}  # fmt: skip
-GEMMA = {
-    "model_type": "gemma3",
-    "text_config": {
-        "hidden_size": 2560, "intermediate_size": 10240, "model_type": "gemma3_text", "num_hidden_layers": 34,
-    },
-    "vision_config": {"hidden_size": 1152, "num_hidden_layers": 27},
-}  # fmt: skip
+    "model_type": "chatglm",
+    "ffn_hidden_size": 13696,
+    "hidden_size": 4096,
+    "kv_channels": 128,
+    "multi_query_group_num": 2,
+    "num_attention_heads": 32,
+    "num_layers": 28,
+    "padded_vocab_size": 65024,
+    "rmsnorm": True,
+    "seq_length": 8192,
+    "tie_word_embeddings": False,
+}
+QWEN3_VL_8B = {
+    "model_type": "qwen3_vl",
+    "text_config": {"intermediate_size": 12288, "num_hidden_layers": 36, "num_key_value_heads": 8},
+    "tie_word_embeddings": False,
+}
+
+
+@pytest.mark.parametrize("model_type", MODEL_TYPES)
+def test_every_accepted_family_matches_transformers_exactly(model_type):
+    references = [item for item in REFERENCES if item["config"]["model_type"] == model_type]
+    assert len(references) >= 7, "regenerate the reference counts"
+    for item in references:
+        assert parse_config(item["config"], length=19).model.weights == item["parameters"], item
+        if item["length"]:
+            assert parse_config(item["config"]).model.length == item["length"], item
 
 
 @pytest.mark.parametrize(
-    ("config", "weights"),
+    ("config", "cause"),
     [
-        (GPT2, 124_439_808), (MISTRAL, 7_241_732_096), (BLOOM, 559_214_592), (FALCON, 6_921_720_704),
-        (CHATGLM, 6_243_584_000), (GEMMA, 3_880_263_168),
+        (CHATGLM, "model_type 'chatglm'"),
+        (CHATGLM | {"model_type": None}, "no model_type"),
+        ({"model_type": "qwen3_5", "text_config": LLAMA}, "model_type 'qwen3_5'"),
+        ({"model_type": "llava", "text_config": CHATGLM}, "text_config.model_type 'chatglm'"),
+        ({"model_type": "gpt2", "add_cross_attention": True}, "add_cross_attention"),
+        (LLAMA | {"per_layer_config": {"1": {"intermediate_size": 8}}}, "per_layer_config"),
+        (LLAMA | {"layer_types": ["linear_attention"]}, "linear_attention"),
+        (LLAMA | {"architectures": ["LlamaForSequenceClassification"]}, "LlamaForSequenceClassification"),
     ],
-    ids=["GPT-2", "Mistral", "Bloom", "Falcon", "ChatGLM", "Gemma 3"],
-)  # fmt: skip
-def test_weights_are_counted_within_half_a_percent(config: dict[str, Any], weights: int) -> None:
-    assert transformer(language_of({"max_seq_len": 2048} | config)).weights == pytest.approx(weights, rel=0.005)
+)
+def test_untested_models_require_opting_in(config, cause):
+    with pytest.raises(ValueError, match=f"{cause}.*--approximate"):
+        parse_config(config)
+    assert cause in parse_config(config, approximate=True).untested
+
+
+def test_an_approximation_reads_common_field_names():
+    """The reference is the sum of ChatGLM3-6B's matrices, biases and norms: transformers has no class for it."""
+    assert parse_config(CHATGLM, approximate=True).model.weights == pytest.approx(6_243_584_000, rel=0.005)
 
 
 @pytest.mark.parametrize(
     ("config", "problem"),
     [
-        (FALCON, "no max_position_embeddings above 0, as that of a language model has; say it: --length 2048"),
-        (MISTRAL | {"vocab_size": None}, "no vocab_size above 0, as .* say it: --set vocab_size=NUMBER"),
-        (MISTRAL | {"num_local_experts": 8}, "has num_local_experts; so far only models without experts"),
-        (GPT2 | {"n_head": 7}, "7 heads cannot share the model's width 768 evenly"),
-        ({"is_encoder_decoder": True, "d_model": 512}, "only models without an encoder beside the decoder"),
+        ({"model_type": "bloom"}, "max_position_embeddings is missing.*--length 2048"),
+        (LLAMA | {"vocab_size": None}, "vocab_size is missing.*--set vocab_size=NUMBER"),
+        (LLAMA | {"tie_word_embeddings": "false"}, "tie_word_embeddings is 'false'"),
+        ({"model_type": "gpt2", "n_head": 7}, "768 is not divisible by num_attention_heads 7"),
+        ({"model_type": "ernie4_5_moe", "moe_num_experts": 64}, "ernie4_5_moe config has moe_num_experts=64"),
+        ({"model_type": "dbrx", "ffn_config": {"moe_num_experts": 16}}, "mixture-of-experts"),
+        ({"is_encoder_decoder": True, "d_model": 512}, "decoder-only"),
     ],
 )
-def test_what_is_missing_is_named_with_the_option_that_supplies_it(config: dict[str, Any], problem: str) -> None:
+def test_invalid_and_unsupported_configs_are_never_approximated(config, problem):
     with pytest.raises(ValueError, match=problem):
-        transformer(language_of(config))
+        parse_config(config, approximate=True)
+
+
+def test_an_override_takes_effect_or_is_refused():
+    assert parse_config({"model_type": "falcon", "n_embed": 71}, {"hidden_size": 142}).model.hidden == 142
+    assert parse_config({"n_layer": 12}, {"model_type": "gpt2"}).model.weights == 124_439_808
+    with pytest.raises(ValueError, match="--set head_dim: the planner does not use"):
+        parse_config({"model_type": "gpt2"}, {"head_dim": 8})
+
+
+def run_plan(folder, config, *options, encoding="utf-8"):
+    (folder / "config.json").write_text(json.dumps(config), encoding=encoding)
+    return CliRunner().invoke(app, ["plan", str(folder), "--device", "A100", "--ranks", "1", *options])
+
+
+def test_the_output_labels_approximations_only(tmp_path):
+    assert run_plan(tmp_path, CHATGLM).exit_code == 3
+    for config, expected in ((CHATGLM, True), (LLAMA, False)):
+        assert ("Approximation" in run_plan(tmp_path, config, "--approximate").stdout) is expected
+        rows = json.loads(run_plan(tmp_path, config, "--approximate", "--json").stdout)
+        assert {row["approximate"] for row in rows} == {expected}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_vision_language_model_is_planned_without_its_encoder(tmp_path, encoding):
+    output = run_plan(tmp_path, QWEN3_VL_8B, encoding=encoding).stdout
+    assert "8,190,735,360 weights" in output
+    assert "Language model only" in output

@@ -1,0 +1,176 @@
+"""Model families whose parameter count is tested against Hugging Face transformers.
+
+After adding one, regenerate the reference counts with tests/unit/service/parameter_counts.py.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+SIZES: Final = "num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size", "max_position_embeddings"
+INNER, KV_HEADS, HEAD_DIM, TIED = "intermediate_size", "num_key_value_heads", "head_dim", "tie_word_embeddings"
+
+Bias = bool | str
+"""Whether a projection has a bias, or the config field that decides it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Family:
+    """The architecture and config defaults of one `model_type`."""
+
+    sizes: tuple[int, int, int, int, int | None]
+    """Defaults of the fields in SIZES."""
+    options: Mapping[str, int | bool | None]
+    """Defaults of the other fields that the family reads. None: derived from the sizes."""
+    aliases: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """The names that a field has in this family's configs, in order of precedence."""
+    gated: bool = True
+    """True: gated MLP and RMSNorm. False: two-layer MLP and LayerNorm."""
+    qkv_bias: Bias = False
+    output_bias: Bias = False
+    mlp_bias: Bias = False
+    norms_per_layer: int = 2
+    qk_norm: bool = False
+    embedding_norm: bool = False
+    learned_positions: bool = False
+
+    @property
+    def defaults(self) -> dict[str, int | bool | None]:
+        """Every field that the family reads, with its default."""
+        return {**dict(zip(SIZES, self.sizes, strict=True)), **self.options}
+
+
+@dataclass(frozen=True, slots=True)
+class VisionLanguage:
+    """A model that holds its language model in `text_config`."""
+
+    text_type: str
+    """The `model_type` of the language model, if `text_config` omits it."""
+    tied: bool = False
+    """Default of the top-level `tie_word_embeddings`."""
+    inherits_tying: bool = False
+    """Whether `text_config` can also turn tying on."""
+
+
+ATTENTION_BIAS = "attention_bias"
+QWEN3 = Family(
+    (32, 4096, 32, 151936, 32768),
+    {INNER: 22016, KV_HEADS: 32, HEAD_DIM: 128, TIED: False, ATTENTION_BIAS: False},
+    qkv_bias=ATTENTION_BIAS,
+    output_bias=ATTENTION_BIAS,
+    qk_norm=True,
+)
+GEMMA2 = Family(
+    (26, 2304, 8, 256000, 8192),
+    {INNER: 9216, KV_HEADS: 4, HEAD_DIM: 256, TIED: True, ATTENTION_BIAS: False},
+    qkv_bias=ATTENTION_BIAS,
+    output_bias=ATTENTION_BIAS,
+    norms_per_layer=4,
+)
+GLM = Family(
+    (40, 4096, 32, 151552, 131072),
+    {INNER: 13696, KV_HEADS: 2, HEAD_DIM: 128, TIED: False, ATTENTION_BIAS: True},
+    qkv_bias=ATTENTION_BIAS,
+)
+GPT_ALIASES = {
+    "num_hidden_layers": ("num_hidden_layers", "n_layer"),
+    "num_attention_heads": ("num_attention_heads", "n_head"),
+}
+
+FAMILIES: Final[Mapping[str, Family]] = {
+    "bloom": Family(
+        (2, 64, 8, 250880, None),
+        {TIED: True},
+        GPT_ALIASES
+        | {
+            "hidden_size": ("n_embed", "hidden_size"),
+            "max_position_embeddings": ("max_position_embeddings", "seq_length"),
+        },
+        gated=False,
+        qkv_bias=True,
+        output_bias=True,
+        mlp_bias=True,
+        embedding_norm=True,
+    ),
+    "ernie4_5": Family(
+        (18, 1024, 16, 103424, 131072),
+        {INNER: 3072, KV_HEADS: 2, HEAD_DIM: 128, TIED: True, "use_bias": False},
+        qkv_bias="use_bias",
+        output_bias="use_bias",
+        mlp_bias="use_bias",
+    ),
+    "falcon": Family(
+        (32, 4544, 71, 65024, 2048),
+        {
+            INNER: None,
+            KV_HEADS: None,
+            TIED: True,
+            "bias": False,
+            "multi_query": True,
+            "parallel_attn": True,
+            "new_decoder_architecture": False,
+            "num_ln_in_parallel_attn": None,
+        },
+        {"hidden_size": ("n_embed", "hidden_size"), INNER: ("ffn_hidden_size",), KV_HEADS: ("num_kv_heads",)},
+        gated=False,
+        qkv_bias="bias",
+        output_bias="bias",
+        mlp_bias="bias",
+    ),
+    "gemma": Family(
+        (28, 3072, 16, 256000, 8192),
+        {INNER: 24576, KV_HEADS: 16, HEAD_DIM: 256, TIED: True, ATTENTION_BIAS: False},
+        qkv_bias=ATTENTION_BIAS,
+        output_bias=ATTENTION_BIAS,
+    ),
+    "gemma2": GEMMA2,
+    "gemma3_text": replace(GEMMA2, sizes=(26, 2304, 8, 262208, 131072), qk_norm=True),
+    "glm": GLM,
+    "glm4": replace(GLM, norms_per_layer=4),
+    "gpt2": Family(
+        (12, 768, 12, 50257, 1024),
+        {INNER: None, TIED: True},
+        GPT_ALIASES
+        | {
+            "hidden_size": ("hidden_size", "n_embd"),
+            "max_position_embeddings": ("max_position_embeddings", "n_positions"),
+            INNER: ("n_inner",),
+        },
+        gated=False,
+        qkv_bias=True,
+        output_bias=True,
+        mlp_bias=True,
+        learned_positions=True,
+    ),
+    "gpt_neox": Family(
+        (44, 6144, 64, 50432, 2048),
+        {INNER: 24576, TIED: False, ATTENTION_BIAS: True},
+        gated=False,
+        qkv_bias=ATTENTION_BIAS,
+        output_bias=ATTENTION_BIAS,
+        mlp_bias=True,
+    ),
+    "llama": Family(
+        (32, 4096, 32, 32000, 2048),
+        {INNER: 11008, KV_HEADS: None, HEAD_DIM: None, TIED: False, ATTENTION_BIAS: False, "mlp_bias": False},
+        qkv_bias=ATTENTION_BIAS,
+        output_bias=ATTENTION_BIAS,
+        mlp_bias="mlp_bias",
+    ),
+    "mistral": Family((32, 4096, 32, 32000, 131072), {INNER: 14336, KV_HEADS: 8, HEAD_DIM: None, TIED: False}),
+    "phi3": Family((32, 3072, 32, 32064, 4096), {INNER: 8192, KV_HEADS: None, HEAD_DIM: None, TIED: False}),
+    "qwen2": Family(
+        (32, 4096, 32, 151936, 32768), {INNER: 22016, KV_HEADS: 32, HEAD_DIM: None, TIED: False}, qkv_bias=True
+    ),
+    "qwen2_5_vl_text": Family((80, 8192, 64, 152064, 32768), {INNER: 29568, KV_HEADS: 8, TIED: False}, qkv_bias=True),
+    "qwen3": QWEN3,
+    "qwen3_vl_text": replace(QWEN3, sizes=(32, 4096, 32, 151936, 128000)),
+}
+VISION_LANGUAGE: Final[Mapping[str, VisionLanguage]] = {
+    "gemma3": VisionLanguage("gemma3_text", tied=True),
+    "llava": VisionLanguage("llama", inherits_tying=True),
+    "qwen2_5_vl": VisionLanguage("qwen2_5_vl_text", inherits_tying=True),
+    "qwen3_vl": VisionLanguage("qwen3_vl_text"),
+}
+MODEL_TYPES: Final = tuple(sorted(name for name in (*FAMILIES, *VISION_LANGUAGE) if not name.endswith("_vl_text")))
+"""The accepted top-level `model_type`s. The language models of Qwen-VL have no output head of their own."""

@@ -1,0 +1,88 @@
+"""Regenerate parameter_counts.jsonl, the planner's reference parameter counts.
+
+Run `python -m tests.unit.service.parameter_counts` in a separate environment with torch==2.13.0 and
+transformers==5.27.1. Models are built on the meta device; nothing is downloaded.
+
+Every family gets every option, including those that the planner believes it ignores.
+"""
+
+import copy
+import itertools
+import json
+import sys
+from pathlib import Path
+
+from service.planning.families import MODEL_TYPES, VISION_LANGUAGE
+
+FIXTURE = Path(__file__).with_suffix(".jsonl")
+TIED = "tie_word_embeddings"
+ODD = {"num_hidden_layers": 3, "hidden_size": 210, "num_attention_heads": 15, "vocab_size": 1009, "pad_token_id": 0}
+OPTIONS = [
+    {},
+    {"intermediate_size": 331, "num_key_value_heads": 5, "max_position_embeddings": 77},
+    {"num_key_value_heads": None},
+    {"head_dim": 22},
+    {"head_dim": None},
+    {"n_inner": 97, "ffn_hidden_size": 101, "n_positions": 53, "n_embed": 150, "n_embd": 90, "n_layer": 5},
+    {TIED: True, "attention_bias": False, "mlp_bias": True, "hidden_act": "gelu"},
+    {TIED: False, "attention_bias": True, "num_key_value_heads": 3, "hidden_act": "silu"},
+    {"bias": True, "use_bias": True},
+]
+FALCON_OPTIONS = {
+    "multi_query": (True, False),
+    "new_decoder_architecture": (True, False),
+    "parallel_attn": (True, False),
+    "num_ln_in_parallel_attn": (None, 1, 2),
+}
+VISION = {"vision_config": {"depth": 1, "num_hidden_layers": 1}}
+
+
+def generate_configs():
+    for name in MODEL_TYPES:
+        base = {"model_type": name}
+        yield base
+        if name in VISION_LANGUAGE:
+            yield from (base | VISION | {"text_config": ODD | option} for option in OPTIONS)
+            for outer, inner in itertools.product((True, False), ({}, {TIED: True}, {TIED: False})):
+                yield base | VISION | {TIED: outer, "text_config": ODD | inner}
+            yield base | VISION | ODD | {TIED: True}
+        else:
+            yield from (base | ODD | option for option in OPTIONS)
+    for values in itertools.product(*FALCON_OPTIONS.values()):
+        yield {"model_type": "falcon", "num_kv_heads": 5} | ODD | dict(zip(FALCON_OPTIONS, values, strict=True))
+    for name in ("gemma2", "mistral", "qwen2"):
+        yield {"model_type": "llava", "text_config": {"model_type": name} | ODD} | VISION
+    for name, width in (("gpt2", "n_embd"), ("bloom", "n_embed")):
+        yield {"model_type": name, "n_layer": 5, "n_head": 7, width: 91}
+
+
+def count_parameters(fields):
+    """Return the parameter count of the language model and its output head, and the maximum sequence length."""
+    import torch
+    from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
+
+    config = AutoConfig.for_model(**copy.deepcopy(fields))
+    with torch.device("meta"):
+        if fields["model_type"] in VISION_LANGUAGE:
+            whole = AutoModelForImageTextToText.from_config(config)
+            model = torch.nn.ModuleList([whole.model.language_model, whole.lm_head])
+        else:
+            model = AutoModelForCausalLM.from_config(config)
+    length = getattr(config.get_text_config(), "max_position_embeddings", None)
+    return {"parameters": sum(item.numel() for item in model.parameters()), "length": length}
+
+
+def main():
+    from huggingface_hub.errors import StrictDataclassError
+
+    lines = []
+    for config in generate_configs():
+        try:
+            lines.append(json.dumps({"config": config} | count_parameters(config)) + "\n")
+        except (StrictDataclassError, AttributeError, TypeError, ValueError) as error:
+            sys.stderr.write(f"transformers rejects {config}: {error!r}\n")
+    FIXTURE.write_text("".join(lines))
+
+
+if __name__ == "__main__":
+    main()
