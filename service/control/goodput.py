@@ -72,10 +72,12 @@ def _disturbances(generations: Iterable[Generation]) -> tuple[int, int]:
     """Return how many faults a job lived through, and how many rescales: replacing a lost rank is none."""
     faults, rescales, size = 0, 0, 0
     met = set[str]()
+    is_counted = False  # the restart after a closing generation repeats that generation's reason
     for item in generations:
         if item.live_at is not None:
             is_struck = bool(met) or bool(TOLD_TO_GO & kinds_in(item.why))
-            faults += len(met) or is_struck
+            faults += len(met) or (is_struck and not is_counted)
+            is_counted = is_struck and item.is_closing
             if not is_struck:
                 rescales += size not in (0, len(item.hosts))
                 size = len(item.hosts)
