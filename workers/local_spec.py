@@ -147,6 +147,7 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     scaling: LocalScaling = LocalScaling()
     start_from: LocalStartFrom | None = None
     track: list[str] = []
+    resume: str = "auto"
     balance: str = "even"
     pace_ms: Seconds = 0
     determinism: str = "strict"

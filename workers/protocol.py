@@ -176,6 +176,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     entry: str
     script: tuple[str, ...] = ()
     """Instead of an entry: a script of the code and its arguments."""
+    resume: Literal["auto", "muster", "script"] = "auto"
+    """Who resumes a script after a restart (workers/script/resuming.py)."""
     params: Json
     seed: int
     shards: int

@@ -116,6 +116,7 @@ class Record(msgspec.Struct, frozen=True, tag="record"):
     - 'reading': the same, of a script: a step that is made again may give another value;
     - 'epoch': the digest of the epoch's ledger, and the epoch;
     - 'checkpoint': nothing, and its lineage number;
+    - 'resume', 'rerun': the text of an event about how a script continues after a restart;
     - 'line': a line of output, and its time in seconds since 1970.
     """
 

@@ -9,6 +9,7 @@ from typing import Annotated, Any, cast
 import typer
 
 from api.cli.follow import follow, follow_drill
+from api.cli.pausing import pause_warning
 from api.cli.render import drill_text, job_text
 from api.cli.shell import JOB_FAILED, AsJson, Changes, Job, command, connect, err, out
 from api.client import Client, changed, read_spec
@@ -198,7 +199,14 @@ def leave(
 @command
 def pause(job: Job, as_json: AsJson = False) -> None:
     """Save a checkpoint, free the job's resources, and wait for `muster resume`."""
-    _wish(lambda client: client.wish(job, "pause"), as_json)
+
+    def request(client: Client) -> Any:
+        found = client.wish(job, "pause")
+        if warning := pause_warning(client, found):
+            err.print(f"warning: {warning}", soft_wrap=True, markup=False)
+        return found
+
+    _wish(request, as_json)
 
 
 @command

@@ -194,7 +194,7 @@ def work_of(
     cadence = Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds)
     return Work(
         job=job.id, host=number, code=spec.bundle, entry=spec.program, params=spec.params,
-        script=tuple(spec.script), seed=spec.seed,
+        script=tuple(spec.script), resume=spec.resume, seed=spec.seed,
         shards=spec.shard_count, shard_batch=spec.shard_batch, steps=spec.steps, epochs=spec.epochs,
         threads=spec.threads, checkpoint=cadence, evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000,
         storage=storage, listen="", environment=spec.environment, patience=spec.limits.step, is_newcomer=is_newcomer,

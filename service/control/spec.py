@@ -119,6 +119,9 @@ class JobFields(Part):
     """Environment variables of every rank, set as given (PATH and LD_PRELOAD too); no place for secrets."""
     checkpoint: CheckpointPolicy = CheckpointPolicy()
     """When to save, and how many checkpoints to keep."""
+    resume: Literal["auto", "muster", "script"] = "auto"
+    """How a script continues after a restart. auto: from Muster's checkpoint if all its state can be restored,
+    otherwise it is rerun. muster: from the checkpoint, even if some state is lost. script: it is always rerun."""
     evaluate_every: Count = 0
     """Evaluate after every so many steps (0: at the end only)."""
     budgets: dict[FailureKind, Count | None] = {}
@@ -273,10 +276,18 @@ def _out_of_place(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
         yield ("script", name), f"{name} {remedy}"
 
 
+def _resume_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+    if spec.resume != "auto" and not spec.script:
+        yield ("script", "resume"), f"resume is {spec.resume}, but applies only to scripts; remove it"
+    elif spec.resume == "script" and spec.start_from is not None:
+        yield ("start_from", "resume"), "resume is script, which ignores the checkpoint in start_from; remove one"
+
+
 def misfits(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield what does not fit together: the fields on which this rests, and what to change."""
     spec = _in_given_layout(spec)
     yield from _out_of_place(spec) if spec.script else _length(spec)
+    yield from _resume_conflicts(spec)
     low, first, most = spec.ranks.min, spec.ranks.initial, spec.ranks.most
     if low > most:
         yield ("ranks",), f"ranks.min is {low}, above ranks.max {most}; lower min or raise max"

@@ -34,7 +34,7 @@ class BulkStore:
         self._engine, self._bulk, self._term = engine, bulk, term
 
     def take(self, job: str, host: int, last: int, records: Sequence[Record], now: datetime) -> list[Event]:
-        """Store a host's records, of which the last has number `last`, and acknowledge them; return divergences."""
+        """Store a host's records, of which the last has number `last`, and acknowledge them; return their events."""
         where = (t.hosts.c.job == job, t.hosts.c.number == host)
         events = self._put_points(job, records, now)
         if any(record.kind == "line" for record in records):
@@ -73,6 +73,10 @@ class BulkStore:
                     events += _put_epoch(connection, job, record)
                 case "checkpoint":
                     _put_checkpoint(connection, job, record, now)
+                case "resume":
+                    events.append(Event("RESUME", Reason.heard(record.name)))
+                case "rerun":
+                    events.append(Event("RERUN", Reason.heard(record.name)))
                 case _:
                     pass
         return events

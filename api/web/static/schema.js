@@ -12,7 +12,7 @@ const GROUPS = {
   training: ["epochs", "steps", "shard_batch", "shards", "seed"],
   ranks: ["ranks", "layout", "redundancy", "compress", "recompute", "precision"],
   resources: ["resources", "threads", "python", "environment"],
-  saving: ["checkpoint", "evaluate_every"],
+  saving: ["checkpoint", "resume", "evaluate_every"],
   growth: ["scaling", "balance"],
   failure: ["budgets", "backoff", "limits"],
   more: [],

@@ -1,0 +1,1 @@
+"""Snapshots of the Python objects and files that a training script changes. Independent of MindSpore."""
