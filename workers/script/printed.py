@@ -13,7 +13,8 @@ from workers.errors import StorageError
 from workers.host.output import shown
 from workers.rank.rank_main import Tolerant
 from workers.script.attempt import Attempt
-from workers.script.losses import Counter, Epochs, told_by
+from workers.script.losses import Counter, Epochs
+from workers.script.progress_bars import BAR, ProgressReader
 from workers.storage.lineage import folder
 
 MAX_LINES_KEPT = 30
@@ -28,24 +29,34 @@ class Printed:
         self.last: deque[str] = deque(maxlen=MAX_LINES_KEPT)
         self._attempt: Attempt | None = None
         self._counter = Counter()
+        self._reader = ProgressReader()
+        self._first_epoch = 1
+        """The number that the script prints for its first epoch: 0 or 1."""
         self._has_heard = False
 
     def listen(self, attempt: Attempt) -> None:
         """Report the losses of an attempt that are printed from now on."""
-        self._counter = Counter(_known(attempt), len(attempt.plan.members))
+        earlier = _read_epochs(attempt)
+        self._counter = Counter(earlier[-1] if earlier else None, len(attempt.plan.members))
+        self._first_epoch = min([1, *(epochs.first for epochs in earlier)])
         self._attempt = attempt
 
     def hear(self, line: str) -> None:
         """Take in a line."""
         self.last.append(line)
+        self.report_progress(line)
+
+    def report_progress(self, text: str) -> None:
+        """Report the step and loss in a line, or in one frame of a progress bar."""
         attempt = self._attempt
-        if attempt is None or attempt.is_told or (told := told_by(line)) is None:
+        if attempt is None or attempt.is_told or (told := self._reader.read(text)) is None:
             return
         known, step = self._counter.epochs, self._counter.count(told)
         if not self._has_heard:
             attempt.enter(step - 1)
         self._has_heard = True
-        attempt.tell(step, told.epoch or 0, {"loss": told.loss})
+        self._first_epoch = min(self._first_epoch, 1 if told.epoch is None else told.epoch)
+        attempt.tell(step, max(0, (told.epoch or 0) - self._first_epoch), {"loss": told.loss})
         if (found := self._counter.epochs) is not None and found != known:
             with contextlib.suppress(StorageError):  # another attempt would only count its steps otherwise
                 key = f"{_folder(attempt)}/{attempt.plan.generation:08d}.json"
@@ -56,11 +67,10 @@ def _folder(attempt: Attempt) -> str:
     return f"{folder(attempt.work.job)}/epochs"
 
 
-def _known(attempt: Attempt) -> Epochs | None:
-    """Return how many steps the epochs of the newest attempt had that has found it."""
-    *_, newest = [f"{_folder(attempt)}.json", *attempt.storage.list(_folder(attempt))]  # one file, of jobs from before
-    known = attempt.storage.read(newest)
-    return None if known is None else Epochs(**json.loads(known))
+def _read_epochs(attempt: Attempt) -> list[Epochs]:
+    """Return the epoch lengths that earlier attempts found, oldest first."""
+    keys = [f"{_folder(attempt)}.json", *attempt.storage.list(_folder(attempt))]  # Older releases wrote one file.
+    return [Epochs(**json.loads(data)) for key in keys if (data := attempt.storage.read(key)) is not None]
 
 
 class Heard(Tolerant):
@@ -75,8 +85,16 @@ class Heard(Tolerant):
         # Without what a progress bar has overwritten; a "\r" at the end may belong to the end of the line.
         self._rest = rest[rest.rfind("\r", 0, -1) + 1 :][-MAX_UNENDED_CHARACTERS:]
         for line in lines:
+            self._report_frames(line)
             self.printed.hear(shown(line))
+        self._report_frames(rest)
         return super().write(text)
+
+    def _report_frames(self, line: str) -> None:
+        """Report the progress-bar frames that a carriage return has overwritten."""
+        for frame in line.removesuffix("\r").split("\r")[:-1]:
+            if BAR.search(frame):
+                self.printed.report_progress(frame)
 
 
 def hear(stream: Any, printed: Printed) -> Heard:
