@@ -9,6 +9,7 @@ from typing import Any
 
 from api.rest.backend import Backend
 from api.rest.draft import Draft
+from api.rest.hints import check_npu_script
 from api.rest.mistakes import mistake
 from service.control.spec_parts import StartFrom
 from service.errors import NotFound
@@ -71,6 +72,9 @@ def _devices(draft: Draft) -> Iterator[Json]:
         yield mistake("resources.gpu", asked.gpu, text)
     if asked.npu > 1:
         yield mistake("resources.npu", asked.npu, "a rank trains on one NPU; give 1, and more ranks")
+    for field, ranks in (("ranks.initial", draft.fields.ranks.initial), ("ranks.max", draft.fields.ranks.max or 1)):
+        if problem := check_npu_script(draft.fields, ranks):
+            yield mistake(field, ranks, problem)
     if asked.npu and layout.tensor > 1:
         text = "needs functions of Python within compiled graphs, and NPUs run none; use layout.stages"
         yield mistake("layout.tensor", layout.tensor, text)

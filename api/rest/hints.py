@@ -8,7 +8,7 @@ from typing import Any, get_args
 
 from pydantic import ValidationError
 
-from service.control.spec import JobSpec, no_replicas
+from service.control.spec import JobFields, JobSpec, no_replicas
 from service.control.spec_parts import Layout, Part
 
 
@@ -30,8 +30,23 @@ FIELDS = dict.fromkeys(JobSpec.model_fields, ()) | {name: tuple(part.model_field
 """The fields of a job, each with the names of those within it."""
 
 
+def check_npu_script(spec: JobFields, ranks: int) -> str | None:
+    """Return why a script cannot run on this many NPU ranks, or None.
+
+    JobSpec does not check this, so that stored specs still load.
+    """
+    if spec.script and spec.resources.npu and ranks > 1:
+        return (
+            "a script on NPUs is limited to one rank, because Muster cannot initialize HCCL for it; "
+            "use 1, or launch it with msrun"
+        )
+    return None
+
+
 def beyond(job: str, spec: JobSpec, ranks: int) -> str | None:
     """Say which field keeps a job from so many ranks, and how to go on with them; None when it may have them."""
+    if problem := check_npu_script(spec, ranks):
+        return problem
     if spec.least_ranks <= ranks <= spec.most_ranks:
         return no_replicas(ranks, spec.layout.ranks)
     name, bound, side = (

@@ -49,6 +49,7 @@ WRONG: list[dict[str, Any]] = [
     {"ranks": {"initial": 2, "min": 3}}, {"ranks": {"initial": 4, "max": 3}},
     {"script": "train.py --rate 1", "program": None, "shard_batch": None, "steps": None},
     {"script": "broken.py", "program": None, "shard_batch": None}, {"script": "broken.py", "layout": {"tensor": 2}},
+    {"script": "program.py", "program": None, "shard_batch": None, "steps": None, "resources": {"npu": 1}},
     {"layout": {"tensor": 3}}, {"layout": {"tensor": 2, "min": 3}}, {"layout": {"tensor": 2, "speeds": "1"}},
     {"layout": {"tensor": 2, "min": 1}, "ranks": {"initial": 2, "min": 2}}, {"redundancy": 1, "ranks": {"max": 2}},
     {"start_from": {"job": "j1", "step": 3}}, {"start_from": {"job": "j1"}, "seed": 5},
