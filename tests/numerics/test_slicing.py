@@ -40,6 +40,7 @@ def losses(ended: LocalResult) -> list[float]:
 def test_layers_are_cut_where_nothing_else_needs_the_whole(kind: str, layers: int, whole: str, tmp_path: Path) -> None:
     one = made(kind, 1, tmp_path / "one")
     assert any(f"ctx.slice computes {layers} layers in 2 parts; {whole}" in note for note in one.reports[0].notes)
+    assert not any("every rank holds all slices" in note for note in one.reports[0].notes)
     two = made(kind, 2, tmp_path / "two")
     assert two.result.weights_sha256 == one.result.weights_sha256
 
