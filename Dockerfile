@@ -6,9 +6,14 @@ RUN apt-get update \
  && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /opt/muster
-COPY deploy/bootstrap.txt deploy/runtime.txt deploy/
-RUN python -m pip install --no-cache-dir --require-hashes -r deploy/bootstrap.txt \
- && uv pip sync --system --no-cache --require-hashes --compile-bytecode deploy/runtime.txt
+COPY deploy/bootstrap.txt deploy/runtime.txt workers/host/packages/pip_config.py deploy/
+# For a mirror, pass `--build-arg PIP_INDEX_URL=...`, or `--secret id=pip,src=pip.conf` if it needs credentials.
+ARG PIP_INDEX_URL
+ARG PIP_EXTRA_INDEX_URL
+ARG PIP_TRUSTED_HOST
+RUN --mount=type=secret,id=pip,target=/etc/pip.conf \
+    python -m pip install --no-cache-dir --require-hashes -r deploy/bootstrap.txt \
+ && python -P deploy/pip_config.py --system --no-cache --require-hashes --compile-bytecode deploy/runtime.txt
 
 COPY api api
 COPY service service

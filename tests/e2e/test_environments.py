@@ -11,6 +11,7 @@ import pytest
 from service.settings import load_settings
 from tests.e2e.jobs import ONE, held, undisturbed, wait_step
 from tests.eventually import eventually
+from tests.package_index import PASSWORD, build_wheel, serve_index
 from tests.service_fixture import TINY, Muster
 from workers.host.interpreters import interpreter
 
@@ -55,6 +56,30 @@ def test_requirements_that_cannot_be_installed_are_told(muster: Muster, tmp_path
     assert ended["phase"] == "FAILED"
     assert "the requirements cannot be installed" in ended["reason"]
     assert "mindspore>99" in ended["reason"]
+    assert ended["generation"] == 1
+
+
+def test_missing_python_is_not_retried(muster):
+    ended = muster.client.wait(muster.submit(ranks=ONE, python="/nowhere/python"), 200)
+    assert (ended["phase"], ended["generation"]) == ("FAILED", 1)
+    assert "/nowhere/python, which does not run" in ended["reason"]
+
+
+@pytest.mark.endurance
+def test_index_outage_is_retried_and_import_error_is_not(muster, tmp_path):
+    with serve_index(tmp_path / "index") as index:
+        build_wheel(index.folder / "mindspore", "mindspore", "0.1", source="raise ImportError('no libgomp')")
+        index.error = 503
+        code = with_requirements(tmp_path, f"-i {index.url}\nmindspore==0.1")
+        job = muster.submit(code, ranks=ONE, python="requirements.txt", environment={"PIP_RETRIES": "0"})
+        eventually(lambda: "503" in str(muster.client.rows(job, "events")), 100)
+        index.error = None
+        ended = muster.client.wait(job, 200)
+    assert "`import mindspore` fails" in ended["reason"]
+    assert "ImportError: no libgomp" in ended["reason"]
+    outcomes = [row["outcome"] for row in muster.client.rows(job, "generations")]
+    assert ("STARTUP" in outcomes, outcomes.count("USER")) == (True, 1)
+    assert PASSWORD not in str([ended, muster.client.rows(job, "events"), muster.client.rows(job, "logs")])
 
 
 def test_a_job_is_told_which_version_has_changed_since_its_checkpoint(muster: Muster, tmp_path: Path) -> None:

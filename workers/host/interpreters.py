@@ -1,119 +1,113 @@
-"""Which Python runs a host's rank: Muster's own, one that its node has, or one made by the code's requirements?
+"""Selection and validation of a rank's Python: Muster's own, one on the node, or one built from requirements."""
 
-An environment is made once on a node, and kept. This file must not start ranks.
-"""
-
-import fcntl
-import hashlib
 import json
 import os
 import re
-import shutil
+import shlex
 import subprocess
 import sys
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
-from importlib.metadata import version
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
-from workers.errors import ProgramError, WorkerError
+from workers.host.environment import environment
+from workers.host.packages.cache import ensure_environment
+from workers.host.packages.errors import UnfitPython
+from workers.host.packages.installer import NEEDED, NUMPY
+from workers.protocol import Work
+from workers.storage.folder import open_storage
+from workers.storage.lineage import folder
 
-NEEDED: Final = ("msgspec", "numpy", "psutil", "xxhash", "mindspore")
-"""What ranks import besides the program's own libraries."""
-LEAST = 3, 11
-"""The oldest Python that ranks run in."""
-READY, LOCK = "ready", "lock"
-NAMES_FILES: Final = re.compile(
-    r"^\s*(-[rcf]\b|--(requirement|constraint|find-links)\b|((-e|--editable)[\s=]*)?(\.|[^\s#@:]*/))|\bfile:",
-    re.MULTILINE,
-)
-"""Finds in a list of requirements what lies beside it: other lists, folders, wheels."""
-EDITABLE: Final = re.compile(r"^\s*(-e|--editable)[\s=]*", re.MULTILINE)
-"""Asks to leave a library where it lies, in a folder that ends with its host."""
-LASTING: Final = "No solution found", "Couldn't parse", "Distribution not found", "Error parsing"
-"""What uv says of a list with which no try will do better."""
-TAIL = 1500
-ASK = (
+MIN_PYTHON = 3, 11
+PROBE = (
     "import importlib.util, json, sys; "
     f"print(json.dumps([list(sys.version_info[:2]), [n for n in {NEEDED!r} if importlib.util.find_spec(n) is None]]))"
 )
-"""What an interpreter is asked: its version, and what ranks need and it lacks."""
+"""Prints an interpreter's version and the required packages that it lacks."""
+IMPORT_TIMEOUT_SECONDS = 120
+EXCEPTION_LINE = re.compile(r"^[\w.]*(?:Error|Exception): \s*\S.*", re.MULTILINE)
 
 
-class UnfitPython(WorkerError):
-    """No rank can run in the Python that a job asks for; the text says why, and what to do."""
+def interpreter(
+    asked: str, code: Path, scratch: Path, digest: str = "", variables: Mapping[str, str] | None = None
+) -> str:
+    """Return the interpreter for a spec's `python` and `environment`. Raises UnfitPython or InstallInterrupted.
 
-
-def interpreter(asked: str, code: Path, scratch: Path, digest: str = "") -> str:
-    """Return the path of the Python that a job's spec asks for. UnfitPython, ProgramError.
-
-    `code`: the program's folder, and `digest` that of its files; `scratch`: where the node keeps the environments that
-    it has made.
+    `digest` identifies the contents of `code`; environments are cached under `scratch`.
     """
     if not asked:
         return sys.executable
     if asked.endswith(".txt"):
-        return str(_made(code / asked, scratch, digest))
-    _refuse_unfit(asked)
+        return str(ensure_environment(code / asked, scratch, digest, variables or {}, None)[0])
+    _check_interpreter(asked, variables or {})
     return asked
 
 
-def _refuse_unfit(python: str) -> None:
-    """UnfitPython if an interpreter of the node lacks what ranks need."""
+def job_interpreter(work: Work, code: Path, scratch: Path) -> str:
+    """Return a job's interpreter. The first node to store its lock fixes the versions for all nodes and restarts."""
+    if not work.python.endswith(".txt"):
+        return interpreter(work.python, code, scratch, variables=work.environment)
+    storage, key = open_storage(work.storage), f"{folder(work.job)}/requirements.lock"
+    while True:
+        stored = storage.read(key)
+        wanted = None if stored is None else stored.decode()
+        python, lock = ensure_environment(code / work.python, scratch, work.code, work.environment, wanted)
+        if stored is not None or storage.put(key, lock.encode()):
+            return str(python)
+
+
+def has_own_python(work: Work) -> bool:
+    """Return whether the job, rather than Muster's installation, determines what its ranks import."""
+    return bool(work.python or work.environment.get("PYTHONPATH"))
+
+
+def record_start(work: Work) -> None:
+    """Record that the job's Python works, so that a later failure is attributed to the node and retried."""
+    if has_own_python(work) and not has_started(work):
+        open_storage(work.storage).put(_started_key(work), b"")
+
+
+def has_started(work: Work) -> bool:
+    """Return whether the job's Python has worked on any node."""
+    return work.is_newcomer or open_storage(work.storage).read(_started_key(work)) is not None
+
+
+def _started_key(work: Work) -> str:
+    return f"{folder(work.job)}/python.verified"
+
+
+def check_imports(python: str, environ: Mapping[str, str]) -> None:
+    """Raise UnfitPython if a required package does not import. This takes seconds, so call it after a failed start."""
+    script = f"for name in {NEEDED!r}: print('\\nimporting', name, flush=True); __import__(name)"
     try:
-        said = subprocess.run([python, "-c", ASK], capture_output=True, check=True, env=_plain())
-        found, lacking = json.loads(said.stdout)
+        ended = subprocess.run(
+            [python, "-P", "-c", script],
+            env=environ,
+            capture_output=True,
+            errors="replace",
+            timeout=IMPORT_TIMEOUT_SECONDS,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        return  # inconclusive: the caller reports the original failure
+    names, errors = re.findall(r"^importing (\w+)$", ended.stdout, re.MULTILINE), EXCEPTION_LINE.findall(ended.stderr)
+    if ended.returncode and names and errors:
+        raise UnfitPython(
+            f"`import {names[-1]}` fails in {python}; install compatible package versions there, or correct `python` "
+            f"or environment.PYTHONPATH: {errors[-1][:1000]}"
+        )
+
+
+def _check_interpreter(python: str, variables: Mapping[str, str]) -> None:
+    try:
+        output = subprocess.run(
+            [python, "-c", PROBE], capture_output=True, check=True, env=environment(os.environ, variables, "")
+        )
+        found, missing = json.loads(output.stdout)
     except (OSError, ValueError, subprocess.CalledProcessError) as error:
         raise UnfitPython(f"python is {python}, which does not run on this node: {error}") from error
-    if tuple(found) < LEAST:
-        wanted = ".".join(map(str, LEAST))
+    if tuple(found) < MIN_PYTHON:
+        wanted = ".".join(map(str, MIN_PYTHON))
         raise UnfitPython(f"python is {python}, a Python {'.'.join(map(str, found))}; ranks need {wanted} or later")
-    if lacking:
-        raise UnfitPython(f"python is {python}, which lacks {', '.join(lacking)}: run `{python} -m pip install "
-                          f"{' '.join(lacking)}` on each node")  # fmt: skip
-
-
-def _made(requirements: Path, scratch: Path, digest: str) -> Path:
-    """Return the Python of the environment with these requirements, made now if the node has none."""
-    data = requirements.read_bytes()
-    # PowerShell writes UTF-16 by `pip freeze > requirements.txt`.
-    wanted = data.decode("utf-16" if data[:2] in (BOM_UTF16_LE, BOM_UTF16_BE) else "utf-8-sig", "backslashreplace")
-    own = [f"{name}=={version(name)}" for name in NEEDED]
-    known = [wanted, own, sys.version, *([digest] if NAMES_FILES.search(wanted) else ())]
-    key = hashlib.sha256(json.dumps(known).encode()).hexdigest()[:16]
-    place = scratch / "environments" / key
-    place.mkdir(parents=True, exist_ok=True)
-    with (place / LOCK).open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # the node's other ranks wait
-        if not (place / READY).exists():
-            _make(place, EDITABLE.sub("", wanted), requirements.parent, own)
-            (place / READY).touch()
-    return place / "bin" / "python"
-
-
-def _make(place: Path, requirements: str, folder: Path, own: list[str]) -> None:
-    """Install what ranks need in Muster's own versions, then what is required: that may ask for others.
-
-    `folder`: where the files lie that the requirements name.
-    """
-    uv = shutil.which("uv", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}")
-    if uv is None:
-        raise UnfitPython("python is a list of requirements, and this node has no uv to install them: pip install uv")
-    _run(uv, "venv", "--quiet", "--allow-existing", "--python", sys.executable, str(place))
-    install = uv, "pip", "install", "--quiet", "--system-certs", "--python", str(place / "bin" / "python")
-    _run(*install, *own)
-    _run(*install, "--requirement", "-", folder=folder, given=requirements)
-
-
-def _run(*words: str, folder: Path | None = None, given: str = "") -> None:
-    ended = subprocess.run(words, input=given, cwd=folder, capture_output=True, text=True, check=False, env=_plain())
-    if ended.returncode:
-        # What is misspelt or contradicts itself will be tomorrow, too; an index that is away may be back.
-        kind = ProgramError if any(text in ended.stderr for text in LASTING) else UnfitPython
-        said = ended.stderr.strip().replace(" in `-`", "")  # uv reads the list from its standard input
-        raise kind(f"the requirements cannot be installed: {said[-TAIL:]}")
-
-
-def _plain() -> dict[str, str]:
-    """Return this process's environment without Muster's import path."""
-    return {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
+    if missing:
+        command = shlex.join([python, "-m", "pip", "install", *(name for name in missing if name != "numpy"), NUMPY])
+        raise UnfitPython(f"python is {python}, which lacks {', '.join(missing)}: run `{command}` on each node")

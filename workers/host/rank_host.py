@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from workers.errors import ProgramError, UnfitNode, WorkerError
+from workers.errors import ForkFailed, ProgramError, UnfitNode, WorkerError
 from workers.forks import PROGRAM, SCRIPT, VISIBLE
 from workers.frames import send_frame
 from workers.host.devices import wait_free
@@ -23,10 +23,11 @@ from workers.host.environment import environment
 from workers.host.fault_injection import strike
 from workers.host.forking import ForkServers
 from workers.host.health import examine
-from workers.host.interpreters import interpreter
+from workers.host.interpreters import check_imports, has_own_python, has_started, job_interpreter, record_start
 from workers.host.kept_rank import KeptRank
 from workers.host.outbox import Outbox
-from workers.host.process import folder_of, mark_of, spawn, sweep
+from workers.host.packages.errors import UnfitPython
+from workers.host.process import RankProcess, folder_of, mark_of, spawn, sweep
 from workers.host.surveying import Surveying
 from workers.jobfolder.bundle import unpack
 from workers.protocol import (
@@ -183,12 +184,28 @@ class RankHost:
             raise UnfitNode(f"this node is not fit: {health.wrong or health.apart}")
 
     def _start(self, work: Work, folder: Path) -> KeptRank:
-        here, outer, python = self._here(work)
-        process = spawn(self._mark, folder, outer, replace(self._servers, python=python), gives_way=work.is_newcomer)
+        try:
+            here, process = self._spawn(work, folder)
+        except UnfitPython as error:
+            if has_started(work):  # the fault is this node's, so the job is retried
+                raise
+            why = str(error)
+            raise ProgramError(why) from error
+        record_start(work)
         if self._is_ending:
             process.kill()
         send_frame(process.channel, encode(here))
         return KeptRank(process, work, self._outbox, self._hear)
+
+    def _spawn(self, work: Work, folder: Path) -> tuple[Work, RankProcess]:
+        here, outer, python = self._here(work)
+        servers = replace(self._servers, python=python)
+        try:
+            return here, spawn(self._mark, folder, outer, servers, gives_way=work.is_newcomer)
+        except ForkFailed:
+            if has_own_python(work):
+                check_imports(python, outer)
+            raise
 
     def _here(self, work: Work) -> tuple[Work, dict[str, str], str]:
         """Return the work with its code on this node, and the environment and Python of a process that does it."""
@@ -200,7 +217,7 @@ class RankHost:
             place = storage.place(files_folder(work.job))
             variables["OMP_NUM_THREADS"] = str(work.threads)
         code = unpack(storage, work.code, place)
-        python = interpreter(work.python, code, self._scratch, work.code)
+        python = job_interpreter(work, code, self._scratch)
         return msgspec.structs.replace(work, code=str(code)), variables, python
 
     def _pass_on(self, plan: Plan, command: bytes) -> None:

@@ -1,14 +1,16 @@
-"""Is a Python in which no rank could run refused, with what to do?"""
+"""Validation of interpreters, the environment cache, pip's configuration, and error summaries."""
 
-import subprocess
+import os
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from workers.errors import ProgramError
-from workers.host import interpreters
+from workers.error_text import summarize
 from workers.host.interpreters import UnfitPython, interpreter
+from workers.host.packages import cache
+from workers.host.packages.pip_config import read_settings, uv_environment
 
 
 def says(folder: Path, answer: str) -> str:
@@ -29,7 +31,7 @@ def test_muster_runs_ranks_in_its_own_python_unless_asked(tmp_path: Path) -> Non
     ("answer", "problem"),
     [
         ("[[3, 9], []]", "a Python 3.9; ranks need 3.11 or later"),
-        ('[[3, 12], ["msgspec", "mindspore"]]', "lacks msgspec, mindspore: run `"),
+        ('[[3, 12], ["msgspec", "mindspore"]]', "lacks msgspec, mindspore: run `.* 'numpy<2'`"),
         ("hello", "does not run on this node"),
     ],
 )
@@ -42,7 +44,13 @@ def test_an_unfit_python_is_refused_with_its_remedy(tmp_path: Path, answer: str,
 def made(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The requirements of which environments are made, which this keeps from being made."""
     asked = list[str]()
-    monkeypatch.setattr(interpreters, "_make", lambda place, wanted, folder, own: asked.append(wanted))
+    monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)
+
+    def build(venv, requirements, lock):
+        asked.append("".join(f"{line}\n" for line in requirements.lines if not line.startswith("--")))
+        return "msgspec==1\n"
+
+    monkeypatch.setattr(cache, "build_environment", build)
     return asked
 
 
@@ -66,6 +74,8 @@ def test_requirements_may_have_the_encoding_of_windows(tmp_path: Path, made: lis
         ("-c limits.txt", True),
         ("./tools", True),
         ("wheels/tools-1-py3-none-any.whl", True),
+        ("--no-index --find-links wheels", True),
+        ("tools-1-py3-none-any.whl", True),
         ("-e .", True),
         ("tools @ file:./tools", True),
     ],
@@ -74,20 +84,44 @@ def test_an_environment_is_made_anew_with_other_code_only_where_the_list_names_f
     tmp_path: Path, made: list[str], line: str, names_files: bool
 ) -> None:
     (tmp_path / "requirements.txt").write_text(f"msgspec\n{line}\n")
+    (tmp_path / "base.txt").touch()
     for digest in ("one", "one", "other"):
         interpreter("requirements.txt", tmp_path, tmp_path, digest)
     assert len(made) == 1 + names_files
     assert "-e" not in made[0].split(), "it would be gone with its host's folder"
 
 
-@pytest.mark.parametrize("line", ["numpyy==", "numpy=1.2", "./nothing-here", "-r nothing-here.txt"])
-def test_a_list_that_is_misspelt_is_the_programs_fault_and_named(tmp_path: Path, line: str) -> None:
-    """No other try will do better."""
-    uv = str(Path(sys.executable).with_name("uv"))
-    subprocess.run([uv, "venv", "--quiet", str(tmp_path / "made")], check=True)
-    install = uv, "pip", "install", "--offline", "--python", str(tmp_path / "made" / "bin" / "python")
-    with pytest.raises(ProgramError, match=line.split()[-1].removeprefix("./")):
-        interpreters._run(*install, "--requirement", "-", folder=tmp_path, given=f"{line}\n")
+def test_pip_configuration_precedence(tmp_path):
+    (tmp_path / ".pip").mkdir()
+    (tmp_path / ".pip/pip.conf").write_text(
+        "[install]\nretries = 2\n[global]\nretries = 1\ntimeout = 1\ntrusted_host =\n a\n b\ncert = /100%\n"
+    )
+    environ = {"HOME": str(tmp_path), "PIP_DEFAULT_TIMEOUT": "7.0", "UV_INDEX_STRATEGY": "first-index"}
+    expected = {"UV_HTTP_RETRIES": "2", "UV_HTTP_TIMEOUT": "7", "UV_INSECURE_HOST": "a b", "SSL_CERT_FILE": "/100%"}
+    assert uv_environment(read_settings(environ), environ).items() >= (environ | expected).items()
+    (tmp_path / ".pip/pip.conf").write_text("index-url = http://me:hunter2@127.0.0.1")
+    with pytest.raises(ValueError, match=r"pip\.conf is not a valid pip configuration file \(\w+\)$"):
+        read_settings(environ)
+
+
+def section(title, text):
+    return f"\n{'-' * 52}\n- {title}\n{'-' * 52}\n{text}\n"
+
+
+def test_summary_starts_with_the_reason():
+    stack = section("C++ Call Stack: (For framework developers)", "a.cc:1")
+    reason = section("Kernel select failed:", "Unsupported op [Lamb]")
+    assert summarize(f"RuntimeError: {reason}{stack}") == "RuntimeError: Kernel select failed: Unsupported op [Lamb]"
+    assert summarize(f"ValueError: bad shape\n{stack}") == "ValueError: bad shape"
+    assert summarize("ValueError: \n  bad shape") == "ValueError: bad shape"
+
+
+def test_summary_names_an_incompatible_numpy(monkeypatch):
+    message = "RuntimeError: dataset\n" + section("Python Call Stack: ", "(no behavior change in NumPy 1.x)")
+    assert summarize(message) == "RuntimeError: dataset"
+    monkeypatch.setattr(np, "__version__", "2.4.6")
+    assert summarize(message).startswith("NumPy 2.4.6 is incompatible")
+    assert summarize("ValueError: unrelated") == "ValueError: unrelated"
 
 
 def test_a_python_that_is_not_there_is_named(tmp_path: Path) -> None:

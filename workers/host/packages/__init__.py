@@ -1,0 +1,1 @@
+"""Virtual environments built from a job's requirements file."""

@@ -1,0 +1,11 @@
+"""Permanent and transient errors of a job's Python environment."""
+
+from workers.errors import WorkerError
+
+
+class UnfitPython(WorkerError):
+    """No rank can run in the job's Python on this node, and a retry would fail the same way."""
+
+
+class InstallInterrupted(WorkerError):
+    """A network or resource error interrupted the installation; a retry may succeed."""

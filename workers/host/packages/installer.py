@@ -1,0 +1,109 @@
+"""Installation of a job's requirements and Muster's own dependencies in one uv resolution."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from importlib.metadata import version
+from pathlib import Path
+from typing import Final
+
+from workers.host.packages.errors import InstallInterrupted, UnfitPython
+from workers.host.packages.lock import apply_lock, freeze, lock_line
+from workers.host.packages.requirements import Requirements
+from workers.host.packages.reuse import add_placeholder, fill_placeholder, find_installed
+
+NEEDED: Final = ("msgspec", "numpy", "psutil", "xxhash", "mindspore")
+"""The packages that ranks import."""
+NUMPY: Final = "numpy<2"
+"""MindSpore declares no upper bound, but its dataset pipeline fails with NumPy 2."""
+TRANSIENT: Final = re.compile(
+    r"error sending request|server error|429 Too Many|408 Request|timed out|network timeout|Timeout \(|dns error"
+    r"|connection (refused|reset|closed)|could not resolve host|failed to connect|error decoding response body"
+    r"|body error|unexpected (eof|end of file)|early EOF|returned error: 5|name resolution|network is unreachable"
+    r"|no space left|quota exceeded|input/output error|cannot allocate memory|too many open files",
+    re.IGNORECASE,
+)
+"""Network and resource errors in uv's output."""
+CONFLICT: Final = "No solution found"
+MAX_ERROR_CHARACTERS = 1500
+
+
+def build_environment(venv: Path, requirements: Requirements, lock: str | None) -> str:
+    """Build a virtual environment, from `lock` if there is one, and return its lock.
+
+    Raises InstallInterrupted if a retry may succeed, and UnfitPython otherwise.
+    """
+    for leftover in ("bin", "lib"):
+        shutil.rmtree(venv / leftover, ignore_errors=True)
+    _run_uv(
+        requirements, ["venv", "--quiet", "--no-project", "--allow-existing", "--python", sys.executable, str(venv)]
+    )
+    (site,), python = venv.glob("lib/python*/site-packages"), venv / "bin" / "python"
+    own = [item for item in find_installed(NEEDED).values() if lock is None or lock_line(item) in lock.splitlines()]
+    for package in own:
+        add_placeholder(package, site)
+    if lock is None:
+        _resolve_and_install(python, requirements)
+    else:
+        _install(python, requirements, [*apply_lock(requirements.lines, lock), *NEEDED])
+    for package in own:
+        fill_placeholder(package, site, python)
+    installed = freeze(venv)
+    if missing := sorted({*(lock or "").splitlines()} - {*installed.splitlines()}):
+        raise UnfitPython(f"the job's locked packages are no longer available: {', '.join(missing)}")
+    return lock or installed
+
+
+def _resolve_and_install(python: Path, requirements: Requirements) -> None:
+    """Install with Muster's MindSpore and NumPy 1, unless the requirements themselves depend on other versions.
+
+    Without the pin, uv would resolve a conflict such as an old protobuf by silently downgrading MindSpore.
+    """
+    bounds = {"mindspore": f"mindspore=={version('mindspore')}", "numpy": NUMPY}
+    for name in ("mindspore", "numpy", None):
+        try:
+            _install(python, requirements, [*requirements.lines, *NEEDED, *bounds.values()])
+            return
+        except UnfitPython as error:
+            if name is None or CONFLICT not in str(error):
+                raise
+        # This also reports a conflict within the requirements without mentioning Muster's packages.
+        if f"+ {name}==" in _install(python, requirements, requirements.lines, "--dry-run"):
+            del bounds[name]
+
+
+def _install(python: Path, requirements: Requirements, lines: Sequence[str], mode: str = "--quiet") -> str:
+    return _run_uv(requirements, ["pip", "install", mode, "--system-certs", "--python", str(python), "-r", "-"], lines)
+
+
+def _run_uv(requirements: Requirements, arguments: Sequence[str], lines: Sequence[str] = ()) -> str:
+    uv = shutil.which("uv", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}")
+    if uv is None:
+        raise UnfitPython("the requirements cannot be installed: this node has no uv; run `pip install uv`")
+    ended = subprocess.run(
+        [uv, "--color=never", *arguments],
+        input="\n".join(lines),
+        cwd=requirements.folder,
+        env={**requirements.environ, "UV_NO_WRAP": "1"},  # a wrapped URL would escape redaction
+        capture_output=True,
+        encoding="utf-8",
+        errors="replace",
+        check=False,
+    )
+    if ended.returncode == 0:
+        return ended.stderr
+    is_transient = ended.returncode < 0 or (TRANSIENT.search(ended.stderr) and "peer certificate" not in ended.stderr)
+    details = _shorten(requirements.redact(ended.stderr)) or f"uv exited with code {ended.returncode}"
+    if "not found in the package registry" in details:  # uv says the same of HTTP 401 and 403
+        details += " Check the package name, and the index URL and credentials in pip's configuration."
+    raise (InstallInterrupted if is_transient else UnfitPython)(f"the requirements cannot be installed: {details}")
+
+
+def _shorten(output: str) -> str:
+    """Keep the start and end of an error, without positions in the merged input, which users never see."""
+    text = re.sub(r"\AUsing Python .*| in `-`( at position \d+)?| at -:\d+:\d+", "", output).strip()
+    half = MAX_ERROR_CHARACTERS // 2
+    return text if len(text) <= MAX_ERROR_CHARACTERS else f"{text[:half]} … {text[-half:]}"
