@@ -15,7 +15,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from itertools import count
 from pathlib import Path
@@ -23,14 +23,16 @@ from typing import Any
 
 import msgspec
 
-from workers.errors import ForkFailed
+from workers.errors import ForkFailed, WorkerError
 from workers.forks import VISIBLE
 from workers.frames import read_frame, send_frame, unpack
 from workers.host.environment import environment
 from workers.host.forking import ForkServers
+from workers.host.interpreters import check_imports, interpreter
 from workers.host.output import Output
+from workers.host.packages.cache import depends_on_code
 from workers.host.process import RankProcess, spawn, sweep
-from workers.local_spec import LocalFailed, LocalRefused, checked, layout_of, npu_of, read_spec, work_of
+from workers.local_spec import LocalFailed, LocalRefused, LocalSpec, checked, layout_of, npu_of, read_spec, work_of
 from workers.numerics.grid import is_many
 from workers.numerics.sampling import deal
 from workers.protocol import Layout, Member, Plan, Restore, encode
@@ -68,6 +70,20 @@ class LocalResult:
     generations: int
 
 
+def local_python(spec: LocalSpec, folder: Path, scratch: Path) -> str:
+    """Return the interpreter for the spec's `python`, and build its environment if necessary. Raises LocalRefused."""
+    asked, cache = spec.python or "", Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "muster"
+    if asked and not (asked.startswith("/") or (asked.endswith(".txt") and (folder / asked).is_file())):
+        raise LocalRefused(f"python is {asked!r}; give an interpreter's absolute path, or a .txt file in {folder}")
+    try:
+        # Packages in the code folder may have been edited since the last run, so their environment is not reused.
+        if asked.endswith(".txt") and depends_on_code(folder / asked, spec.environment):
+            cache = scratch
+        return interpreter(asked, folder.resolve(), cache, secrets.token_hex(), spec.environment)
+    except (OSError, WorkerError) as error:
+        raise LocalRefused(str(error)) from error
+
+
 class LocalRun:
     """The ranks of one local run. `started`: so many of them are started at once, by default all."""
 
@@ -81,6 +97,8 @@ class LocalRun:
         self.spec, self.folder, self.scratch = checked(fields, ranks), folder, scratch.resolve()
         self.servers = servers or ForkServers(self.scratch, timedelta(seconds=5))
         """By default one of this run alone, which ends with it."""
+        if self.spec.python:
+            self.servers = replace(self.servers, python=local_python(self.spec, folder, self.scratch))
         self.changed = threading.Condition()
         self.told: Told = lambda report: None
         self.wrote: Wrote = lambda rank, line: None
@@ -90,7 +108,7 @@ class LocalRun:
         try:
             for _ in range(ranks if started is None else started):
                 self.add()
-        except (ForkFailed, LocalRefused) as error:
+        except (WorkerError, LocalRefused) as error:
             self.end()
             raise LocalRefused(str(error)) from error
 
@@ -108,7 +126,11 @@ class LocalRun:
         work = msgspec.structs.replace(work, layout=layout, seat=seat)
         device = {VISIBLE: npu_of(host, work.npu, os.environ.get(VISIBLE, ""))} if work.npu else {}
         env = environment(os.environ | device, work.environment, self.mark)
-        process = spawn(self.mark, self.scratch / f"rank-{host}", env, self.servers)
+        try:
+            process = spawn(self.mark, self.scratch / f"rank-{host}", env, self.servers)
+        except ForkFailed:
+            check_imports(self.servers.python, env)
+            raise
         process.output = Output(process.folder / "output.log", is_kept=True)
         send_frame(process.channel, encode(work))
         return process
@@ -278,6 +300,8 @@ def train(path: Path, ranks: int, changes: Sequence[str] = (), scratch: Path | N
     """
     began, fields = time.monotonic(), read_spec(path, changes)
     folder = path if path.is_dir() else path.parent
+    if fields.get("python"):
+        print(f"preparing the environment: {fields['python']}", file=sys.stderr)
     if scratch is not None:
         _set_aside(scratch)
     with tempfile.TemporaryDirectory(prefix="muster-local-") as temporary:

@@ -65,7 +65,9 @@ def step_aside(code: Path) -> None:
         del main.__file__
     if PACKAGE in theirs and ELSEWHERE + PACKAGE not in sys.modules:  # a program may be built twice, as for a plan
         for found in pkgutil.walk_packages(sys.modules[PACKAGE].__path__, f"{PACKAGE}."):
-            importlib.import_module(found.name)  # now, since later it could not import its neighbours
+            # A job's Python may lack libraries that only hosts and the CLI need, such as PyYAML.
+            with contextlib.suppress(ModuleNotFoundError):
+                importlib.import_module(found.name)  # now, since later it could not import its neighbours
         for name in [name for name in sys.modules if name == PACKAGE or name.startswith(f"{PACKAGE}.")]:
             _rename(sys.modules.pop(name), name)
 

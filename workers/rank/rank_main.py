@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from workers.activity import ActivityPage
+from workers.error_text import summarize
 from workers.errors import PeerLost, ProgramError, StepAborted, StorageError, WorkerError
 from workers.protocol import Plan, Work
 from workers.rank.host_channel import HostChannel
@@ -151,8 +152,7 @@ def failure_of(kind: str, summary: str, text: str, step: int) -> Failure:
     """Return a failure with as much of its texts as is told."""
     # Names of files may hold bytes that are no UTF-8, which no message carries.
     summary, text = (each.encode("utf-8", "backslashreplace").decode() for each in (summary, text))
-    # Below a line of dashes MindSpore adds its C++ stack: the summary leaves it out, the traceback keeps it.
-    return Failure(kind, summary.partition("\n\n---")[0].strip()[:2000], text[-16000:], step)
+    return Failure(kind, summarize(summary)[:2000], text[-16000:], step)
 
 
 def main(channel_number: int) -> int:

@@ -106,8 +106,8 @@ def main() -> int:
         environ = uv_environment(settings, os.environ)
     except ValueError as error:
         sys.exit(str(error))
-    command = [sys.executable, "-m", "uv", "pip", "sync", "--system-certs", *sys.argv[1:], "-"]
     options = "\n".join(option_lines(settings, Path.cwd()))
+    command = [sys.executable, "-m", "uv", "pip", "sync", "--system-certs", *sys.argv[1:], *(["-"] if options else [])]
     return subprocess.run(command, input=options, text=True, env=environ, check=False).returncode
 
 

@@ -70,8 +70,6 @@ class _Reader:
 
     def read(self, path: Path) -> None:
         """Add a file's requirements and options."""
-        if not path.is_file():
-            raise ValueError(f"{path.name} does not exist")
         if path.resolve() in self._visited:
             return
         self._visited.add(path.resolve())
@@ -92,6 +90,8 @@ class _Reader:
     def _apply(self, name: str, value: str, source: Path) -> None:
         is_local = "://" not in value and not value.startswith("$")
         if name == "requirement" and is_local:
+            if not (source.parent / value).is_file():
+                raise ValueError(f"{source.name} includes {Path(value).name}, which does not exist")
             self.read(source.parent / value)
         elif name in ("requirement", "constraint"):
             self.lines.append(f"--{name} {source.parent / value if is_local else value}")
