@@ -12,9 +12,11 @@ class CellCost(msgspec.Struct, frozen=True):
     forward: float
     """Seconds to compute it forward."""
     weights: int
-    """The bytes of its weights; a stage needs some."""
+    """The bytes of its trainable parameters."""
     gives: int
     """The bytes of what it gives to the next cell."""
+    frozen: int = 0
+    """The bytes of its other parameters. A pipeline stage needs parameters of either kind."""
 
 
 class Cost(msgspec.Struct, frozen=True):
@@ -73,3 +75,7 @@ class Survey(msgspec.Struct, frozen=True):
     """Whether what cells give takes half of its bytes from stage to stage."""
     link: Link | None = None
     """The way between two nodes of the job; None if it was not measured, as where one node had all ranks."""
+    sharding_obstacle: str = ""
+    """Why the program supports data parallelism only, if so."""
+    tensor_obstacle: str = ""
+    """Why its optimizer rules out tensor parallelism, if so."""

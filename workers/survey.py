@@ -23,6 +23,7 @@ import psutil
 from workers.compute.chain import chain_of, is_chain
 from workers.compute.cutting import last_of, samples_like, survey_cells
 from workers.compute.model import Array, Model
+from workers.compute.optimizers.sharding import UnshardableOptimizer
 from workers.compute.step import Step
 from workers.costs import CellCost, Cost, Survey
 from workers.crowd import Contention, Others, crowd, measure_contention, shard_of
@@ -57,19 +58,25 @@ def survey(work: Work, others: Others = ()) -> Survey:
     """
     # Without its pauses, which are counted apart: ranks that share cores sleep at the same time.
     process, first = _memory(), msgspec.structs.replace(work, layout=Layout(), seat=0, pace_seconds=0.0)
-    whole = prepare(first).step
+    prepared = prepare(first, for_planning=True)
+    whole, obstacle = prepared.step, prepared.sharding_obstacle
     refuse_too_large(sum(item.nbytes for item in whole.model.weights))
     variants = [_compile(whole, first)]
-    # Where the program must see all gradients, a replica is one rank.
-    parts = whole.row.most if whole.model.program.on_gradients is None else 1
+    if whole.model.program.on_gradients is not None:
+        obstacle = "on_gradients needs all gradients on one rank. To clip by the global norm, pass clip_norm= instead"
+    parts, tensor_obstacle = 1 if obstacle else whole.row.most, ""
     if parts > 1:
         first = msgspec.structs.replace(first, layout=Layout(tensor=parts))
-        variants.append(_compile(prepare(first).step, first))
+        try:
+            variants.append(_compile(prepare(first).step, first))
+        except UnshardableOptimizer as error:
+            parts, tensor_obstacle = 1, error.reason
     costs = _measure_costs(variants, others)
     found, part = costs[0], costs[1] if parts > 1 else None
     machine, cores = int(psutil.virtual_memory().total), len(os.sched_getaffinity(0)) if others else 0
     halved = work.precision.gradients == "bf16", work.precision.activations == "fp16"
-    return Survey(found, parts, part, process, _copied(), work.shards, cores, work.pace_seconds, machine, *halved)
+    result = Survey(found, parts, part, process, _copied(), work.shards, cores, work.pace_seconds, machine, *halved)
+    return msgspec.structs.replace(result, sharding_obstacle=obstacle, tensor_obstacle=tensor_obstacle)
 
 
 def _compile(step: Step, work: Work) -> Variant:
@@ -121,14 +128,19 @@ def _cells(step: Step, arrays: Sequence[Array], shard: float) -> tuple[tuple[Cel
     cells = list(chain_of(program, "layout.stages").values())
     forms, seconds = survey_cells(cells, [arrays])  # as they train: a dropout takes time
     borders = forms[len(arrays[0])]
-    weights = [sum(item.nbytes for item in cell.trainable_params()) for cell in cells]
+    trained = {item.name for item in step.model.weights}
+    untrained = set(step.model.weight_names()) - trained
+    weights, frozen = (
+        [sum(item.nbytes for item in cell.get_parameters() if item.name in names) for cell in cells]
+        for names in (trained, untrained)
+    )
     gives = [int(np.prod(shape)) * np.dtype(kind).itemsize for kind, shape in borders[1:]]
     loss = 0.0
     if len(cells) > 1 and weights[-1]:
         run = last_of(program, step.model.weights, (samples_like({0: borders[-2]}, 0), *arrays[1:]))
         share = seconds[-1] / sum(seconds)
         loss = max(0.0, _seconds(run) - share * shard) / (1 - share)
-    return tuple(CellCost(*each) for each in zip(seconds, weights, gives, strict=True)), loss
+    return tuple(CellCost(*each) for each in zip(seconds, weights, gives, frozen, strict=True)), loss
 
 
 def _seconds(run: Callable[[], object]) -> float:

@@ -84,10 +84,18 @@ def plan(
     else:
         _refuse(context, ON_DEVICES, "without --device")
         each = _speeds(speeds, ranks)
-        found = listed(choices(_measured(model, changes or (), cores), ranks, each), limit)
+        survey = _measured(model, changes or (), cores)
+        found, told = listed(choices(survey, ranks, each), limit), _describe_obstacle(survey)
     if not found:
         raise ValueError(f"{ranks} ranks have no layout with a shard for each copy; raise shards, or take fewer ranks")
     show_plan(found, limit, told, as_json)
+
+
+def _describe_obstacle(survey: Survey) -> str:
+    """Return which layouts the program rules out, and why."""
+    if survey.sharding_obstacle:
+        return f"Only data parallelism is listed: {survey.sharding_obstacle}"
+    return f"Tensor parallelism is not listed: {survey.tensor_obstacle}" if survey.tensor_obstacle else ""
 
 
 def _read(read: Callable[[str], Any], option: str, value: str) -> Any:

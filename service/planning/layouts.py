@@ -81,6 +81,8 @@ def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int =
         copies = len(of.slow)
         computing = _computing_seconds(of, survey)
         for optimizer in (each for each in range(1, copies + 1) if copies % each == 0):
+            if survey.sharding_obstacle and of.tensor * of.stages * optimizer > 1:
+                continue
             seconds = computing + _ending_seconds(of, survey, optimizer)
             each = (_needs(of, stage, optimizer, survey.process) for stage in range(of.stages))
             needs = max(each, key=lambda needs: needs.total)
@@ -99,15 +101,16 @@ def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Ways) -> Iter
     for tensor in range(1, min(survey.parts, ranks) + 1):
         cost = _shared(survey, tensor)
         rows = [max(slow[begin : begin + tensor]) for begin in range(0, ranks, tensor)]
-        seconds, learns = [cell.forward for cell in cost.cells], [cell.weights > 0 for cell in cost.cells]
-        for stages in range(1, min(ranks // tensor, sum(learns)) + 1):
+        seconds = [cell.forward for cell in cost.cells]
+        has_weights = [cell.weights + cell.frozen > 0 for cell in cost.cells]
+        for stages in range(1, min(ranks // tensor, sum(has_weights)) + 1):
             copies, rest = divmod(ranks, tensor * stages)
             if rest or copies > survey.shards:
                 continue
             each = [tuple(rows[begin : begin + stages]) for begin in range(0, len(rows), stages)]
             speeds = [1 / max(stage) for stage in zip(*each, strict=True)]
             for schedule in SCHEDULES if stages > 1 else SCHEDULES[:1]:
-                if (borders := cut(seconds, learns, speeds * runs_of(schedule))) is not None:
+                if (borders := cut(seconds, has_weights, speeds * runs_of(schedule))) is not None:
                     yield Cut(cost, tensor, schedule, borders, each, ways)
 
 
@@ -162,7 +165,7 @@ def _ending_seconds(of: Cut, survey: Survey, optimizer: int) -> float:
     cost, cells, copies = of.cost, of.cost.cells, len(of.slow)
     most, weights = max(_weights(of, stage) for stage in range(of.stages)), sum(cell.weights for cell in cells)
     exchange = of.ways.exchange(of.tensor * of.stages, most)
-    update = cost.update * most / weights / optimizer * max(map(max, of.slow))
+    update = cost.update * most / max(1, weights) / optimizer * max(map(max, of.slow))
     return _slowed(of, survey, copies)(copies * of.stages) * (exchange + update)
 
 
@@ -186,11 +189,12 @@ def _needs(of: Cut, stage: int, optimizer: int, process: int) -> Needs:
     cost, cells = of.cost, of.cost.cells
     mine = [cells[cell] for cell in of.cells_of(stage)]
     weights, own = sum(cell.weights for cell in cells), sum(cell.weights for cell in mine)
-    states = (cost.state - weights) * own / weights / optimizer
+    frozen = sum(cell.frozen for cell in mine)
+    states = (cost.state - weights - sum(cell.frozen for cell in cells)) * own / max(1, weights) / optimizer
     kept = cost.kept * sum(cell.forward for cell in mine) / sum(cell.forward for cell in cells)
     waiting = 2 * (of.stages - 1 - stage) * max(cell.gives for cell in cells)
-    rest = process + (COPIES - 1) * (own + states) + (GRADIENTS - 1) * own
-    return Needs(own, own, round(states), round(kept + waiting), round(rest))
+    rest = process + (COPIES - 1) * (own + frozen + states) + (GRADIENTS - 1) * own
+    return Needs(own + frozen, own, round(states), round(kept + waiting), round(rest))
 
 
 def _shared(survey: Survey, tensor: int) -> Cost:
@@ -204,7 +208,12 @@ def _shared(survey: Survey, tensor: int) -> Cost:
 
     one, all_ = survey.part, survey.whole
     cells = tuple(
-        CellCost(between(a.forward, b.forward), round(between(a.weights, b.weights)), a.gives)
+        CellCost(
+            between(a.forward, b.forward),
+            round(between(a.weights, b.weights)),
+            a.gives,
+            round(between(a.frozen, b.frozen)),
+        )
         for a, b in zip(one.cells, all_.cells, strict=True)
     )
     return Cost(cells, between(one.shard, all_.shard), between(one.update, all_.update),

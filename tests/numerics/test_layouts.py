@@ -166,24 +166,17 @@ class Tied(nn.Cell):
 def build(ctx):
     digits, same = load_digits(), nn.Dense(WIDTH, WIDTH)
     return ctx.Program(network=nn.SequentialCell(nn.Dense(64, WIDTH), Tied(same), Tied(same), nn.Dense(WIDTH, 10)),
-        loss=nn.CrossEntropyLoss(), optimizer=lambda parameters: nn.Adam(parameters PICK, 0.002),
+        loss=nn.CrossEntropyLoss(), optimizer=lambda parameters: nn.Adam(parameters, 0.002),
         dataset=((digits.data / 16).astype("float32"), digits.target.astype("int32")))
 """
 
 
-@pytest.mark.parametrize(
-    ("layout", "pick", "why"),
-    [full({"stages": 4}, "", "is in two cells that may be on different ranks"),
-     ({"optimizer": 2}, "[:2]", "choose them by name")],
-    ids=["tied", "by position"],
-)  # fmt: skip
-def test_what_would_differ_by_layout_is_refused(
-    code: Path, layout: dict[str, Any], pick: str, why: str, tmp_path: Path
-) -> None:
-    (tmp_path / "program.py").write_text((code / "program.py").read_text() + TIED.replace(" PICK", pick))
+@pytest.mark.endurance
+def test_weights_tied_across_stages_are_refused(code: Path, tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text((code / "program.py").read_text() + TIED)
     (tmp_path / "job.yaml").write_text((code / "job.yaml").read_text())
-    with pytest.raises(LocalFailed, match=why):
-        spread(tmp_path, max(layout.values()), tmp_path / "run", **layout)
+    with pytest.raises(LocalFailed, match="is in two cells that may be on different ranks"):
+        spread(tmp_path, 4, tmp_path / "run", stages=4)
 
 
 @pytest.mark.endurance

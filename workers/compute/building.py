@@ -53,6 +53,7 @@ def seed_everything(seed: int) -> None:
 def build(entry: str, code: Path, context: Context, row: Row) -> Program:
     """Import and call the user's build. ProgramError, with the user's exception as its cause, when it fails."""
     rule_chance(context.aside)
+    seed_everything(context.seed)  # the module may sample when it is imported
     function = load(entry, code)
     seed_everything(context.seed)
     context.make_sum = partial(Sum, row=row)

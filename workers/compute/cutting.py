@@ -68,16 +68,18 @@ def find_stages(
     ProgramError if the network has too few cells for so many stages.
     """
     cells = list(chain_of(program, "layout.stages").values())
-    learns = [bool(cell.trainable_params()) for cell in cells]
+    has_weights = [bool([*cell.get_parameters()]) for cell in cells]
     count = layout.stages * runs_of(layout.schedule)
-    if sum(learns) < count:
-        raise ProgramError(f"the layout cuts the network into {count}, and it has {sum(learns)} cells with weights "
-                           f"among its {len(cells)}; lower layout.stages, or write it in more cells")  # fmt: skip
+    if sum(has_weights) < count:
+        raise ProgramError(
+            f"the layout cuts the network into {count}, and it has {sum(has_weights)} cells with weights among its "
+            f"{len(cells)}; lower layout.stages, or write it in more cells"
+        )
     modes = chosen(program.network)
     modes.evaluate()
     forms, seconds = survey_cells(cells, batches)
     modes.train()
-    borders = cut(seconds, learns, _speeds(layout) * runs_of(layout.schedule))
+    borders = cut(seconds, has_weights, _speeds(layout) * runs_of(layout.schedule))
     storage.put(key, json.dumps(borders).encode())
     if (agreed := storage.read(key)) is None:
         raise StorageError(f"{key} is gone, which says where the network is cut")

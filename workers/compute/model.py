@@ -13,12 +13,14 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn
 from numpy.typing import NDArray
 
-from workers.compute import hidden, optimizing
+from workers.compute import hidden
 from workers.compute.dropout import Hashing, keys
-from workers.compute.graphs import Apply, Evaluate, Gradient, open_inputs
+from workers.compute.graphs import Evaluate, Gradient, open_inputs
 from workers.compute.modes import chosen
 from workers.compute.notes import notes_of
-from workers.compute.parameters import buffers, parts, to_train
+from workers.compute.optimizers.sharding import Placement, shard_optimizer
+from workers.compute.optimizers.unsharded import UnshardedNetwork
+from workers.compute.parameters import buffers, parts
 from workers.compute.precision import lower
 from workers.compute.road import road_between
 from workers.compute.scaling import MOVING, LossScale
@@ -28,7 +30,7 @@ from workers.compute.swapping import FUNCTIONS, swap
 from workers.numerics.flat_buffer import LINE, FlatLayout, Floats, Kind, aligned_zeros, lay_out
 from workers.numerics.loss_scale import LEAST, first, follow
 from workers.program import Program
-from workers.protocol import Precision
+from workers.protocol import Layout, Precision
 
 Array = NDArray[Any]
 SPREAD = Sum, ByOutputs, Total
@@ -58,23 +60,25 @@ GRADIENTS: Mapping[str, Kind] = {"fp32": "gradient", "bf16": "rounded"}
 class Model:
     """A built program. It is compiled on first use. `views`: its parameters' values (see Road.views).
 
-    `notes`: what it does otherwise than its author may think. `share`: this rank's number among those over which the
-    optimizer's states are spread, and how many these are.
+    `notes`: what it does otherwise than its author may think. `placement`: by default, a single rank.
     """
 
     def __init__(
         self,
         program: Program,
         zeros: Callable[[int], Floats] = aligned_zeros,
-        share: tuple[int, int] = (0, 1),
+        placement: Placement | None = None,
         precision: Precision | None = None,
     ) -> None:
         self._zeros = zeros
+        placement = placement or Placement(UnshardedNetwork(program), Layout())
         self._parts = parts(program)
         self._modes = [chosen(part) for part in self._parts]
         self.dropouts: tuple[Hashing, ...] = swap(self._parts)
         self.shared_draws = self.dropouts[-FUNCTIONS:]
         """Those that stand for functions, as ops.dropout, wherever these are called."""
+        self.program = program
+        all_stages = [item for _, item in self._own_parameters()]
         program = self.program = self._keep(program)
         precision = precision or Precision()
         for network in self._networks():
@@ -84,10 +88,10 @@ class Model:
         """What the loss is multiplied by, besides `scale`; the optimizer does not know it."""
         self._train()
         self.buffers = tuple(buffers(self._parts, program))
-        trainable = to_train(self._parts, program)
-        self.optimizer, self.weights, self.dealt = self._make_optimizer(trainable, share)
-        self.scale = optimizing.loss_scale(self.optimizer)
-        self.others = frozenset(name for place, names in enumerate(self.dealt) if place != share[0] for name in names)
+        own = shard_optimizer(program, placement, [item for _, item in self._own_parameters()], all_stages)
+        self.optimizer, self.weights, self.dealt, self.scale = own.optimizer, own.weights, own.shares, own.scale
+        self._apply, self._scratch = own.graph, own.scratch
+        self.others = frozenset(item.name for item in self.weights) - {item.name for item in own.updated}
         """The weights that other ranks update."""
         self.notes = (*(note for modes in self._modes if (note := modes.note())),
                       *notes_of(program, self._parts, self.weights, self.scale))  # fmt: skip
@@ -100,18 +104,17 @@ class Model:
         self.reduced = self.layout.empty()
         self.shared = zeros(self.layout.size // 2 + LINE)
         """Memory in which peers read this rank's part of `reduced`."""
-        updated = optimizing.trained(self.optimizer, trainable)
+        self._differentiated = [*self.weights, *self._require_frozen_gradients(placement, own.trained)]
         self._graphs = self._make_graphs()
         """The graph of each run, with its weights."""
         self.layouts = self._layouts()
         """Where the reduced values of each of this rank's runs of cells are among themselves."""
-        self._apply = Apply(program, self.optimizer, self.scale).set_train()
         self._evaluations = tuple(graph.set_train(False) for graph in self._evaluation_graphs())
         self.given: Sequence[Array] = ()
         """The batch that a graph was given last, to explain an error."""
         self.road = road_between(dict(self._state_parameters()), [cell.key for cell in self.dropouts])
         self.views = self.road.views
-        self._gradients = self.road.inputs([self.slots[item.name].view(self.reduced) for item in updated])
+        self._gradients = self.road.inputs([self.slots[item.name].view(self.reduced) for item in own.updated])
 
     def _keep(self, program: Program) -> Program:
         """Return the program as far as this rank computes it: here all of it."""
@@ -125,15 +128,21 @@ class Model:
         """Whether other ranks may hold cells of this network."""
         return any(isinstance(cell, SPREAD) for part in self._parts for _, cell in part.cells_and_names())
 
-    def _make_optimizer(
-        self, trainable: list[Parameter], share: tuple[int, int]
-    ) -> tuple[nn.Optimizer, list[Parameter], list[list[str]]]:
-        if self._is_spread() or share[1] > 1:
-            trainable = optimizing.ByName(trainable)
-        return optimizing.make_share(self.program.optimizer, trainable, *share)
+    def _require_frozen_gradients(self, placement: Placement, trained: frozenset[str]) -> list[Parameter]:
+        """Mark and return the frozen parameters whose gradients are computed and then discarded.
+
+        Otherwise the compiler would prune, on a rank with frozen partitions, all-reduces that its peers wait in.
+        """
+        names = placement.network.find_unevenly_frozen(trained) if placement.layout.tensor > 1 else set()
+        names -= {item.parameter.name for item in self.buffers}
+        found = [item for name, item in self._own_parameters() if name in names and item.is_floating_point()]
+        for item in found:
+            item.requires_grad = True
+        return found
 
     def _make_graphs(self) -> tuple[tuple[nn.Cell, Sequence[Parameter]], ...]:
-        return ((Gradient(self.program, self.weights, self.scale, self.moving).set_train(), self.weights),)
+        weights = self._differentiated
+        return ((Gradient(self.program, weights, self.scale, self.moving).set_train(), weights),)
 
     def _layouts(self) -> tuple[FlatLayout, ...]:
         return (self.layout,)
@@ -177,13 +186,15 @@ class Model:
         graph, weights = self._graphs[run]
         outputs = self._run(graph, arrays)
         (loss, weight), gradients, *rest = outputs
-        views = {item.name: self.road.output(part) for item, part in zip(weights, gradients, strict=True)}
+        named = zip((item.name for item in weights), gradients, strict=True)
+        views = {name: self.road.output(part) for name, part in named if name in self.slots}
         total = float(loss.asnumpy()) / self.loss_scale
         return ShardOutput(total, float(weight.asnumpy()), views, outputs, rest[0] if rest else (), run)
 
     def apply(self) -> None:
         """Apply the gradients in `reduced`."""
-        self.road.run(self._apply, self._gradients).asnumpy()
+        if self._apply is not None:
+            self.road.run(self._apply, self._gradients).asnumpy()
 
     def evaluate(self, arrays: Sequence[Array]) -> tuple[float, ...]:
         """Return the user's sums over one evaluation batch."""
@@ -202,13 +213,15 @@ class Model:
         """ProgramError for random operators, and for parameters that no state holds, in any of the compiled graphs."""
         known = {item.name for _, item in self._state_parameters()} | {cell.key.name for cell in self.dropouts}
         graphs = [("the network or its loss", graph) for graph, _ in self._graphs]
-        graphs.append(("on_gradients or the optimizer", self._apply))
+        if self._apply is not None:
+            graphs.append(("on_gradients or the optimizer", self._apply))
         if self.program.evaluate is not None:
             graphs += [("the evaluation", graph) for graph in self._evaluations]
         for what, cell in graphs:
             proto = cell.get_func_graph_proto()
             hidden.refuse_random(what, proto)
-            hidden.refuse_hidden(what, proto, known)
+            scratch = self._scratch if cell is self._apply else ()
+            hidden.refuse_hidden(what, proto, known | {item.name for item in scratch})
 
     def _run(self, graph: nn.Cell, arrays: Sequence[Array]) -> Any:
         self.given = arrays
@@ -241,7 +254,7 @@ class Model:
                     yield parameter.name, parameter
 
     def _state_parameters(self) -> Iterator[tuple[str, Parameter]]:
-        seen = {id(cell.key) for cell in self.dropouts}
+        seen = {id(cell.key) for cell in self.dropouts} | {id(item) for item in self._scratch}
         groups = (("", [item for _, item in self._own_parameters()]), ("extra/", self.program.extra_state),
                   ("optimizer/", self.optimizer.get_parameters()),
                   ("precision/", [] if self.moving is None else [self.moving.state]))  # fmt: skip

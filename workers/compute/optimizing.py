@@ -1,29 +1,12 @@
-"""Which parameters does a program's optimizer train, what is its loss scale, and how long is its schedule?
+"""Validation of a program's optimizer: its parameters, its loss scale and the length of its schedule."""
 
-It must not run the optimizer.
-"""
-
-import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 from mindspore import Parameter, nn
 from mindspore.nn.optim.optimizer import _IteratorLearningRate
-from mindspore.nn.utils import no_init_parameters
 
 from workers.errors import ProgramError
-from workers.storage.checkpoint import assign
-
-
-class ByName(list[Parameter]):
-    """Parameters of which this rank may hold only some: chosen by position, they would be others in each layout."""
-
-    def __getitem__(self, index: Any) -> Any:
-        """Return an item to MindSpore's own code. ProgramError for a program's."""
-        if str(sys._getframe(1).f_globals.get("__name__")).startswith("mindspore."):
-            return super().__getitem__(index)
-        raise ProgramError("the optimizer's function chooses parameters by their positions, which differ where ctx.Sum "
-                           "or a layout spreads the network over ranks; choose them by name")  # fmt: skip
 
 
 def make(optimizer: Callable[[Sequence[Any]], Any], trainable: Sequence[Parameter]) -> nn.Optimizer:
@@ -32,27 +15,11 @@ def make(optimizer: Callable[[Sequence[Any]], Any], trainable: Sequence[Paramete
         name = type(optimizer).__name__
         raise ProgramError(f"optimizer is {name} itself; give a function that makes it from the parameters: "
                            f"optimizer=lambda parameters: nn.{name}(parameters, ...)")  # fmt: skip
-    made = optimizer(trainable if isinstance(trainable, ByName) else list(trainable))
+    made = optimizer(list(trainable))
     if not isinstance(made, nn.Optimizer):
         raise ProgramError(f"optimizer(parameters) returned {type(made).__name__}, not an nn.Optimizer")
     _name_apart(made)
     return made
-
-
-def make_share(
-    optimizer: Callable[[Sequence[Any]], Any], trainable: Sequence[Parameter], place: int, among: int
-) -> tuple[nn.Optimizer, list[Parameter], list[list[str]]]:
-    """Return an optimizer of this rank's share of the parameters, all that are trained, and the names in each share."""
-    if among == 1:
-        whole = make(optimizer, trainable)
-        return whole, trained(whole, trainable), [[item.name for item in trainable]]
-    with no_init_parameters():  # only to know what it trains: its states get no memory
-        weights = trained(make(optimizer, trainable), trainable)
-    dealt = assign({item.name: item.nbytes for item in weights}, among)
-    if not all(dealt):
-        raise ProgramError(f"layout.optimizer is {among}, and the optimizer trains {len(weights)} parameters; lower it")
-    mine = ByName(item for item in trainable if item.name in dealt[place])
-    return make(optimizer, mine), weights, dealt
 
 
 def _name_apart(optimizer: nn.Optimizer) -> None:

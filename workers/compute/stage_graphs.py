@@ -43,12 +43,16 @@ class StageBackward(nn.Cell):  # type: ignore[misc]
         super().__init__()
         self.run = _held(network)
         self.weights = ParameterTuple(weights)
-        self.is_first = is_first
-        self.differentiate = ops.GradOperation(get_all=not is_first, get_by_list=True, sens_param=True)
+        self.is_first, self.is_frozen = is_first, not weights
+        self.differentiate = ops.GradOperation(get_all=not is_first, get_by_list=bool(weights), sens_param=True)
         self.nothing = Tensor(0.0, ms.float32)
 
     def construct(self, *batch: Tensor) -> Any:
         """Return the gradients; a stage without a loss gives zero for that."""
+        if self.is_frozen and self.is_first:  # the forward pass still updates buffers, such as BatchNorm statistics
+            return (ops.depend(self.nothing, self.run(*batch[:-1])), self.nothing), (), ()
+        if self.is_frozen:
+            return (self.nothing, self.nothing), (), self.differentiate(self.run)(*batch)
         found = self.differentiate(self.run, self.weights)(*batch)
         if self.is_first:
             return (self.nothing, self.nothing), found, ()
@@ -62,9 +66,13 @@ class LastStage(nn.Cell):  # type: ignore[misc]
         self, program: Program, weights: Sequence[Parameter], scale: float, moving: LossScale | None = None
     ) -> None:
         super().__init__()
-        self.both = ms.value_and_grad(shard_sum(program, scale, moving), 0, weights, has_aux=True)
+        self.both = ms.value_and_grad(shard_sum(program, scale, moving), 0, weights or None, has_aux=True)
+        self.is_frozen = not weights
 
     def construct(self, *batch: Tensor) -> Any:
         """Return the loss, the gradients, and the gradient of the input."""
+        if self.is_frozen:
+            loss, of_input = self.both(*batch)
+            return loss, (), (of_input,)
         loss, (of_input, gradients) = self.both(*batch)
         return loss, gradients, (of_input,)

@@ -16,6 +16,7 @@ from workers.compute.chain import Run
 from workers.compute.cutting import Stage, keep, samples_like
 from workers.compute.graphs import Evaluate
 from workers.compute.model import Array, Model, ShardOutput
+from workers.compute.optimizers.sharding import Placement
 from workers.compute.parameters import parts
 from workers.compute.stage_graphs import LastStage, StageBackward, StageForward
 from workers.numerics.flat_buffer import FlatLayout, lay_out
@@ -30,11 +31,11 @@ class StagedModel(Model):
     """Those stages of a built program that one rank computes: one, or some that are not neighbours."""
 
     def __init__(
-        self, program: Program, row: Row, share: tuple[int, int], stages: Sequence[Stage], precision: Precision
+        self, program: Program, row: Row, placement: Placement, stages: Sequence[Stage], precision: Precision
     ) -> None:
         self.stages, self._cells = stages, list[Run]()
         self.pipe = Pipe(row.zeros, np.float16 if precision.activations == "fp16" else np.float32)
-        super().__init__(program, row.zeros, share, precision)
+        super().__init__(program, row.zeros, placement, precision)
         self._forwards = [StageForward(cells).set_train() for cells in self._cells]
 
     def _keep(self, program: Program) -> Program:
@@ -57,7 +58,7 @@ class StagedModel(Model):
             own = {id(item) for item in cells.get_parameters()}
             if stage.is_last and isinstance(self.program.loss, nn.Cell):
                 own |= {id(item) for item in self.program.loss.get_parameters()}
-            weights = [item for item in self.weights if id(item) in own]
+            weights = [item for item in self._differentiated if id(item) in own]
             if stage.is_last:
                 program = replace(self.program, network=cells)
                 graph = LastStage(program, weights, self.scale, self.moving)

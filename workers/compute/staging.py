@@ -9,32 +9,28 @@ from workers.collectives.row import Row
 from workers.compute.cutting import find_stages
 from workers.compute.evaluation import batches_of_each_size
 from workers.compute.model import Array
+from workers.compute.optimizers.sharding import Placement
 from workers.compute.staged import StagedModel
-from workers.compute.staged_step import StagedStep
 from workers.data.feed import Feed
 from workers.numerics.sampling import Sampling
 from workers.numerics.schedules import runs_of
-from workers.program import Context, Program
+from workers.program import Program
 from workers.protocol import Work
 from workers.storage.folder import open_storage
 from workers.storage.lineage import folder
 
 
-def staged(work: Work, program: Program, feed: Feed, sampling: Sampling, context: Context, row: Row) -> StagedStep:
-    """Return what computes this rank's stage. ProgramError when the network cannot be cut."""
+def build_stages(
+    work: Work, program: Program, feed: Feed, sampling: Sampling, row: Row, placement: Placement
+) -> StagedModel:
+    """Return this rank's pipeline stages. Raises ProgramError if the network cannot be partitioned."""
     layout, number = work.layout, work.seat % work.layout.network // work.layout.tensor
     # What cells take depends on how many ranks share their parts.
     name = "-".join(map(str, ("cut-into", layout.stages * runs_of(layout.schedule), layout.tensor, *layout.speeds)))
     key = f"{folder(work.job)}/{name}.json"
     batches = [*_batches(program, feed, sampling)]
     stages = find_stages(program, batches, layout, number, open_storage(work.storage), key)
-    model = StagedModel(program, row, share_of(work), stages, work.precision)
-    return StagedStep(model, feed, sampling, context, work.pace_seconds / layout.network, row)
-
-
-def share_of(work: Work) -> tuple[int, int]:
-    """Return this rank's number among those over which the optimizer's states are spread, and how many these are."""
-    return work.seat // work.layout.network, work.layout.optimizer
+    return StagedModel(program, row, placement, stages, work.precision)
 
 
 def _batches(program: Program, feed: Feed, sampling: Sampling) -> Iterator[Sequence[Array]]:

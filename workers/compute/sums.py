@@ -5,6 +5,7 @@ rank holds which parts. Gradients of the input are added alike. It must not know
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from mindspore import Parameter, Tensor, nn, ops
@@ -12,6 +13,7 @@ from mindspore import Parameter, Tensor, nn, ops
 from workers.collectives.row import Row
 from workers.errors import ProgramError
 from workers.numerics.reduction import Subtree, cover, split
+from workers.program import Program
 
 Leaves = Sequence[nn.Cell] | Mapping[int, nn.Cell]
 """The parts of a tree, by their numbers."""
@@ -91,7 +93,7 @@ def _adder(row: Row, count: int) -> Any:
 
 
 class Sum(nn.Cell):  # type: ignore[misc]
-    """See Context.Sum. A rank keeps only its own parts."""
+    """See Context.Sum. It holds all partitions during `build`, so user code sees the whole network."""
 
     def __init__(self, parts: Sequence[nn.Cell], row: Row) -> None:
         super().__init__()
@@ -101,7 +103,8 @@ class Sum(nn.Cell):  # type: ignore[misc]
             raise ProgramError(f"a ctx.Sum has {len(parts)} parts, and layout.tensor is {row.ranks}: make as many "
                                "parts as ranks, or more, or lower layout.tensor")  # fmt: skip
         refuse_shared([part.get_parameters() for part in parts])
-        for number in range(*row.parts(len(parts))):
+        self.local_span = row.parts(len(parts))
+        for number in range(len(parts)):
             if any(isinstance(cell, Sum) for _, cell in parts[number].cells_and_names()):
                 raise ProgramError("a ctx.Sum has a part with a ctx.Sum in it; make one sum of both")
             self.insert_child_to_cell(str(number), parts[number])
@@ -126,6 +129,16 @@ class Sum(nn.Cell):  # type: ignore[misc]
         for index, subtree in enumerate(self.subtrees):
             sums += (subtree(inputs[index]),)  # type: ignore[assignment]
         return self.gather(sums)
+
+
+def drop_remote_partitions(program: Program) -> Program:
+    """Remove from each `ctx.Sum` the partitions that other ranks compute, and their declared buffers."""
+    roots = [root for root in (program.network, program.loss) if isinstance(root, nn.Cell)]
+    dropped = set[str]()
+    for each in [cell for root in roots for _, cell in root.cells_and_names() if isinstance(cell, Sum)]:
+        for number in each.parts.keys() - range(*each.local_span):
+            dropped.update(item.name for item in each._cells.pop(str(number)).get_parameters())
+    return replace(program, buffers={name: kind for name, kind in program.buffers.items() if name not in dropped})
 
 
 def refuse_shared(groups: Sequence[Iterable[Parameter]]) -> None:

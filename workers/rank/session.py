@@ -23,6 +23,9 @@ from workers.collectives.row import Row
 from workers.compute.advice import Given, of_build, of_graph
 from workers.compute.building import build, refuse_free_gradients
 from workers.compute.model import Model
+from workers.compute.optimizers.search import OptimizerSearch
+from workers.compute.optimizers.sharding import Placement
+from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.optimizing import compare_schedule
 from workers.compute.origins import find_origins, record_loss_names
 from workers.compute.precision import with_borders
@@ -32,8 +35,11 @@ from workers.compute.recomputing import recompute
 from workers.compute.rehearsal import rehearse
 from workers.compute.rewriting import slice_marked
 from workers.compute.runtime import choose_device, settle
-from workers.compute.staging import share_of, staged
+from workers.compute.staged_step import StagedStep
+from workers.compute.staging import build_stages
 from workers.compute.step import Step
+from workers.compute.sums import drop_remote_partitions
+from workers.compute.threads.pinning import describe_thread_limit
 from workers.data.feed import Feed
 from workers.errors import ProgramError, StepAborted, WorkerError
 from workers.misspelling import notes_of
@@ -41,7 +47,7 @@ from workers.numerics.flat_buffer import Floats, aligned_zeros
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import State
 from workers.program import Context
-from workers.protocol import Plan, Work
+from workers.protocol import THREAD_POOL, Plan, Work
 from workers.rank.handover import gives, joint
 from workers.rank.host_channel import HostChannel
 from workers.rank.regroup import Finished, Left, Stopped, ends_at_once
@@ -68,6 +74,8 @@ class Prepared:
     """What the program's author should know about how it trains."""
     is_newcomer: bool
     code: Path = Path()
+    sharding_obstacle: str = ""
+    """With `for_planning`: why the program supports data parallelism only, if so."""
     origins: Origins = field(default_factory=dict)
 
     def probe(self, page: ActivityPage) -> dict[str, str]:
@@ -89,21 +97,21 @@ class Prepared:
         return digests
 
 
-def prepare(work: Work, zeros: Callable[[int], Floats] = aligned_zeros) -> Prepared:
+def prepare(work: Work, zeros: Callable[[int], Floats] = aligned_zeros, *, for_planning: bool = False) -> Prepared:
     """Build the program of `work`; `zeros` makes the vectors that steps reduce. ProgramError when it does not build."""
     if work.npu and work.layout.tensor > 1:
         raise ProgramError("layout.tensor is above 1, which needs functions of Python within compiled graphs, and NPUs "
                            "run none; use layout.stages")  # fmt: skip
-    device = choose_device(work.threads, is_npu=work.npu > 0)
+    device = choose_device(work.threads, is_npu=work.npu > 0, pins_threads=work.pins_threads)
     try:
-        return _build(work, zeros, device)
+        return _build(work, zeros, device, for_planning=for_planning)
     except Exception as error:
         if advice := of_build(error, partial(_brought, Path(work.code))):
             raise ProgramError(advice) from error
         raise
 
 
-def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]) -> Prepared:
+def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str], *, for_planning: bool) -> Prepared:
     code = Path(work.code)
     context = Context(work.seed, work.params, code, work.steps, work.shards * work.shard_batch)
     row = _row_of(work, zeros)
@@ -111,18 +119,23 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
     loss_names = record_loss_names(program)
     refuse_free_gradients(program, work.layout)
     notes = [*notes_of(work.params, code), *settle()]
+    if THREAD_POOL in device:
+        notes += describe_thread_limit(work.threads)
     feed = Feed(program.dataset, program, work.seed)
     sampling = Sampling(feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder)
     context.steps = sampling.steps_total(work.steps, work.epochs)
+    placement = Placement(UnshardedNetwork(program), work.layout, work.seat)
+    program = drop_remote_partitions(program)
     if context.marked:
         notes += slice_marked(program, context.marked, feed.fetch(sampling.ids(0, 0), 0).arrays, row)
     recompute(program.network, work.recompute)
     program = with_borders(program, work.precision)
     step: Step
     if work.layout.stages > 1:
-        step = staged(work, program, feed, sampling, context, row)
+        stages = build_stages(work, program, feed, sampling, row, placement)
+        step = StagedStep(stages, feed, sampling, context, work.pace_seconds / work.layout.network, row)
     else:
-        whole = Model(program, zeros, share_of(work), work.precision)
+        whole = Model(program, zeros, placement, work.precision)
         step = Step(whole, feed, sampling, context, work.pace_seconds / work.layout.network, row)
     model = step.model
     if row.ranks > row.most == 1:
@@ -133,7 +146,8 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
     state = State(model.views, model.weight_names(), others=model.others)
     numbers = {**numeric_class(code, feed, sampling, work.threads), **device}
     origins = find_origins(model.program, model.views, loss_names)
-    return Prepared(step, state, numbers, [*notes, *model.notes], work.is_newcomer, code, origins)
+    obstacle = OptimizerSearch(program, placement.network).find_obstacle() if for_planning else ""
+    return Prepared(step, state, numbers, [*notes, *model.notes], work.is_newcomer, code, obstacle, origins)
 
 
 def _row_of(work: Work, zeros: Callable[[int], Floats]) -> Row:

@@ -61,12 +61,18 @@ def test_words_are_chinese_in_chinese() -> None:
         assert re.search("[一-鿿]", chinese) or not re.search("[a-z]", words), kind
 
 
+RETIRED = {"refused_few_shares", "refused_positions"}
+"""Only stored events and the hosts of earlier releases use these."""
+
+
 def test_nothing_is_kept_that_nobody_says() -> None:
     paths = [*SOURCES, *(ROOT / "workers").rglob("*.py")]
     trees = [ast.parse(path.read_text(encoding="utf-8")) for path in paths]
     texts = [node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant)]
     said = "\n".join(text for text in texts if isinstance(text, str))
     for kind, (english, _) in SENTENCES.items():
+        if kind in RETIRED:
+            continue
         pieces = [piece for piece in re.split(r"\{\w+\}", english) if len(piece) > 5]
         assert kind in texts or all(piece in said for piece in pieces), f"{kind}: nobody says {english!r} any more"
 

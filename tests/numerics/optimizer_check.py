@@ -1,0 +1,105 @@
+"""Compares each rank's optimizer with plain MindSpore on given gradients. All ranks are built in one process."""
+
+import gc
+import tempfile
+import zlib
+from functools import cache
+
+import msgspec
+import numpy as np
+from mindspore import Tensor, nn
+
+from benchmarks.support.optimizers import OPTIMIZERS, SCHEDULES
+from service.settings import ROOT
+from workers.compute.building import load
+from workers.compute.runtime import choose_device
+from workers.compute.sliced_layers import get_slice_info
+from workers.errors import ProgramError
+from workers.local_spec import checked, read_spec, work_of
+from workers.protocol import Layout
+from workers.rank.session import prepare
+from workers.survey import survey
+
+FOLDER = ROOT / "tests" / "programs" / "optimizers"
+DEFAULTS = {"network": "plain", "trains": ""}
+STEPS = 3
+
+
+@cache
+def load_program():
+    choose_device(1, is_npu=False, pins_threads=True)
+    program = load("program:build", FOLDER).__globals__
+    program["FACTORIES"].update(OPTIMIZERS | SCHEDULES)
+    gc.freeze()  # MindSpore collects garbage before each compilation
+    return program
+
+
+def make_work(params, storage, **changes):
+    load_program()
+    work = work_of(checked(read_spec(FOLDER), 1), FOLDER, 0, storage)
+    return msgspec.structs.replace(work, params=DEFAULTS | params, **changes)
+
+
+def make_plain(params):
+    program = load_program()
+    network = program["make_network"](DEFAULTS | params)
+    return network, program["make_optimizer"](params["optimizer"], network, network.trainable_params())
+
+
+def make_gradient(name, shape, step):
+    return np.random.default_rng([zlib.crc32(name.encode()), step]).standard_normal(shape, np.float32)
+
+
+def take_slice(whole, parameter):
+    info = get_slice_info(parameter)
+    return whole if info is None else whole.take(info.offset + np.arange(parameter.shape[info.axis]), info.axis)
+
+
+def compare_updates(params, layout):
+    """Return the refusal, or the state of all ranks after asserting that the weights are plain MindSpore's."""
+    with tempfile.TemporaryDirectory() as storage:
+        works = [
+            make_work(params, storage, layout=Layout(**layout), seat=seat) for seat in range(Layout(**layout).ranks)
+        ]
+        try:
+            models = [prepare(work).step.model for work in works]
+        except ProgramError as error:
+            return str(error)
+    network, optimizer = make_plain(params)
+    for step in range(STEPS):
+        optimizer(tuple(Tensor(make_gradient(item.name, item.shape, step)) for item in optimizer.parameters))
+    expected, state = {item.name: item.asnumpy() for item in network.get_parameters()}, {}
+    for model in models:
+        apply_gradients(model)
+        for name in model.views.keys() - model.others:
+            assert np.array_equal(state.setdefault(name, model.views[name].copy()), model.views[name]), name
+    for item in (item for model in models for item in model.program.network.get_parameters()):
+        whole = expected[(get_slice_info(item) or item).name]
+        np.testing.assert_allclose(state[item.name], take_slice(whole, item), rtol=1e-5, atol=1e-6, err_msg=item.name)
+    return {name: value.tobytes() for name, value in state.items()}
+
+
+def apply_gradients(model):
+    for step in range(STEPS):
+        for item in model.weights:
+            whole = get_slice_info(item) or item
+            gradient = make_gradient(whole.name, whole.shape, step)
+            model.slots[item.name].view(model.reduced)[...] = take_slice(gradient, item)
+        model.apply()
+    model.road.bind()
+
+
+def train_plain(params, steps):
+    """Return the loss of each step in plain MindSpore."""
+    network, optimizer = make_plain(params)
+    step = nn.TrainOneStepCell(nn.WithLossCell(network, nn.MSELoss()), optimizer).set_train()
+    return [float(step(Tensor(load_program()["X"]), Tensor(load_program()["Y"]))) for _ in range(steps)]
+
+
+def profile(params):
+    with tempfile.TemporaryDirectory() as storage:
+        return survey(make_work(params, storage))
+
+
+def list_stock_optimizers():
+    return [name for name in OPTIMIZERS | SCHEDULES if name not in ("LARS", "Lamb")]  # these have no CPU kernels

@@ -1,0 +1,149 @@
+"""In every layout, an optimizer computes what it does in plain MindSpore, or the layout is refused."""
+
+import importlib
+import multiprocessing
+import os
+import re
+from concurrent.futures import ProcessPoolExecutor
+
+import pytest
+
+from service.control.reason import Reason, kinds_in
+from service.planning.layouts import choices
+from service.settings import ROOT
+from tests.numerics.runs import train
+
+pytestmark = [pytest.mark.mindspore]
+FOLDER = ROOT / "tests" / "programs" / "optimizers"
+ZERO, STAGES, TENSOR = {"optimizer": 2}, {"stages": 2}, {"tensor": 2}
+COUPLED, WHOLE_TENSOR, POSITIONAL = "depends on .* clip_norm=", "needs the whole tensor", "not by position"
+
+
+def full(*values):
+    return pytest.param(*values, marks=pytest.mark.endurance)
+
+
+def call_check(name, *arguments):
+    return getattr(importlib.import_module("tests.numerics.optimizer_check"), name)(*arguments)
+
+
+@pytest.fixture(scope="module")
+def check(tmp_path_factory):
+    """Call a function of optimizer_check.py in one shared MindSpore process."""
+    context, scratch = multiprocessing.get_context("spawn"), tmp_path_factory.mktemp("optimizers")
+    with ProcessPoolExecutor(1, context, os.chdir, (scratch,)) as pool:
+        yield lambda *arguments: pool.submit(call_check, *arguments).result()
+
+
+def assert_matches_one_rank(check, params, layout):
+    alone = check("compare_updates", params, {})
+    assert isinstance(alone, dict), (params, alone)
+    assert not layout or check("compare_updates", params, layout) == alone, params
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "network", "layout"),
+    [
+        ("groups", "plain", STAGES),
+        ("layerwise", "sums", TENSOR),
+        ("size", "plain", ZERO),
+        ("last two", "plain", {"optimizer": 3}),
+        ("closure", "sliced", TENSOR),
+        ("decay", "sliced", TENSOR),
+        ("Warmup", "sliced", TENSOR),
+        ("mask", "plain", ZERO),
+        ("GroupsInside", "plain", ZERO),
+        ("Composite", "plain", {"stages": 3}),
+        ("Trust", "sliced", {}),
+        full("Trust", "sliced", STAGES | ZERO),
+        full("Trust", "sums", TENSOR),
+        full("adafactor", "sliced", ZERO),
+        full("FanIn", "sliced", STAGES),
+        full("Position", "sliced", {}),
+        full("Loop", "sliced", {}),
+        full("LateClip", "sliced", {}),
+        full("SharedState", "sliced", {}),
+        full("closure", "sums", TENSOR | STAGES),
+        full("layerwise", "sliced", TENSOR | STAGES | ZERO),
+    ],
+    ids=str,
+)
+def test_updates_match_plain_mindspore_and_one_rank(check, optimizer, network, layout):
+    assert_matches_one_rank(check, {"optimizer": optimizer, "network": network}, layout)
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "network", "layout", "reason"),
+    [
+        ("Clip", "plain", {"optimizer": 6}, COUPLED),  # one parameter per rank
+        ("Clip", "sums", TENSOR, COUPLED),
+        ("LateClip", "plain", STAGES, COUPLED),
+        ("SkipSpikes", "plain", ZERO, COUPLED),
+        ("SharedState", "plain", ZERO, COUPLED),
+        ("InPlace", "plain", ZERO, COUPLED),
+        ("Trust", "sliced", TENSOR, WHOLE_TENSOR),
+        ("FanIn", "sliced", TENSOR, WHOLE_TENSOR),
+        ("Position", "plain", STAGES, POSITIONAL),
+        ("Loop", "plain", ZERO, "a loop whose condition is a tensor"),
+        full("Clip", "sliced", TENSOR, COUPLED),
+        full("Position", "sliced", TENSOR, WHOLE_TENSOR),
+        full("adafactor", "sliced", TENSOR, WHOLE_TENSOR),
+    ],
+    ids=str,
+)
+def test_layout_that_would_change_the_weights_is_refused(check, optimizer, network, layout, reason):
+    refusal = check("compare_updates", {"optimizer": optimizer, "network": network}, layout)
+    ((field, degree),) = layout.items()
+    assert re.search(f"layout.{field}={degree}: .*{reason}", str(refusal))
+    assert kinds_in(Reason.heard(refusal)) > {"heard_optimizer_layout"}, "the message and its reason are translated"
+
+
+@pytest.mark.parametrize(("optimizer", "prefix"), [("adam", "moment1"), ("Clip", "moment")])
+def test_sliced_state_keeps_its_checkpoint_names(check, optimizer, prefix):
+    state = check("compare_updates", {"optimizer": optimizer, "network": "sliced"}, {})
+    assert {"0.weight.0", f"optimizer/{prefix}.0.weight.0", f"optimizer/{prefix}.2.bias"} <= set(state)
+
+
+@pytest.mark.endurance
+def test_no_stock_optimizer_is_refused(check):
+    for name in check("list_stock_optimizers"):
+        layout = ZERO if name.startswith("AdaFactor") else TENSOR
+        assert_matches_one_rank(check, {"optimizer": name, "network": "sliced"}, layout)
+
+
+@pytest.mark.parametrize(
+    ("params", "layouts"),
+    [
+        ({"optimizer": "Clip"}, {(1, 1, 1)}),
+        ({"optimizer": "Trust", "network": "sliced", "trains": "^0"}, {(1, 1, 1), (1, 2, 1), (1, 1, 2)}),
+        full({"optimizer": "Position"}, {(1, 1, 1)}),
+    ],
+    ids=str,
+)
+def test_planner_lists_only_supported_layouts(check, params, layouts):
+    assert {(each.tensor, each.stages, each.optimizer) for each in choices(check("profile", params), 2)} == layouts
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "network", "trains", "ranks", "layout"),
+    [
+        ("adam", "batchnorm", "^2", 3, {"stages": 3}),
+        ("adam", "sums", r"^0\.0", 2, TENSOR),
+        full("adam", "plain", "^0", 6, {"stages": 3}),
+        full("adam", "plain", "^4", 4, STAGES | ZERO),
+        full("adam", "sums", r"^0\.1|^2\.0", 4, TENSOR | STAGES),
+        full("last two", "sums", "", 4, TENSOR | STAGES),
+        full("adam", "sliced", "^4", 4, TENSOR | STAGES),
+        full("groups", "plain", "", 2, STAGES),
+        full("Trust", "sliced", "", 2, ZERO),
+    ],
+    ids=str,
+)
+def test_training_with_frozen_layers_or_groups(check, optimizer, network, trains, ranks, layout, tmp_path):
+    params = {"optimizer": optimizer, "network": network, "trains": trains}
+    alone = train(FOLDER, 1, tmp_path / "alone", params=params)
+    sharded = train(FOLDER, ranks, tmp_path / "sharded", params=params, layout=layout)
+    assert sharded.result.weights_sha256 == alone.result.weights_sha256
+    if network != "batchnorm":  # its statistics are per micro-batch
+        losses = [record.value for record in alone.records if record.name == "loss"]
+        assert losses == pytest.approx(check("train_plain", params, alone.result.steps), rel=1e-4)

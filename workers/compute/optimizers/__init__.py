@@ -1,0 +1,1 @@
+"""Optimizer sharding, verified against the data flow of the unsharded optimizer."""

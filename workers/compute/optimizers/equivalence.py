@@ -1,0 +1,129 @@
+"""Equivalence check of a rank's optimizer against the unsharded optimizer.
+
+If every tensor that the rank holds has the same initial value and the same update expression in both, then by
+induction it has the same value after every step.
+"""
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+
+import numpy as np
+from mindspore import Parameter, Tensor, nn
+from mindspore.graph.api import _cell_graph_executor
+
+from workers.compute.optimizers.dataflow import trace_update
+from workers.compute.optimizers.expressions import Expression, Shape, digest_of, find_variables
+from workers.compute.optimizers.mindir import UntraceableGraph
+from workers.compute.sliced_layers import get_slice_info
+from workers.numerics.slices import SliceInfo
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The tensor of the unsharded optimizer that a local tensor corresponds to."""
+
+    name: str
+    slices: frozenset[str] = frozenset()
+    """The name of the weight slice that the local tensor belongs to, if any."""
+    position: SliceInfo | None = None
+
+    def make_leaf(self, kind: str, shape: Shape = None) -> Expression:
+        """Return the expression for the tensor's "value" before the update, or for its "gradient"."""
+        return Expression(digest_of(kind, self.name), shape, variable=self.name, slices=self.slices)
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """A tensor that a rank's optimizer computes differently."""
+
+    name: str
+    needs_whole_tensor: bool = False
+
+
+def compile_update(graph: nn.Cell, optimizer: nn.Optimizer, *, is_runnable: bool) -> bytes:
+    """Compile an update graph and return its MindIR, without parameter values.
+
+    A runnable graph is cached for training. Otherwise only the compiler's front end runs, which allocates no state.
+    """
+    gradients = [Tensor.from_numpy(np.zeros(item.shape, np.float32)) for item in optimizer.parameters]
+    if is_runnable:
+        graph.compile(*gradients)
+    else:
+        _cell_graph_executor.compile(graph, *gradients, phase="export.mindir", do_convert=False)
+    try:
+        return bytes(
+            _cell_graph_executor._get_func_graph_proto(graph, graph.current_phase, "mind_ir", incremental=True)
+        )
+    except RuntimeError as error:
+        raise UntraceableGraph("Python code that is not compiled") from error
+
+
+class Reference:
+    """The data flow of the unsharded optimizer. `network`: the names of all parameters of the network."""
+
+    def __init__(self, optimizer: nn.Optimizer, mindir: bytes, network: Collection[str]) -> None:
+        self._state = {item.name: item for item in optimizer.get_parameters()}
+        self._network = network
+        self._updates = _trace(optimizer, mindir, {})
+
+    def find_differences(
+        self, optimizer: nn.Cell, mindir: bytes | None, held: Mapping[str, Parameter]
+    ) -> Iterator[Difference]:
+        """Yield the tensors that a rank's optimizer would compute differently.
+
+        `held`: the parameters outside the optimizer's state that the rank must keep up to date.
+        """
+        state = {item.name: item for item in optimizer.get_parameters() if item.name not in held}
+        slices = {name: info for name, item in held.items() if (info := get_slice_info(item))}
+        origins = {name: self._find_origin(name, slices) for name in (*held, *state)}
+        updates = {} if mindir is None else _trace(optimizer, mindir, origins)
+        for name in {**origins, **updates}:
+            origin = origins.get(name, Origin(name))
+            unchanged = origin.make_leaf("value")
+            actual, expected = updates.get(name, unchanged), self._updates.get(origin.name, unchanged)
+            is_remote = name in self._network and name not in held
+            if is_remote or actual.digest != expected.digest or not actual.slices <= origin.slices:
+                yield Difference(origin.name, actual.mixes_slice)
+        for name, item in state.items():
+            if not self._starts_equal(item, origins[name]):
+                yield Difference(origins[name].name)
+
+    def find_dependencies(self, name: str) -> Iterator[str]:
+        """Yield the other network parameters that a tensor's update reads, in this step or through earlier ones."""
+        pending, seen = [name], {name}
+        while pending:
+            update = self._updates.get(pending.pop())
+            for variable in () if update is None else find_variables(update):
+                if variable not in seen:
+                    seen.add(variable)
+                    pending.append(variable)
+                    if variable in self._network:
+                        yield variable
+
+    def _find_origin(self, name: str, slices: Mapping[str, SliceInfo]) -> Origin:
+        """Find the slice whose name a tensor's name contains: `moment1.fc.weight.8` belongs to `moment1.fc.weight`."""
+        for offset in re.finditer(r"\.\d+", name):
+            whole = name[: offset.start()] + name[offset.end() :]
+            if whole in self._state or whole in self._network:
+                for begin in range(offset.start()):
+                    if (candidate := name[begin : offset.end()]) in slices:
+                        return Origin(whole, frozenset({candidate}), slices[candidate])
+        return Origin(name)
+
+    def _starts_equal(self, local: Parameter, origin: Origin) -> bool:
+        if origin.name not in self._state:
+            return False
+        actual, expected, position = local.asnumpy(), self._state[origin.name].asnumpy(), origin.position
+        if position is not None and expected.shape == position.shape and actual.ndim == expected.ndim:
+            span = slice(position.offset, position.offset + actual.shape[position.axis])
+            expected = expected[(slice(None),) * position.axis + (span,)]
+        return np.array_equal(actual, expected) or np.array_equal(actual, expected, equal_nan=True)
+
+
+def _trace(optimizer: nn.Optimizer, mindir: bytes, origins: Mapping[str, Origin]) -> dict[str, Expression]:
+    def make_leaf(name: str, shape: Shape, kind: str = "value") -> Expression:
+        return origins.get(name, Origin(name)).make_leaf(kind, shape)
+
+    gradients = [make_leaf(item.name, tuple(item.shape), "gradient") for item in optimizer.parameters]
+    return trace_update(mindir, gradients, make_leaf)

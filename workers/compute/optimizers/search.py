@@ -1,0 +1,151 @@
+"""Search for an optimizer over some parameters that provably updates them as the unsharded optimizer does."""
+
+import logging
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+
+from mindspore import Parameter, nn
+
+from workers.compute import optimizing
+from workers.compute.graphs import Apply
+from workers.compute.optimizers.equivalence import Reference, compile_update
+from workers.compute.optimizers.mindir import UntraceableGraph
+from workers.compute.optimizers.restriction import Restriction, get_user_name
+from workers.compute.optimizers.unsharded import UnshardedNetwork
+from workers.program import Program
+
+log = logging.getLogger(__name__)
+COUPLED = (
+    "the update of {name} depends on {other}, which the layout can place on another rank. To clip by the global norm, "
+    "turn off clipping in the optimizer and pass clip_norm= to ctx.Program"
+)
+WHOLE_TENSOR = (
+    "the update of {name} needs the whole tensor (its norm, shape or position), which ctx.slice splits. Use an "
+    "elementwise optimizer, or layout.stages instead of layout.tensor"
+)
+POSITIONAL = (
+    "the update of {name} changes when the optimizer has only some of the parameters. In the optimizer class, select "
+    "parameters and name their state by parameter name, not by position or count"
+)
+
+
+class NoOptimizer(nn.Cell):  # type: ignore[misc]
+    """The optimizer of a rank that updates no parameter, such as a frozen pipeline stage."""
+
+    parameters = learning_rate = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """An optimizer and its update graph without `on_gradients`."""
+
+    optimizer: nn.Cell
+    graph: Apply | None
+
+
+class OptimizerSearch:
+    """Builds the unsharded optimizer of a program, and verified restrictions of it."""
+
+    def __init__(self, program: Program, network: UnshardedNetwork) -> None:
+        self._program, self._network = replace(program, on_gradients=None), network
+        self.whole = self._call_factory()
+        self.trained = optimizing.trained(self.whole, network.trainable)
+        self.scale = optimizing.loss_scale(self.whole)
+
+    def restrict(self, updated: Sequence[Parameter], frozen: Sequence[Parameter]) -> Candidate | str:
+        """Return the optimizer for `updated`, or the reason why there is none, with the remedy.
+
+        `frozen`: the other parameters of the rank that no other rank updates for it.
+        """
+        if _are_same(updated, self.trained) and self._holds_all((*updated, *frozen)):
+            return Candidate(self.whole, self._make_graph(self.whole))
+        if isinstance(reference := self._reference, str):
+            return reference
+        held = {item.name: item for item in (*updated, *frozen, *self._program.extra_state)}
+        reasons = list[str]()
+        for candidate, mindir in self._compile_candidates(updated):
+            difference = next(reference.find_differences(candidate.optimizer, mindir, held), None)
+            if difference is None:
+                return candidate
+            if coupling := _explain_coupling(reference, difference.name, {*map(get_user_name, held.values())}):
+                return coupling
+            if difference.needs_whole_tensor:
+                return WHOLE_TENSOR.format(name=difference.name)
+            is_sliced = difference.name in self._network.parameters and difference.name not in held
+            reasons.append((WHOLE_TENSOR if is_sliced else POSITIONAL).format(name=difference.name))
+        if reasons:
+            return reasons[0]
+        # Raise MindSpore's own error if the optimizer does not compile in any layout.
+        compile_update(self._make_graph(self.whole), self.whole, is_runnable=True)
+        return POSITIONAL.format(name=get_user_name(updated[0]))
+
+    def find_obstacle(self) -> str:
+        """Return why the parameters cannot be assigned to ranks freely, or "" if no reason is found."""
+        if isinstance(reference := self._reference, str):
+            return reference
+        for item in self.trained:
+            if coupling := _explain_coupling(reference, item.name, ()):
+                return coupling
+        result = self.restrict(self.trained[-1:], ())
+        return result if isinstance(result, str) else ""
+
+    def _holds_all(self, held: Sequence[Parameter]) -> bool:
+        return self._network.parameters.keys() <= {get_user_name(item) for item in held}
+
+    @cached_property
+    def _reference(self) -> Reference | str:
+        try:
+            return Reference(self.whole, self._compile_whole(), self._network.parameters)
+        except UntraceableGraph as error:
+            return f"its data flow cannot be verified, because it contains {error}. Use tensor operators instead"
+
+    def _compile_whole(self) -> bytes:
+        try:
+            return compile_update(self._make_graph(self.whole), self.whole, is_runnable=False)
+        except (RuntimeError, TypeError, ValueError):  # an export accepts less syntax than training does
+            return compile_update(self._make_graph(self.whole), self.whole, is_runnable=True)
+
+    def _make_graph(self, optimizer: nn.Optimizer) -> Apply:
+        graph: Apply = Apply(self._program, optimizer, self.scale).set_train()
+        return graph
+
+    def _call_factory(self) -> nn.Optimizer:
+        with self._network.restored():
+            return optimizing.make(self._program.optimizer, self._network.trainable)
+
+    def _compile_candidates(self, updated: Sequence[Parameter]) -> Iterator[tuple[Candidate, bytes | None]]:
+        """Yield the optimizers of `updated` that compile, with their MindIR."""
+        if not updated:
+            yield Candidate(NoOptimizer(), None), None
+            return
+        for build in self._list_builders(updated):
+            try:
+                optimizer = build()
+                graph = self._make_graph(optimizer)
+                mindir = compile_update(graph, optimizer, is_runnable=True)
+            except Exception:  # user code may raise anything on a subset of the parameters
+                log.info("the optimizer does not build on this rank's parameters", exc_info=True)
+                continue
+            if _are_same(optimizer.parameters, updated):
+                yield Candidate(optimizer, graph), mindir
+
+    def _list_builders(self, updated: Sequence[Parameter]) -> Iterator[Callable[[], nn.Optimizer]]:
+        """Yield a builder for each point at which the parameter list can be restricted."""
+        restriction = Restriction(self._network.trainable, updated)
+        classes = {type(cell) for _, cell in self.whole.cells_and_names() if isinstance(cell, nn.Optimizer)}
+        yield restriction.applied_to({nn.Optimizer, *classes})(self._call_factory)
+        # For a subclass that forms its groups in its own constructor.
+        yield restriction.applied_to({nn.Optimizer})(self._call_factory)
+        # For a factory that passes other per-parameter lists, such as a weight decay mask.
+        yield restriction.applied_to(())(partial(optimizing.make, self._program.optimizer, updated))
+
+
+def _are_same(first: Sequence[Parameter], second: Sequence[Parameter]) -> bool:
+    return {id(item) for item in first} == {id(item) for item in second}
+
+
+def _explain_coupling(reference: Reference, name: str, held: Collection[str]) -> str:
+    """Return the refusal if a tensor's update reads a parameter that is not in `held`, otherwise an empty string."""
+    other = next((each for each in reference.find_dependencies(name) if each not in held), None)
+    return "" if other is None else COUPLED.format(name=name, other=other)

@@ -1,0 +1,47 @@
+"""A snapshot of the network as `build` returned it, before it is sliced or partitioned across ranks."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+from mindspore import nn
+
+from workers.compute.parameters import parts, to_train
+from workers.compute.sums import Sum
+from workers.program import Program
+
+
+class UnshardedNetwork:
+    """The user's parameters, with their own names and whole shapes. Keep it only while the rank starts."""
+
+    def __init__(self, program: Program) -> None:
+        roots = parts(program)
+        self.trainable = to_train(roots, program)
+        self.parameters = {item.name: item for root in roots for item in root.get_parameters()}
+        self._cells = [cell for root in roots for _, cell in root.cells_and_names()]
+        self._children = [dict(cell._cells) for cell in self._cells]
+        self._sums = [[*cell.parts.values()] for cell in self._cells if isinstance(cell, Sum)]
+
+    @contextmanager
+    def restored(self) -> Iterator[None]:
+        """Put the original cells back temporarily, for a factory that calls `network.head.trainable_params()`."""
+        current = [dict(cell._cells) for cell in self._cells]
+        self._set_children(self._children)
+        try:
+            yield
+        finally:
+            self._set_children(current)
+
+    def find_unevenly_frozen(self, trained: Collection[str]) -> set[str]:
+        """Return the frozen parameters of each `ctx.Sum` whose partitions are not all frozen in the same way."""
+        found = set[str]()
+        for partitions in self._sums:
+            names = [[item.name for item in partition.get_parameters()] for partition in partitions]
+            patterns = {tuple(index for index, name in enumerate(each) if name in trained) for each in names}
+            if len(patterns) > 1:
+                found.update(name for each in names for name in each if name not in trained)
+        return found
+
+    def _set_children(self, children: Sequence[Mapping[str, nn.Cell]]) -> None:
+        for cell, each in zip(self._cells, children, strict=True):
+            cell._cells.clear()
+            cell._cells.update(each)
