@@ -45,6 +45,16 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+def test_the_package_has_every_example(installed):
+    def list_files(root):
+        return {
+            path.relative_to(root) for path in root.glob("examples/*/*") if path.is_file() and path.suffix != ".pyc"
+        }
+
+    (package,) = installed.glob("venv/lib/*/site-packages/muster")
+    assert list_files(package) == list_files(ROOT) != set()
+
+
 def test_a_job_of_an_installed_muster_in_a_path_with_a_space(installed: Path, tmp_path: Path) -> None:
     muster, home = installed / "venv" / "bin" / "muster", str(tmp_path / "m")
     code = tmp_path / "my digits"
