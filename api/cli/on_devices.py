@@ -32,7 +32,9 @@ def read_model(config: Path, changes: Sequence[str], length: int, *, approximate
     try:
         fields = json.loads(decoded(config.read_bytes()))
     except json.JSONDecodeError as error:
-        raise ValueError(f"{config} is not valid JSON: {error}") from error
+        rest = error.doc[error.pos :].partition("\n")[0][:40]
+        found = f"{rest!r}; JSON allows no comments or trailing commas" if rest else "the end of the file"
+        raise ValueError(f"{config} is not valid JSON: {error}, found {found}") from error
     except ValueError as error:
         raise ValueError(f"{config} {error}") from error
     if not isinstance(fields, dict):
