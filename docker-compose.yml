@@ -44,6 +44,7 @@ services:
         condition: service_healthy
     command:
       - configure
+      - --force  # This file defines the settings, also while the services run.
       - --database=postgresql+psycopg://muster:${MUSTER_DATABASE_PASSWORD:-muster}@database/muster
       - --ray=head:6379
       - --listen=0.0.0.0

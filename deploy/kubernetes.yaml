@@ -28,6 +28,7 @@ spec:
           image: muster
           args:
             - configure
+            - --force  # This file defines the settings, also while the pods run.
             - --database=$(DATABASE)
             - --ray=muster-head-svc:6379
             - --listen=0.0.0.0

@@ -77,10 +77,13 @@ def up(
     if lifetime.pid_of(folder) is not None:
         out.print(f"already up: {load_settings(folder).url}; options count at a start, after `muster down`")
         return
+    if lifetime.is_serving(_known()):
+        raise ValueError(f"`muster serve` is running in {folder}; stop it first, or set another MUSTER_HOME")
     port = _free_port(port, listen)
-    settings = _settle(
+    wanted = _merge_settings(
         cpus=cpus, api_port=port, database=database, listen=listen, names=name, mlflow=mlflow, ray_address=""
     )
+    settings = prepare(wanted)
     log = settings.logs / "supervisor.log"
     said = log.stat().st_size if log.exists() else 0
     if foreground:
@@ -132,11 +135,25 @@ def configure(
     name: Names = None,
     local: Annotated[Path, typer.Option(help="a folder on each node's own disk, for what ranks write")] = TEMPORARY,
     mlflow: Mlflow = None,
+    force: Annotated[bool, typer.Option("--force", help="change the settings of a running installation")] = False,
 ) -> None:
     """Prepare a home folder that several machines share, each of which then runs `muster serve`."""
-    settings = _settle(
+    wanted = _merge_settings(
         ray_address=ray, database=database, api_port=port, listen=listen, names=name, local=local, mlflow=mlflow
     )
+    known = _known()
+    # Names only: the database URL contains a password.
+    changed = ", ".join(name for name, value in wanted if value != getattr(known, name))
+    is_running = lifetime.pid_of(wanted.home) is not None or lifetime.is_serving(known)
+    if changed and is_running and not force:
+        raise ValueError(
+            f"Muster is running in {wanted.home}, and this would change its settings: {changed}. "
+            "Stop it first, set another MUSTER_HOME, or pass --force and restart all of its processes"
+        )
+    existed = (wanted.home / "settings.json").exists()
+    settings = prepare(wanted)
+    if changed and existed:
+        err.print(f"changed: {changed}; each process reads the new settings when it starts", soft_wrap=True)
     out.print(str(settings.home / "settings.json"), soft_wrap=True)
 
 
@@ -253,14 +270,14 @@ def doctor(
         raise typer.Exit(JOB_FAILED)
 
 
-def _settle(**given: Any) -> Settings:
-    """Write the settings, with tokens and ports: what is given, and the rest as it was."""
+def _merge_settings(**given: Any) -> Settings:
+    """Return the stored settings with the given options applied."""
     known = _known()
     changes = {field: value for field, value in given.items() if value is not None}
     # Validated anew: what a command line gives is a list, and settings hold tuples.
     settled = Settings.model_validate(known.model_dump() | changes | {"home": home()})
     _check_cpus(settled.cpus)
-    return prepare(settled)
+    return settled
 
 
 def _check_cpus(cpus: float | None) -> None:

@@ -14,7 +14,20 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
-from service.settings import ROOT
+from service.settings import ROOT, Settings
+
+HEARTBEAT_TIMEOUT_SECONDS = 30.0
+"""Longer than a controller failover."""
+
+
+def is_serving(settings: Settings) -> bool:
+    """Return whether `muster serve` runs this installation on any machine, by the controller's heartbeat file."""
+    if settings.is_one_machine and (settings.home / "supervisor.pid").exists():
+        return False  # The heartbeat is that of `muster up`, for which pid_of is exact.
+    try:
+        return time.time() - settings.beat.stat().st_mtime < HEARTBEAT_TIMEOUT_SECONDS
+    except FileNotFoundError:
+        return False
 
 
 def pid_of(home: Path) -> int | None:
