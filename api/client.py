@@ -190,6 +190,11 @@ class Client(Connection):
         found: Job = self._call("POST", f"{_path(job)}/{what}")
         return found
 
+    def checkpoint(self, job: str, drill: int | None = None) -> Job:
+        """Request a checkpoint. With `drill`, the event attributes it to that fire drill."""
+        found: Job = self._call("POST", f"{_path(job)}/checkpoint", params={} if drill is None else {"drill": drill})
+        return found
+
     def cancel(self, job: str) -> Job:
         """End the job."""
         return self.wish(job, "cancel")

@@ -151,7 +151,7 @@ def follow_drill(client: Client, job: str, number: int, console: Console) -> Jso
         if drill["ended"] is not None:
             break
         time.sleep(DRILL_POLL_SECONDS)
-    _save(client, job)
+    _save(client, job, number)
     # A job that was cancelled leaves nothing to compare.
     if drill["twin"] is not None and client.wait(job, math.inf)["phase"] != "CANCELLED":
         client.wait(drill["twin"], math.inf)
@@ -162,13 +162,13 @@ def _report(client: Client, job: str, number: int) -> Json:
     return next(drill for drill in client.drills(job) if drill["id"] == number)
 
 
-def _save(client: Client, job: str) -> None:
+def _save(client: Client, job: str, drill: int) -> None:
     """Have a job that goes on save what it holds: what it fed until then can be checked by that."""
     found = client.job(job)
     if found["phase"] != "RUNNING":
         return
     try:
-        client.wish(job, "checkpoint")
+        client.checkpoint(job, drill)
     except MusterError:
         return  # it has ended since, and saved at its end
     for now in client.watch(job):

@@ -28,8 +28,16 @@ Rows = list[dict[str, Any]]
 SHOWN = (
     "id", "name", "created", "changed", "phase", "reason", "reason_parts", "step", "steps_total", "epoch", "samples",
     "generation", "replaying_from", "desired_run", "desired_ranks", "desired_paused", "desired_layout", "metrics",
-    "result", "failure", "spec", "layout", "whole_layout", "refused_layout", "version", "desired_version",
+    "result", "failure", "spec", "layout", "whole_layout", "refused_layout", "version", "desired_version", "trouble",
 )  # fmt: skip
+TROUBLE_EVENT = (
+    sa.select(t.events.c.text_parts)
+    .where(t.events.c.job == t.jobs.c.id, t.events.c.text == t.jobs.c.trouble)
+    .order_by(t.events.c.id.desc())
+    .limit(1)
+)
+TROUBLE_PARTS = sa.case((t.jobs.c.trouble != "", TROUBLE_EVENT.scalar_subquery())).label("trouble_parts")
+"""The message arguments of what blocks a job, for translation. Only its event stores them."""
 
 VERSIONS = sa.select(t.jobs.c.id, t.jobs.c.version, t.jobs.c.desired_version).where(
     t.jobs.c.id.in_(sa.bindparam("jobs", expanding=True))
@@ -236,7 +244,11 @@ def _shown(row: dict[str, Any], members: dict[str, int], lived: dict[str, list[G
     told = story(lived.get(row["id"], ()), row["changed"])
     parts = {"goodput": told.goodput, "stalled_seconds": told.stalled, "steps_redone": told.steps_redone,
              "faults": told.faults, "rescales": told.rescales}  # fmt: skip
-    per_second = speed(lived.get(row["id"], ()), row["step"], row["changed"]) if row["phase"] in TRAINS else None
+    trouble, trouble_parts, per_second = row.pop("trouble"), row.pop("trouble_parts"), None
+    if row["phase"] in TRAINS and trouble:  # The job cannot finish until this is resolved, so there is no estimate.
+        row |= {"reason": trouble, "reason_parts": trouble_parts}
+    elif row["phase"] in TRAINS and not _is_parked(lived.get(row["id"], ())):
+        per_second = speed(lived.get(row["id"], ()), row["step"], row["changed"])
     parts["steps_per_second"] = per_second
     is_known = per_second and row["steps_total"]  # a script with a loop of its own does not say how long it is
     parts["seconds_left"] = max(0, row["steps_total"] - row["step"]) / per_second if is_known else None
@@ -252,6 +264,11 @@ def _shown(row: dict[str, Any], members: dict[str, int], lived: dict[str, list[G
     return row | parts | {"ranks": members.get(row["id"], 0), "etag": f"{version}.{desired}", "as_of": as_of}
 
 
+def _is_parked(generations: Sequence[Generation]) -> bool:
+    """Return whether the remaining ranks are too few to train, and wait for replacements."""
+    return any(item.state is GenerationState.LIVE and item.parked_at is not None for item in generations)
+
+
 def _columns() -> list[sa.ColumnElement[Any]]:
     looked = sa.select(sa.func.max(t.nodes.c.seen)).scalar_subquery().label("looked")
-    return [*[t.jobs.c[name] for name in SHOWN], looked]
+    return [*[t.jobs.c[name] for name in SHOWN], looked, TROUBLE_PARTS]

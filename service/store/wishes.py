@@ -106,8 +106,11 @@ class WishStore:
                 text = Reason.of("asks_pause" if is_paused else "asks_resume")
                 add_event(connection, job, now, "PAUSE" if is_paused else "RESUME", text)
 
-    def save(self, job: str, now: datetime) -> None:
-        """Ask for a checkpoint of the present step or a later one. Conflict when the job does not train."""
+    def save(self, job: str, now: datetime, drill: int | None = None) -> None:
+        """Request a checkpoint of the current step or a later one. Conflict when the job is not training.
+
+        `drill` is the fire drill that needs the checkpoint; None if the user does.
+        """
         with self._writing() as connection:
             phase = _refuse_ending(connection, job, "saved")
             if phase not in TRAINS:
@@ -117,7 +120,10 @@ class WishStore:
             if replaying_from is not None and wished is not None:
                 step = max(step, wished + 1)  # ranks hear each wish once, and this step stays while they repeat others
             _wish(connection, job, desired_save=step)
-            add_event(connection, job, now, "SAVE", Reason.of("asks_save", step=step or 0))
+            text = Reason.of("asks_save", step=step or 0)
+            if drill is not None:
+                text = Reason.of("drill_checkpoint", drill=drill, step=step or 0)
+            add_event(connection, job, now, "SAVE", text)
 
     def scale(self, job: str, ranks: int | None, now: datetime) -> None:
         """Pin the number of ranks, or let it be automatic again (None). Conflict when the job has ended."""

@@ -39,6 +39,9 @@ def test_a_full_disk_is_waited_out_and_costs_no_step(muster: Muster) -> None:
         eventually(lambda: told(muster, job, "TROUBLE"), 30)
         assert "cannot be saved" in told(muster, job, "TROUBLE")[0]
         time.sleep(FULL)
+        shown = muster.client.job(job)
+        assert "cannot be saved" in shown["reason"]
+        assert (shown["steps_per_second"], shown["seconds_left"]) == (None, None)
     finally:
         subprocess.run(["umount", "-l", place], check=True)
     eventually(lambda: told(muster, job, "TROUBLE_OVER"), 30)

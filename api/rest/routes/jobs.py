@@ -153,9 +153,15 @@ def resume(job: str, back: Back) -> JobView:
 
 
 @router.post("/v1/jobs/{job}/checkpoint", status_code=202)
-def checkpoint(job: str, back: Back) -> JobView:
+def checkpoint(
+    job: str,
+    back: Back,
+    drill: Annotated[int | None, Query(description="The fire drill that needs the checkpoint.")] = None,
+) -> JobView:
     """Ask for a checkpoint of the present step or a later one; GET .../checkpoints shows it once it stands."""
-    back.wishes.save(job, back.now())
+    if drill is not None and all(item.id != drill for item in back.drills.of(job)[0]):
+        raise Problem(404, f"job {job} has no fire drill {drill}; GET /v1/jobs/{job}/drills lists them")
+    back.wishes.save(job, back.now(), drill)
     return view(back.queries.job(job))
 
 

@@ -230,7 +230,7 @@ def test_a_drill_is_reported_though_its_job_ends_before_it_can_save() -> None:
         def job(self, name: str) -> Json:
             return {"phase": "RUNNING", "step": 5}
 
-        def wish(self, name: str, what: str) -> Json:
+        def checkpoint(self, name: str, drill: int) -> Json:
             raise MusterError(409, "job j1 is ending or has ended", [])
 
     assert follow_drill(cast(Client, Ending()), "j1", 1, Console(file=io.StringIO())) == report
