@@ -9,6 +9,7 @@ import sys
 from collections.abc import Collection, Iterator, Sequence
 
 from mindspore import nn
+from mindspore.nn.cell import _cell_graph_executor
 from mindspore.train.anf_ir_pb2 import ModelProto
 
 from workers.errors import ProgramError
@@ -22,7 +23,8 @@ STATEFUL = (
     "RandomShuffle", "RandomNormal", "Randperm", "RandpermV2", "RandpermExt", "RandExt", "RandLikeExt", "Randn",
     "RandnLike", "RandInt", "RandIntLike", "Gamma", "RandomGamma", "Poisson", "RandomPoisson", "Bernoulli",
     "BernoulliExt", "TruncatedNormal", "ParameterizedTruncatedNormal", "RandomChoiceWithMask", "RandomCategorical",
-    "LogUniformCandidateSampler", "UniformCandidateSampler", "RandomUniform", "RandomUniformInt",
+    "LogUniformCandidateSampler", "UniformCandidateSampler", "RandomUniform", "RandomUniformInt", "Cauchy",
+    "LogNormalReverse", "MultinomialWithReplacement", "NonDeterministicInts", "Uniform",
 )  # fmt: skip
 
 
@@ -37,6 +39,19 @@ def refuse_random(what: str, proto: bytes, cells: Sequence[nn.Cell] = ()) -> Non
             "Dropouts work, and ops.rand, randn, uniform, normal, bernoulli and randint; other numbers can be drawn in "
             "transform(item, rng) and given to the network with the sample"
         )
+
+
+def serialize_subgraphs(graph: nn.Cell, proto: bytes) -> bytes:
+    """Return the last compilation with its branches and loop bodies, which its top-level `proto` omits.
+
+    Empty without control flow, and for a graph that calls Python, which MindSpore cannot serialize.
+    """
+    if all(node.op_type for node in ModelProto.FromString(proto).graph.node):  # a call has no operator name
+        return b""
+    try:
+        return bytes(_cell_graph_executor._get_func_graph_proto(graph, graph.current_phase, "mind_ir", False, True))
+    except RuntimeError:
+        return b""
 
 
 def _users(network: nn.Cell, operators: Sequence[str]) -> Iterator[str]:

@@ -24,6 +24,7 @@ from workers.compute.parameters import buffers, parts
 from workers.compute.precision import lower
 from workers.compute.road import road_between
 from workers.compute.scaling import MOVING, LossScale
+from workers.compute.side_effects import SideEffectGuard
 from workers.compute.sliced_layers import ByOutputs, Total
 from workers.compute.sums import Sum
 from workers.compute.swapping import FUNCTIONS, swap
@@ -114,6 +115,9 @@ class Model:
         """The batch that a graph was given last, to explain an error."""
         self.road = road_between(dict(self._state_parameters()), [cell.key for cell in self.dropouts])
         self.views = self.road.views
+        declared = {item.parameter.name for item in self.buffers}
+        constants = {item.name: name for name, item in self._state_parameters() if name not in declared}
+        self._guard = SideEffectGuard(constants, self.road, self._parts)
         self._gradients = self.road.inputs([self.slots[item.name].view(self.reduced) for item in own.updated])
 
     def _keep(self, program: Program) -> Program:
@@ -201,13 +205,11 @@ class Model:
         sums = self._run_evaluation(arrays)
         return tuple(float(part.asnumpy()) for part in (sums if isinstance(sums, tuple) else (sums,)))
 
-    def refuse_stateful_random(self) -> None:
-        """ProgramError for random operators in the shard's graph that keep a state of their own."""
-        for graph, _ in self._graphs:
-            proto = graph.get_func_graph_proto()
-            hidden.refuse_random("the network or its loss", proto, self._parts)
-            if self._is_spread():
-                hidden.refuse_shared(proto, {cell.key.name for cell in self.shared_draws})
+    def refuse_shared_draws(self) -> None:
+        """Raise ProgramError if a partitioned network calls random functions, whose results depend on the layout."""
+        if self._is_spread():
+            for graph, _ in self._graphs:
+                hidden.refuse_shared(graph.get_func_graph_proto(), {cell.key.name for cell in self.shared_draws})
 
     def refuse_hidden(self) -> None:
         """ProgramError for random operators, and for parameters that no state holds, in any of the compiled graphs."""
@@ -219,7 +221,8 @@ class Model:
             graphs += [("the evaluation", graph) for graph in self._evaluations]
         for what, cell in graphs:
             proto = cell.get_func_graph_proto()
-            hidden.refuse_random(what, proto)
+            if cell is self._apply:  # the guard has checked the other graphs
+                hidden.refuse_random(what, proto + hidden.serialize_subgraphs(cell, proto))
             scratch = self._scratch if cell is self._apply else ()
             hidden.refuse_hidden(what, proto, known | {item.name for item in scratch})
 
@@ -228,7 +231,8 @@ class Model:
         batch = [Tensor.from_numpy(array) for array in arrays]
         if graph.get_inputs() is None and (inputs := open_inputs(self.program.network, batch)):
             graph.set_inputs(*inputs)
-        return self.road.run(graph, batch)
+        with self._guard.watch(graph):
+            return self.road.run(graph, batch)
 
     def _run_evaluation(self, arrays: Sequence[Array], run: int = -1) -> Any:
         """Run the evaluation's graph, the network in evaluation mode."""

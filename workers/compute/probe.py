@@ -13,8 +13,9 @@ from workers.activity import ActivityPage
 from workers.compute.cpu import numeric_cpu
 from workers.compute.evaluation import try_out
 from workers.compute.model import Model, versions
+from workers.compute.side_effects import refuse_undeclared
 from workers.compute.step import Clock, Step
-from workers.data.digests import code_digest, data_digest
+from workers.data.digests import code_digest, columns_digest, data_digest
 from workers.data.feed import Feed
 from workers.errors import ProgramError
 from workers.numerics.flat_buffer import average
@@ -35,8 +36,8 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     _refuse_changed_by_evaluation(model, before)
     # The first run compiles, and may move the parameters' memory. The two runs after it must give equal bits.
     _one_shard(step, page)
-    model.refuse_stateful_random()
-    _refuse_undeclared(model, before)
+    model.refuse_shared_draws()
+    refuse_undeclared(_changed(model, before))
     _compile_tail(step, page)
     state.write(before)
     first = _one_shard(step, page)
@@ -67,6 +68,7 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     state.write(before)
     # The probe is no training: time and shards are counted from here.
     step.clock = Clock()
+    step.is_probed = True
     ids = hashlib.sha256(step.sampling.ids(0, 0).tobytes()).hexdigest()
     return {"initial_weights": initial, "sample_ids": ids, "gradient": gradient, "result": result}
 
@@ -107,15 +109,6 @@ def _refuse_changed_by_evaluation(model: Model, before: dict[str, Array]) -> Non
                            "normalisation must not be made with use_batch_statistics=True)")  # fmt: skip
 
 
-def _refuse_undeclared(model: Model, before: dict[str, Array]) -> None:
-    changed = _changed(model, before)
-    if changed:
-        raise ProgramError(
-            f"a forward pass changes {', '.join(changed)}, which nobody declared; name it in buffers={{...}} as "
-            "'mean', 'sum' or 'max'"
-        )
-
-
 def _refuse_detached(model: Model) -> None:
     detached = model.road.detached()
     if detached:
@@ -133,4 +126,5 @@ def numeric_class(code: Path, feed: Feed, sampling: Sampling, threads: int) -> d
         "rules": RULES,
         "code": code_digest(code),
         "data": str(fingerprint()) if callable(fingerprint) else data_digest(feed, sampling.seed),
+        **({"rows": digest} if (digest := columns_digest(feed)) else {}),
     }

@@ -6,6 +6,7 @@ and they are reset; only `apply` changes the state. It must not know peers: the 
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -17,6 +18,8 @@ from workers.collectives.row import Row
 from workers.collectives.shares import share_updates
 from workers.compute.model import Model, ShardOutput
 from workers.compute.shard_sums import Pool, ShardSums, joined
+from workers.compute.side_effects import refuse_constant_noise
+from workers.data.chance import seed_sample
 from workers.data.feed import Fed, Feed
 from workers.headers import ShardRecord
 from workers.numerics.clipping import factor, overflows, square_sum
@@ -28,6 +31,7 @@ from workers.numerics.state import Array, ids_digest
 from workers.program import Context
 
 Given = TypeVar("Given")
+DATA_CHECK_STEPS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +94,8 @@ class Step:
         self.pace = pace
         self.row = row or Row()
         self.clock = Clock()
+        self.is_probed = False
+        """After the startup probe, the order in which graphs are compiled depends on the rank."""
         self._context = context
         self._pool = Pool(model.layout, model.flat)
         parts = model.layouts
@@ -103,6 +109,9 @@ class Step:
         occupied = self.sampling.occupied(step)
         nodes, records = cover(occupied, *shards), list[ShardRecord]()
         sums = [ShardSums(pool, nodes) for pool in self._pools]
+        if (step + 1) % DATA_CHECK_STEPS == 0 or step + 1 == self._context.steps:
+            page.enter(Activity.FETCH, step)
+            self.feed.verify_first_batch()
         before = self._buffers()
         try:
             for output, record in self._outputs(step, range(shards[0], min(shards[1], occupied)), page, look):
@@ -247,9 +256,12 @@ class Step:
         return output
 
     def _warm_up(self, graph: Callable[[Sequence[Array], int], object], arrays: Sequence[Array], run: int) -> None:
-        """Run a graph once in vain: the first time, MindSpore takes the smallest numbers for zero, and later not."""
+        """Compile a graph and discard its first result: with unpinned threads, only that run flushes denormals."""
         before = self._buffers()
-        with self.row.alone():  # the other ranks of the replica may have run theirs before
+        if self.is_probed:  # the compiler turns draws from the global generators into constants
+            seed_sample(self.sampling.seed, *(size for array in arrays for size in array.shape))
+        check = refuse_constant_noise() if self.load < 1 else nullcontext()
+        with check, self.row.alone():  # the other ranks of the replica may have run theirs before
             graph(arrays, run)
         self.model.road.bind()  # the first run may have moved the parameters
         self._reset(before)

@@ -9,11 +9,16 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import xxhash
 
+from workers.data.dataset import Columns
 from workers.data.feed import Feed
 from workers.errors import ProgramError
 
 SEEDED_ITEMS = 64
+MAX_HASHED_BYTES = 1 << 30
+"""Larger columns are often memory-mapped from a network file system; reading them whole would delay every start."""
+CHUNK_BYTES = 16 << 20
 
 
 def data_digest(feed: Feed, seed: int) -> str:
@@ -23,6 +28,20 @@ def data_digest(feed: Feed, seed: int) -> str:
     for index in drawn.tolist():
         total.update(f"{index}|".encode())
         _fold(total, feed.sample(index))
+    return total.hexdigest()
+
+
+def columns_digest(feed: Feed) -> str:
+    """Return a digest of all rows of a dataset of numeric columns; "" for other datasets, and for very large ones."""
+    dataset = feed.dataset
+    if not isinstance(dataset, Columns) or not dataset.is_plain:
+        return ""
+    if sum(column.nbytes for column in dataset.values) > MAX_HASHED_BYTES:
+        return ""
+    total = xxhash.xxh3_128()
+    for column in dataset.values:
+        for rows in np.array_split(column, 1 + column.nbytes // CHUNK_BYTES):
+            total.update(rows.tobytes())
     return total.hexdigest()
 
 

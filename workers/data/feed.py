@@ -66,6 +66,7 @@ class Feed:
         self._collate = program.collate
         self._takes = (names_taken(program.network), program.loss is not None)
         self._seed = seed
+        self._first: tuple[Ids, int, tuple[Array, ...]] | None = None
         self.length = len(self.dataset)
         if self.length == 0:
             raise ProgramError("the dataset is empty")
@@ -81,7 +82,22 @@ class Feed:
                 again = self._read(ids, epoch)
             if not _are_equal(fed.arrays, again.arrays):
                 raise ProgramError(UNSEEDED)
+        if self._first is None:
+            self._first = fed.ids, epoch, tuple(array.copy() for array in fed.arrays)
         return fed
+
+    def verify_first_batch(self) -> None:
+        """Read the first batch again; ProgramError if it changed. Two reads in a row would not show a slow drift."""
+        if self._first is None:
+            return
+        ids, epoch, arrays = self._first
+        with OWN.aside():
+            again = self._read(ids, epoch)
+        if not _are_equal(arrays, again.arrays):
+            raise ProgramError(
+                "the samples changed during training: the dataset, transform or collate keeps a state such as a "
+                "counter, or the data files were modified. A sample must depend only on its index and the seeded RNGs"
+            )
 
     def sample(self, index: int) -> Any:
         """Return one item for the digest of the data. Ranks of all releases compare it, so its form must not change."""

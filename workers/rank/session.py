@@ -35,6 +35,7 @@ from workers.compute.recomputing import recompute
 from workers.compute.rehearsal import rehearse
 from workers.compute.rewriting import slice_marked
 from workers.compute.runtime import choose_device, settle
+from workers.compute.side_effects import describe_python_state, read_numeric_attributes
 from workers.compute.staged_step import StagedStep
 from workers.compute.staging import build_stages
 from workers.compute.step import Step
@@ -81,7 +82,10 @@ class Prepared:
     def probe(self, page: ActivityPage) -> dict[str, str]:
         """Run the probe, which also compiles. ProgramError, with a remedy if one is known, when MindSpore refuses."""
         try:
+            network = self.step.model.program.network
+            attributes = read_numeric_attributes(network)
             digests = probe(self.step, self.state, page)
+            self.notes.extend(describe_python_state(attributes, read_numeric_attributes(network)))
             # The others wait for a newcomer, and have given the same notes.
             if not self.is_newcomer and type(self.step) is Step:
                 self.notes.extend(note for note in rehearse(self.step, self.state) if note)

@@ -1,0 +1,47 @@
+"""Trains each case undisturbed, and again with a rebuild half-way and three simulated ranks. Prints JSON.
+
+Usage: resume_in_process FOLDER CASE...
+"""
+
+import gc
+import json
+import sys
+from pathlib import Path
+
+from tests.numerics.one_process import replace_case, step
+from workers.activity import ActivityPage
+from workers.errors import ProgramError
+from workers.local_spec import checked, read_spec, work_of
+from workers.rank.session import prepare
+
+
+def compare_runs(work, page):
+    first, half = prepare(work), work.steps // 2
+    first.probe(page)
+    for index in range(work.steps):
+        if index == half:
+            saved = first.state.copy()
+        step(first, index, 1, page)
+    resumed = prepare(work)
+    resumed.probe(page)
+    resumed.state.write(saved)
+    for index in range(half, work.steps):
+        step(resumed, index, 3, page)
+    is_equal = first.state.weights_sha256() == resumed.state.weights_sha256()
+    return "equal" if is_equal else "; ".join(first.notes) or "differs"
+
+
+def main():
+    folder, found = Path(sys.argv[1]), {}
+    work = work_of(checked(read_spec(folder), 1), folder, 0, "")
+    gc.freeze()
+    for case in sys.argv[2:]:
+        try:
+            found[case] = compare_runs(replace_case(work, case), ActivityPage(Path("phase")))
+        except ProgramError as error:
+            found[case] = str(error)
+    sys.stdout.write(json.dumps(found, indent=1))
+
+
+if __name__ == "__main__":
+    main()

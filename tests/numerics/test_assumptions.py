@@ -1,0 +1,49 @@
+"""Programs that pass the startup probe and break reproducibility later are refused, corrected or warned about."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from service.control.reason import Reason, kind_of
+from service.settings import ROOT
+from tests.numerics.runs import train
+from workers.host.environment import FIXED, QUIET
+from workers.local import LocalFailed
+
+pytestmark = pytest.mark.mindspore
+FOLDER = ROOT / "tests" / "programs" / "assumptions"
+REPORTED = {
+    "RunningMaximum": "a forward pass changes largest",
+    "ClampedWeight": "a forward pass changes gain",
+    "RandomInBranch": "StandardLaplace",
+    "RandomForOneShape": "StandardLaplace",
+    "Curriculum": "the samples changed",
+    "CallCounter": "attribute calls",
+}
+REPRODUCIBLE = ["Clean", "NoiseForEachShape"]
+
+
+@pytest.fixture(scope="module")
+def outcomes(tmp_path_factory):
+    command = [sys.executable, "-m", "tests.numerics.resume_in_process", FOLDER, *REPRODUCIBLE, *REPORTED]
+    folder = tmp_path_factory.mktemp("assumptions")
+    return json.loads(subprocess.check_output(command, cwd=folder, env=os.environ | FIXED | QUIET))
+
+
+@pytest.mark.parametrize("case", REPORTED)
+def test_a_violation_is_reported_with_its_cause(case, outcomes):
+    assert REPORTED[case] in outcomes[case]
+    assert kind_of(Reason.heard(outcomes[case])), "the message has no translation"
+
+
+@pytest.mark.parametrize("case", REPRODUCIBLE)
+def test_a_resumed_run_matches_the_undisturbed_one(case, outcomes):
+    assert outcomes[case] == "equal"
+
+
+def test_numpy_noise_in_construct_is_refused_in_a_pipeline(tmp_path):
+    with pytest.raises(LocalFailed, match="into a constant"):
+        train(FOLDER, 2, tmp_path, params={"case": "NumpyNoise"}, layout={"stages": 2})
