@@ -17,6 +17,8 @@ def summarize(message: str) -> str:
     text = EMPTY_FIRST_LINE.sub(" ", BANNER.sub(r" \1: ", text), count=1).strip()
     numpy = getattr(sys.modules.get("numpy"), "__version__", "1.")
     if not numpy.startswith("1.") and NUMPY_2_SYMPTOM.search(message):
-        remedy = "install `numpy<2` in the job's Python"
-        return f"NumPy {numpy} is incompatible with MindSpore or another library; {remedy}: {text}"
+        return (
+            f"NumPy {numpy} is incompatible with MindSpore or another library; "
+            f"install `numpy<2` in the job's Python: {text}"
+        )
     return text

@@ -27,9 +27,10 @@ from workers.compute.optimizers.sharding import UnshardableOptimizer
 from workers.compute.step import Step
 from workers.costs import CellCost, Cost, Survey
 from workers.crowd import Contention, Others, crowd, measure_contention, shard_of
+from workers.error_text import summarize
 from workers.errors import WorkerError
+from workers.forks import JOB_PYTHONPATH
 from workers.interleaved_timing import time_interleaved
-from workers.local_spec import LocalFailed, checked, ranks_of, read_spec, work_of
 from workers.protocol import Layout, Work, decode
 from workers.rank.session import prepare
 from workers.survey_process import refuse_too_large
@@ -170,9 +171,16 @@ def _copied() -> float:
 
 
 def _of_folder(folder: Path, changes: Sequence[str], scratch: str) -> Work:
-    fields = read_spec(folder, changes)
-    ranks_of(fields)  # the layout is left aside, but must be none that is misspelt
-    spec = checked(fields | {"layout": {}}, 1)
+    # Imported here because it needs PyYAML, which a job's own Python may lack.
+    from workers.local_spec import LocalFailed, checked, ranks_of, read_spec, work_of
+
+    try:
+        fields = read_spec(folder, changes)
+        ranks_of(fields)  # the layout is not used, but must be valid
+        spec = checked(fields | {"layout": {}}, 1)
+    except LocalFailed as error:
+        raise WorkerError(str(error)) from error
+    os.environ[JOB_PYTHONPATH] = spec.environment.get("PYTHONPATH", "")
     return work_of(spec, (folder if folder.is_dir() else folder.parent).resolve(), 0, scratch)
 
 
@@ -200,11 +208,11 @@ def main() -> int:
             os.chdir(scratch)  # MindSpore leaves files where it fails
             with nullcontext(()) if asked.of_work else crowd() as others:
                 answer.write(msgspec.json.encode(survey(work, others)))
-        except (LocalFailed, WorkerError) as error:
+        except WorkerError as error:
             answer.write(str(error).encode())
             return 1
         except Exception as error:  # noqa: BLE001 - the user's code may raise anything, and MindSpore writes pages
-            answer.write(f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}".encode())
+            answer.write(summarize(f"{type(error).__name__}: {error}").partition("\n")[0].encode())
             return 1
         finally:
             answer.close()

@@ -1,11 +1,14 @@
 """Local runs honour `python` and `environment.PYTHONPATH`."""
 
 import shutil
+import subprocess
 
 import pytest
 
+from service.settings import ROOT
 from tests.package_index import build_wheel
 from tests.service_fixture import TINY
+from workers.host.interpreters import interpreter
 from workers.local import train
 from workers.local_spec import LocalRefused
 
@@ -35,3 +38,12 @@ def test_program_imports_from_offline_wheels_and_python_path(tmp_path):
         program.write("\nfrom workers import VERSION\n")
     result = train(code, 1, ["steps=3", "python=requirements.txt", "environment.PYTHONPATH=src"])
     assert result["weights_sha256"] == train(TINY, 1, ["steps=3"])["weights_sha256"]
+
+
+@pytest.mark.endurance
+def test_worker_entry_points_import_in_a_minimal_environment(tmp_path):
+    (tmp_path / "requirements.txt").write_text("--no-index\n")
+    python = interpreter("requirements.txt", tmp_path, tmp_path)
+    subprocess.run(
+        [python, "-c", "import workers.survey, workers.rank.session, workers.script.rank"], cwd=ROOT, check=True
+    )
