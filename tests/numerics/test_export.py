@@ -111,6 +111,16 @@ def test_side_inputs_between_sliced_layers_get_whole_gradients(kind, tmp_path, c
     check_export(kind, tmp_path / "two")
 
 
+@pytest.mark.parametrize("hook", ["normalize", slow("freeze_second_layer"), slow("clip")])
+def test_on_gradients_acts_on_whole_gradients(hook, tmp_path):
+    exports = []
+    for parts in (0, 3):
+        train(PROGRAM, 1, tmp_path / str(parts), params={"kind": "mlp", "parts": parts, "hook": hook})
+        exports.append(unpack(dict(read_weights(*open_checkpoint(tmp_path / str(parts))).serialize_all())["weights"]))
+    whole, sliced = exports
+    assert sliced == {name: pytest.approx(value, abs=1e-5) for name, value in whole.items()}
+
+
 @pytest.mark.parametrize("kind", ["mixed", "square"])
 def test_legacy_checkpoint_exports(kind, legacy, check_export):
     check_export(kind, legacy / f"{kind}-2")

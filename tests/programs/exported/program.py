@@ -79,6 +79,24 @@ def sum_squares(logits, labels):
     return (((logits - labels.expand_dims(1)) ** 2).sum(),)
 
 
+def normalize(gradients):
+    """Depends on each gradient's position and whole norm."""
+    return tuple([item / (item * item).sum().sqrt() / (index + 1) for index, item in enumerate(gradients)])
+
+
+def freeze_second_layer(gradients):
+    """Fails unless it gets one gradient per parameter."""
+    weight, bias, frozen, second_bias, gamma, beta, head, head_bias = gradients
+    return weight, bias, frozen * ops.zeros((WIDTH, 11)), second_bias, gamma, beta, head, head_bias
+
+
+def clip(gradients):
+    return ops.clip_by_global_norm(gradients, 0.1)
+
+
+HOOKS = {hook.__name__: hook for hook in (normalize, freeze_second_layer, clip)}
+
+
 def build(ctx):
     kind = ctx.params["kind"]
     network, data = make_network(kind, ctx.Sum), (get_inputs(kind), LABELS)
@@ -89,5 +107,6 @@ def build(ctx):
         loss=Loss() if ctx.params.get("loss_weights") else nn.CrossEntropyLoss(),
         optimizer=lambda parameters: nn.Momentum(parameters, 0.1, 0.9),
         dataset=data,
+        on_gradients=HOOKS.get(ctx.params.get("hook")),
         evaluate=ctx.Evaluation(data, ("squares",), sum_squares),
     )

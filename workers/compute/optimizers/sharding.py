@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from mindspore import Parameter, nn
 
-from workers.compute.graphs import Apply
+from workers.compute.optimizers.gradient_hook import make_hooked_update
 from workers.compute.optimizers.joined import JoinedApply
 from workers.compute.optimizers.restriction import Restriction, get_user_name
 from workers.compute.optimizers.search import Candidate, OptimizerSearch
@@ -78,7 +78,7 @@ def shard_optimizer(
         found = _require(search.restrict([item for item in units if item.name in mine], frozen), layout)
     optimizer, graph = found.optimizer, found.graph
     if program.on_gradients is not None:
-        graph = Apply(program, optimizer, search.scale).set_train()
+        graph = make_hooked_update(program, optimizer, search.whole, search.scale)
     select, updated, scratch = Restriction(network.trainable, local).select, list(optimizer.parameters), []
     if is_joined:
         shares = [[item.name for item in select(network.parameters[name] for name in names)] for names in shares]
