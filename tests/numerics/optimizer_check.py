@@ -4,6 +4,7 @@ import gc
 import tempfile
 import zlib
 from functools import cache
+from pathlib import Path
 
 import msgspec
 import numpy as np
@@ -11,11 +12,14 @@ from mindspore import Tensor, nn
 
 from benchmarks.support.optimizers import OPTIMIZERS, SCHEDULES
 from service.settings import ROOT
+from tests.numerics import one_process
+from workers.activity import ActivityPage
 from workers.compute.building import load
 from workers.compute.runtime import choose_device
 from workers.compute.sliced_layers import get_slice_info
 from workers.errors import ProgramError
 from workers.local_spec import checked, read_spec, work_of
+from workers.numerics.optimizer_state import migrate_optimizer_state
 from workers.protocol import Layout
 from workers.rank.session import prepare
 from workers.survey import survey
@@ -94,6 +98,20 @@ def train_plain(params, steps):
     network, optimizer = make_plain(params)
     step = nn.TrainOneStepCell(nn.WithLossCell(network, nn.MSELoss()), optimizer).set_train()
     return [float(step(Tensor(load_program()["X"]), Tensor(load_program()["Y"]))) for _ in range(steps)]
+
+
+def resume_released(optimizer):
+    """Restore the state that release 6bc8056 had after two steps with ctx.slice; return both losses of step 4."""
+    with np.load(ROOT / "tests" / "migrations" / "6bc8056" / f"optimizer_{optimizer}.npz") as file:
+        stored = dict(file)
+    released = float(stored.pop("loss"))
+    with tempfile.TemporaryDirectory() as storage:
+        prepared = prepare(make_work({"optimizer": optimizer, "network": "sliced"}, storage))
+        prepared.state.write(migrate_optimizer_state(stored, prepared.state))
+        if (joined := prepared.state.arrays.get("optimizer/moment.2.weight")) is not None:
+            assert np.array_equal(joined[:, :9], stored["optimizer/moment.2.weight.0"][:, :9])
+        page = ActivityPage(Path(storage) / "phase")
+        return [one_process.step(prepared, index, 1, page) for index in (2, 3)][-1], released
 
 
 def profile(params):

@@ -53,7 +53,7 @@ def assert_matches_one_rank(check, params, layout):
         ("Warmup", "sliced", TENSOR),
         ("mask", "plain", ZERO),
         ("GroupsInside", "plain", ZERO),
-        ("Composite", "plain", {"stages": 3}),
+        full("Composite", "plain", {"stages": 3}),
         ("Trust", "sliced", {}),
         full("Trust", "sliced", STAGES | ZERO),
         full("Trust", "sums", TENSOR),
@@ -104,6 +104,12 @@ def test_sliced_state_keeps_its_checkpoint_names(check, optimizer, prefix):
     assert {"0.weight.0", f"optimizer/{prefix}.0.weight.0", f"optimizer/{prefix}.2.bias"} <= set(state)
 
 
+@pytest.mark.parametrize(("optimizer", "was_correct"), [("by_depth", True), full("Clip", True), ("Trust", False)])
+def test_state_of_the_previous_release_is_restored(check, optimizer, was_correct):
+    loss, released = check("resume_released", optimizer)
+    assert (loss == pytest.approx(released, rel=1e-6)) == was_correct
+
+
 @pytest.mark.endurance
 def test_no_stock_optimizer_is_refused(check):
     for name in check("list_stock_optimizers"):
@@ -115,7 +121,7 @@ def test_no_stock_optimizer_is_refused(check):
     ("params", "layouts"),
     [
         ({"optimizer": "Clip"}, {(1, 1, 1)}),
-        ({"optimizer": "Trust", "network": "sliced", "trains": "^0"}, {(1, 1, 1), (1, 2, 1), (1, 1, 2)}),
+        full({"optimizer": "Trust", "network": "sliced", "trains": "^0"}, {(1, 1, 1), (1, 2, 1), (1, 1, 2)}),
         full({"optimizer": "Position"}, {(1, 1, 1)}),
     ],
     ids=str,

@@ -92,6 +92,7 @@ class Model:
         own = shard_optimizer(program, placement, [item for _, item in self._own_parameters()], all_stages)
         self.optimizer, self.weights, self.dealt, self.scale = own.optimizer, own.weights, own.shares, own.scale
         self._apply, self._scratch = own.graph, own.scratch
+        self.unsharded_optimizer = frozenset(f"optimizer/{name}" for name in own.unsharded_state)
         self.others = frozenset(item.name for item in self.weights) - {item.name for item in own.updated}
         """The weights that other ranks update."""
         self.notes = (*(note for modes in self._modes if (note := modes.note())),

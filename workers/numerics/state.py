@@ -35,6 +35,8 @@ class State:
     """The same of the present epoch."""
     others: frozenset[str] = frozenset()
     """The names of weights that other ranks update: this rank's copies may be behind for a moment."""
+    unsharded_optimizer: frozenset[str] = frozenset()
+    """The names of the optimizer's tensors without any sharding or slicing."""
     names: tuple[str, ...] = field(init=False)
     """All names, sorted."""
 

@@ -9,6 +9,7 @@ from typing import Never
 import msgspec
 
 from workers.errors import DivergenceError, StorageError
+from workers.numerics.optimizer_state import migrate_optimizer_state
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
 from workers.protocol import Plan
@@ -31,7 +32,7 @@ def restore(state: State, storage: Storage, plan: Plan, below: int, sampling: Sa
         theirs = msgspec.convert(loaded.head["sampling"], Sampling)
         if theirs != sampling:
             raise DivergenceError(f"the checkpoint was made with {theirs}, not {sampling}")
-        tensors = loaded.tensors
+        tensors = migrate_optimizer_state(loaded.tensors, state)
         _check_slicing(state, tensors, origins)
         if plan.layout.ranks > 1:
             tensors = {name: tensor for name, tensor in tensors.items() if name in state.arrays}

@@ -147,7 +147,7 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
                      "ctx.slice): each of these ranks computes all of it")  # fmt: skip
     notes += compare_schedule(model.optimizer, context.steps)
     notes += compare_rate(model.optimizer, context.batch)
-    state = State(model.views, model.weight_names(), others=model.others)
+    state = State(model.views, model.weight_names(), others=model.others, unsharded_optimizer=model.unsharded_optimizer)
     numbers = {**numeric_class(code, feed, sampling, work.threads), **device}
     origins = find_origins(model.program, model.views, loss_names)
     obstacle = OptimizerSearch(program, placement.network).find_obstacle() if for_planning else ""

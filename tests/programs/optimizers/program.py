@@ -154,9 +154,13 @@ def groups(parameters):
     )
 
 
+def by_depth(parameters):
+    return nn.Momentum([{"params": [item], "lr": 0.01 * (1 + int(item.name[0]))} for item in parameters], 0.03, 0.9)
+
+
 FACTORIES = {
     **{item.__name__: item for item in (Clip, LateClip, SkipSpikes, SharedState, InPlace, Trust, FanIn, Position)},
-    **{item.__name__: item for item in (Loop, Warmup, GroupsInside, Composite, decay, groups)},
+    **{item.__name__: item for item in (Loop, Warmup, GroupsInside, Composite, decay, groups, by_depth)},
     "adam": lambda parameters: nn.Adam(parameters, 0.02),
     "adafactor": nn.AdaFactor,
     "layerwise": lambda parameters: nn.Momentum(layerwise(parameters), 0.03, 0.9),

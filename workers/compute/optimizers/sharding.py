@@ -52,6 +52,8 @@ class RankOptimizer:
     """The names of the weights that each rank of the optimizer sharding group updates."""
     trained: frozenset[str]
     """The user's names of the trained parameters of all ranks."""
+    unsharded_state: set[str]
+    """The names of the unsharded optimizer's own parameters."""
     scratch: Sequence[Parameter] = ()
     """Parameters of the graph that are not state: see JoinedApply."""
 
@@ -87,7 +89,8 @@ def shard_optimizer(
         graph = None if graph is None else JoinedApply(graph, optimizer.parameters, updated).set_train()
     weights = updated if layout.optimizer == 1 else select(search.trained)
     _unlink_clones([*network.trainable, *all_stages])
-    return RankOptimizer(optimizer, graph, search.scale, weights, updated, shares, trained, scratch)
+    state = {item.name for item in search.whole.get_parameters()} - trained
+    return RankOptimizer(optimizer, graph, search.scale, weights, updated, shares, trained, state, scratch)
 
 
 def _split_frozen(parameters: Sequence[Parameter], trained: frozenset[str]) -> tuple[list[Parameter], list[Parameter]]:
@@ -110,7 +113,7 @@ def _try_slicewise(
     if layout.tensor == 1:
         return search.restrict(trained, frozen)
     # With one slice of each parameter, positions in the list match the unsharded ones, but would not on one rank.
-    return _require(search.restrict(slices[-1:], ()), layout)
+    return _require(search.restrict(slices[-1:], frozen), layout)
 
 
 def _require(result: Candidate | str, layout: Layout) -> Candidate:

@@ -1,0 +1,41 @@
+"""Coupled optimizers and frozen pipeline stages under live layout changes and failures."""
+
+import os
+import signal
+
+import pytest
+
+from tests.e2e.jobs import ONE, closed, lived, undisturbed, wait_ranks, wait_step
+from tests.numerics.test_optimizers import FOLDER
+from tests.service_fixture import Muster
+
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]
+
+
+def assert_ends_like_one_rank(muster, job, fields):
+    ended = muster.client.wait(job, 300)
+    assert (ended["phase"], ended["steps_redone"]) == ("SUCCEEDED", 0), ended["reason"]
+    alone = undisturbed(FOLDER, **fields)
+    assert {name: ended["result"][name] for name in alone} == alone
+
+
+def test_refused_layout_change_leaves_the_job_training(muster: Muster):
+    fields = {"steps": 200, "params": {"optimizer": "Clip", "network": "plain", "trains": ""}}
+    job = muster.submit(FOLDER, **fields, ranks=ONE, pace_ms=50)
+    wait_step(muster, job, 3)
+    muster.client.layout(job, stages=2)
+    assert_ends_like_one_rank(muster, job, fields)
+    assert any("pass clip_norm=" in event["text"] for event in muster.client.rows(job, "events"))
+    assert [generation["layout"]["stages"] for generation in lived(muster, job)] == [1]
+
+
+def test_frozen_stage_in_a_degraded_replica(muster: Muster):
+    fields = {"steps": 600, "params": {"optimizer": "layerwise", "network": "plain", "trains": "^4"}}
+    layout = {"stages": 2, "min": 1}
+    job = muster.submit(FOLDER, **fields, ranks={"initial": 4}, layout=layout, pace_ms=80, resources={"cpu": 1})
+    wait_step(muster, job, 3)
+    with closed(muster):
+        os.kill(muster.client.rows(job, "ranks")[1]["pid"], signal.SIGKILL)
+        wait_ranks(muster, job, 3)
+    wait_ranks(muster, job, 4)
+    assert_ends_like_one_rank(muster, job, fields)
