@@ -52,7 +52,7 @@ def test_a_training_by_model_train_goes_on_from_the_newest_checkpoint(muster: Mu
     assert second["from_step"] % 10 == 0
     assert ended["step"] == ended["steps_total"] == 8 * 20
     assert [point["step"] for point in losses(muster, job)] == list(range(1, 161)), "a curve without a gap"
-    assert "DIVERGENCE" not in muster.kinds(job)
+    assert {"DIVERGENCE", "RESUME", "RERUN"} & set(muster.kinds(job)) == {"RESUME"}
     undisturbed = muster.client.wait(run(muster, "callbacks/train.py", "8", "0"), 240)
     assert ended["result"]["weights_sha256"] == undisturbed["result"]["weights_sha256"] != "", "the script's own bits"
     (place,) = {line.split()[-1] for line in lines(muster, job, "trained ")}
@@ -100,10 +100,38 @@ def test_a_loop_that_tells_its_steps_is_saved_when_its_rank_is_told_to_go(muster
     first, second = [row for row in lived(muster, job) if not row["is_closing"]]
     assert first["outcome"] == "RESCALE"
     assert second["from_step"] >= 15
-    assert ended["steps_redone"] == 0
+    assert (ended["steps_redone"], ended["faults"]) == (0, 1)
     assert [point["step"] for point in losses(muster, job)] == list(range(1, 121))
     undisturbed = muster.client.wait(run(muster, "told/train.py", "120", "0", **alone), 240)
     assert ended["result"]["weights_sha256"] == undisturbed["result"]["weights_sha256"] != ""
+
+
+PREEMPTIBLE = """
+import os, signal, sys, time
+import mindspore as ms, mindspore.dataset as ds, numpy as np
+from mindspore import nn, train
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+wait = train.LambdaCallback(on_train_step_end=lambda _: time.sleep(0 if os.path.exists(sys.argv[1]) else 0.3))
+data = ds.NumpySlicesDataset((np.ones((500, 4), np.float32), np.ones((500, 1), np.float32)), ["x", "y"]).batch(1)
+network = nn.Dense(4, 1)
+ms.Model(network, nn.MSELoss(), nn.SGD(network.trainable_params(), 0.01)).train(1, data, callbacks=[wait])
+"""
+
+
+def test_exit_after_sigterm_is_not_success_and_pause_warns_of_a_rerun(muster, tmp_path):
+    (tmp_path / "train.py").write_text(PREEMPTIBLE)
+    hurry = tmp_path / "hurry"
+    job = muster.client.run(tmp_path / "train.py", str(hurry), resume="script", checkpoint={"every_seconds": 1})["id"]
+    eventually(lambda: "RERUN" in muster.kinds(job), 60)
+    strike_last(muster, job, signal.SIGTERM)
+    eventually(lambda: muster.kinds(job).count("RERUN") > 1, 60)
+    assert "warning: progress that the script has not saved itself is lost" in cli(muster.home, "pause", job).stderr
+    eventually(lambda: muster.client.job(job)["phase"] == "WAITING", 60)
+    hurry.touch()
+    muster.client.wish(job, "resume")
+    ended = muster.client.wait(job, 240)
+    assert (ended["phase"], ended["step"], ended["faults"]) == ("SUCCEEDED", 500, 1)
+    assert [row["from_step"] for row in lived(muster, job) if not row["is_closing"]] == [0, 0, 0]
 
 
 STUCK = """

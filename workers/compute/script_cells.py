@@ -1,10 +1,10 @@
-"""What does Muster read and write of the cells that an unmodified script trains?
+"""Access to the parameters of a script's cells, and collectives over the script's own process group."""
 
-Their parameters as arrays, by names that stay the same in each attempt. Ranks hear of each other by MindSpore's own
-AllReduce. It must not decide when.
-"""
-
+import os
+import re
 import signal
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,10 +14,13 @@ from typing import Any
 
 import mindspore as ms
 import numpy as np
+import xxhash
 from mindspore import Parameter, nn, ops
 from mindspore.communication import GlobalComm, get_group_size, get_rank, management
 from mindspore.mint.distributed import TCPStore
 from numpy.typing import NDArray
+
+from workers.snapshot.graph import array_digest
 
 Array = NDArray[Any]
 PATIENCE_SECONDS = 600
@@ -27,15 +30,21 @@ COME = "come"
 POLL_SECONDS = 0.002
 WAKE_SECONDS = 0.02, 0.25
 """When to wake a rank first, and then again and again: after some thirty vain tries it would give up."""
-_kept: list[TCPStore] = []
+STORE_RELEASE = (2, 10)
+SCHEDULER = "from mindspore.communication import init; init()"
+_kept: list[TCPStore | subprocess.Popen[bytes]] = []
 """It must live as long as the ranks are together."""
 
 
 def meet(host: str, port: int, rank: int, ranks: int) -> None:
-    """Let the script's own `init()` bring the ranks together at rank 0's address, without MindSpore's scheduler.
+    """Make the script's own `init()` rendezvous at rank 0's address.
 
-    By that one ranks hear of each other seconds later.
+    A TCP store is seconds faster than MindSpore's scheduler, but its interface is private and differs by release.
     """
+    if tuple(map(int, re.findall(r"\d+", ms.__version__)[:2])) != STORE_RELEASE:
+        if rank == 0:
+            _start_scheduler_on_init()
+        return
 
     def join() -> None:
         store = TCPStore(host, port, ranks, rank == 0, timedelta(seconds=PATIENCE_SECONDS))
@@ -45,6 +54,20 @@ def meet(host: str, port: int, rank: int, ranks: int) -> None:
         with _kept_awake():
             management._init_cluster_with_store(PATIENCE_SECONDS * 1000, ranks, rank, store, "")
         _kept.append(store)
+
+    management.init_cluster = join
+
+
+def _start_scheduler_on_init() -> None:
+    """Make `init()` start MindSpore's scheduler first, as msrun does. It ends with the rank's process group."""
+    init_cluster = management.init_cluster
+
+    def join() -> None:
+        if not _kept:
+            variables = {name: value for name, value in os.environ.items() if name != "MS_NODE_ID"}
+            command = [sys.executable, "-P", "-c", SCHEDULER]
+            _kept.append(subprocess.Popen(command, env=variables | {"MS_ROLE": "MS_SCHED"}))
+        init_cluster()
 
     management.init_cluster = join
 
@@ -83,40 +106,77 @@ def gather(values: Array) -> Array:
 
 
 class Cells:
-    """The cells that a script trains, in the order in which it begins to."""
+    """The cells that a script trains, in order of first use."""
 
     def __init__(self) -> None:
         self._cells: list[nn.Cell] = []
+        self._networks: list[list[tuple[str, Parameter]]] = []
+        self._main = 0
 
-    def add(self, *cells: nn.Cell) -> None:
-        """Take in cells; those that are known already keep their place."""
+    def add(self, *cells: nn.Cell, are_networks: bool = False) -> None:
+        """Register cells, the main network first. With `are_networks`, all but optimizers are networks."""
         self._cells += [cell for cell in cells if not any(cell is other for other in self._cells)]
+        networks = [cell for cell in (cells if are_networks else cells[:1]) if not _is_optimizer(cell)]
+        self._main = next(iter([self._add_network(cell) for cell in networks]), self._main)
+
+    def _add_network(self, cell: nn.Cell) -> int:
+        network = cell.network if isinstance(cell, nn.TrainOneStepCell) else cell
+        # The names are taken now, because MindSpore renames parameters when their cell becomes part of another.
+        named = [(item.name, item) for item in network.get_parameters()]
+        for index, known in enumerate(self._networks):
+            if {id(item) for _, item in known} == {id(item) for _, item in named}:
+                return index
+        self._networks.append(named)
+        return len(self._networks) - 1
 
     def _parameters(self) -> Iterator[tuple[str, Parameter]]:
-        """Yield each parameter once, under its own name if the first cell has it."""
-        seen = set[int]()
+        """Yield each parameter once with its checkpoint key, which is its own name if the first cell has it."""
+        seen, keys = set[int](), set[str]()
         for number, cell in enumerate(self._cells):
             for item in cell.get_parameters():
                 if id(item) not in seen:
+                    key = item.name if number == 0 else f"{number}/{item.name}"
+                    key = f"{len(seen)}-duplicate/{key}" if key in keys else key
                     seen.add(id(item))
-                    yield (item.name if number == 0 else f"{number}/{item.name}"), item
+                    keys.add(key)
+                    yield key, item
 
-    def read(self) -> dict[str, Array]:
-        """Return the values of all parameters."""
-        return {name: _array(item) for name, item in self._parameters()}
+    def read(self, *, initialize: bool = False) -> dict[str, Array]:
+        """Return the parameters by key. Lazy ones are left out by default: initializing them draws random numbers."""
+        return {key: to_array(item) for key, item in self._parameters() if initialize or not item.has_init}
 
     def trained(self) -> frozenset[str]:
-        """Return the names of those that the optimizer changes."""
-        return frozenset(name for name, item in self._parameters() if item.requires_grad)
+        """Return the keys of the trainable parameters."""
+        return frozenset(key for key, item in self._parameters() if item.requires_grad)
+
+    def identities(self) -> set[int]:
+        """Return the ids of the parameters."""
+        return {id(item) for _, item in self._parameters()}
+
+    def digest(self) -> str:
+        """Return a digest of the initialized parameters."""
+        return xxhash.xxh3_64_hexdigest(b"".join(map(array_digest, self.read().values())))
+
+    def networks(self) -> tuple[list[dict[str, str]], int]:
+        """Return each network's checkpoint keys by parameter name, and the index of the main network."""
+        keys = {id(item): key for key, item in self._parameters() if not item.has_init}
+        found = [{name: keys[id(item)] for name, item in named if id(item) in keys} for named in self._networks]
+        return found, self._main
 
     def write(self, tensors: Mapping[str, Array]) -> None:
-        """Set the parameters that are among the tensors, but for those of another shape, as a schedule of rates has."""
-        for name, item in self._parameters():
-            if name in tensors and tensors[name].shape == tuple(item.shape):
-                item.set_data(ms.Tensor(np.array(tensors[name]), item.dtype))
+        """Set the parameters, except those of another shape, such as a learning rate schedule after a rescale."""
+        for key, item in self._parameters():
+            if key in tensors and tensors[key].shape == tuple(item.shape):
+                item.set_data(ms.Tensor(np.array(tensors[key]), item.dtype))
 
 
-def _array(item: Parameter) -> Array:
+def _is_optimizer(cell: nn.Cell) -> bool:
+    """Match by name, because nn.Optimizer and the base class of mint's optimizers are unrelated."""
+    return any(base.__name__ == "Optimizer" for base in type(cell).__mro__)
+
+
+def to_array(item: ms.Tensor) -> Array:
+    """Return a tensor's value, with bfloat16 widened to float32."""
     found: Array = (item.astype(ms.float32) if item.dtype == ms.bfloat16 else item).asnumpy()
     return found
 

@@ -1,55 +1,35 @@
-"""Where does a script's training go on that an earlier attempt began, perhaps with another number of ranks?
-
-Pure. It must not know what state belongs to a place.
-"""
-
-from collections.abc import Sequence
+"""Positions in a script's training by epochs, and their conversion to another epoch length."""
 
 import msgspec
 
 
 class Place(msgspec.Struct, frozen=True):
-    """A place in a training by epochs."""
+    """A position in a training call. Checkpoints store it."""
 
     epoch: int
-    """Whole epochs done."""
+    """Completed epochs."""
     step: int = 0
-    """Steps done in the one after them."""
+    """Steps made in the current epoch. Equal to `batches` until the epoch's end callbacks have run."""
     batches: int = 1
-    """The steps of an epoch."""
+    """Steps per epoch."""
     is_over: bool = False
-    """Whether the training has ended, perhaps before its last epoch."""
+    """Whether the call has ended, possibly before its last epoch."""
 
     @property
     def steps(self) -> int:
-        """All steps before it, if each epoch had as many."""
+        """The steps before this position, if all epochs have the same length."""
         return self.epoch * self.batches + self.step
 
-    def after_step(self) -> "Place":
-        """Return the place one step later."""
-        is_last = self.step + 1 >= self.batches
-        return Place(self.epoch + is_last, 0 if is_last else self.step + 1, self.batches)
 
+def convert_place(saved: Place, epochs: int, start: Place, *, has_state: bool) -> Place | None:
+    """Return the position with about as many consumed samples in a call of `epochs` that begins at `start`.
 
-class Begin(msgspec.Struct, frozen=True):
-    """How one of a script's trainings begins."""
-
-    place: Place
-    is_restored: bool
-    """Whether with the state of the earlier attempt, and not with the one that the script gives it."""
-
-
-def begin_of(earlier: Sequence[Place], number: int, epochs: int, asked: Place) -> Begin:
-    """Return how a script's training number `number` begins, which the script begins at `asked`.
-
-    `earlier`: where its trainings were when the checkpoint was made.
+    Returns None if the script itself starts later. Without callback state, an epoch's pending end is skipped.
     """
-    if number >= len(earlier):
-        return Begin(asked, False)
-    there = earlier[number]
-    # With other ranks an epoch has another number of steps: about as many of its samples count as seen.
-    step = there.step * asked.batches // max(1, there.batches)
-    is_over = there.is_over or there.epoch >= epochs
-    if (there.epoch, step) < (asked.epoch, asked.step) and not is_over:
-        return Begin(asked, False)  # the script has found a later state itself
-    return Begin(Place(there.epoch, step, asked.batches, is_over), True)
+    epoch, step = saved.epoch, min(saved.step * start.batches // max(1, saved.batches), start.batches)
+    if step == start.batches and not has_state:
+        epoch, step = epoch + 1, 0
+    is_over = saved.is_over or epoch >= epochs
+    if (epoch, step) < (start.epoch, start.step) and not is_over:
+        return None
+    return Place(epoch, step, start.batches, is_over)

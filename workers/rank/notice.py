@@ -4,7 +4,9 @@ By SIGTERM, which means that its place will be taken away soon. The rank reports
 it leave in order. It must not end anything.
 """
 
+import contextlib
 import os
+import select
 import signal
 import threading
 from collections.abc import Callable
@@ -13,11 +15,13 @@ _before = threading.local()
 """The signals that a thread lets wait when it does not fork."""
 
 
-def on_notice(tell: Callable[[str], None]) -> None:
+def on_notice(tell: Callable[[str], None]) -> Callable[[], None]:
     """Call `tell` with the reason each time SIGTERM comes. To be called in the main thread.
 
     `tell` is called by a thread of its own. A signal handler would run in the main thread, only after a long kernel has
     ended, and perhaps in the middle of the code that `tell` would run.
+
+    Returns a function that waits until `tell` has been called for every signal received so far.
     """
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
@@ -25,7 +29,23 @@ def on_notice(tell: Callable[[str], None]) -> None:
     # Python writes a signal's number to the wake-up descriptor only if the signal has a handler.
     signal.signal(signal.SIGTERM, _take)
     os.register_at_fork(before=_hold, after_in_parent=_release, after_in_child=lambda: _forget(writing))
-    threading.Thread(target=_listen, args=(reading, tell), name="notice", daemon=True).start()
+    os.set_blocking(reading, False)
+    lock = threading.Lock()
+
+    def deliver() -> None:
+        with lock, contextlib.suppress(BlockingIOError):
+            while numbers := os.read(reading, 64):
+                if signal.SIGTERM in numbers:
+                    tell("told to go by SIGTERM")
+
+    threading.Thread(target=_listen, args=(reading, deliver), name="notice", daemon=True).start()
+    return deliver
+
+
+def has_own_handler() -> bool:
+    """Return whether user code has installed its own SIGTERM handler."""
+    handler = signal.getsignal(signal.SIGTERM)
+    return callable(handler) and handler is not _take
 
 
 def _take(number: int, frame: object) -> None:
@@ -50,7 +70,8 @@ def _forget(writing: int) -> None:
     _release()
 
 
-def _listen(reading: int, tell: Callable[[str], None]) -> None:
-    while numbers := os.read(reading, 64):
-        if signal.SIGTERM in numbers:
-            tell("told to go by SIGTERM")
+def _listen(reading: int, deliver: Callable[[], None]) -> None:
+    poller = select.poll()
+    poller.register(reading, select.POLLIN)
+    while poller.poll()[0][1] == select.POLLIN:
+        deliver()

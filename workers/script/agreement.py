@@ -16,6 +16,7 @@ Array = NDArray[Any]
 Gather = Callable[[Array], Array]
 """Returns the numbers of all ranks, one after another, as floats of 32 bits."""
 ASK_EVERY_SECONDS = 0.5
+MAX_REASON_BYTES = 512
 WHOLE = 24
 """Whole numbers of so many bits are exact as floats of 32."""
 
@@ -54,11 +55,22 @@ class Agreement:
 def alike(arrays: Mapping[str, Array], gather: Gather) -> frozenset[str]:
     """Return the names of the arrays that all ranks hold with the same bits; none if they hold others."""
     names = sorted(arrays)
-    listed = repr([(name, arrays[name].shape, arrays[name].dtype.name) for name in names]).encode()
-    if not _are_same([_parts(hashlib.sha256(listed).digest())], gather).all():
+    if not are_equal([(name, arrays[name].shape, arrays[name].dtype.name) for name in names], gather):
         return frozenset()
     told = [_parts(xxhash.xxh3_64_digest(np.ascontiguousarray(arrays[name]).tobytes())) for name in names]
     return frozenset(name for name, is_same in zip(names, _are_same(told, gather), strict=True) if is_same)
+
+
+def are_equal(value: object, gather: Gather) -> bool:
+    """Return whether all ranks pass a value with the same `repr`."""
+    return bool(_are_same([_parts(hashlib.sha256(repr(value).encode()).digest())], gather).all())
+
+
+def agree_on_reason(reason: str, gather: Gather) -> str:
+    """Return the reason of the lowest rank that has one, or ""."""
+    encoded = reason.encode(errors="replace")[:MAX_REASON_BYTES].ljust(MAX_REASON_BYTES, b"\0")
+    rows = gather(np.frombuffer(encoded, np.uint8).astype(np.float32)).astype(np.uint8)
+    return next((row.tobytes().rstrip(b"\0").decode(errors="ignore") for row in rows if row.any()), "")
 
 
 def _parts(digest: bytes) -> list[int]:

@@ -1,14 +1,13 @@
-"""What is one attempt of a script: its job, its place among the ranks, and from which checkpoint it goes on?
-
-Values, and the reports that follow from them. It must not know what the script computes.
-"""
+"""One attempt of a script: its job, rank and starting checkpoint, and the reports that it sends to its host."""
 
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from math import isfinite
 from statistics import median
+
+import msgspec
 
 from workers.activity import ActivityPage
 from workers.protocol import Plan, Work
@@ -20,6 +19,16 @@ from workers.storage.folder import Storage
 
 MAX_TIMES = 20
 """The median of so many steps is told."""
+
+
+class ResumeStatus(msgspec.Struct, frozen=True):
+    """What a checkpoint's manifest says about resuming from it."""
+
+    job: str = ""
+    is_inherited: bool = False
+    reruns: bool = False
+    problem: str = ""
+    steps_total: int = 0
 
 
 @dataclass(slots=True)
@@ -34,6 +43,8 @@ class Attempt:
     page: ActivityPage
     start: Loaded
     """The checkpoint from which it goes on, or the beginning."""
+    handles_notice: Callable[[], bool] = lambda: False
+    """Returns whether the script's own handler has received a preemption notice."""
     step: int = field(init=False)
     """The steps made so far, over all attempts."""
     entered: int = field(init=False)
@@ -45,9 +56,43 @@ class Attempt:
     """When the last step was told; the first one also compiles, and tells no time."""
     _unsaved: deque[Record] = field(default_factory=lambda: deque(maxlen=MAX_CARRIED_RECORDS))
     """What was told since the last save. Checkpoints carry it: a node may be lost with what its host still keeps."""
+    _announced: str = ""
 
     def __post_init__(self) -> None:
-        self.step = self.entered = self.start.step
+        self.step = self.entered = 0 if self.reruns else self.start.step
+
+    @property
+    def saved_resume(self) -> ResumeStatus:
+        """The status in the starting checkpoint; empty if another job or an earlier release wrote it."""
+        status = msgspec.convert(self.start.head.get("resume", {}), ResumeStatus)
+        return status if status.job == self.work.job else ResumeStatus()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the job continues a checkpoint of another job or an earlier release, which a rerun would discard."""
+        return self.start.number > 0 and (not self.saved_resume.job or self.saved_resume.is_inherited)
+
+    @property
+    def is_forced(self) -> bool:
+        """Whether Muster resumes even if some state cannot be restored."""
+        return self.work.resume == "muster" or self.is_inherited
+
+    @property
+    def reruns(self) -> bool:
+        """Whether it is known in advance that the starting checkpoint is not used."""
+        return self.work.resume == "script" or self.saved_resume.reruns
+
+    def announce(self, text: str, *, reruns: bool) -> None:
+        """Add a RESUME or RERUN event to the job, unless it repeats the previous one."""
+        if self.rank == 0 and text != self._announced:
+            self._announced = text
+            self.channel.record(Record("rerun" if reruns else "resume", self.plan.generation, self.step, text, 0.0))
+            self.channel.flush()
+
+    def report_stopped(self) -> None:
+        """Wait for the plan that closes this generation, and report an orderly stop."""
+        closing = self.channel.wait_plan(self.plan.generation).generation
+        self.channel.say(state="stopped", generation=closing, lived=closing, entered=self.step)
 
     def take_unsaved(self) -> tuple[Record, ...]:
         """Return the records for the next save."""
@@ -57,7 +102,7 @@ class Attempt:
 
     def begin(self) -> None:
         """Report that the script runs."""
-        restored = Restored(self.start.number, self.step, self.start.skipped)
+        restored = Restored(0 if self.reruns else self.start.number, self.step, self.start.skipped)
         generation = self.plan.generation
         self.channel.say(state="training", generation=generation, lived=generation, restored=restored,
                          entered=self.step, step=self.step, applied=self.step)  # fmt: skip

@@ -4,12 +4,14 @@ Each rank leaves a mark in the storage, and rank 0 writes the end record when al
 a script ended.
 """
 
+import shutil
 import time
 
 import msgspec
 
 from workers.reports import Result
 from workers.script.attempt import Attempt
+from workers.script.snapshots import resume_folder
 from workers.storage.lineage import folder, put_result, result_key
 
 POLL_SECONDS = 0.1
@@ -25,6 +27,7 @@ def end_together(attempt: Attempt, weights: str, checkpoint: int) -> Result:
             time.sleep(POLL_SECONDS)
         result = Result(attempt.step, 0, {}, weights, "", checkpoint)
         put_result(storage, job, msgspec.to_builtins(result))
+        shutil.rmtree(storage.place(resume_folder(job)), ignore_errors=True)  # the job has succeeded either way
     while (data := storage.read(result_key(job))) is None:
         time.sleep(POLL_SECONDS)
     return msgspec.json.decode(data, type=Result)

@@ -1,15 +1,20 @@
-"""What does the rank process of a script do from its first line to its last?
+"""Entry point of a script's rank process: it waits for a plan, runs the script and reports the outcome.
 
-It waits for its place among the ranks, runs the script there, and reports how that went. To load this module loads
-MindSpore: a fork server does so beforehand. It must not change what the script computes.
+Importing this module imports MindSpore, which the fork server does in advance.
 """
 
+import contextlib
+import gc
+import io
 import os
+import random
 import socket
 import sys
 import traceback
 from pathlib import Path
 from typing import NoReturn
+
+import numpy as np
 
 from workers.activity import ActivityPage
 from workers.compute.script_cells import Cells, gather, joined, meet
@@ -18,14 +23,16 @@ from workers.errors import ProgramError, StorageError, WorkerError
 from workers.protocol import Plan, Work
 from workers.rank import rank_main
 from workers.rank.host_channel import HostChannel
-from workers.rank.notice import on_notice
 from workers.reports import Failure
 from workers.script import told
 from workers.script.attempt import Attempt
 from workers.script.ending import end_together
+from workers.script.preemption import Preemption
 from workers.script.printed import Printed, hear
 from workers.script.running import entry_name, own_traceback, run, set_up_environment, summary_of, variables, wind_up
+from workers.script.snapshots import resume_folder
 from workers.script.training import Stopped, Training
+from workers.snapshot.files import FileTracker
 from workers.storage.checkpoint import load_newest
 from workers.storage.folder import open_storage
 
@@ -38,13 +45,13 @@ def main(channel_number: int) -> int:
         setattr(sys, f"__{name}__", getattr(sys, name))
     channel = HostChannel(socket.socket(fileno=channel_number), host_gone=lambda: os._exit(4))
     work = channel.take_work()
-    on_notice(lambda why: channel.say(notice=why))
+    preemption = Preemption(channel)
     with _reserved(work.listen) as place:
         host, port = place.getsockname()[:2]
         channel.say(state="ready", pid=os.getpid(), address=f"{host}:{port}")
         plan = channel.wait_plan(0)
         try:
-            return _take_part(work, plan, channel, printed)
+            return _take_part(work, plan, channel, printed, preemption)
         except WorkerError as error:
             traceback.print_exc()
             kind = "storage" if isinstance(error, StorageError) else "muster"
@@ -61,7 +68,7 @@ def _reserved(host: str) -> socket.socket:
     return made
 
 
-def _take_part(work: Work, plan: Plan, channel: HostChannel, printed: Printed) -> int:
+def _take_part(work: Work, plan: Plan, channel: HostChannel, printed: Printed, preemption: Preemption) -> int:
     """Run the script in its generation, and report its end."""
     member = plan.member(work.host)
     if member is None or plan.restore is None:
@@ -70,18 +77,29 @@ def _take_part(work: Work, plan: Plan, channel: HostChannel, printed: Printed) -
     storage = open_storage(work.storage)
     start = load_newest(storage, work.job, plan.restore.below)
     attempt = Attempt(work, plan, member.rank, channel, storage, ActivityPage(Path("phase")), start)
-    training = Training(attempt, Cells(), gather, joined)
+    attempt.handles_notice = preemption.is_handled_by_script
+    folder = Path(work.code)
+    files = FileTracker(folder, storage.place(resume_folder(work.job)), member.rank)
+    training = Training(attempt, Cells(), files, gather, joined)
     watch(training)
     told.listen(training)
     mine = variables(plan, member.rank)
     meet(mine["MS_SCHED_HOST"], int(mine["MS_SCHED_PORT"]), member.rank, len(plan.members))
     if member.rank == 0:
         printed.listen(attempt)
-    folder = Path(work.code)
     _set_up(folder, mine, has_path="PATH" in work.environment)
     attempt.begin()
     channel.interrupt_by(lambda newer: _end_if_idle(newer, attempt, training))
-    return _run(attempt, training, printed, folder)
+    if training.wants_state:
+        _seed_generators(attempt)
+        sys.addaudithook(files.audit)
+    return _run(attempt, training, printed, preemption)
+
+
+def _seed_generators(attempt: Attempt) -> None:
+    """Give an unseeded script the same initial weights and data split in every attempt of its job."""
+    np.random.seed(list(attempt.work.job.encode()))
+    random.seed(f"{attempt.work.job}/{attempt.rank}")
 
 
 def _set_up(folder: Path, mine: dict[str, str], *, has_path: bool) -> None:
@@ -95,41 +113,62 @@ def _set_up(folder: Path, mine: dict[str, str], *, has_path: bool) -> None:
 
 def _end_if_idle(newer: Plan, attempt: Attempt, training: Training) -> None:
     """End a script that is told to stop, and would not hear of it after a step: what it saved itself stays."""
-    if newer.generation <= attempt.plan.generation or training.is_under_way:
+    if newer.generation <= attempt.plan.generation or training.is_under_way or attempt.handles_notice():
         return
     attempt.channel.say(state="stopped", generation=newer.generation, lived=newer.generation, entered=attempt.step)
     os._exit(0)
 
 
-def _run(attempt: Attempt, training: Training, printed: Printed, folder: Path) -> int:
-    words = attempt.work.script
+def _run(attempt: Attempt, training: Training, printed: Printed, preemption: Preemption) -> int:
     try:
-        run(words, folder)
+        failure = _run_script(attempt, printed)
     except Stopped:
         return 0
-    except SystemExit as error:
-        if error.code not in (None, 0):
-            if isinstance(error.code, str):
-                sys.stderr.write(f"{error.code}\n")
-            code = error.code if isinstance(error.code, int) else 1
-            text = f"{entry_name(words)} ended with code {code}"
-            return _fail(attempt.channel, _failure(attempt, text, "\n".join(printed.last)))
-    except WorkerError:  # of Muster's part in it, such as a storage that is away
-        raise
-    except BaseException as error:
-        text = own_traceback(error, folder)
-        sys.stderr.write(text)
-        return _fail(attempt.channel, _failure(attempt, summary_of(error), text))
+    if preemption.is_noticed():  # whatever its exit code, the script may have left its work unfinished
+        _finalize_script()
+        attempt.report_stopped()
+        return 0
+    if failure is not None:
+        return _fail(attempt.channel, failure)
     weights, checkpoint = training.finish()
-    wind_up()
+    _finalize_script()
     result = end_together(attempt, weights, checkpoint)
     attempt.channel.say(state="finished", result=result)
     return 0
 
 
+def _run_script(attempt: Attempt, printed: Printed) -> Failure | None:
+    """Run the script to its end; return why it failed, if it did."""
+    words, folder = attempt.work.script, Path(attempt.work.code)
+    try:
+        run(words, folder)
+    except SystemExit as error:
+        if error.code not in (None, 0):
+            if isinstance(error.code, str):
+                sys.stderr.write(f"{error.code}\n")
+            code = error.code if isinstance(error.code, int) else 1
+            return _failure(attempt, f"{entry_name(words)} ended with code {code}", "\n".join(printed.last))
+    except (Stopped, WorkerError):  # raised by Muster, not by the script
+        raise
+    except BaseException as error:
+        text = own_traceback(error, folder)
+        sys.stderr.write(text)
+        return _failure(attempt, summary_of(error), text)
+    return None
+
+
+def _finalize_script() -> None:
+    """Run the script's exit handlers and flush the files that it left open: a rank ends with os._exit."""
+    wind_up()
+    for item in gc.get_objects():
+        if type(item) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            with contextlib.suppress(OSError, ValueError):  # closed or broken, which the interpreter ignores too
+                item.flush()
+
+
 def _failure(attempt: Attempt, summary: str, text: str) -> Failure:
     """Return why a script failed. Before its first step that is its own fault; later it may be the machine's."""
-    kind = "step" if attempt.step > attempt.start.step else "user"
+    kind = "step" if attempt.step > attempt.entered else "user"
     return rank_main.failure_of(kind, summary, text, attempt.step)
 
 

@@ -1,198 +1,282 @@
-"""When does a script's training save, and when does it stop?
+"""Step reporting, checkpointing and orderly stops for a script's training calls.
 
-All ranks save after the same step, each what it holds otherwise than the others and a part of what all hold. Then a
-checkpoint is published, whole or not at all. It must not know MindSpore.
+All ranks save after the same step. Each writes the tensors that differ between ranks, and a share of the others.
 """
 
 import time
-from collections.abc import Callable, Mapping
-from typing import Any, Protocol
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
+from typing import Any
 
 import msgspec
-import numpy as np
 
 from workers.activity import Activity
-from workers.errors import StorageError
-from workers.numerics.epochs import Begin, Place, begin_of
+from workers.numerics.epochs import Place
 from workers.numerics.state import Array, sha256_of
 from workers.rank.saving import WishedSave
-from workers.script.agreement import Agreement, Gather, Wish, alike
-from workers.script.attempt import Attempt
+from workers.script.agreement import Agreement, Gather, Wish, agree_on_reason, alike
+from workers.script.attempt import Attempt, ResumeStatus
+from workers.script.resuming import Cells, Resumer
+from workers.script.snapshots import write_completed
+from workers.snapshot import reasons
+from workers.snapshot.calls import Call, Resumption
+from workers.snapshot.files import FileTracker
 from workers.storage.checkpoint import Save, Saver, assign
-from workers.storage.lineage import number_of
+from workers.storage.lineage import Checkpoint, read_lineage
 
 POLL_SECONDS = 0.05
-GLOBAL_STEP = "global_step"
-"""What MindSpore's optimizers call the parameter in which they count steps."""
+MAX_COMPLETED_GIB = 16
+"""The storage budget for the states at the ends of training calls."""
 
 
 class Stopped(BaseException):
-    """The script was told to stop; its state is saved. No `except Exception` of the script's own catches it."""
-
-
-class Cells(Protocol):
-    """The cells that a script trains (workers/compute/script_cells.py)."""
-
-    def add(self, *cells: Any) -> None:
-        """Take in cells."""
-        ...
-
-    def read(self) -> dict[str, Array]:
-        """Return their parameters."""
-        ...
-
-    def write(self, tensors: Mapping[str, Array]) -> None:
-        """Set their parameters."""
-        ...
-
-    def trained(self) -> frozenset[str]:
-        """Return the names of those that the optimizer changes."""
-        ...
+    """Ends a script whose job is stopping. The script's own `except Exception` does not catch it."""
 
 
 class Training:
-    """The trainings of one attempt, one after another."""
+    """The training calls of one attempt, in order."""
 
-    def __init__(self, attempt: Attempt, cells: Cells, gather: Gather, joined: Callable[[], int]) -> None:
+    def __init__(
+        self, attempt: Attempt, cells: Cells, files: FileTracker, gather: Gather, joined: Callable[[], int]
+    ) -> None:
         self._attempt, self._cells = attempt, cells
         self._gather, self._joined = gather, joined
+        self._resumer = Resumer(attempt, cells, files, gather)
         self._agreement = Agreement(gather, time.monotonic())
-        self._saver = Saver(attempt.storage, self._published, attempt.channel.tell_trouble)
-        self._earlier = tuple(msgspec.convert(item, Place) for item in attempt.start.head.get("trainings", ()))
+        self._saver = Saver(attempt.storage, self._report_published, attempt.channel.tell_trouble)
+        self._call: Call | None = None
         self._places: list[Place] = []
-        self._begin = Begin(Place(0), False)
-        self._made = 0
-        """The steps of this attempt."""
+        self._job_step = self._call_steps = self._steps_total = self._completed_bytes = 0
+        self._reports = 0
+        """The step reports of this attempt. In sink mode, one report covers several steps."""
+        self._is_skipped = self._is_compiled = False
+        self._last_save: Save | None = None
         self._saved, self._saved_at = attempt.step, time.monotonic()
         self._wished = WishedSave()
         self.is_under_way = False
-        """Whether a wish to stop will be heard after a step."""
+        """Whether a stop request will be handled after the next step."""
 
-    def enter(self, cells: tuple[Any, ...], epochs: int, asked: Place) -> Place | None:
-        """Begin a training of so many epochs; return from where on, or None if an earlier attempt has done it."""
-        self._cells.add(*cells)
-        self._attempt.is_told = True
-        self._begin = begin = begin_of(self._earlier, len(self._places), epochs, asked)
-        self._places.append(begin.place)
-        if begin.place.is_over:
-            self.restore()
+    @property
+    def wants_state(self) -> bool:
+        """Whether the Python state of the next call must be inspected."""
+        return self._resumer.wants_state
+
+    def enter(self, call: Call) -> Resumption | None:
+        """Start a call; return where it resumes, or None to run it as the script asked."""
+        self._cells.add(*call.cells)
+        self._attempt.is_told, self._call, self._is_compiled = True, call, False
+        resumption = self._resumer.enter(len(self._places), call, self._job_step, self._joined())
+        self._job_step, self._call_steps = self._resumer.job_step, resumption.steps if resumption else 0
+        self._places.append(resumption.place if resumption else call.start)
+        self._is_skipped = self._places[-1].is_over
+        if self._is_skipped:
+            return resumption
+        self._report_start()
+        self._steps_total = self._job_step + call.steps - self._call_steps
+        self._attempt.channel.say(steps_total=self._steps_total)
+        self.is_under_way = resumption is None  # a replay of the data can take long, and has nothing to save
+        if resumption is None:
             return None
-        left = (epochs - begin.place.epoch) * asked.batches - begin.place.step
-        self._attempt.channel.say(steps_total=self._attempt.step + left)
-        self.is_under_way = True
-        return begin.place
+
+        def restore(skipped_rngs: Collection[str]) -> None:
+            self._attempt.page.enter(Activity.EVALUATE, self._attempt.step)
+            resumption.restore(skipped_rngs)
+            self.is_under_way = True
+
+        return replace(resumption, restore=restore)
+
+    def _report_start(self) -> None:
+        """Report the step from which this attempt really continues, which may not be the checkpoint's."""
+        if not self._reports:
+            self._attempt.enter(self._job_step)
+            self._saved = min(self._saved, self._job_step)
 
     def resume(self, *cells: Any) -> int:
-        """Begin a loop of the script's own: give the cells their state, and return the steps made before."""
-        self._cells.add(*cells)
+        """Start a custom loop: restore the cells, and return the number of steps made so far."""
+        self._cells.add(*cells, are_networks=True)
         self._attempt.is_told = True
-        self._begin = Begin(Place(0), self._attempt.start.number > 0)
-        self.restore()
+        if not self._reports and self._resumer.resumes_custom_loop(len(self._places)):
+            self._resumer.restore_checkpoint(Place(0))
+            self._job_step = self._attempt.start.step
+        self._report_start()
         self.is_under_way = True
-        return self._attempt.step
+        return self._job_step
 
-    def restore(self) -> None:
-        """Give the cells the state of the checkpoint, if this training goes on from it."""
-        if not self._begin.is_restored:
-            return
-        head, tensors = self._attempt.start.head, self._attempt.start.tensors
-        ranks, own = len(self._attempt.plan.members), f"rank-{self._attempt.rank}/"
-        if head["is_apart"] and head["ranks"] != ranks:
-            raise StorageError(f"the ranks of this script hold different weights, saved by {head['ranks']}, and cannot "
-                               f"go on with {ranks}: `muster scale JOB {head['ranks']}`")  # fmt: skip
-        mine = {name.removeprefix(own): value for name, value in tensors.items() if name.startswith(own)}
-        if head["ranks"] != ranks and self._begin.place.steps:
-            # An optimizer finds the learning rate by its steps, of which an epoch has more or fewer now.
-            steps = np.array([self._begin.place.steps], np.int32)
-            mine |= {name: steps for name in tensors if name.rpartition("/")[2] == GLOBAL_STEP}
-        self._cells.write(dict(tensors) | mine)
+    def report_replay(self, batches: int) -> None:
+        """Show the hang detector that consumed batches are being read again."""
+        self._attempt.page.enter(Activity.FETCH, batches)
 
     def begin_step(self) -> None:
-        """Note that a step is computed; the first one also compiles."""
-        self._attempt.page.enter(Activity.COMPUTE if self._made else Activity.COMPILE, self._attempt.step)
+        """Report that a step starts."""
+        activity = Activity.COMPUTE if self._is_compiled else Activity.COMPILE
+        if self._call is not None and self._call.is_sink:
+            activity = Activity.IDLE  # no timeout: the host sees nothing of the device for up to an epoch
+        self._attempt.page.enter(activity, self._attempt.step)
 
-    def end_step(self, place: Place, loss: Callable[[], float]) -> None:
-        """Note that a step is done, and save or stop if that is due. Stopped in the second case."""
-        self._places[-1] = place
-        is_epoch = place.step == 0
-        self.note(place.epoch - is_epoch, {"loss": loss()} if self._attempt.rank == 0 else {})
-        if not is_epoch:
+    def end_step(self, place: Place, steps: int, loss: Callable[[], float]) -> None:
+        """Report the call's position and step count after a step. Raises Stopped if the job must stop."""
+        count, self._call_steps, self._places[-1], self._is_compiled = steps - self._call_steps, steps, place, True
+        self._advance(count, place.epoch, {"loss": loss()} if self._attempt.rank == 0 else {})
+        if place.step < place.batches:
             self._attempt.page.enter(Activity.FETCH, self._attempt.step)
 
     def note(self, epoch: int, metrics: Mapping[str, float]) -> None:
-        """Report a step, and save or stop if that is due. Stopped in the second case."""
+        """Report a step of a custom loop. Raises Stopped if the job must stop."""
+        if self._call is None:
+            self._advance(1, epoch, metrics)
+        else:  # from a callback: the training loop counts this step, and its state is not consistent yet
+            self._attempt.tell(self._job_step, epoch, metrics)
+
+    def _advance(self, count: int, epoch: int, metrics: Mapping[str, float]) -> None:
         attempt, now = self._attempt, time.monotonic()
-        attempt.is_told, self._made = True, self._made + 1
-        attempt.tell(attempt.start.step + self._made, epoch, metrics)
+        attempt.is_told, self._reports, self._job_step = True, self._reports + 1, self._job_step + count
+        attempt.tell(self._job_step, epoch, metrics)
         if not self.is_under_way:
             return
         cadence = attempt.work.checkpoint
         is_late = 0 < cadence.every_seconds <= now - self._saved_at
         is_late |= self._wished.lacks(attempt.channel.wanted_save, attempt.step, self._saved)
-        wish = Wish(is_late, self._is_closing())
-        heard = self._agreement.hear(self._made, wish, now)
-        if heard.save or heard.stop or (cadence.every_steps and attempt.step % cadence.every_steps == 0):
-            self._save()
-        if heard.stop:
-            self._stop()
-        attempt.page.enter(Activity.EVALUATE, attempt.step)  # as it may now, at the end of an epoch or in its own loop
+        is_closing = attempt.channel.newest_plan() > attempt.plan.generation
+        agreed = self._agreement.hear(self._reports, Wish(is_late, is_closing), now)
+        is_due = agreed.save or agreed.stop or (cadence.every_steps and attempt.step % cadence.every_steps < count)
+        if is_due and self._save() and agreed.stop:
+            self._wait_for_checkpoint()
+            attempt.report_stopped()
+            raise Stopped
+        attempt.page.enter(Activity.EVALUATE, attempt.step)  # the script may evaluate before its next step
 
-    def leave(self) -> None:
-        """Note that a training is over."""
-        self._places[-1] = msgspec.structs.replace(self._places[-1], is_over=True)
+    def leave(self, *, is_complete: bool) -> None:
+        """End the current call, and store the state that the code after it depends on."""
+        call, self._call = self._call, None
+        if not is_complete:
+            self._resumer.problem = self._resumer.problem or reasons.NO_SNAPSHOT
+        elif call is not None:
+            self._places[-1] = msgspec.structs.replace(self._places[-1], is_over=True)
+            if self.wants_state and self._writes:
+                self._save_completed(call)
+        self._resumer.release()
+        self._attempt.page.enter(Activity.EVALUATE, self._attempt.step)
         self.is_under_way = False
 
+    def _save_completed(self, call: Call) -> None:
+        attempt, resumer = self._attempt, self._resumer
+        arrays = self._cells.read()
+        self._completed_bytes += sum(value.nbytes for value in arrays.values())
+        if self._is_skipped:
+            return
+        if len(self._places) > 1 and self._completed_bytes > MAX_COMPLETED_GIB << 30 and not attempt.is_forced:
+            resumer.problem = reasons.TOO_MANY_CALLS.format(limit=MAX_COMPLETED_GIB)
+        shared = self._find_shared(arrays)
+        attempt.page.enter(Activity.SAVE, attempt.step)
+        snapshot = resumer.capture(call, self._places[-1], self._call_steps, is_apart=self._is_apart(arrays, shared))
+        resumer.problem = snapshot.problem
+        if self._is_handling_notice():
+            return
+        self._announce(snapshot.problem)
+        if resumer.wants_state:
+            own = {name: value for name, value in arrays.items() if attempt.rank == 0 or name not in shared}
+            resumer.retry(lambda: write_completed(attempt, snapshot, own))
+
     def finish(self) -> tuple[str, int]:
-        """Save the last state; return the hash of its weights and the checkpoint's number, if the script has any."""
-        if not (arrays := self._cells.read()):
+        """Save the final state; return the hash of the main network and the checkpoint's number."""
+        if not (arrays := self._cells.read(initialize=True)):
             return "", 0
-        if self._made:
-            self._save()
-            self._wait_for_checkpoint()
-        weights = {name: value for name, value in arrays.items() if "/" not in name}
-        return sha256_of(weights), number_of(self._attempt.storage, self._attempt.work.job, self._attempt.step)
+        self._report_start()
+        number = self._wait_for_checkpoint() if self._job_step and self._save(is_final=True) else 0
+        networks, main = self._cells.networks()
+        keys = networks[main] if len(networks) > 1 else {key: key for key in arrays if "/" not in key}
+        return sha256_of({name: arrays[key] for name, key in keys.items()}), number
 
     @property
     def _writes(self) -> bool:
-        """Whether this rank takes part in saves. Of ranks that train apart, since their script joins none, one does."""
+        """Whether this rank takes part in saves. Without a process group, only rank 0 does."""
         return self._attempt.rank == 0 or self._joined() > 1
 
-    def _is_closing(self) -> bool:
-        return self._attempt.channel.newest_plan() > self._attempt.plan.generation
+    def _find_shared(self, arrays: Mapping[str, Array]) -> frozenset[str]:
+        return alike(arrays, self._gather) if self._joined() > 1 else frozenset(arrays)
 
-    def _save(self) -> None:
+    def _is_apart(self, arrays: Mapping[str, Array], shared: frozenset[str]) -> bool:
+        return bool(self._cells.trained().intersection(arrays) - shared)
+
+    def _is_handling_notice(self) -> bool:
+        """Return whether the script's own SIGTERM handler has run on any rank.
+
+        Its state then says "exit", and must not be restored. The script gets the time to save and exit by itself.
+        """
+        return bool(agree_on_reason("SIGTERM" if self._attempt.handles_notice() else "", self._gather))
+
+    def _save(self, *, is_final: bool = False) -> bool:
+        """Start writing a checkpoint; return False if the state must not be saved."""
         attempt, ranks = self._attempt, self._joined()
         self._saved, self._saved_at = attempt.step, time.monotonic()
         if not self._writes:
-            return
+            return True
+        if self._call is not None and self._is_handling_notice():
+            return False
         arrays = self._cells.read()
         attempt.page.enter(Activity.SAVE, attempt.step)
+        shared = self._find_shared(arrays)
+        problem, is_apart = self._resumer.problem, self._is_apart(arrays, shared)
+        if self._call is not None:
+            snapshot = self._resumer.capture(self._call, self._places[-1], self._call_steps, is_apart=is_apart)
+            if self._is_handling_notice():  # it arrived during the capture
+                return False
+            problem, arrays = snapshot.problem, arrays | snapshot.as_tensor()
+        if not is_final:
+            self._announce(problem)
         writer = attempt.rank if ranks > 1 else 0
-        shared = alike(arrays, self._gather) if ranks > 1 else frozenset(arrays)
-        mine = {name: arrays[name] for name in assign({name: arrays[name].nbytes for name in shared}, ranks)[writer]}
+        own = {name: arrays[name] for name in assign({name: arrays[name].nbytes for name in shared}, ranks)[writer]}
         prefix = f"rank-{writer}/" if writer else ""
-        mine |= {prefix + name: value for name, value in arrays.items() if name not in shared}
-        head = {"trainings": msgspec.to_builtins(self._places), "ranks": len(attempt.plan.members),
-                "is_apart": bool(self._cells.trained() - shared), "samples": 0,
-                "records": msgspec.to_builtins(attempt.take_unsaved())}  # fmt: skip
-        save = Save(attempt.work.job, attempt.step, attempt.plan.generation, writer, ranks, head, share=(0, 1))
-        self._saver.begin(save, mine)
+        own |= {prefix + name: value for name, value in arrays.items() if name not in shared}
+        # A generation publishes a step only once, but the script may change the weights after its last step.
+        generation = attempt.plan.generation + (self._last_save is not None and self._last_save.step == attempt.step)
+        head = self._make_head(problem, is_apart)
+        self._last_save = Save(attempt.work.job, attempt.step, generation, writer, ranks, head, share=(0, 1))
+        self._saver.begin(self._last_save, own)
+        return True
 
-    def _stop(self) -> None:
-        """Report that the state is saved, once it is published, and end the script."""
-        self._wait_for_checkpoint()
+    def _make_head(self, problem: str, is_apart: bool) -> dict[str, Any]:
         attempt = self._attempt
-        closing = attempt.channel.wait_plan(attempt.plan.generation).generation
-        attempt.channel.say(state="stopped", generation=closing, lived=closing, entered=attempt.step)
-        raise Stopped
+        networks, main = self._cells.networks()
+        status = ResumeStatus(attempt.work.job, attempt.is_inherited, self._reruns(problem), problem, self._steps_total)
+        return {
+            "trainings": msgspec.to_builtins(self._places),
+            "ranks": len(attempt.plan.members),
+            "is_apart": is_apart,
+            "samples": 0,
+            "records": msgspec.to_builtins(attempt.take_unsaved()),
+            "networks": networks,
+            "main_network": main,
+            "resume": msgspec.to_builtins(status),
+        }
 
-    def _wait_for_checkpoint(self) -> None:
-        """Wait until the save under way is published, by whichever rank."""
+    def _reruns(self, problem: str) -> bool:
+        return self._resumer.is_left_alone or (bool(problem) and not self._attempt.is_forced)
+
+    def _announce(self, problem: str) -> None:
+        """Tell the user what a restart from the state just saved would do."""
+        is_seekable = self._resumer.is_seekable
+        if self._reruns(problem):
+            text = (reasons.LEFT_ALONE if self._resumer.is_left_alone else reasons.RERUNS).format(why=problem)
+        elif problem or (self._attempt.is_forced and not is_seekable):
+            text = reasons.INEXACT.format(why=problem or reasons.SEEKS)
+        elif not self._places:
+            text = reasons.CUSTOM_LOOP
+        else:
+            text = reasons.RESUMES if is_seekable else reasons.REPLAYS
+        self._attempt.announce(text, reruns=self._reruns(problem))
+
+    def _wait_for_checkpoint(self) -> int:
+        """Wait until rank 0 has published the latest save, and return its number."""
         self._saver.wait()
-        while self._writes and not number_of(self._attempt.storage, self._attempt.work.job, self._saved):
+        while (save := self._last_save) is not None:
+            for entry in read_lineage(self._attempt.storage, save.job):
+                if isinstance(entry, Checkpoint) and (entry.generation, entry.step) == (save.generation, save.step):
+                    return entry.number
             time.sleep(POLL_SECONDS)
+        return 0
 
-    def _published(self, save: Save, number: int) -> None:
+    def _report_published(self, save: Save, number: int) -> None:
         """Report a published checkpoint. Called by the saver's thread."""
         self._attempt.channel.say(saved_step=save.step)
         self._attempt.channel.tell_checkpoint(save.generation, save.step, number)

@@ -15,11 +15,13 @@ from service.control.effects import Tell, required_effects, work_of
 from service.control.job import Generation, Job, Snapshot
 from service.control.observation import HostSeen, Reporting, Seen
 from service.control.phases import Phase
+from service.control.reason import Reason, kind_of
 from service.control.spec import JobSpec
 from service.control.spec_parts import Resources
 from tests.builders import DIGEST, at, capacity, failed, host, job, killed, live, report
 from workers.protocol import Plan
 from workers.reports import Stuck
+from workers.snapshot import reasons
 
 NO_ROOM = Offer((), "{cpu 1}; free: node-a cpu 0")
 HOSTS = (host(1), host(2))
@@ -177,3 +179,16 @@ def test_what_says_nothing_to_a_script_is_refused_by_name(field: str, value: Any
     with pytest.raises(ValidationError, match=field) as caught:
         script(**{field: value})
     assert words in str(caught.value)
+
+
+def test_resume_policy_must_fit_the_job():
+    assert script().resume == "auto"
+    with pytest.raises(ValidationError, match="ignores the checkpoint in start_from"):
+        script(resume="script", start_from={"job": "other"})
+    with pytest.raises(ValidationError, match="applies only to scripts"):
+        script(resume="muster", script=[], program="a:b", shard_batch=1, steps=1)
+
+
+@pytest.mark.parametrize("name", [name for name in vars(reasons) if name.isupper()])
+def test_resume_messages_have_translations(name):
+    assert kind_of(Reason.heard(getattr(reasons, name))) == f"heard_resume_{name.lower()}"

@@ -19,6 +19,8 @@ from workers.rank.host_channel import HostChannel
 from workers.reports import RankReport
 from workers.script.attempt import Attempt
 from workers.script.training import Stopped, Training
+from workers.snapshot.calls import Call
+from workers.snapshot.files import FileTracker
 from workers.storage.checkpoint import load_newest
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import Checkpoint, counting, read_lineage
@@ -30,10 +32,10 @@ class Cells:
     def __init__(self, **arrays: float) -> None:
         self.arrays: dict[str, Array] = {name: np.full(4, value) for name, value in arrays.items()}
 
-    def add(self, *cells: Any) -> None:
+    def add(self, *cells: Any, are_networks: bool = False) -> None:
         """Nothing is added: there is one."""
 
-    def read(self) -> dict[str, Array]:
+    def read(self, *, initialize: bool = False) -> dict[str, Array]:
         return self.arrays
 
     def write(self, tensors: Mapping[str, Array]) -> None:
@@ -41,6 +43,42 @@ class Cells:
 
     def trained(self) -> frozenset[str]:
         return frozenset({"weight"})
+
+    def identities(self):
+        return set()
+
+    def digest(self):
+        return ""
+
+    def networks(self):
+        return [{name: name for name in self.arrays}], 0
+
+
+class NoState:
+    """A script without Python state."""
+
+    inputs, is_seekable, strings = "", True, frozenset[str]()
+
+    def streams(self):
+        return []
+
+    def capture(self):
+        return b"", ""
+
+    def prepare(self, data, *, is_own, is_over):
+        return lambda skipped_rngs: None
+
+
+def enter(mine, batches=5):
+    """Start a call of 9 epochs; return how it resumed."""
+    resumption = mine.enter(Call((), 9, Place(0, 0, batches), lambda _: NoState()))
+    if resumption is not None:
+        resumption.restore(())
+    return resumption
+
+
+def end_step(mine, step):
+    mine.end_step(Place(*divmod(step, 5), 5), step, lambda: 1.0)
 
 
 class Channel:
@@ -54,6 +92,9 @@ class Channel:
 
     def record(self, *records: Any) -> None:
         """Nobody takes them here."""
+
+    def flush(self):
+        """Nothing is buffered."""
 
     def tell_checkpoint(self, generation: int, step: int, number: int) -> None:
         self.say(saved=number)
@@ -79,19 +120,15 @@ def training(
     place = folder / f"page-{rank}"
     attempt = Attempt(work, Plan("j", 1, 1, members, "", None), rank, cast(HostChannel, channel or Channel()), storage,
                       ActivityPage(place), load_newest(storage, "j", 100))  # fmt: skip
-    return Training(attempt, cells, gather, lambda: ranks)
+    return Training(attempt, cells, FileTracker(folder / "files", folder / "kept", rank), gather, lambda: ranks)
 
 
 def train(folder: Path, ranks: int, steps: int, cells: list[Cells], batches: int = 5) -> None:
     def act(rank: int, gather: Any) -> None:
         mine = training(folder, rank, ranks, gather, cells[rank])
-        place = mine.enter((), 9, Place(0, 0, batches))
-        assert place is not None
-        mine.restore()
-        for _ in range(steps):
-            place = place.after_step()
-            mine.begin_step()
-            mine.end_step(place, lambda: 1.0)
+        enter(mine, batches)
+        for step in range(1, steps + 1):
+            end_step(mine, step)
         mine._wait_for_checkpoint()
 
     among(ranks, act)
@@ -104,7 +141,8 @@ def values(cells: list[Cells], name: str) -> list[float]:
 def test_each_rank_gets_back_what_it_held_and_a_new_one_what_the_first_held(tmp_path: Path) -> None:
     train(tmp_path, 2, 2, [Cells(weight=5, mean=1), Cells(weight=5, mean=2)])
     saved = load_newest(FolderStorage(tmp_path), "j", 100)
-    assert (saved.step, sorted(saved.tensors)) == (2, ["mean", "rank-1/mean", "weight"]), "what all hold is there once"
+    names = sorted(name for name in saved.tensors if "resume/" not in name)
+    assert (saved.step, names) == (2, ["mean", "rank-1/mean", "weight"]), "what all hold is there once"
     later = [Cells(weight=0, mean=0) for _ in range(3)]
     train(tmp_path, 3, 0, later)
     assert (values(later, "weight"), values(later, "mean")) == ([5, 5, 5], [1, 2, 1])
@@ -132,23 +170,21 @@ def test_ranks_with_weights_of_their_own_go_on_in_the_same_number_only(tmp_path:
     same = [Cells(weight=0), Cells(weight=0)]
     train(tmp_path, 2, 0, same)
     assert values(same, "weight") == [5, 6]
-    other = training(tmp_path, 0, 1, None, Cells(weight=0))
-    other.enter((), 9, Place(0, 0, 5))
+    other = training(tmp_path, 0, 1, lambda mine: mine[None], Cells(weight=0))
     with pytest.raises(StorageError, match="saved by 2, and cannot go on with 1: `muster scale JOB 2`"):
-        other.restore()
+        enter(other)
 
 
 def test_all_stop_after_the_same_step_and_only_once_it_is_saved(tmp_path: Path) -> None:
     def act(rank: int, gather: Any) -> int:
         channel = Channel()
         mine = training(tmp_path, rank, 2, gather, Cells(weight=5), channel, every=0)
-        place = mine.enter((), 9, Place(0, 0, 5))
-        assert place is not None
+        enter(mine)
         for step in range(1, 5000):
             channel.plan = 2 if step > 10 * (rank + 1) else 1  # one hears of it before the other
             time.sleep(0.002)
             try:
-                mine.end_step(place, lambda: 1.0)
+                end_step(mine, step)
             except Stopped:
                 assert (channel.said["state"], channel.said["lived"]) == ("stopped", 2)
                 return step
@@ -170,11 +206,33 @@ def test_a_checkpoint_that_is_asked_for_while_steps_are_made_again_is_made_once(
     """It is asked for from the newest step on that was seen, which lies far ahead."""
     channel = Channel()
     mine = training(tmp_path, 0, 1, lambda mine: mine[None], Cells(weight=5), channel, every=0)
-    place = mine.enter((), 9, Place(0, 0, 5))
-    assert place is not None
+    enter(mine)
     channel.wanted_save = 2479
-    for _ in range(1500):
+    for step in range(1, 1501):
         time.sleep(0.001)
-        mine.end_step(place, lambda: 1.0)
+        end_step(mine, step)
     mine._saver.wait()
     assert len([*counting(read_lineage(FolderStorage(tmp_path), "j"))]) == 1
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_ranks_skip_a_completed_call_only_if_all_can_read_its_state(tmp_path, is_damaged):
+    def complete(rank, gather):
+        mine = training(tmp_path, rank, 2, gather, Cells(weight=5, mean=rank + 1))
+        enter(mine)
+        end_step(mine, 1)
+        mine.leave(is_complete=True)
+
+    among(2, complete)
+    if is_damaged:
+        (path,) = tmp_path.glob("jobs/j/resume/calls/0/*-1")
+        path.write_bytes(path.read_bytes()[:-1] + b"?")
+    cells = [Cells(weight=0, mean=0), Cells(weight=0, mean=0)]
+    among(2, lambda rank, gather: enter(training(tmp_path, rank, 2, gather, cells[rank])))
+    assert values(cells, "weight") + values(cells, "mean") == ([0, 0, 0, 0] if is_damaged else [5, 5, 1, 2])
+
+
+def test_custom_loop_ignores_a_checkpoint_taken_inside_model_train(tmp_path):
+    train(tmp_path, 1, 2, [Cells(weight=5)])
+    cells = Cells(weight=0)
+    assert (training(tmp_path, 0, 1, None, cells).resume(), values([cells], "weight")) == (0, [0])

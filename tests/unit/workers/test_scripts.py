@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from workers.numerics.epochs import Begin, Place, begin_of
+from workers.numerics.epochs import Place, convert_place
 from workers.protocol import Member, Plan
-from workers.script.agreement import NOTHING, Agreement, Wish, alike
+from workers.script.agreement import NOTHING, Agreement, Wish, agree_on_reason, alike
 from workers.script.losses import Counter, Epochs, Told, told_by
 from workers.script.running import variables
 
@@ -133,23 +133,23 @@ def test_ranks_with_other_tensors_hold_nothing_alike() -> None:
 
 
 @pytest.mark.parametrize(
-    ("earlier", "number", "begin"),
+    ("saved", "has_state", "expected"),
     [
-        ((), 0, Begin(Place(0, 0, 20), False)),
-        ((Place(2, 5, 20),), 0, Begin(Place(2, 5, 20), True)),
-        ((Place(2, 10, 40),), 0, Begin(Place(2, 5, 20), True)),
-        ((Place(4, 0, 20),), 0, Begin(Place(4, 0, 20, True), True)),
-        ((Place(1, 3, 20, True),), 0, Begin(Place(1, 3, 20, True), True)),
-        ((Place(1, 3, 20, True),), 1, Begin(Place(0, 0, 20), False)),
+        (Place(2, 5, 20), False, Place(2, 5, 20)),
+        (Place(2, 10, 40), True, Place(2, 5, 20)),
+        (Place(2, 40, 40), True, Place(2, 20, 20)),
+        (Place(2, 40, 40), False, Place(3, 0, 20)),
+        (Place(4, 0, 20), False, Place(4, 0, 20, True)),
+        (Place(0, 3, 20, True), False, Place(0, 3, 20, True)),
+        (Place(0, 3, 20), False, None),
     ],
 )
-def test_a_training_goes_on_where_it_was(earlier: tuple[Place, ...], number: int, begin: Begin) -> None:
-    assert begin_of(earlier, number, 4, Place(0, 0, 20)) == begin
+def test_position_converts_to_another_epoch_length(saved, has_state, expected):
+    assert convert_place(saved, 4, Place(1, 0, 20), has_state=has_state) == expected
 
 
-def test_what_a_script_has_found_itself_counts_if_it_is_later() -> None:
-    assert begin_of((Place(1, 3, 20),), 0, 4, Place(2, 0, 20)) == Begin(Place(2, 0, 20), False)
-    assert begin_of((Place(3, 3, 20),), 0, 4, Place(2, 0, 20)).is_restored
+def test_all_ranks_get_the_reason_of_the_lowest_rank_that_has_one():
+    assert among(3, lambda rank, gather: agree_on_reason(["", "文件", "other"][rank], gather)) == ["文件"] * 3
 
 
 def test_ranks_get_what_msrun_gives_them() -> None:

@@ -1,0 +1,393 @@
+"""Ways in which scripts keep state: `train.py SHAPE`. None of them knows about Muster."""
+
+import collections
+import csv
+import glob
+import logging
+import os
+import random
+import shutil
+import signal
+import sys
+import time
+
+import mindspore as ms
+import mindspore.dataset as ds
+import numpy as np
+from kit import Points, arrays, build, data, digest, on, point, report
+from mindspore import nn, ops, train
+from mindspore.communication import get_group_size, get_rank, init
+
+best = float("inf")
+
+
+def set_rate(optimizer, rate):
+    optimizer.learning_rate.set_data(ms.Tensor(rate, ms.float32))
+
+
+def stock():
+    """Model.fit with MindSpore's own callbacks."""
+    net, optimizer, model = build(nn.BatchNorm1d(5), nn.Dropout(p=0.0))
+    history = train.History()
+    saver = train.ModelCheckpoint("net", "out", train.CheckpointConfig(1, keep_checkpoint_max=2))
+    plateau = train.ReduceLROnPlateau("eval_loss", patience=1, min_delta=9)
+    stop = train.EarlyStopping("eval_loss", patience=2, min_delta=9, restore_best_weights=True)
+    callbacks = [train.LossMonitor(), train.TimeMonitor(), history, saver, plateau, stop, Points()]
+    model.fit(5, data(), data(5), callbacks=callbacks)
+    report(net, optimizer, history=history.history, latest=os.path.basename(saver.latest_ckpt_file_name))
+
+
+def schedule():
+    """The learning rate depends on epoch_num and on each epoch's end; the script skips batches itself."""
+    net, optimizer, model = build()
+    scale = 1.0
+
+    def begin(params):
+        set_rate(optimizer, scale * 0.04 * params.cur_epoch_num / params.epoch_num)
+
+    def end(params):
+        nonlocal scale
+        scale /= 2
+        with open("epochs.log", "a") as file:
+            print(params.cur_epoch_num, params.epoch_num, params.cur_step_num, params.net_outputs, file=file)
+
+    rows = data()
+    rows.set_init_step(4)
+    callbacks = [on(epoch_begin=begin, epoch_end=end), Points()]
+    model.train(4, rows, callbacks, dataset_sink_mode=True, sink_size=2, initial_epoch=1)
+    report(net, optimizer, init_step=rows.get_init_step())
+
+
+class Average(train.Callback):
+    calls = 0
+
+    def __init__(self, optimizer):
+        self.optimizer, self.shadow = optimizer, optimizer.parameters.clone("shadow", init="same")
+        self.losses, self.rng = collections.deque(maxlen=4), np.random.default_rng(3)
+
+    def on_train_begin(self, context):
+        self.file = open("out/steps.csv", "w")
+        self.writer = csv.writer(self.file)
+
+    def on_train_step_end(self, context):
+        Average.calls += 1
+        self.losses.append(context.original_args().net_outputs)
+        self.writer.writerow([Average.calls, digest(self.losses)])
+        logging.getLogger("average").warning("step %d", Average.calls)
+        set_rate(self.optimizer, 0.01 * (self.rng.random() + np.random.rand() + random.random()))
+        for shadow, item in zip(self.shadow, self.optimizer.parameters):
+            shadow.set_data(ms.Tensor(0.9 * shadow.asnumpy() + 0.1 * item.asnumpy()))
+        if Average.calls == 8:
+            context.request_stop()
+
+    def on_train_end(self, context):
+        self.file.close()
+
+
+def callback_state():
+    """State in attributes, a class, a global, RNGs and open files; the output directory is cleared at each start."""
+    shutil.rmtree("out", ignore_errors=True)
+    os.mkdir("out")
+    logging.getLogger("average").addHandler(logging.FileHandler("out/messages.txt"))
+    net, optimizer, model = build()
+    average = Average(optimizer)
+
+    def keep_first(params):
+        global best
+        if params.cur_epoch_num < best:
+            best = params.cur_epoch_num
+            ms.save_checkpoint(net, "out/best.ckpt")
+
+    model.train(4, data(), [average, on(epoch_end=keep_first), Points()])
+    for shadow, item in zip(average.shadow, optimizer.parameters):
+        item.set_data(ms.Tensor(shadow.asnumpy()))
+    ms.save_checkpoint(net, "final.ckpt")
+    report(net, optimizer, best=best, draw=np.random.rand())
+
+
+class Noisy:
+    def __init__(self):
+        self.x, self.y = arrays()
+        self.rng = np.random.RandomState(2)
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        return self.x[index] + np.float32(np.random.randn(8) + self.rng.randn(8)), self.y[index]
+
+
+def noise(**options):
+    """Augmentation with a global and a private generator, over two calls."""
+    net, optimizer, model = build()
+    rows = ds.GeneratorDataset(Noisy(), ["x", "y"], shuffle=True, **options).shuffle(5).batch(8)
+    for call in range(2):
+        model.train(2 - call, rows, [Points(call)])
+    report(net, optimizer)
+
+
+def workers():
+    noise(num_parallel_workers=2, python_multiprocessing=True)
+
+
+def native_augmentation():
+    net, optimizer, model = build(nn.Flatten())
+    x, y = arrays()
+    rows = ds.NumpySlicesDataset((x.reshape(-1, 1, 8), y), ["x", "y"])
+    rows = rows.map(ds.vision.RandomHorizontalFlip(), "x", num_parallel_workers=1)
+    model.train(2, rows.batch(8), [Points()])
+    report(net, optimizer)
+
+
+def epoch_loop():
+    """One call per epoch, with evaluation, a log, a best checkpoint and patience in between."""
+    net, optimizer, model = build(rate=0.005)
+    losses = []
+    for epoch in range(3):
+        model.train(1, data(), [Points(epoch)])
+        losses.append(float(model.eval(data())["loss"]))
+        with open("losses.log", "a") as file:
+            print(losses, file=file)
+        if np.argmin(losses) != epoch:
+            break
+        ms.save_checkpoint(net, "best.ckpt")
+        point(f"{epoch}/after")
+    report(net, optimizer, losses=losses)
+
+
+def student():
+    """A second network learns from the first one's checkpoint, whose file it then overwrites."""
+    teacher, _, model = build()
+    model.train(1, data(), [on(epoch_end=lambda _: ms.save_checkpoint(teacher, "final.ckpt")), Points()])
+    point("0/after")
+    ms.load_checkpoint("final.ckpt", teacher)
+    x, net = arrays()[0], nn.Dense(8, 3)
+    rows = ds.NumpySlicesDataset((x, teacher(ms.Tensor(x)).asnumpy()), ["x", "y"]).batch(8)
+    optimizer = nn.Adam(net.trainable_params(), 0.02)
+    save = on(epoch_end=lambda _: ms.save_checkpoint(net, "final.ckpt"))
+    ms.Model(net, nn.MSELoss(), optimizer).train(2, rows, [save, Points(1)])
+    report(net, optimizer, teacher=digest(teacher.get_parameters()))
+
+
+class Warmup(nn.Cell):
+    def __init__(self):
+        super().__init__()
+        self.count = 0
+
+    def construct(self, x):
+        self.count += 1
+        return x * (self.count / 6 + float(np.random.rand()))
+
+
+def pynative():
+    """A cell with Python state, and a callback that freezes batch normalization."""
+    net, optimizer, model = build(Warmup(), nn.BatchNorm1d(5))
+    model.train(2, data(), [on(epoch_end=lambda _: net[2].set_train(False)), Points()])
+    report(net, optimizer)
+
+
+def pynative_scheduler():
+    """A scheduler object of mindspore.experimental, and MindSpore's default generator."""
+    from mindspore.experimental import optim
+
+    net, _, _ = build()
+    optimizer = optim.SGD(net.trainable_params(), 0.1, momentum=0.9)
+    scheduler = optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
+    callbacks = [on(step_end=lambda _: scheduler.step(), epoch_end=lambda p: ms.manual_seed(p.cur_epoch_num))]
+    step = nn.TrainOneStepCell(nn.WithLossCell(net, nn.CrossEntropyLoss()), optimizer)
+    ms.Model(step).train(2, data(), [*callbacks, Points()])
+    report(net, build()[1], rate=digest(scheduler.get_last_lr()), generator=digest([ms.get_rng_state()]))
+
+
+def with_mindcv():
+    from mindcv.utils import StateMonitor, create_trainer
+
+    net, optimizer, _ = build()
+    model = create_trainer(net, nn.CrossEntropyLoss(), optimizer, {"acc": nn.Accuracy()}, "O0", None, "fixed",
+                           ema=True, gradient_accumulation_steps=2)
+    monitor = StateMonitor(model, "m", dataset_sink_mode=False, dataset_val=data(5), metric_name=["acc"],
+                           ckpt_save_dir="out", ckpt_save_interval=2, ckpt_save_policy="latest_k", summary_dir="summary")
+    model.train(3, data(), [monitor, Points()])
+    with open("out/result.log") as file:
+        epochs = [line.split()[:3] for line in file]  # the other columns are durations
+    os.remove("out/result.log")
+    shutil.rmtree("summary")
+    report(net, optimizer, best=(monitor.best_res, monitor.best_epoch), epochs=epochs)
+
+
+def two_ranks(extra=()):
+    """Batch normalization and callback state differ between ranks; rank 0 alone evaluates."""
+    init()
+    ms.set_auto_parallel_context(parallel_mode="data_parallel", gradients_mean=True)
+    net, optimizer, model = build(nn.BatchNorm1d(5))
+    seen = []
+    own = list(extra) if get_rank() else [on(epoch_end=lambda _: seen.append(model.eval(data(5))))]
+    own.append(on(step_end=lambda params: seen.append(float(params.net_outputs))))
+    for call in range(2):
+        model.train(1 + call, data(num_shards=get_group_size(), shard_id=get_rank()), [*own, Points(call)])
+    report(net, optimizer, seen=seen)
+
+
+def one_rank_opaque():
+    numbers = (number for number in range(99))
+    two_ranks([on(step_end=lambda _: next(numbers))])
+
+
+def simple(*layers, callbacks=()):
+    net, optimizer, model = build(*layers)
+    model.train(2, data(), [*callbacks, Points()])
+    report(net, optimizer)
+
+
+def dropout():
+    """Five steps: from the sixth on, the CPU kernel's threads race for its generator, even in plain MindSpore."""
+
+    def stop(context):
+        if context.original_args().cur_step_num == 5:
+            context.request_stop()
+
+    simple(nn.Dropout(p=0.5), callbacks=[train.LambdaCallback(on_train_step_end=stop)])
+
+
+def unseeded():
+    simple(nn.Dropout(p=0.5))
+
+
+class Jitter(nn.Cell):
+    def construct(self, x):
+        return x + ops.standard_normal(x.shape)
+
+
+def random_function():
+    simple(Jitter())
+
+
+def pynative_random_function():
+    ops.standard_normal((1,))
+    random_function()
+
+
+def generator():
+    rates = (0.1 / step for step in range(1, 99))
+    simple(callbacks=[on(step_end=lambda params: set_rate(params.optimizer, next(rates)))])
+
+
+class Scale(nn.Cell):
+    factor = 1.0
+
+    def construct(self, x):
+        return x * self.factor
+
+
+def compiled_constant():
+    layer = Scale()
+    simple(layer, callbacks=[on(step_end=lambda _: setattr(layer, "factor", 0.5))])
+
+
+def cached_graph():
+    """The second call reuses the first one's graph, so the new factor has no effect. A file is never closed."""
+    global notes
+    notes, layer = open("notes.txt", "w"), Scale()
+    net, optimizer, model = build(layer, nn.BatchNorm1d(5))
+    for call in range(2):
+        model.train(1, data(), [on(epoch_end=lambda _: model.eval(data(5))), Points(call)])
+        layer.factor = 0.5
+        print(call, file=notes)
+    report(net, optimizer)
+
+
+def dataset_callback():
+    net, optimizer, model = build()
+    rows = ds.GeneratorDataset(Noisy(), ["x", "y"]).batch(8)
+    tell = on(epoch_begin=lambda params: setattr(params.train_dataset.children[0].source, "epoch", params.cur_epoch_num))
+    model.train(2, rows, [tell, Points()])
+    report(net, optimizer)
+
+
+def timestamped_output():
+    directory = f"run-{time.time_ns()}"
+    os.mkdir(directory)
+
+    def save_once(params):
+        if params.cur_step_num == 1:
+            ms.save_checkpoint(params.network, f"{directory}/first.ckpt")
+
+    simple(callbacks=[on(step_end=save_once)])
+    os.rename(f"{directory}/first.ckpt", "first.ckpt")
+    for name in glob.glob("run-*"):
+        shutil.rmtree(name)
+
+
+def skipped_folds():
+    """Finished folds are skipped, so after a restart the first call is another one."""
+    for fold in range(2):
+        if fold == 1 or not os.path.exists("fold-0.ckpt"):
+            ms.set_seed(1)
+            net, optimizer, model = build()
+            model.train(1, data(fold), [Points(fold)])
+            ms.save_checkpoint(net, f"fold-{fold}.ckpt")
+    report(net, optimizer)
+
+
+def own_resume(subtracts=True):
+    net, optimizer, model = build()
+    found = sorted(glob.glob("e?.ckpt"))
+    done = len(found)
+    if found:
+        ms.load_param_into_net(optimizer, ms.load_checkpoint(found[-1]))
+    offset = done if subtracts else 0
+    save = on(epoch_end=lambda params: ms.save_checkpoint(optimizer, f"e{offset + params.cur_epoch_num}.ckpt"))
+    rows = ds.NumpySlicesDataset(arrays(), ["x", "y"], shuffle=False).batch(8)
+    if done < 3:
+        model.train(3 - offset, rows, [save, Points()], initial_epoch=done - offset)
+    report(net, optimizer)
+
+
+def own_initial_epoch():
+    own_resume(subtracts=False)
+
+
+def sigterm_exit(leave=lambda context: sys.exit(0)):
+    received = []
+    signal.signal(signal.SIGTERM, lambda *_: received.append(True))
+    simple(callbacks=[train.LambdaCallback(on_train_step_end=lambda context: received and leave(context))])
+
+
+def sigterm_stop():
+    sigterm_exit(lambda context: context.request_stop())
+
+
+def sink():
+    """MindSpore's sink loop with a simulated device queue, because a CPU has none: 3 sinks of 2 batches."""
+
+    class Queue:
+        def __init__(self, rows, *_):
+            self.batches = iter(rows.repeat(2))
+
+        def __iter__(self):
+            return iter([()])
+
+        def sink_size(self):
+            return 2
+
+        continue_send = stop_send = release = sink_size
+
+    class Sunk:
+        def __init__(self, network, queue):
+            self.network, self.queue, self.set_train = network, queue, network.set_train
+
+        def __call__(self):
+            return [self.network(*next(self.queue.batches)) for _ in range(2)][-1]
+
+    train.model.DatasetHelper, train.model.connect_network_with_dataset = Queue, Sunk
+    net, optimizer, model = build()
+    model._train_process = lambda *args: model._train_dataset_sink_process(*args[:4], 2, *args[4:])
+    model.train(3, data(), [Points()], dataset_sink_mode=True, sink_size=2)
+    report(net, optimizer)
+
+
+if __name__ == "__main__":
+    ms.set_context(mode=ms.PYNATIVE_MODE if sys.argv[1].startswith("pynative") else ms.GRAPH_MODE)
+    if sys.argv[1] != "unseeded":
+        ms.set_seed(1)
+    globals()[sys.argv[1]]()

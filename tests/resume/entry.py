@@ -1,0 +1,25 @@
+"""Fork server entry for the differential tests: a real script rank, or the script alone in plain MindSpore."""
+
+import atexit
+import io
+import os
+import runpy
+import sys
+import threading
+
+from workers.script import agreement, rank
+
+
+def live(channel):
+    if "PLAIN_SHAPE" not in os.environ:
+        agreement.ASK_EVERY_SECONDS = 0  # a pause takes effect at the chosen step
+        rank.live(channel)
+    # Importing Muster's modules patches nothing in MindSpore; only rank.live does.
+    sys.argv = ["train.py", os.environ["PLAIN_SHAPE"]]
+    namespace = runpy.run_path("train.py", run_name="__main__")
+    vars(threading)["_shutdown"]()
+    atexit._run_exitfuncs()
+    for value in namespace.values():
+        if isinstance(value, io.IOBase):
+            value.close()  # as the interpreter does at exit
+    os._exit(0)

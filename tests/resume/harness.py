@@ -1,0 +1,177 @@
+"""Runs script ranks from a fork server without Ray, in the role of their hosts and controller."""
+
+import contextlib
+import hashlib
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from datetime import timedelta
+from pathlib import Path
+
+from tests.eventually import eventually
+from workers.forks import GROUP_FILE, Fork, Kind
+from workers.frames import read_frame, send_frame
+from workers.host.forking import ForkServers, fork
+from workers.protocol import Cadence, Member, Plan, Restore, Work, decode, encode
+from workers.reports import RankReport, Record
+from workers.storage.folder import FolderStorage
+from workers.storage.lineage import files_folder, seal
+
+ROOT = Path(__file__).parents[2]
+SHAPES = ROOT / "tests/programs/scripts/shapes"
+TIMEOUT_SECONDS = 300
+ENVIRONMENT = {
+    "PATH": f"{Path(sys.executable).parent}:{os.defpath}",
+    "PYTHONPATH": str(ROOT),
+    "GLOG_v": "3",
+    "OMP_NUM_THREADS": "1",
+    "OPENBLAS_NUM_THREADS": "1",
+}
+
+
+@contextlib.contextmanager
+def fork_servers(folder):
+    """MUSTER_TEST_PYTHON selects an interpreter with another MindSpore release."""
+    python = os.environ.get("MUSTER_TEST_PYTHON", sys.executable)
+    try:
+        yield ForkServers(folder, kind=Kind("tests.resume.entry", "tests.resume.entry"), python=python)
+    finally:
+        for path in folder.glob(f"*/{GROUP_FILE}"):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(int(path.read_text()), signal.SIGKILL)
+
+
+class Process:
+    """A forked process and what it has reported."""
+
+    def __init__(self, servers, folder, log, variables):
+        folder.mkdir(parents=True, exist_ok=True)
+        self.report, self.records = RankReport(), list[Record]()
+        self.channel, other = socket.socketpair()
+        with other, log.open("ab") as output:
+            request = Fork("MUSTER_TEST=resume", str(folder), variables, 0, os.getpid())
+            self.forked = fork(request, [other.fileno(), output.fileno()], ENVIRONMENT, servers)
+        self.reader = threading.Thread(target=self._read, daemon=True)
+        self.reader.start()
+
+    def _read(self):
+        with contextlib.suppress(ConnectionError):
+            while frame := read_frame(self.channel):
+                if frame[:1] == b"R":
+                    self.report = decode(RankReport, frame[1:])
+                else:
+                    self.records += decode(tuple[Record, ...], frame[1:])
+
+    def send(self, message):
+        with contextlib.suppress(ConnectionError):
+            send_frame(self.channel, encode(message))
+
+    def has_exited(self):
+        return self.forked.wait(timedelta(0)) is not None
+
+    def close(self):
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.forked.pid, signal.SIGKILL)
+        self.forked.wait()
+        self.reader.join()
+        self.channel.close()
+        self.forked.server.close()
+
+
+class Job:
+    """One script shape with its storage. A checkpoint is saved after every second step."""
+
+    def __init__(self, servers, folder, shape, ranks=1, name="j", **fields):
+        self.servers, self.folder, self.shape, self.ranks, self.name = servers, folder, shape, ranks, name
+        self.fields = fields
+        self.storage = FolderStorage(folder / "storage")
+        self.workdir = self.storage.place(files_folder(name))
+        shutil.copytree(SHAPES, self.workdir, dirs_exist_ok=True)
+        self.generation, self.report, self.events = -1, RankReport(), list[Record]()
+
+    @property
+    def log(self):
+        return self.folder / f"{self.name}-{self.generation}.log"
+
+    def points(self):
+        """Return the interruption points that the latest attempt passed."""
+        return re.findall(r"POINT (\S+)", self.log.read_text())
+
+    def files(self):
+        """Return the written files. Graph dumps are left out: they contain node ids and absolute paths."""
+        found = {}
+        for path in self.workdir.rglob("*"):
+            if path.is_file() and path.suffix not in (".py", ".pyc", ".meta"):
+                content = hashlib.sha256(path.read_bytes()).hexdigest() if path.suffix == ".ckpt" else path.read_text()
+                found[str(path.relative_to(self.workdir))] = content
+        return found
+
+    def run_plain(self):
+        """Run the script without Muster."""
+        if self.ranks > 1:
+            self._run_msrun()
+            return self
+        with contextlib.closing(Process(self.servers, self.workdir, self.log, {"PLAIN_SHAPE": self.shape})) as process:
+            assert process.forked.wait(timedelta(seconds=TIMEOUT_SECONDS)) == 0, self.log.read_text()
+        return self
+
+    def _run_msrun(self):
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            port = free.getsockname()[1]
+        binaries = Path(self.servers.python).parent
+        command = [binaries / "msrun", f"--worker_num={self.ranks}", f"--local_worker_num={self.ranks}", "--join=True"]
+        command += [f"--master_port={port}", f"--log_dir={self.folder}", "train.py", self.shape]
+        variables = ENVIRONMENT | {"PATH": f"{binaries}:{os.defpath}"}
+        subprocess.run(command, cwd=self.workdir, env=variables, check=True, timeout=TIMEOUT_SECONDS)
+        shutil.copy(self.folder / "worker_0.log", self.log)
+
+    def run(self, fault="", point=""):
+        """Run one attempt under Muster, to its end or to a "kill", "pause" or "sigterm" at a point."""
+        self.generation += 2
+        gate = self.folder / f"gate-{self.name}-{self.generation}"
+        with contextlib.ExitStack() as stack:
+            ranks = [stack.enter_context(contextlib.closing(self._start(n, point, gate))) for n in range(self.ranks)]
+            eventually(lambda: all(each.report.address for each in ranks), TIMEOUT_SECONDS)
+            members = tuple(Member(n, n + 1, each.report.address, n, n + 1) for n, each in enumerate(ranks))
+            restore = Restore(seal(self.storage, self.name, self.generation, self.report.step).number)
+            for each in ranks:
+                each.send(Plan(self.name, self.generation, 1, members, "", restore))
+            eventually(lambda: gate.exists() or any(each.has_exited() for each in ranks), TIMEOUT_SECONDS)
+            assert gate.exists() == bool(fault), self.log.read_text()
+            if fault in ("pause", "sigterm"):
+                self._stop(ranks, Plan(self.name, self.generation + 1, 1, members, "", None, is_closing=True), fault)
+                gate.rmdir()
+            if fault != "kill":
+                eventually(ranks[0].has_exited, TIMEOUT_SECONDS)
+        self.report = ranks[0].report
+        self.events = [record for record in ranks[0].records if record.kind in ("resume", "rerun")]
+        assert self.report.state == {"": "finished", "kill": "training"}.get(fault, "stopped") or (
+            fault == "pause" and self.report.state == "finished"
+        ), self.log.read_text()
+        return self
+
+    def _start(self, rank, point, gate):
+        variables = {"FAULT_POINT": point, "FAULT_GATE": str(gate)}
+        process = Process(self.servers, self.folder / f"rank-{rank}", self.log, variables)
+        unused = {"entry": "", "params": {}, "seed": 0, "shards": 1, "shard_batch": 1, "steps": None, "epochs": None}
+        fields = unused | {"threads": 1, "evaluate_every": 0, "pace_seconds": 0, "environment": {}}
+        fields |= {"script": ("train.py", self.shape), "checkpoint": Cadence(2, 0), "listen": "127.0.0.1"}
+        storage = str(self.folder / "storage")
+        process.send(
+            Work(job=self.name, host=rank + 1, code=str(self.workdir), storage=storage, **fields | self.fields)
+        )
+        return process
+
+    def _stop(self, ranks, closing, fault):
+        if fault == "sigterm":
+            os.kill(ranks[0].forked.pid, signal.SIGTERM)
+            eventually(lambda: ranks[0].report.notice, TIMEOUT_SECONDS)
+        for each in ranks:
+            each.send(closing)
+        time.sleep(0.1)  # ranks do not acknowledge a plan; one that reads it late only stops a step later

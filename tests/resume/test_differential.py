@@ -1,0 +1,164 @@
+"""Differential tests: an interrupted script ends with the weights, update count and files of plain MindSpore."""
+
+import functools
+import json
+import random
+import tarfile
+
+import pytest
+
+from tests.resume.harness import ROOT, Job, fork_servers
+from workers.numerics.state import sha256_of
+from workers.storage.checkpoint import load_newest
+from workers.storage.lineage import branch, read_lineage
+from workers.storage.verifying import find
+
+pytestmark = pytest.mark.mindspore
+
+RESUMED = [
+    "stock",
+    "schedule",
+    "callback_state",
+    "noise",
+    "workers",
+    "native_augmentation",
+    "epoch_loop",
+    "student",
+    "cached_graph",
+    "pynative",
+    "pynative_scheduler",
+    "with_mindcv",
+    "two_ranks",
+    "sigterm_exit",
+    "sigterm_stop",
+]
+RERUN = {
+    "dropout": "the seeded operator Dropout",
+    "random_function": "the seeded operator StandardNormal",
+    "pynative_random_function": "the seeded operator StandardNormal",
+    "generator": "rates",
+    "compiled_constant": "factor",
+    "dataset_callback": "the prefetching data pipeline",
+    "sink": "dataset sink mode",
+    "one_rank_opaque": "numbers",
+}
+"""Shapes that are known at the first checkpoint to need a rerun, with a part of the reason."""
+RERUN_AT_RESTART = {
+    "own_resume": "it read e",
+    "own_initial_epoch": "it read e",
+    "timestamped_output": "no longer writes to run-",
+    "skipped_folds": "differ from the earlier attempt's",
+}
+ALL = [*RESUMED, *RERUN, *RERUN_AT_RESTART]
+RANKS = {"two_ranks": 2, "one_rank_opaque": 2}
+EXPENSIVE = {*RANKS, "with_mindcv", "workers"}
+
+
+@pytest.fixture(scope="module")
+def new_job(tmp_path_factory):
+    with fork_servers(tmp_path_factory.mktemp("forks")) as servers:
+        yield lambda shape, **fields: Job(servers, tmp_path_factory.mktemp(shape), shape, RANKS.get(shape, 1), **fields)
+
+
+@pytest.fixture(scope="module")
+def plain(new_job):
+    return functools.cache(lambda shape: new_job(shape).run_plain())
+
+
+def steps_in(points):
+    return sum("step" in point for point in points)
+
+
+def result_of(job):
+    return json.loads(job.files()["result-0.json"])
+
+
+def faults_for(shape):
+    return ["sigterm"] if shape.startswith("sigterm") else ["kill", "pause"]
+
+
+def check_interruption(job, reference, fault, point):
+    job.run(fault, point)
+    announced, steps = job.events, steps_in(job.points())
+    if job.report.state != "finished":
+        steps += steps_in(job.run().points())
+    assert job.files() == reference.files(), (fault, point, job.events)
+    if job.shape in RESUMED:
+        assert "rerun" not in [event.kind for event in announced + job.events], (fault, point, announced, job.events)
+        limit = {"pause": 0 if "step" in point else 1, "kill": 2, "sigterm": 2}[fault]
+        assert steps - steps_in(reference.points()) <= limit, ("repeated steps", fault, point)
+        assert job.report.result.steps == steps_in(reference.points())
+    elif job.shape in RERUN:
+        first = (announced or job.events)[0]
+        assert (first.kind, first.step <= 2, RERUN[job.shape] in first.name) == ("rerun", True, True), first
+        assert job.report.result.steps == result_of(reference)["updates"]
+
+
+@pytest.mark.parametrize(
+    "shape", [pytest.param(shape, marks=[pytest.mark.endurance] * (shape in EXPENSIVE)) for shape in ALL]
+)
+def test_sampled_interruption(new_job, plain, shape):
+    rng, points, job = random.Random(shape), plain(shape).points(), new_job(shape)
+    point = rng.choice(points[len(points) // 2 : -2])
+    check_interruption(job, plain(shape), rng.choice(faults_for(shape)), point)
+    if shape in RERUN_AT_RESTART:
+        assert RERUN_AT_RESTART[shape] in job.events[0].name
+
+
+@pytest.mark.endurance
+@pytest.mark.parametrize("shape", ALL)
+def test_every_interruption(new_job, plain, shape):
+    assert new_job(shape).run().files() == plain(shape).files()
+    for point in plain(shape).points():
+        for fault in faults_for(shape):
+            check_interruption(new_job(shape), plain(shape), fault, point)
+
+
+@pytest.mark.parametrize(
+    ("shape", "points"),
+    [("callback_state", ["0/step-4", "0/epoch-2"]), ("student", ["0/after", "1/step-5", "end"])],
+)
+def test_repeated_kills_end_with_the_final_weights_of_the_last_network(new_job, plain, shape, points):
+    job = new_job(shape)
+    for point in points:
+        job.run("kill", point)
+    assert job.run().files() == plain(shape).files()
+    saved = load_newest(job.storage, "j", read_lineage(job.storage, "j")[-1].number + 1)
+    weights = {name: saved.tensors[key] for name, key in saved.head["networks"][saved.head["main_network"]].items()}
+    expected = (plain(shape).workdir / "final.ckpt").read_bytes()
+    assert len(weights) == {"student": 2, "callback_state": 4}[shape]
+    assert all(name.encode() in expected and value.tobytes() in expected for name, value in weights.items())
+    assert job.report.result.weights_sha256 == sha256_of(weights)
+
+
+@pytest.mark.parametrize(
+    ("shape", "resume", "steps", "event"),
+    [
+        ("random_function", "muster", 2, "the result may differ"),
+        ("simple", "script", 6, "`resume: script`"),
+        ("unseeded", "auto", 2, "Muster resumes this script from its latest checkpoint"),
+    ],
+)
+def test_resume_policy(new_job, shape, resume, steps, event):
+    job = new_job(shape, resume=resume).run("kill", "0/step-6")
+    assert event in job.events[0].name
+    assert (steps_in(job.run().points()), result_of(job)["updates"], job.report.entered) == (steps, 6, 6 - steps)
+
+
+def test_checkpoint_of_6bc8056_resumes(new_job, plain):
+    job = new_job("simple")
+    with tarfile.open(ROOT / "tests/migrations/6bc8056/script-checkpoint.tar.gz") as archive:
+        archive.extractall(job.folder / "storage", filter="data")
+    job.generation = 1
+    assert job.run("kill", "0/step-6").points()[0] == "0/step-3"
+    assert job.run().points()[0] == "0/step-5"
+    assert job.files() == plain("simple").files()
+
+
+def test_another_job_starts_from_the_checkpoint(new_job, plain):
+    origin = new_job("simple").run("pause", "0/step-3")
+    checkpoint = find(origin.storage, "j", None)
+    assert checkpoint is not None
+    branch(origin.storage, checkpoint, "clone")
+    clone = Job(origin.servers, origin.folder, "simple", name="clone").run()
+    assert (steps_in(clone.points()), clone.files()) == (6 - checkpoint.step, plain("simple").files())

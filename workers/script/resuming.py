@@ -1,0 +1,300 @@
+"""The choice between resuming a training call from a snapshot and running it as the script asks.
+
+The choice is made before anything is restored, and by all ranks together. Once a call runs from its start, no later
+call uses a snapshot, so the fallback is always what a manual restart would do.
+"""
+
+import errno
+import time
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+import numpy as np
+
+from workers.errors import StorageError
+from workers.numerics.epochs import Place, convert_place
+from workers.numerics.state import Array
+from workers.script.agreement import Gather, agree_on_reason, are_equal
+from workers.script.attempt import Attempt
+from workers.script.snapshots import KEY, Snapshot, Stored, checkpoint_tensors, find_newest
+from workers.snapshot import reasons
+from workers.snapshot.calls import Call, PythonState, Restore, Resumption
+from workers.snapshot.files import FileTracker, Version
+from workers.storage.checkpoint import RETRY_SECONDS
+
+Result = TypeVar("Result")
+MIN_PATH_PART_LENGTH = 3
+GLOBAL_STEP = "global_step"
+"""The parameter in which MindSpore's optimizers count steps."""
+
+
+class Cells(Protocol):
+    """The cells that a script trains; see workers/compute/script_cells.py."""
+
+    def add(self, *cells: Any, are_networks: bool = False) -> None:
+        """Register cells, the main network first."""
+        ...
+
+    def read(self, *, initialize: bool = False) -> dict[str, Array]:
+        """Return the parameters by checkpoint key."""
+        ...
+
+    def write(self, tensors: Mapping[str, Array]) -> None:
+        """Set the parameters."""
+        ...
+
+    def trained(self) -> frozenset[str]:
+        """Return the keys of the trainable parameters."""
+        ...
+
+    def identities(self) -> set[int]:
+        """Return the ids of the parameters."""
+        ...
+
+    def digest(self) -> str:
+        """Return a digest of the parameters."""
+        ...
+
+    def networks(self) -> tuple[list[dict[str, str]], int]:
+        """Return each network's checkpoint keys by parameter name, and the index of the main network."""
+        ...
+
+
+class Resumer:
+    """Takes and restores the snapshots of one rank's training calls."""
+
+    def __init__(self, attempt: Attempt, cells: Cells, files: FileTracker, gather: Gather) -> None:
+        self._attempt, self._cells, self._files, self._gather = attempt, cells, files, gather
+        self._ranks = len(attempt.plan.members)
+        self._earlier = msgspec.convert(attempt.start.head.get("trainings", ()), tuple[Place, ...])
+        self._state: PythonState | None = None
+        self._inputs = ""
+        self._generation = 0
+        """That of the last restored snapshot. Older snapshots of later calls belong to an abandoned run."""
+        self._is_restoring = attempt.work.resume != "script"
+        self.problem = "" if self._is_restoring else reasons.REQUESTED
+        """Why the rest of this attempt cannot be restored exactly."""
+        self.is_left_alone = not self._is_restoring
+        """Whether the script is rerun even if resuming is forced."""
+        self.job_step = 0
+        """The job's step count at the position where the latest call starts or resumes."""
+
+    @property
+    def wants_state(self) -> bool:
+        """Whether a restarted script could use the snapshots of this attempt."""
+        return not self.is_left_alone and (self._attempt.is_forced or not self.problem)
+
+    @property
+    def is_seekable(self) -> bool:
+        """Whether the current call's data pipeline can skip batches exactly."""
+        return self._state is None or self._state.is_seekable
+
+    def enter(self, index: int, call: Call, job_step: int, joined: int) -> Resumption | None:
+        """Take the baseline of a call, and return how it resumes. `joined`: the size of the script's process group."""
+        self._files.call, self._state, self.job_step = index, None, job_step
+        if call.is_sink:
+            self.problem, self.is_left_alone = reasons.SINK, True
+        elif joined < self._ranks:
+            self.problem = self.problem or reasons.INDEPENDENT_RANKS
+        if self.wants_state:
+            self._inspect(call)
+        self.problem = agree_on_reason(self.problem, self._gather)
+        resumption = self._choose(index, call) if self._is_restoring else None
+        self._is_restoring = resumption is not None and resumption.place.is_over
+        return resumption
+
+    def _inspect(self, call: Call) -> None:
+        try:
+            self._state = call.inspect(self._cells.identities())
+            self._inputs = self._state.inputs + self._cells.digest()
+        except Exception as error:  # noqa: BLE001 - arbitrary user objects must not fail the script
+            self.problem = _describe_error(error)
+
+    def _choose(self, index: int, call: Call) -> Resumption | None:
+        stored = self._find(index)
+        if why := agree_on_reason(self._detect_own_resume(call, stored), self._gather):
+            self.problem, self.is_left_alone = why, True
+            if index == len(self._earlier) - 1:
+                self.job_step = max(self.job_step, self._attempt.saved_resume.steps_total - call.steps)
+            self._report_rerun(why)
+        elif stored is not None and self.wants_state:
+            return self._resume_snapshot(call, stored)
+        elif index < len(self._earlier):
+            saved = self._attempt.saved_resume
+            if self._attempt.is_forced and not self.is_left_alone and not saved.reruns:
+                return self._resume_weights(call, self._earlier[index])
+            self._report_rerun(self.problem or saved.problem or reasons.NO_SNAPSHOT)
+        return None
+
+    def _find(self, index: int) -> Stored | None:
+        """Return the newest snapshot of a call, if all ranks find the same one."""
+        stored = find_newest(self._attempt, index)
+        if stored is None or stored.snapshot.job != self._attempt.work.job:
+            are_equal(None, self._gather)
+            return None
+        is_agreed = are_equal((stored.snapshot.generation, stored.snapshot.place.is_over), self._gather)
+        return stored if is_agreed and stored.snapshot.generation >= self._generation else None
+
+    def _detect_own_resume(self, call: Call, stored: Stored | None) -> str:
+        is_overridden = self._attempt.work.resume == "muster"
+        if self._files.stale_read and not is_overridden:
+            return reasons.READS_OWN_OUTPUT.format(path=self._files.stale_read)
+        if stored is None:
+            return ""
+        before = stored.snapshot
+        has_moved = (before.start.epoch, before.start.step) != (call.start.epoch, call.start.step)
+        return reasons.OTHER_REQUEST if before.epochs != call.epochs or (has_moved and not is_overridden) else ""
+
+    def _resume_snapshot(self, call: Call, stored: Stored) -> Resumption | None:
+        snapshot, is_forced = stored.snapshot, self._attempt.is_forced
+        apply, failure = self._prepare(snapshot)
+        failure = agree_on_reason(failure, self._gather)
+        why = agree_on_reason(snapshot.problem or self._find_mismatch(call, snapshot) or failure, self._gather)
+        if why and not is_forced:
+            if why.startswith((reasons.OTHER_INPUTS, reasons.OTHER_OUTPUT.format(path=""))):
+                self.problem = why  # the next restart would differ in the same way
+            self._report_rerun(why)
+            return None
+        self._check_ranks(snapshot.ranks, snapshot.is_apart)
+        is_exact = not failure and (snapshot.ranks, snapshot.start) == (self._ranks, call.start)
+        place = convert_place(snapshot.place, call.epochs, call.start, has_state=not failure)
+        if place is None:
+            return None
+        if why or snapshot.ranks != self._ranks:
+            self._attempt.announce(reasons.INEXACT.format(why=why or reasons.RESCALED), reruns=False)
+        self._generation, self.job_step = snapshot.generation, snapshot.job_step
+
+        def restore(skipped_rngs: Collection[str]) -> None:
+            self._write_parameters(stored.tensors, snapshot.ranks, place)
+            if apply is not None and self._state is not None and not failure:
+                self._files.restore(self._own_files(snapshot), self._state.streams())
+                apply(skipped_rngs)
+            are_equal(None, self._gather)  # a barrier: no rank may write to a file that another still rolls back
+
+        steps = snapshot.steps if is_exact else place.steps - call.start.steps
+        replays = is_exact and not is_forced and not self.is_seekable
+        return Resumption(place, steps, restore, not failure, is_exact, replays)
+
+    def _own_files(self, snapshot: Snapshot) -> tuple[Version, ...]:
+        return snapshot.files if self._attempt.rank < snapshot.ranks else ()
+
+    def _prepare(self, snapshot: Snapshot) -> tuple[Restore | None, str]:
+        """Return the function that restores the Python state, or why there is none."""
+        if self._state is None:
+            return None, self.problem
+        is_own = self._attempt.rank < snapshot.ranks
+        try:
+            return self._state.prepare(snapshot.python, is_own=is_own, is_over=snapshot.place.is_over), ""
+        except Exception as error:  # noqa: BLE001 - unpickling runs user code
+            return None, _describe_error(error)
+
+    def _find_mismatch(self, call: Call, snapshot: Snapshot) -> str:
+        """Return how the restarted script differs from the one that took the snapshot, or ""."""
+        if lost := self._files.find_lost(self._own_files(snapshot)):
+            return reasons.FILE_LOST.format(path=lost)
+        if snapshot.ranks != self._ranks or self._state is None:
+            return ""
+        if (snapshot.inputs, snapshot.start) != (self._inputs, call.start):
+            return reasons.OTHER_INPUTS
+        missing = set(snapshot.path_parts) - self._state.strings
+        return reasons.OTHER_OUTPUT.format(path=max(missing, key=len)) if missing else ""
+
+    def _resume_weights(self, call: Call, saved: Place) -> Resumption | None:
+        """Resume from a checkpoint that has no usable snapshot."""
+        place = convert_place(saved, call.epochs, call.start, has_state=False)
+        if place is None:
+            return None
+        why = reasons.WEIGHTS_ONLY if self._attempt.is_inherited else reasons.NO_SNAPSHOT
+        self.problem, self.job_step = self.problem or why, self._attempt.start.step
+        self._attempt.announce(reasons.INEXACT.format(why=why), reruns=False)
+        return Resumption(place, place.steps - call.start.steps, lambda _: self.restore_checkpoint(place))
+
+    def release(self) -> None:
+        """Drop the baseline, which keeps the script's objects alive."""
+        self._state = None
+
+    def resumes_custom_loop(self, completed_calls: int) -> bool:
+        """Return whether the checkpoint belongs to a custom loop that starts after this number of training calls."""
+        attempt = self._attempt
+        is_here = len(self._earlier) == completed_calls and KEY not in attempt.start.tensors
+        return attempt.start.number > 0 and not attempt.reruns and (is_here or not attempt.saved_resume.job)
+
+    def restore_checkpoint(self, place: Place) -> None:
+        """Set the parameters to those of the checkpoint."""
+        head = self._attempt.start.head
+        self._check_ranks(head["ranks"], head["is_apart"])
+        self._write_parameters(checkpoint_tensors(self._attempt), head["ranks"], place)
+
+    def _check_ranks(self, saved_ranks: int, is_apart: bool) -> None:
+        if is_apart and saved_ranks != self._ranks:
+            raise StorageError(
+                f"the ranks of this script hold different weights, saved by {saved_ranks}, and cannot "
+                f"go on with {self._ranks}: `muster scale JOB {saved_ranks}`"
+            )
+
+    def _write_parameters(self, tensors: Mapping[str, Array], saved_ranks: int, place: Place) -> None:
+        if saved_ranks != self._ranks and place.steps:
+            # The optimizer indexes its learning rate schedule by step, and an epoch has another length now.
+            steps = np.array([place.steps], np.int32)
+            tensors = {**tensors, **{name: steps for name in tensors if name.rpartition("/")[2] == GLOBAL_STEP}}
+        self._cells.write(tensors)
+
+    def _report_rerun(self, why: str) -> None:
+        self._attempt.announce(reasons.RERUNNING.format(why=why), reruns=True)
+
+    def capture(self, call: Call, place: Place, steps: int, *, is_apart: bool) -> Snapshot:
+        """Take a snapshot of the current call. All ranks must call this at the same step."""
+        attempt, state = self._attempt, self._state
+        python, problem = b"", ""
+        files: tuple[Version, ...] = ()
+        parts: tuple[str, ...] = ()
+        if state is not None and self.wants_state:
+            try:
+                python, problem = state.capture()
+                if attempt.is_forced or not problem:
+                    files = self.retry(lambda: self._files.capture(state.streams(), is_permanent=place.is_over))
+                names = "\0".join(version.path for version in files)
+                parts = tuple(text for text in state.strings if len(text) >= MIN_PATH_PART_LENGTH and text in names)
+            except Exception as error:  # noqa: BLE001 - arbitrary user objects must not fail the script
+                problem = _describe_error(error)
+        return Snapshot(
+            job=attempt.work.job,
+            call=self._files.call,
+            generation=attempt.plan.generation,
+            ranks=self._ranks,
+            job_step=attempt.step,
+            epochs=call.epochs,
+            start=call.start,
+            inputs=self._inputs,
+            place=place,
+            steps=steps,
+            python=python,
+            files=files,
+            path_parts=parts,
+            problem=agree_on_reason(self.problem or problem, self._gather),
+            is_apart=is_apart,
+        )
+
+    def retry(self, write: Callable[[], Result]) -> Result:
+        """Repeat a write while the storage is full or unavailable, as checkpoints do."""
+        attempt, has_failed = self._attempt, False
+        while True:
+            try:
+                result = write()
+            except (OSError, StorageError) as error:
+                if isinstance(error, OSError) and error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                    raise
+                if not has_failed:
+                    text = f"step {attempt.step} cannot be saved, which is tried again until it can: {error}"
+                    attempt.channel.tell_trouble(text)
+                has_failed = True
+                time.sleep(RETRY_SECONDS)
+            else:
+                if has_failed:
+                    attempt.channel.tell_trouble("")
+                return result
+
+
+def _describe_error(error: Exception) -> str:
+    return reasons.INSPECTION_FAILED.format(error=repr(error))

@@ -1,0 +1,68 @@
+"""The interface between MindSpore's training loop and the code that decides how a script resumes."""
+
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from workers.numerics.epochs import Place
+
+Restore = Callable[[Collection[str]], None]
+"""Applies a saved state, except for the named global random number generators."""
+
+
+class PythonState(Protocol):
+    """The Python objects that a call can change; see workers/compute/script_state.py."""
+
+    inputs: str
+    is_seekable: bool
+
+    @property
+    def strings(self) -> frozenset[str]:
+        """The strings from which output file names may be built."""
+        ...
+
+    def streams(self) -> list[Any]:
+        """Return the open files that the call can write to."""
+        ...
+
+    def capture(self) -> tuple[bytes, str]:
+        """Return the serialized state, and why it is incomplete."""
+        ...
+
+    def prepare(self, data: bytes, *, is_own: bool, is_over: bool) -> Restore:
+        """Deserialize a state without applying it."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One call of `Model.train` or `Model.fit`, as the script made it."""
+
+    cells: tuple[Any, ...]
+    """The network first, then the optimizer and the training cell."""
+    epochs: int
+    start: Place
+    inspect: Callable[[Collection[int]], PythonState]
+    """Takes the baseline, given the ids of the parameters that the checkpoint holds."""
+    is_sink: bool = False
+
+    @property
+    def steps(self) -> int:
+        """The number of steps that the call asks for."""
+        return self.epochs * self.start.batches - self.start.steps
+
+
+@dataclass(frozen=True, slots=True)
+class Resumption:
+    """Where and how a call resumes."""
+
+    place: Place
+    steps: int
+    """The batches that the call has consumed."""
+    restore: Restore
+    has_state: bool = False
+    """Whether callback state is restored, and not only parameters."""
+    is_exact: bool = False
+    """Whether the position is the saved one, and not converted to another epoch length or start."""
+    replays: bool = False
+    """Whether the consumed batches are read again."""

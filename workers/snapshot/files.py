@@ -1,0 +1,238 @@
+"""Tracking and rollback of the files that a script writes during training, through Python's audit hooks.
+
+A snapshot retains a version of each written file: a hard link if it was renamed into place, as checkpoints are,
+otherwise a copy. A journal that outlives the process shows when a restarted script reads its own earlier output.
+"""
+
+import contextlib
+import filecmp
+import json
+import os
+import re
+import shutil
+import threading
+import uuid
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from workers.snapshot.nodes import is_open
+
+MAX_COPY_BYTES = 256 << 20
+RETAINED_SNAPSHOTS = 3
+WRITER_THREADS = ("MainThread", "asyn_save_ckpt")
+"""Other threads, such as dataset workers that fill a cache, may be in the middle of a write at any step."""
+NUMBERED_CHECKPOINT = re.compile(r"-\d+_\d+\.(ckpt|safetensors)$")
+"""`ModelCheckpoint` counts these files to rotate them, so those of repeated steps must not exist yet."""
+EVENTS = frozenset({"open", "os.rename", "os.remove", "shutil.rmtree"})
+
+
+class Version(msgspec.Struct, frozen=True):
+    """A file at the time of a snapshot."""
+
+    path: str
+    size: int = -1
+    """-1 if the file was deleted."""
+    mtime_ns: int = 0
+    retained: str = ""
+    """The name of the retained content; empty if the file was too large to copy."""
+    is_link: bool = False
+
+
+class FileTracker:
+    """The file accesses of one rank. `store` holds the journals and retained versions of all ranks."""
+
+    def __init__(self, workdir: Path, store: Path, rank: int) -> None:
+        self._workdir, self._store, self._pid = f"{workdir.resolve()}/", store.resolve(), os.getpid()
+        self._journal = self._store / f"journal-{rank}"
+        self._store.mkdir(parents=True, exist_ok=True)
+        self._own_entries = [*_read_journal(self._journal)]
+        earlier = {path for journal in self._store.glob("journal-*") for path, _, _ in _read_journal(journal)}
+        self._stale = {path: stamp for path in earlier if (stamp := _stamp(path))}
+        self._written: dict[str, bool] = {}
+        """Whether each file was last written by a rename."""
+        self._destroyed: set[str] = set()
+        self._versions: dict[str, Version] = {}
+        self._dirty: set[str] = set()
+        self._recent: deque[set[str]] = deque()
+        self._permanent: set[str] = set()
+        self._local = threading.local()
+        self.call = -1
+        """The index of the latest training call. Files written before the first one are inputs, not outputs."""
+        self.stale_read = ""
+        """The first output of an earlier attempt that the script has read."""
+
+    def audit(self, event: str, args: tuple[Any, ...]) -> None:
+        """Handle an audit event; see `sys.addaudithook`."""
+        if event not in EVENTS or os.getpid() != self._pid or getattr(self._local, "is_suspended", False):
+            return
+        target = args[1] if event == "os.rename" else args[0]
+        # An error here would fail the script's own call, which reports a bad path or a full disk by itself.
+        with self._suspended(), contextlib.suppress(OSError, ValueError):
+            if path := self._resolve(target):
+                self._record(event, path, args[2] if event == "open" else os.O_WRONLY | os.O_TRUNC)
+
+    def _resolve(self, target: Any) -> str:
+        """Return the absolute path of a file, or "" if it is not tracked."""
+        if not isinstance(target, str | bytes | os.PathLike):
+            return ""
+        path = os.path.abspath(os.fsdecode(target))  # noqa: PTH100 - resolve() would cost system calls for each sample
+        is_internal = path.startswith((f"{self._store.parent}/", "/proc/", "/dev/"))
+        return "" if "__pycache__" in path or (is_internal and not path.startswith(self._workdir)) else path
+
+    def _record(self, event: str, path: str, flags: int) -> None:
+        if flags & os.O_TRUNC:
+            self._destroyed.add(path)
+            self._stale.pop(path, None)
+        elif not flags & os.O_WRONLY and path in self._stale and self._stale[path] == _stamp(path):
+            self.stale_read = self.stale_read or path.removeprefix(self._workdir)
+        is_write = event in ("open", "os.rename") and flags & (os.O_WRONLY | os.O_RDWR)
+        if not is_write or self.call < 0 or threading.current_thread().name not in WRITER_THREADS:
+            return
+        is_first = path not in self._written
+        self._written[path] = event == "os.rename"
+        self._dirty.add(path)
+        if is_first:
+            accumulates = bool(flags & os.O_APPEND or NUMBERED_CHECKPOINT.search(path))
+            with self._journal.open("a") as journal:
+                journal.write("\n" + json.dumps([path, self.call, accumulates and not _stamp(path)]))
+
+    @contextlib.contextmanager
+    def _suspended(self) -> Iterator[None]:
+        self._local.is_suspended = True
+        try:
+            yield
+        finally:
+            self._local.is_suspended = False
+
+    def capture(self, streams: Iterable[Any], *, is_permanent: bool) -> tuple[Version, ...]:
+        """Retain the current version of each written file. `streams`: files that the script holds open."""
+        with self._suspended():
+            for path, stream in self._open_files(streams):
+                stream.flush()
+                self._written.setdefault(path, False)
+            for path, is_renamed in list(self._written.items()):
+                known, stamp = self._versions.get(path), _stamp(path)
+                if stamp is None:
+                    del self._written[path]
+                    if known is not None:
+                        self._versions[path] = Version(path)
+                elif known is None or path in self._dirty or stamp != (known.size, known.mtime_ns):
+                    self._versions[path] = self._retain(path, stamp, is_renamed)
+            self._dirty.clear()
+            self._prune(is_permanent)
+        return tuple(self._versions.values())
+
+    def _open_files(self, streams: Iterable[Any]) -> list[tuple[str, Any]]:
+        writable = [each for each in streams if is_open(each) and each.writable()]
+        return [(path, each) for each in writable if (path := self._resolve(getattr(each, "name", None)))]
+
+    def _retain(self, path: str, stamp: tuple[int, int], is_renamed: bool) -> Version:
+        name = uuid.uuid4().hex
+        if is_renamed:
+            with contextlib.suppress(OSError):  # another file system, or one without hard links
+                os.link(path, self._store / name)
+                return Version(path, *stamp, name, is_link=True)
+        if stamp[0] > MAX_COPY_BYTES:
+            return Version(path, *stamp)
+        try:
+            copy = Path(shutil.copy2(path, self._store / name)).stat()
+        except OSError:
+            (self._store / name).unlink(missing_ok=True)
+            raise
+        return Version(path, copy.st_size, copy.st_mtime_ns, name)
+
+    def _prune(self, is_permanent: bool) -> None:
+        names = {version.retained for version in self._versions.values() if version.retained}
+        if is_permanent:
+            self._permanent |= names
+            return
+        self._recent.append(names)
+        if len(self._recent) > RETAINED_SNAPSHOTS:
+            for name in self._recent.popleft().difference(self._permanent, *self._recent):
+                (self._store / name).unlink(missing_ok=True)
+
+    def find_lost(self, versions: Sequence[Version]) -> str:
+        """Return the name of a file that needs a rollback but has no intact version, or ""."""
+        for version in versions:
+            is_changed = version.size >= 0 and _stamp(version.path) != (version.size, version.mtime_ns)
+            if is_changed and self._owns(version.path) and not self._is_retained(version):
+                return version.path.removeprefix(self._workdir)
+        return ""
+
+    def _owns(self, path: str) -> bool:
+        """Return whether a file may be rolled back. Outside the working directory, other jobs may write to it."""
+        return path.startswith(self._workdir) or not self._destroyed.isdisjoint([path, *map(str, Path(path).parents)])
+
+    def _is_retained(self, version: Version) -> bool:
+        stamp = _stamp(str(self._store / version.retained))
+        return stamp is not None and stamp[0] == version.size and (not version.is_link or stamp[1] == version.mtime_ns)
+
+    def restore(self, versions: Sequence[Version], streams: Iterable[Any]) -> None:
+        """Roll the files back to a snapshot of the current call."""
+        with self._suspended():
+            opened = self._open_files(streams)
+            for _, stream in opened:
+                stream.flush()
+            self._versions = {version.path: version for version in versions}
+            for version in versions:
+                self._restore_file(version)
+            self._discard_newer()
+            for path, stream in opened:
+                if path in self._versions:
+                    stream.seek(0, os.SEEK_END)
+
+    def _restore_file(self, version: Version) -> None:
+        path = Path(version.path)
+        if version.size < 0:
+            if version.path.startswith(self._workdir) and path.is_file():
+                path.unlink(missing_ok=True)
+            return
+        self._written[version.path] = version.is_link
+        self._permanent.add(version.retained)
+        if self._is_retained(version) and (self._owns(version.path) or not path.exists()):
+            _put_back(self._store / version.retained, version)
+        if _stamp(version.path) == (version.size, version.mtime_ns):
+            self._stale.pop(version.path, None)
+
+    def _discard_newer(self) -> None:
+        """Discard logs and numbered checkpoints created after the snapshot: the repeated steps write them again."""
+        for path, call, accumulates in self._own_entries:
+            is_newer = accumulates and call == self.call and path not in self._versions
+            if is_newer and path.startswith(self._workdir) and path in self._stale:
+                del self._stale[path]
+                Path(path).unlink(missing_ok=True)
+
+
+def _put_back(source: Path, version: Version) -> None:
+    path = Path(version.path)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if version.is_link:
+        path.unlink(missing_ok=True)
+        with contextlib.suppress(FileExistsError):  # another rank writes the same file
+            os.link(source, path)
+        return
+    if not path.exists() or not filecmp.cmp(source, path, shallow=False):
+        if path.exists() and (path.stat().st_nlink > 1 or not os.access(path, os.W_OK)):
+            path.unlink()
+        shutil.copyfile(source, path)  # in place, because the script may hold the file open
+    os.utime(path, ns=(version.mtime_ns, version.mtime_ns))
+
+
+def _stamp(path: str) -> tuple[int, int] | None:
+    """Return the size and modification time of a regular file."""
+    try:
+        status = Path(path).stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    return (status.st_size, status.st_mtime_ns) if Path(path).is_file() else None
+
+
+def _read_journal(journal: Path) -> Iterator[tuple[str, int, bool]]:
+    for line in journal.read_text().splitlines() if journal.exists() else ():
+        with contextlib.suppress(ValueError):  # a line cut short by a crash
+            path, call, accumulates = json.loads(line)
+            yield path, call, accumulates

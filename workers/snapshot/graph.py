@@ -1,0 +1,214 @@
+"""Delta snapshots of an object graph.
+
+A breadth-first traversal gives each reachable object a path and records a baseline of its state. A snapshot pickles
+only what differs from the baseline, and refers to the original objects by path. Another process that built the same
+graph applies it in place, so aliases, closures and unpicklable objects stay intact.
+"""
+
+import io
+import pickle
+from collections import deque
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import xxhash
+
+from workers.snapshot.nodes import ATOMS, Deleted, Global, Node, State, describe
+
+MAX_PATH_LENGTH = 200
+Reducer = Callable[[Any], Any]
+"""See `pickle.Pickler.reducer_override`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tracked:
+    """One part of an object's state, with its baseline."""
+
+    owner: Hashable
+    state: State
+    baseline: Any
+
+
+@dataclass(frozen=True, slots=True)
+class Delta:
+    """Serialized changes, and the paths of those that were left out."""
+
+    data: bytes
+    unrestorable: tuple[str, ...]
+    excluded: tuple[str, ...]
+
+
+class ObjectGraph:
+    """The objects reachable from some roots at construction time."""
+
+    def __init__(self, roots: Mapping[str, Any], describe: Callable[[Any], Node] = describe) -> None:
+        self.objects: dict[str, Any] = {}
+        self.paths: dict[Hashable, str] = {}
+        self.tracked: dict[tuple[str, int], Tracked] = {}
+        self._opaque: list[str] = []
+        queue = deque(roots.items())
+        while queue:
+            path, item = queue.popleft()
+            if not _is_constant(item) and _identity(item) not in self.paths:
+                queue.extend(self._add(self._unique_path(path, item), item, describe(item)))
+
+    def _unique_path(self, path: str, item: Any) -> str:
+        if isinstance(item, Global):
+            path = f"{item.namespace.get('__name__')}:{item.name}"
+        if len(path) > MAX_PATH_LENGTH:
+            path = f"{xxhash.xxh3_64_hexdigest(ascii(path).encode())}...{path[-MAX_PATH_LENGTH // 2 :]}"
+        while path in self.objects:
+            path += "'"
+        return path
+
+    def _add(self, path: str, item: Any, node: Node) -> Iterator[tuple[str, Any]]:
+        """Record an object, and yield the objects that it refers to."""
+        self.objects[path], self.paths[_identity(item)] = item, path
+        if node.is_opaque:
+            self._opaque.append(path)
+        for index, state in enumerate(node.states):
+            value = state.read()
+            self.tracked[path, index] = Tracked(_identity(item), state, _fingerprint(value))
+            yield from _children(path, item, value)
+        yield from ((f"{path}.{name}", child) for name, child in node.links.items())
+
+    def capture(self, exclude: Collection[Hashable] = (), reducer: Reducer = lambda item: NotImplemented) -> Delta:
+        """Serialize the changes since the baseline, except those of objects whose identity is in `exclude`."""
+        changes, excluded = {}, []
+        unrestorable = [*self._opaque]
+        for key, tracked in self.tracked.items():
+            if (change := _change(tracked)) is None:
+                continue
+            if tracked.owner in exclude:
+                excluded.append(self._label(key[0], change))
+            elif tracked.state.write is None:
+                unrestorable.append(self._label(key[0], change))
+            else:
+                changes[key] = change
+        data = self._dump(changes, reducer)
+        if data is None:
+            unrestorable += self._drop_unpicklable(changes, reducer)
+            data = self._dump(changes, reducer) or b""
+        return Delta(data, tuple(unrestorable), tuple(excluded))
+
+    def _label(self, path: str, change: Any) -> str:
+        if isinstance(self.objects[path], Global) or not isinstance(change, dict):
+            return path
+        return f"{path}.{', '.join(map(str, change))}"
+
+    def _drop_unpicklable(self, changes: dict[tuple[str, int], Any], reducer: Reducer) -> Iterator[str]:
+        for key, change in list(changes.items()):
+            if isinstance(change, dict):
+                for name in [name for name, value in change.items() if self._dump(value, reducer) is None]:
+                    yield self._label(key[0], {name: change.pop(name)})
+            elif self._dump(change, reducer) is None:
+                yield self._label(key[0], changes.pop(key))
+
+    def _dump(self, value: Any, reducer: Reducer) -> bytes | None:
+        paths, buffer = self.paths, io.BytesIO()
+
+        class Pickler(pickle.Pickler):
+            def persistent_id(self, item: Any) -> str | None:
+                return paths.get(id(item))
+
+            def reducer_override(self, item: Any) -> Any:
+                return reducer(item)
+
+        try:
+            Pickler(buffer, protocol=4).dump(value)
+        except Exception:  # noqa: BLE001 - user-defined reducers raise anything; the caller reports the path
+            return None
+        return buffer.getvalue()
+
+    def prepare(self, data: bytes, *, with_pinned: bool = True) -> Callable[[], None]:
+        """Deserialize a delta without changing anything, and return the function that applies it.
+
+        Raises KeyError if the delta refers to an object that this graph lacks.
+        """
+        objects = self.objects
+
+        class Unpickler(pickle.Unpickler):
+            def persistent_load(self, path: str) -> Any:
+                return objects[path]
+
+        changes = [(self.tracked[key].state, change) for key, change in Unpickler(io.BytesIO(data)).load().items()]
+
+        def apply() -> None:
+            for state, change in changes:
+                for name in () if with_pinned else state.pinned:
+                    change.pop(name, None)
+                assert state.write is not None, "only writable state is captured"
+                state.write(change)
+
+        return apply
+
+    def baseline_values(self) -> Iterator[tuple[Any, Any]]:
+        """Yield (owner, value) for each atom in the baseline. An array is represented by its digest, as bytes."""
+        for (path, _), tracked in self.tracked.items():
+            values = tracked.baseline
+            if isinstance(values, dict):
+                values = [value for name, value in values.items() if name not in tracked.state.pinned]
+            for value in values if isinstance(values, list) else [values]:
+                if _is_constant(value):
+                    yield self.objects[path], value
+
+
+def array_digest(array: np.ndarray[Any, Any]) -> bytes:
+    """Return a digest of an array's shape and content."""
+    content = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
+    return repr(array.shape).encode() + xxhash.xxh3_64_digest(content.data)
+
+
+def _identity(item: Any) -> Hashable:
+    return (id(item.namespace), item.name) if isinstance(item, Global) else id(item)
+
+
+def _is_constant(item: Any) -> bool:
+    return isinstance(item, ATOMS) or (type(item) is tuple and all(map(_is_constant, item)))
+
+
+def _children(path: str, item: Any, value: Any) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, dict):
+        prefix = item.namespace.get("__name__") if isinstance(item, Global) else path
+        yield from ((f"{prefix}.{name}", child) for name, child in value.items())
+    elif isinstance(value, list):
+        for index, child in enumerate(value):
+            if _is_constant(child):
+                continue
+            label: object = index
+            if isinstance(item, set | frozenset):  # no stable order: another process must not find this path
+                label = np.random.SeedSequence().entropy
+            elif isinstance(item, dict):
+                label = repr(value[index - 1]) if index % 2 and _is_constant(value[index - 1]) else f"#{index}"
+            yield f"{path}[{label}]", child
+
+
+def _fingerprint(value: Any) -> Any:
+    return array_digest(value) if isinstance(value, np.ndarray) else value
+
+
+def _is_same(old: Any, new: Any) -> bool:
+    if old is new or type(old) is not type(new):
+        return old is new
+    if isinstance(old, tuple):
+        return len(old) == len(new) and all(map(_is_same, old, new))
+    return isinstance(old, ATOMS) and bool(old == new)
+
+
+def _change(tracked: Tracked) -> Any:
+    """Return what `State.write` needs to get from the baseline to the current state; None if they are equal."""
+    old, new = tracked.baseline, tracked.state.read()
+    if isinstance(new, dict):
+        changed = {
+            name: value
+            for name, value in new.items()
+            if name in tracked.state.pinned or not _is_same(old.get(name, Deleted.ATTRIBUTE), value)
+        }
+        return changed | dict.fromkeys(old.keys() - new.keys(), Deleted.ATTRIBUTE) or None
+    if isinstance(new, list):
+        return None if len(old) == len(new) and all(map(_is_same, old, new)) else new
+    if old == _fingerprint(new):
+        return None
+    return new.view() if isinstance(new, np.ndarray) else new  # the array itself would be pickled as its path
