@@ -61,8 +61,7 @@ def chosen(draft: Draft, room: int) -> Job | None:
     if best is None or best.layout.even == layout.even or not _is_worth_it(draft, ranks, step, best):
         if ranks > 1 and _is_first(draft, WEIGHED):
             _tell_of_staying(draft, ranks, step, best)
-            if options:  # data parallelism alone cannot use more ranks than micro-batches
-                _tell_of_larger(draft, options[0], most)
+            _tell_of_larger(draft, options[0], most)
         return None
     told = {"now": layout.in_words, "then": best.layout.in_words, "ranks": in_ranks(ranks)}
     why = Reason.of("suits_ranks", **told)

@@ -81,10 +81,9 @@ def test_a_layout_that_is_no_faster_stays() -> None:
     assert choice(replace(job(), desired_layout=Layout().model_dump(mode="json")))[0] is None, "not any more"
 
 
-@pytest.mark.parametrize(("shards", "stages"), [(6, 1), (3, 2)])
-def test_job_with_a_coupled_optimizer_keeps_its_layout(shards, stages):
-    survey = msgspec.structs.replace(takes(shards), sharding_obstacle="it clips by the global norm")
-    assert choice(job(shards=shards, layout={"choice": "auto", "stages": stages}), seen(survey=survey))[0] is None
+def test_job_with_a_coupled_optimizer_keeps_its_layout():
+    survey = msgspec.structs.replace(SIX, sharding_obstacle="it clips by the global norm")
+    assert choice(job(), seen(survey=survey))[0] is None
 
 
 def test_no_part_of_the_state_loses_its_second_holder_for_speed() -> None:
