@@ -276,5 +276,5 @@ def work_of(spec: LocalSpec, folder: Path, host: int, storage: str) -> Work:
         threads=spec.threads, checkpoint=cadence, evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000,
         storage=storage, listen="127.0.0.1", environment=spec.environment,
         layout=layout, seat=host % layout.ranks, precision=_precision_of(spec), recompute=spec.recompute,
-        npu=spec.resources.npu, pins_threads=True,
+        npu=spec.resources.npu, legacy_numerics=False,
     )  # fmt: skip

@@ -211,12 +211,12 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """With plan the rank only measures what the program's cells take."""
     npu: float = 0.0
     """The part of an NPU on which it trains; 0: it trains on the CPU."""
-    pins_threads: bool = False
-    """Size the kernel thread pools by `threads` alone. False for jobs that began under a release that did not."""
+    legacy_numerics: bool = True
+    """The job began under a release with unpinned thread pools, and keeps that release's numerics to its end."""
 
 
 THREAD_POOL = "thread_pool"
-"""The part of the numeric class that ranks report if `Work.pins_threads` is set."""
+"""The part of the numeric class that ranks report unless `Work.legacy_numerics` is set."""
 
 Message = TypeVar("Message")
 

@@ -199,13 +199,13 @@ def work_of(
         threads=spec.threads, checkpoint=cadence, evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000,
         storage=storage, listen="", environment=spec.environment, patience=spec.limits.step, is_newcomer=is_newcomer,
         layout=layout or spec.layout.told, seat=seat, precision=_precision_of(spec), recompute=spec.recompute,
-        goal=spec.goal, python=spec.python or "", npu=_npu_of(job), pins_threads=_pins_threads(job),
+        goal=spec.goal, python=spec.python or "", npu=_npu_of(job), legacy_numerics=_has_legacy_numerics(job),
     )  # fmt: skip
 
 
-def _pins_threads(job: Job) -> bool:
-    """Return False for a job that began with unpinned thread pools: pinning them now would change its weights."""
-    return not job.numeric_class or THREAD_POOL in job.numeric_class
+def _has_legacy_numerics(job: Job) -> bool:
+    """Return whether the job began with unpinned thread pools: pinning them now would change its weights."""
+    return bool(job.numeric_class) and THREAD_POOL not in job.numeric_class
 
 
 def _npu_of(job: Job) -> float:

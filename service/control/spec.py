@@ -111,7 +111,7 @@ class JobFields(Part):
     resources: Resources = Resources()
     """What each rank needs."""
     threads: Annotated[int, Field(gt=0, le=1024), BeforeValidator(whole)] = 1
-    """Kernel threads of a rank. Bits depend on it, so it never follows the machine's cores."""
+    """Threads per rank for matmuls and convolutions; programs use at most 4. The weights depend on this value."""
     python: Text | None = None
     """The Python in which ranks run, with its libraries: a path that every node has, as /opt/envs/ms/bin/python, or
     `requirements.txt`, a list in the code folder from which each node makes an environment once. Default: Muster's."""

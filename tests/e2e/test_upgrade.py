@@ -21,7 +21,7 @@ from workers.numerics.sampling import Sampling
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 WEIGHTS = "736be2ed37c289184477a4b23195d2ed"
-"""What the digits example ends with on all CPUs tried."""
+"""The result of the digits example with unpinned thread pools on two cores, on all CPUs tried."""
 
 
 def forget_machine(database: Path) -> None:
@@ -52,7 +52,7 @@ def test_a_job_goes_on_from_the_checkpoint_of_an_earlier_release(release: Path, 
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     assert last["from_step"] == 80, "its newest checkpoint"
     assert ended["result"]["evaluation"]["eval_accuracy"] >= 0.97
-    assert ended["result"]["weights_sha256"].startswith(WEIGHTS), "as README shows them"
+    assert ended["result"]["weights_sha256"].startswith(WEIGHTS), "as without the upgrade"
     assert ended["result"]["samples"] == 20 * 1498
     assert ended["result"]["ledger"] == expected_ledger(Sampling(1498, 8, 16, 7), 240)
 
@@ -60,8 +60,11 @@ def test_a_job_goes_on_from_the_checkpoint_of_an_earlier_release(release: Path, 
 @pytest.mark.endurance
 @pytest.mark.postgres
 @needs_root
-def test_ranks_train_on_while_their_controller_is_replaced_by_a_newer_one(tmp_path: Path, postgres: Postgres) -> None:
-    old = tmp_path / "f36d8d5"
+@pytest.mark.parametrize("release", ["6bc8056", "f36d8d5"])
+def test_ranks_train_on_while_their_controller_is_replaced_by_a_newer_one(
+    release: str, tmp_path: Path, postgres: Postgres
+) -> None:
+    old = tmp_path / release
     old.mkdir()
     archive = subprocess.run(["git", "archive", old.name], cwd=ROOT, check=True, capture_output=True).stdout
     subprocess.run(["tar", "x"], cwd=old, input=archive, check=True)

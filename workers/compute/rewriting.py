@@ -21,9 +21,12 @@ MOST_NAMED = 8
 
 
 def slice_marked(
-    program: Program, marked: Sequence[tuple[nn.Cell, int]], batch: Sequence[Array], row: Row
+    program: Program, marked: Sequence[tuple[nn.Cell, int]], batch: Sequence[Array], row: Row, *, unties: bool = False
 ) -> Iterator[str]:
-    """Rewrite the marked cells, each with its number of parts; yield what the program's author should know."""
+    """Rewrite the marked cells, each with its number of parts; yield what the program's author should know.
+
+    `unties`: also slice layers with tied weights, as the checkpoints of jobs with legacy numerics require.
+    """
     network = program.network
     inputs = batch if program.loss is None else batch[:-1]
     for cell, parts in marked:
@@ -41,8 +44,13 @@ def slice_marked(
         wanted -= sliced  # together with a cell that was marked earlier
         if not wanted:
             continue
-        excluded = sliced | _find_shared(program, layers)
-        cuts = find_cuts(program, layers, wanted, inputs, parts, excluded)
+        shared = _find_shared(program, layers)
+        cuts = find_cuts(program, layers, wanted, inputs, parts, sliced if unties else sliced | shared)
+        if untied := ", ".join(sorted(shared & cuts.paths())):
+            yield (
+                f"this job began under a release whose ctx.slice untied the weights of {untied}. It continues with "
+                "untied weights; submit it again to train them tied"
+            )
         for path in sorted(cuts.paths()):
             owner, _, name = path.rpartition(".")
             put(

@@ -28,7 +28,7 @@ def choose_device(threads: int, *, is_npu: bool = False, pins_threads: bool = Tr
         return {THREAD_POOL: pin_thread_pools(threads)}
     ms.device_context.cpu.op_tuning.threads_num(threads)
     ms.runtime.dispatch_threads_num(threads)
-    return found
+    return {**found, THREAD_POOL: "NPU"} if pins_threads else found
 
 
 def settle() -> tuple[str, ...]:

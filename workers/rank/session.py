@@ -48,7 +48,7 @@ from workers.numerics.flat_buffer import Floats, aligned_zeros
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import State
 from workers.program import Context
-from workers.protocol import THREAD_POOL, Plan, Work
+from workers.protocol import Plan, Work
 from workers.rank.handover import gives, joint
 from workers.rank.host_channel import HostChannel
 from workers.rank.regroup import Finished, Left, Stopped, ends_at_once
@@ -106,7 +106,7 @@ def prepare(work: Work, zeros: Callable[[int], Floats] = aligned_zeros, *, for_p
     if work.npu and work.layout.tensor > 1:
         raise ProgramError("layout.tensor is above 1, which needs functions of Python within compiled graphs, and NPUs "
                            "run none; use layout.stages")  # fmt: skip
-    device = choose_device(work.threads, is_npu=work.npu > 0, pins_threads=work.pins_threads)
+    device = choose_device(work.threads, is_npu=work.npu > 0, pins_threads=not work.legacy_numerics)
     try:
         return _build(work, zeros, device, for_planning=for_planning)
     except Exception as error:
@@ -123,7 +123,7 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
     loss_names = record_loss_names(program)
     refuse_free_gradients(program, work.layout)
     notes = [*notes_of(work.params, code), *settle()]
-    if THREAD_POOL in device:
+    if not (work.legacy_numerics or work.npu):
         notes += describe_thread_limit(work.threads)
     feed = Feed(program.dataset, program, work.seed)
     sampling = Sampling(feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder)
@@ -131,7 +131,8 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
     placement = Placement(UnshardedNetwork(program), work.layout, work.seat)
     program = drop_remote_partitions(program)
     if context.marked:
-        notes += slice_marked(program, context.marked, feed.fetch(sampling.ids(0, 0), 0).arrays, row)
+        batch = feed.fetch(sampling.ids(0, 0), 0).arrays
+        notes += slice_marked(program, context.marked, batch, row, unties=work.legacy_numerics)
     recompute(program.network, work.recompute)
     program = with_borders(program, work.precision)
     step: Step

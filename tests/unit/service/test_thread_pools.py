@@ -15,7 +15,7 @@ NEW = {"device": "CPU", "rules": "3", "thread_pool": "pinned"}
 
 @pytest.mark.parametrize(("numeric_class", "pins"), [({}, True), (NEW, True), (OLD, False)])
 def test_only_jobs_that_began_unpinned_stay_unpinned(numeric_class, pins):
-    assert work_of(job(Phase.RUNNING, numeric_class=numeric_class), 1, "/storage").pins_threads is pins
+    assert work_of(job(Phase.RUNNING, numeric_class=numeric_class), 1, "/storage").legacy_numerics is not pins
 
 
 @pytest.mark.parametrize(("of_job", "of_rank"), [(NEW, OLD), (OLD, NEW)])
