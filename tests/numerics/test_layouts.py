@@ -183,3 +183,22 @@ def test_weights_tied_across_stages_are_refused(code: Path, tmp_path: Path) -> N
 def test_a_network_that_cannot_be_cut_is_refused_with_a_remedy(code: Path, tmp_path: Path) -> None:
     with pytest.raises(LocalFailed, match="cuts the network into 5, and it has 4 cells with weights"):
         spread(code, 5, tmp_path, stages=5)
+
+
+ADJACENT_MATMULS = """
+def build(ctx):
+    digits = load_digits()
+    network = nn.SequentialCell(nn.Dense(64, 19), nn.Dense(19, 13, has_bias=False), nn.Dense(13, 10))
+    dataset = (digits.data[:128] / 16).astype("float32"), digits.target[:128].astype("int32")
+    return ctx.Program(network, lambda parameters: nn.SGD(parameters, 0.1), dataset, nn.CrossEntropyLoss())
+"""
+
+
+@pytest.mark.endurance
+@pytest.mark.parametrize(("compute", "activations"), [("fp16", "fp32"), ("fp16", "fp16"), ("fp32", "fp16")])
+def test_stage_boundary_between_fp16_matmuls_keeps_the_weights(code, compute, activations, tmp_path):
+    (tmp_path / "program.py").write_text((code / "program.py").read_text() + ADJACENT_MATMULS)
+    (tmp_path / "job.yaml").write_text((code / "job.yaml").read_text())
+    changes = {"precision": {"compute": compute}, "compress": {"activations": "fp16"} if activations == "fp16" else {}}
+    one = trained(tmp_path, 1, tmp_path / "one", **changes).result
+    assert like(trained(tmp_path, 3, tmp_path / "three", layout={"stages": 3}, **changes).result, one)

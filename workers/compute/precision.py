@@ -28,7 +28,12 @@ class Border(nn.Cell):  # type: ignore[misc]
         x = self.cell(x)
         if self.is_halved:
             x = ops.mixed_precision_cast(ms.float16, x)
-        return ops.mixed_precision_cast(ms.float32, x)
+        x = ops.mixed_precision_cast(ms.float32, x)
+        if isinstance(x, Tensor) and x.dtype == ms.float32:
+            # An exact optimization barrier, also for the gradient. Without it the CPU backend removes the casts between
+            # two fp16 matmuls, and with them the rounding that a stage boundary here would keep.
+            x = ops.neg(ops.neg(x))
+        return x
 
 
 def with_borders(program: Program, precision: Precision) -> Program:
