@@ -22,4 +22,5 @@ def live(channel):
     for value in namespace.values():
         if isinstance(value, io.IOBase):
             value.close()  # as the interpreter does at exit
+    sys.stdout.flush()
     os._exit(0)

@@ -121,6 +121,14 @@ class Job:
             assert process.forked.wait(timedelta(seconds=TIMEOUT_SECONDS)) == 0, self.log.read_text()
         return self
 
+    def kill_plain(self, point):
+        """Run the script without Muster, and kill it at a point."""
+        gate = self.folder / "gate"
+        variables = {"PLAIN_SHAPE": self.shape, "FAULT_POINT": point, "FAULT_GATE": str(gate)}
+        with contextlib.closing(Process(self.servers, self.workdir, self.log, variables)):
+            eventually(gate.exists, TIMEOUT_SECONDS)
+        return self
+
     def _run_msrun(self):
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]

@@ -82,6 +82,10 @@ def check_interruption(job, reference, fault, point):
     announced, steps = job.events, steps_in(job.points())
     if job.report.state != "finished":
         steps += steps_in(job.run().points())
+    if not announced and fault == "kill" and job.files() != reference.files():
+        # Before the first checkpoint, the reference is a restart loop, in which ModelCheckpoint picks a new prefix.
+        assert result_of(job)["weights"] == result_of(reference)["weights"]
+        reference = Job(job.servers, job.folder / "restarted", job.shape).kill_plain(point).run_plain()
     assert job.files() == reference.files(), (fault, point, job.events)
     if job.shape in RESUMED:
         assert "rerun" not in [event.kind for event in announced + job.events], (fault, point, announced, job.events)

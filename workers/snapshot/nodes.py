@@ -21,6 +21,7 @@ from pathlib import PurePath
 from typing import Any
 
 import numpy as np
+import xxhash
 
 ATOMS = (type(None), int, float, complex, str, bytes, range, slice, np.generic, np.dtype, PurePath, Enum)
 OUTPUT_ONLY = frozenset({
@@ -30,6 +31,8 @@ OUTPUT_ONLY = frozenset({
 """Packages whose objects are assumed not to influence training. They are referenced, but not inspected."""
 DESCRIPTORS = (types.GetSetDescriptorType, types.MemberDescriptorType, types.MethodDescriptorType, np.ufunc)
 CLASS_METADATA = frozenset({"__slotnames__", "__annotations__", "__dataclass_fields__", "__dataclass_params__"})
+MAX_INSPECTED_BYTES = 256 << 20
+"""Larger read-only arrays and native objects are not read: they may be memory-mapped datasets."""
 LIBRARY_PATHS = (sysconfig.get_path("stdlib"), "<frozen")
 
 
@@ -80,16 +83,16 @@ def describe(item: Any) -> Node:
     if (node := _describe_code(item)) is not None:
         return node
     kind: Any = type(item)
-    is_read_only = isinstance(item, np.memmap) and item.mode == "r"
+    is_read_only = isinstance(item, np.ndarray) and not item.flags.writeable and item.nbytes > MAX_INSPECTED_BYTES
     if is_read_only or str(kind.__module__).partition(".")[0] in OUTPUT_ONLY or _is_output_stream(item):
         return Node()
     states = [*_content_states(item)]
     if not states and not _is_pure_python(kind):
         try:
-            pickle.dumps(item)
+            _digest_native(item)
         except Exception:  # noqa: BLE001 - extension types raise anything; the caller reports the object
             return Node(is_opaque=True)
-        return Node((State(lambda: pickle.dumps(item)),))
+        return Node((State(lambda: _digest_native(item)),))
     if kind.__dictoffset__:
         states.append(attributes(vars(item)))
     if slots := _slots(kind):
@@ -116,6 +119,17 @@ def nested_code(code: types.CodeType) -> Iterator[types.CodeType]:
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
             yield from nested_code(constant)
+
+
+def _digest_native(item: Any) -> bytes:
+    """Return a digest of an object's pickle, without copying its buffers."""
+    buffers: list[pickle.PickleBuffer] = []
+    digest = xxhash.xxh3_64(pickle.dumps(item, protocol=5, buffer_callback=buffers.append))
+    if sum(buffer.raw().nbytes for buffer in buffers) > MAX_INSPECTED_BYTES:
+        raise pickle.PicklingError(f"{type(item).__name__} is too large to compare")
+    for buffer in buffers:
+        digest.update(buffer.raw())
+    return digest.digest()
 
 
 def _update(namespace: MutableMapping[str, Any], changes: Mapping[str, Any]) -> None:

@@ -34,6 +34,7 @@ def start(setup, step):
         ("A = collections.namedtuple('A', 'n'); a = [A(0)]", "a.append(A(len(a))); return a"),
         ("def f(seen=[]): seen.append(1); return seen", "return f()"),
         ("f = functools.partial(lambda a: a.append(1) or a, [])", "return f()"),
+        ("data = np.broadcast_to(0.0, 1 << 40); a = []", "a.append(data[0]); return a"),
         ("f = random.Random(1).random", "return f()"),
         ("f = np.random.default_rng(1).random", "return f()"),
         ("f = np.random.RandomState(1).randn", "return f()"),
