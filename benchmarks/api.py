@@ -35,7 +35,7 @@ from service.store.engine import migrate, open_engine, writing
 from service.store.lease import new_term
 from service.store.metrics import sum_up
 from tests.postgres import running
-from workers.reports import Record
+from workers.wire.reports import Record
 
 JOBS, POINTS = 10_000, 10_000_000
 LONG = 1_000_000

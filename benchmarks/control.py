@@ -22,7 +22,7 @@ from sqlalchemy import Engine
 
 from benchmarks.report import Report, median, options, p95
 from service.clock import utc_now
-from service.control.draft import Decision
+from service.control.lifecycle.draft import Decision
 from service.controller.reconciler import Reconciler
 from service.controller.stores import Stores
 from service.store import tables as t

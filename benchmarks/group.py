@@ -12,7 +12,7 @@ from workers.collectives.links import listen
 from workers.collectives.memory import Memory
 from workers.numerics.grid import is_many
 from workers.numerics.sampling import deal
-from workers.protocol import Member, Plan, Restore
+from workers.wire.protocol import Member, Plan, Restore
 
 Body = Callable[..., Any]
 HERE = "127.0.0.1"

@@ -65,8 +65,8 @@ COLUMNS = {
 
 def compute_cases(chosen: argparse.Namespace) -> Found:
     """Compute the chosen cases in this process, and return their digests."""
-    from workers.compute.operator_cases import OPTIMIZERS, cases
-    from workers.compute.runtime import choose_device
+    from workers.compute.checks.operator_cases import OPTIMIZERS, cases
+    from workers.compute.device.runtime import choose_device
 
     choose_device(chosen.threads, pins_threads=not chosen.unpinned)
     gc.freeze()  # MindSpore collects garbage before each compilation
@@ -78,7 +78,7 @@ def compute_cases(chosen: argparse.Namespace) -> Found:
 
 
 def _guarded(compute: Any) -> dict[str, str]:
-    from workers.compute.repeating import first_line
+    from workers.compute.checks.determinism import first_line
 
     try:
         result: dict[str, str] = compute()
@@ -88,7 +88,7 @@ def _guarded(compute: Any) -> dict[str, str]:
 
 
 def _operator(case: Any, is_beside: bool) -> dict[str, str]:
-    from workers.compute.repeating import operated
+    from workers.compute.checks.determinism import operated
 
     digests = operated(case, CALLS)
     found = {"digest": "".join(digests[0]) if len(set(digests)) == 1 else ""}
@@ -99,7 +99,7 @@ def _operator(case: Any, is_beside: bool) -> dict[str, str]:
 
 def _beside_another(case: Any) -> tuple[str, str]:
     """Return the digests of an operator and its gradients in a graph that has the operator twice."""
-    from workers.compute.repeating import Backward, Forward, digest, inputs, summed
+    from workers.compute.checks.determinism import Backward, Forward, digest, inputs, summed
 
     count, function, total = len(case.shapes), case.function, summed(case)
 
@@ -116,7 +116,7 @@ def _beside_another(case: Any) -> tuple[str, str]:
 
 
 def _optimizer(make: Any) -> dict[str, str]:
-    from workers.compute.repeating import updated
+    from workers.compute.checks.determinism import updated
 
     return {"digest": updated(make)}
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from benchmarks.service import Service
 from service.settings import load_settings
-from workers.activity import read_activity
 from workers.host.process import folder_of
+from workers.wire.activity import read_activity
 
 EVERY = 0.0005
 """Seconds between two looks."""

@@ -21,8 +21,8 @@ ROUNDS, TURN_SECONDS, RECORDED = 20, 1.0, 5
 
 def step_of(code: Path) -> Callable[[], object]:
     """Build a program, and return what computes a shard and applies its gradients."""
-    from workers.crowd import shard_of
     from workers.local_spec import checked, work_of
+    from workers.profiling.contention import shard_of
     from workers.rank.session import prepare
 
     spec = {"program": "program:build", "shards": 2, "shard_batch": 32, "steps": 10}
@@ -33,7 +33,7 @@ def step_of(code: Path) -> Callable[[], object]:
 
 def be_one(code: Path, told: Connection) -> None:
     """Compute for a while whenever it is asked, after a profile if that is wanted; answer with the median step."""
-    from workers.compute.operators import Operators
+    from workers.compute.device.profiler import Operators
 
     os.environ |= environment_of(code)
     with tempfile.TemporaryDirectory() as folder:

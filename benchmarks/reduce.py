@@ -14,11 +14,11 @@ from benchmarks.peers.torch_run import python, run_torch
 from benchmarks.report import Report, median, options, p95
 from workers.collectives import tree
 from workers.collectives.exchange import HostGroup
-from workers.headers import Header, ShardRecord
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.reduction import cover
 from workers.numerics.seating import place_of
-from workers.protocol import Plan
+from workers.wire.headers import Header, ShardRecord
+from workers.wire.protocol import Plan
 
 SIZES = {"4 KB": 4 << 10, "1 MB": 1 << 20, "16 MB": 16 << 20, "64 MB": 64 << 20}
 BYTES = ",".join(str(size) for size in SIZES.values())

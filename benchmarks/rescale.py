@@ -24,7 +24,7 @@ from workers.collectives.buffers import raw
 from workers.collectives.exchange import HostGroup
 from workers.collectives.port import Parcel
 from workers.local_spec import read_spec
-from workers.protocol import Plan
+from workers.wire.protocol import Plan
 
 PATH = (2, 4, 2, 1)
 ONE: Json = {}

@@ -18,10 +18,10 @@ from workers.collectives.exchange import HostGroup
 from workers.collectives.grid_reduce import Lent
 from workers.collectives.reduce import Reduce, reducing
 from workers.errors import PeerLost
-from workers.headers import Header, ShardRecord
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.seating import place_of
-from workers.protocol import Plan
+from workers.wire.headers import Header, ShardRecord
+from workers.wire.protocol import Plan
 
 GOALS = {8: 0.001, 256: 0.002}
 """By the number of ranks, the CPU seconds of a rank for the headers of a step."""

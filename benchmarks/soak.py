@@ -14,7 +14,7 @@ import psutil
 
 from api.client import Drill
 from benchmarks.report import Report, median, options, p95
-from service.control.drill import FAULTS
+from service.control.health.drill import FAULTS
 from tests.machines import HEAD, Machines, machines
 from tests.numerics.runs import SPREAD
 from tests.service_fixture import is_below, rank_trees, shared_memory

@@ -20,7 +20,7 @@ from benchmarks.report import Report, median, options, p95
 from benchmarks.service import DIGITS, MLP, Service, environment_of, running
 from workers.collectives.exchange import HostGroup
 from workers.numerics.seating import place_of
-from workers.protocol import Plan
+from workers.wire.protocol import Plan
 
 SCRIPT = str(Path(__file__).parent / "peers" / "msrun_step.py")
 DDP = str(Path(__file__).parent / "peers" / "ddp_step.py")
@@ -32,13 +32,13 @@ Json = dict[str, Any]
 def bare_steps(group: HostGroup, plan: Plan, code: str, batch: int, steps: int, road: str) -> list[float]:
     """Seconds of each step of a rank without host, channel, reports, ledger or headers that say anything.
 
-    `road`: `copied` for parameters in memory of their own, as on devices (workers/compute/road.py).
+    `road`: `copied` for parameters in memory of their own, as on devices (workers/compute/device/transfer.py).
     """
-    from workers.activity import ActivityPage
     from workers.collectives.tree import TreeReduce  # mindspore's import must not run in the parent
-    from workers.headers import Header
-    from workers.protocol import Cadence, Work
     from workers.rank.session import prepare
+    from workers.wire.activity import ActivityPage
+    from workers.wire.headers import Header
+    from workers.wire.protocol import Cadence, Work
 
     os.environ.update({"GLOG_v": "3", "MUSTER_ROAD": road} | environment_of(Path(code)))  # before oneDNN looks
     place, shards = place_of(plan, group.rank), plan.members[-1].end

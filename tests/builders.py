@@ -4,11 +4,11 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from service.control.job import Generation, Host, Job
-from service.control.observation import Capacity, Node, Reporting
-from service.control.phases import GenerationState, Phase
-from service.control.spec import JobSpec
-from workers.reports import Exit, Failure, HostReport, RankReport, Restored
+from service.control.spec.model import JobSpec
+from service.control.state.job import Generation, Host, Job
+from service.control.state.observation import Capacity, Node, Reporting
+from service.control.state.phases import GenerationState, Phase
+from workers.wire.reports import Exit, Failure, HostReport, RankReport, Restored
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 DIGEST = "0" * 64

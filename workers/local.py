@@ -24,8 +24,6 @@ from typing import Any
 import msgspec
 
 from workers.errors import ForkFailed, WorkerError
-from workers.forks import VISIBLE
-from workers.frames import read_frame, send_frame, unpack
 from workers.host.environment import environment
 from workers.host.forking import ForkServers
 from workers.host.interpreters import check_imports, interpreter
@@ -35,11 +33,13 @@ from workers.host.process import RankProcess, spawn, sweep
 from workers.local_spec import LocalFailed, LocalRefused, LocalSpec, checked, layout_of, npu_of, read_spec, work_of
 from workers.numerics.grid import is_many
 from workers.numerics.sampling import deal
-from workers.protocol import Layout, Member, Plan, Restore, encode
-from workers.reports import Exit, Failure, RankReport, Record, Result
 from workers.storage.folder import FolderStorage
 from workers.storage.verifying import find
 from workers.weights.reading import read_weights
+from workers.wire.forks import VISIBLE
+from workers.wire.frames import read_frame, send_frame, unpack
+from workers.wire.protocol import Layout, Member, Plan, Restore, encode
+from workers.wire.reports import Exit, Failure, RankReport, Record, Result
 
 TERM = 1
 EXPORT_FOLDER = "muster-export"

@@ -15,7 +15,7 @@ from workers.jobfolder import jobfile
 from workers.jobfolder.jobfile import changed
 from workers.jobfolder.names import unknown
 from workers.numerics.seating import computing
-from workers.protocol import SPEEDS, Cadence, Layout, Precision, Work, speeds_in
+from workers.wire.protocol import SPEEDS, Cadence, Layout, Precision, Work, speeds_in
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
 Count = Annotated[int, msgspec.Meta(ge=0)]

@@ -254,7 +254,10 @@ def doctor(
         settings = installed()
         words, env = ["service", "doctor", "--home", str(settings.home)], service_environment(settings)
     elif device in ("cpu", "npu"):
-        words, env = ["workers.try_device", device, python, *(operator or [])], os.environ | {"PYTHONPATH": str(ROOT)}
+        words, env = (
+            ["workers.tools.device_check", device, python, *(operator or [])],
+            os.environ | {"PYTHONPATH": str(ROOT)},
+        )
         err.print("trying operators, copies and a job; for all operators this takes minutes")
     else:
         raise ValueError(f"--device {device}: ranks train on a cpu or an npu; give one of them")

@@ -15,7 +15,7 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedCo
 from api.cli.render import cell, end_text, here, lasts, old, plain
 from api.client import Client
 from api.connection import MusterError, NotReachable, is_away
-from service.control.phases import TERMINAL
+from service.control.state.phases import TERMINAL
 
 Json = Any
 DRILL_POLL_SECONDS = 1.0

@@ -14,7 +14,7 @@ from api.cli.render import drill_text, job_text
 from api.cli.shell import JOB_FAILED, AsJson, Changes, Job, command, connect, err, out
 from api.client import Client, changed, read_spec
 from service.clock import utc_now
-from service.control.spec_parts import Layout
+from service.control.spec.sections import Layout
 from workers.jobfolder.jobfile import left_behind, spec_from_command
 from workers.jobfolder.names import did_you_mean
 from workers.local_spec import LocalFailed
@@ -60,7 +60,7 @@ def submit(
 
 def _keep_graphs(fields: dict[str, Any], folder: Path) -> None:
     """Compile a job's graphs on this machine, and say where their files are."""
-    from workers.graphs import keep_graphs  # here: other commands need nothing of a rank's host
+    from workers.tools.dump_graphs import keep_graphs  # here: other commands need nothing of a rank's host
 
     target = Path(f"graphs-{utc_now():%Y%m%d-%H%M%S}").resolve()
     try:

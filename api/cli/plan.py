@@ -14,14 +14,14 @@ import typer
 from api.cli.on_devices import cluster_of, describe_model, on_devices, read_model, room_of
 from api.cli.plan_table import show_plan
 from api.cli.shell import AsJson, command, connect
-from service.control import meant
+from service.control.spec import coercion as meant
 from service.planning.devices import devices
 from service.planning.layouts import choices, listed
 from service.planning.plan import SEARCHES
 from service.planning.spread import RECOMPUTE
 from service.settings import ROOT
-from workers.costs import Survey
-from workers.survey_process import measure
+from workers.profiling.process import measure
+from workers.wire.costs import Survey
 
 Json = dict[str, Any]
 JOB = re.compile(r"[a-z0-9]{10}")

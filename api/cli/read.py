@@ -15,7 +15,7 @@ from rich.live import Live
 from api.cli.render import curve, event_lines, generation_row, job_row, job_text, log_line, node_row, rank_row, table
 from api.cli.shell import OPEN, AsJson, Job, command, connect, err, out, show, show_nodes
 from api.client import Client
-from service.control.phases import TERMINAL
+from service.control.state.phases import TERMINAL
 
 JOBS = "id name phase ranks generation step reason"
 GOING_ON = "id name phase ranks step steps/s left loss reason"

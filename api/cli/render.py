@@ -10,8 +10,8 @@ from rich.table import Table
 from rich.text import Text
 
 from api.rest.mistakes import in_words
-from service.control.goodput import JOINING, STALL
-from service.control.phases import TERMINAL
+from service.control.lifecycle.goodput import JOINING, STALL
+from service.control.state.phases import TERMINAL
 
 Json = Any
 """A dict: an answer of the API, or a row made of one."""

@@ -20,7 +20,7 @@ from rich.measure import Measurement
 from api import VERSION
 from api.cli.render import node_row, refusal, table
 from api.client import Client, MusterError, NotReachable
-from service.control.phases import Phase
+from service.control.state.phases import Phase
 from service.errors import ServiceError
 from service.settings import Settings, load_settings
 from workers.jobfolder.bundle import BundleError

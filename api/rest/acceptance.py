@@ -11,7 +11,7 @@ from api.rest.backend import Backend
 from api.rest.draft import Draft
 from api.rest.hints import check_npu_script
 from api.rest.mistakes import mistake
-from service.control.spec_parts import StartFrom
+from service.control.spec.sections import StartFrom
 from service.errors import NotFound
 from workers.errors import ProgramError
 from workers.jobfolder import bundle

@@ -8,7 +8,7 @@ from typing import Annotated
 
 from fastapi import Depends, Request
 
-from service.control.observation import Capacity, Node
+from service.control.state.observation import Capacity, Node
 from service.store.cordons import CordonStore
 from service.store.drills import DrillStore
 from service.store.profiles import ProfileStore

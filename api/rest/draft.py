@@ -15,8 +15,8 @@ from pydantic_core import CoreSchema, ErrorDetails, core_schema
 from api.rest.hints import FIELDS
 from api.rest.mistakes import WHOLE, mistake
 from api.rest.problems import field_errors
-from service.control.meant import expand_command
-from service.control.spec import OF_PROGRAMS, JobFields, JobSpec, misfits
+from service.control.spec.coercion import expand_command
+from service.control.spec.model import OF_PROGRAMS, JobFields, JobSpec, misfits
 from workers.jobfolder.names import meant_by
 
 Json = dict[str, Any]

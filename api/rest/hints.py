@@ -8,8 +8,8 @@ from typing import Any, get_args
 
 from pydantic import ValidationError
 
-from service.control.spec import JobFields, JobSpec, no_replicas
-from service.control.spec_parts import Layout, Part
+from service.control.spec.model import JobFields, JobSpec, no_replicas
+from service.control.spec.sections import Layout, Part
 
 
 def _parts(of: type[Part]) -> Iterator[tuple[str, type[Part]]]:

@@ -1,4 +1,4 @@
-"""What does the API show of a job and its parts? The public names; the spec itself is service.control.spec."""
+"""What does the API show of a job and its parts? The public names; the spec itself is service.control.spec.model."""
 
 import math
 from datetime import datetime
@@ -15,10 +15,10 @@ from pydantic import (
     field_validator,
 )
 
-from service.control.drill import Fault
+from service.control.health.drill import Fault
 from service.control.profile import MAX_STEPS
-from service.control.spec import JobSpec
-from service.control.storable import refuse_unstorable
+from service.control.spec.model import JobSpec
+from service.control.spec.storable import refuse_unstorable
 
 
 class Shown(BaseModel):

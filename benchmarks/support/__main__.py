@@ -28,7 +28,7 @@ SAMPLE = {
 def prepare() -> None:
     """Make this process what a rank's is."""
     os.environ.setdefault("GLOG_v", "4")
-    from workers.compute.runtime import choose_device
+    from workers.compute.device.runtime import choose_device
     from workers.data.chance import rule_chance
 
     rule_chance()

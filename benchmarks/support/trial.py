@@ -16,18 +16,18 @@ import numpy as np
 from mindspore import Tensor, nn, ops
 from mindspore.graph._parse.resources import convert_object_map
 
-from workers.activity import ActivityPage
-from workers.compute.building import refuse_lambdas, seed_everything
-from workers.compute.model import Model
-from workers.compute.step import Step
+from workers.compute.engine.model import Model
+from workers.compute.engine.step import Step
+from workers.compute.loading.building import refuse_lambdas, seed_everything
 from workers.data.feed import Feed
-from workers.headers import ShardRecord
 from workers.numerics.flat_buffer import Floats, merge
 from workers.numerics.reduction import combine
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import State
 from workers.program import Context, Program
 from workers.rank.session import Prepared
+from workers.wire.activity import ActivityPage
+from workers.wire.headers import ShardRecord
 
 SEED, SAMPLES, BATCH, STEPS = 1, 16, 4, 3
 UNSWAPPED = dict(convert_object_map)

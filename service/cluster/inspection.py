@@ -13,9 +13,9 @@ from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from service.errors import ClusterAway
-from workers.forks import VISIBLE
 from workers.host.devices import NPUS, count
 from workers.storage.folder import open_storage
+from workers.wire.forks import VISIBLE
 
 LOOK_TIMEOUT_SECONDS = 30.0
 DEVICES = {"NPU": (NPUS, VISIBLE), "GPU": ("nvidia[0-9]*", "CUDA_VISIBLE_DEVICES")}

@@ -8,7 +8,7 @@ from collections import defaultdict
 from datetime import timedelta
 
 from service.cluster.names import HostName
-from service.control.observation import Dead, HostSeen
+from service.control.state.observation import Dead, HostSeen
 
 
 class Observations:

@@ -10,10 +10,10 @@ from datetime import timedelta
 from typing import Protocol
 
 from service.cluster.names import HostName
-from service.control.observation import Capacity, HostSeen
-from service.control.spec_parts import Resources
-from workers.protocol import Command, Work
-from workers.reports import Batch
+from service.control.spec.sections import Resources
+from service.control.state.observation import Capacity, HostSeen
+from workers.wire.protocol import Command, Work
+from workers.wire.reports import Batch
 
 
 @dataclass(frozen=True, slots=True)

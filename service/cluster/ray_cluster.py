@@ -32,11 +32,11 @@ from service.cluster.names import NAMESPACE, HostName
 from service.cluster.observations import Observations
 from service.cluster.port import Order
 from service.cluster.ray_queries import found_actor, is_alive, listed, seen_nodes
-from service.control.observation import Capacity, Dead, HostSeen, Reporting, Starting
+from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, Starting
 from service.errors import ClusterAway
 from workers.host.process import folder_of, mark_of
-from workers.protocol import Command, decode, encode
-from workers.reports import Batch, HostReport, Refused
+from workers.wire.protocol import Command, decode, encode
+from workers.wire.reports import Batch, HostReport, Refused
 
 REPORT_WAIT_SECONDS = 0.5
 """A call for a report waits this long for news. Without news its answer brings the progress of the training."""

@@ -10,8 +10,8 @@ from typing import Any
 import ray
 
 from service.cluster.names import NAMESPACE, HostName, parse
-from service.control.observation import Node, Notice
-from service.control.reason import Reason
+from service.control.state.observation import Node, Notice
+from workers.messages.reason import Reason
 
 
 def seen_nodes() -> tuple[tuple[Node, ...], dict[str, str]]:

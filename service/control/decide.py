@@ -10,27 +10,36 @@ from datetime import datetime, timedelta
 from math import isfinite
 from typing import assert_never
 
-from service.control.allocate import Offer
-from service.control.balance import shares_of
-from service.control.clock_jumps import begin_by_now
-from service.control.draft import Decision, Draft
-from service.control.ending import PAUSED, drain, end_start, fail, finish_or_cancel, leave_drained, paused_at, result_of
-from service.control.entering import enter_next
-from service.control.failure import Cause, find_causes, symptoms
-from service.control.hang import standstill
-from service.control.job import Generation, Job, Snapshot
-from service.control.leaving import give_back
-from service.control.membership import by_new_rules, differs, entered, forms_grid, last_word, packages
-from service.control.observation import Dead, Reporting, Seen, Starting, Unknown
-from service.control.phases import GenerationState, Phase
-from service.control.reason import Reason, in_ranks
-from service.control.regroup import regroup
-from service.control.replicas import places_for
-from service.control.scaling import follow
+from service.control.health.failure import Cause, find_causes, symptoms
+from service.control.health.hang import standstill
+from service.control.lifecycle.clock_jumps import begin_by_now
+from service.control.lifecycle.draft import Decision, Draft
+from service.control.lifecycle.ending import (
+    PAUSED,
+    drain,
+    end_start,
+    fail,
+    finish_or_cancel,
+    leave_drained,
+    paused_at,
+    result_of,
+)
+from service.control.policies.balance import shares_of
+from service.control.policies.scaling import follow
+from service.control.ranks.leaving import give_back
+from service.control.regroup.entering import enter_next
+from service.control.regroup.transition import regroup
+from service.control.scheduling.allocate import Offer
+from service.control.scheduling.degraded_layout import is_refusal_over, smaller
 from service.control.scripts import go_on
-from service.control.smaller import is_refusal_over, smaller
+from service.control.state.job import Generation, Job, Snapshot
+from service.control.state.membership import by_new_rules, differs, entered, forms_grid, last_word, packages
+from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
+from service.control.state.phases import GenerationState, Phase
+from service.control.state.replicas import places_for
+from workers.messages.reason import Reason, in_ranks
 from workers.numerics.grid import is_many
-from workers.reports import RankReport
+from workers.wire.reports import RankReport
 
 
 def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: Callable[[], str]) -> Decision:

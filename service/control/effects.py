@@ -6,15 +6,15 @@ This module must neither decide nor perform.
 
 from dataclasses import dataclass
 
-from service.control import spec_parts
-from service.control.job import Generation, Host, Job, Json, Snapshot
-from service.control.measuring import measures
-from service.control.membership import running
-from service.control.observation import Dead, Reporting, Seen, Starting, Unknown
-from service.control.phases import HostState, Phase
-from service.control.replicas import must_be_given, whole_replicas
-from service.control.spec import JobSpec
-from workers.protocol import (
+from service.control.policies.measuring import measures
+from service.control.spec import sections as spec_parts
+from service.control.spec.model import JobSpec
+from service.control.state.job import Generation, Host, Job, Json, Snapshot
+from service.control.state.membership import running
+from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
+from service.control.state.phases import HostState, Phase
+from service.control.state.replicas import must_be_given, whole_replicas
+from workers.wire.protocol import (
     THREAD_POOL,
     Cadence,
     Command,

@@ -6,12 +6,12 @@ Pure: the committed rows and the last reports of hosts in, a command or the prof
 from dataclasses import dataclass
 from datetime import datetime
 
-from service.control.job import Snapshot
-from service.control.membership import running
-from service.control.observation import Seen
-from service.control.phases import Phase
-from service.control.reason import NOTHING, Reason
-from workers.protocol import ProfileCommand
+from service.control.state.job import Snapshot
+from service.control.state.membership import running
+from service.control.state.observation import Seen
+from service.control.state.phases import Phase
+from workers.messages.reason import NOTHING, Reason
+from workers.wire.protocol import ProfileCommand
 
 MAX_STEPS = 100
 

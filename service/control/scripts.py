@@ -9,19 +9,19 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import timedelta
 
-from service.control.allocate import Offer
-from service.control.draft import Draft
-from service.control.ending import PAUSED, bury, drain, fail, paused_at, say_evidence
-from service.control.failure import Cause, find_causes, gravest
-from service.control.hang import in_words
-from service.control.joining import tell_missing
-from service.control.leaving import mark_leavers
-from service.control.membership import last_word
-from service.control.observation import Reporting
-from service.control.phases import Phase
-from service.control.planning import plan
-from service.control.reason import Reason, in_ranks
-from service.control.scaling import is_ripe
+from service.control.health.failure import Cause, find_causes, gravest
+from service.control.health.hang import in_words
+from service.control.lifecycle.draft import Draft
+from service.control.lifecycle.ending import PAUSED, bury, drain, fail, paused_at, say_evidence
+from service.control.policies.scaling import is_ripe
+from service.control.ranks.joining import tell_missing
+from service.control.ranks.leaving import mark_leavers
+from service.control.regroup.planning import plan
+from service.control.scheduling.allocate import Offer
+from service.control.state.membership import last_word
+from service.control.state.observation import Reporting
+from service.control.state.phases import Phase
+from workers.messages.reason import Reason, in_ranks
 
 
 def go_on(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:

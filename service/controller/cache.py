@@ -5,8 +5,8 @@ Copies of rows, and what was computed from them: all of it can be lost at any mo
 
 from dataclasses import dataclass, field
 
-from service.control.allocate import Claim, Offer
-from service.control.observation import Capacity, SealSeen
+from service.control.scheduling.allocate import Claim, Offer
+from service.control.state.observation import Capacity, SealSeen
 from service.store.jobs import Versioned
 
 

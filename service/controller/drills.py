@@ -14,8 +14,8 @@ import structlog
 from service.clock import Every
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
-from service.control.drill import Drill, Strike, is_over, next_strike
-from service.control.job import Snapshot
+from service.control.health.drill import Drill, Strike, is_over, next_strike
+from service.control.state.job import Snapshot
 from service.store.drills import DrillStore
 
 READ_EVERY = timedelta(seconds=0.5)

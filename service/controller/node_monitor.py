@@ -9,10 +9,18 @@ from datetime import datetime, timedelta
 import structlog
 
 from service.clock import Every
-from service.control.nodes import QUARANTINE, QUARANTINE_FOR, SLOW_FROM, Cordon, find_deadly, find_unfit, standing
-from service.control.observation import Capacity, Node, Reporting, Seen
+from service.control.health.nodes import (
+    QUARANTINE,
+    QUARANTINE_FOR,
+    SLOW_FROM,
+    Cordon,
+    find_deadly,
+    find_unfit,
+    standing,
+)
+from service.control.state.observation import Capacity, Node, Reporting, Seen
 from service.store.cordons import CordonStore
-from workers.reports import Health
+from workers.wire.reports import Health
 
 READ_EVERY = timedelta(seconds=0.5)
 JUDGE_EVERY = timedelta(seconds=10)

@@ -4,9 +4,9 @@ It must not conclude anything from the observations, and not act.
 """
 
 from service.cluster.port import Cluster
-from service.control.job import Snapshot
-from service.control.observation import Capacity, Dead, HostSeen, Reporting, SealSeen, Seen, Unknown
-from service.control.phases import Phase
+from service.control.state.job import Snapshot
+from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, SealSeen, Seen, Unknown
+from service.control.state.phases import Phase
 from workers.errors import StorageError
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import read_result

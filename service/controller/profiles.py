@@ -8,9 +8,9 @@ from datetime import datetime, timedelta
 from service.clock import Every
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
-from service.control.job import Snapshot
-from service.control.observation import Seen
 from service.control.profile import Ask, Over, Profile, next_of
+from service.control.state.job import Snapshot
+from service.control.state.observation import Seen
 from service.store.profiles import ProfileStore
 
 READ_EVERY = timedelta(seconds=0.5)

@@ -15,13 +15,12 @@ import structlog
 from service.clock import Every
 from service.cluster.names import HostName
 from service.cluster.port import Cluster, Order
-from service.control.allocate import Claim, allocate, claim_of
 from service.control.decide import decide
 from service.control.effects import Effect, EndHost, LaunchHost, SealLineage, Tell, required_effects, work_of
-from service.control.job import Event, Snapshot
-from service.control.observation import Capacity, Reporting, SealSeen
-from service.control.phases import Phase
-from service.control.reason import Reason
+from service.control.scheduling.allocate import Claim, allocate, claim_of
+from service.control.state.job import Event, Snapshot
+from service.control.state.observation import Capacity, Reporting, SealSeen
+from service.control.state.phases import Phase
 from service.controller.cache import Cache
 from service.controller.drills import FireDrills
 from service.controller.node_monitor import NodeMonitor
@@ -34,6 +33,7 @@ from service.controller.stores import Stores
 from service.controller.work_queue import WorkQueue
 from service.errors import Deposed, Fenced, StoreAway
 from service.store.jobs import Versioned
+from workers.messages.reason import Reason
 from workers.storage.lineage import seal, sweep_debris
 
 NUMBERS_EVERY = timedelta(seconds=0.5)

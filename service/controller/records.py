@@ -12,11 +12,11 @@ import msgspec
 from service.clock import Every
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
-from service.control.job import Job, Snapshot
-from service.control.observation import Reporting, Seen
+from service.control.state.job import Job, Snapshot
+from service.control.state.observation import Reporting, Seen
 from service.controller.stores import Stores
-from workers.reports import Record
 from workers.storage.lineage import Checkpoint, counting, read_lineage
+from workers.wire.reports import Record
 
 RECORDS_EVERY = timedelta(seconds=1)
 """How often the records of each host are taken over."""

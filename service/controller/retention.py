@@ -11,11 +11,11 @@ from datetime import datetime
 
 import structlog
 
-from service.control.job import Event, Snapshot
-from service.control.reason import Reason
+from service.control.state.job import Event, Snapshot
 from service.controller.records import keep_carried
 from service.controller.stores import Stores
 from service.errors import Deposed, StoreAway
+from workers.messages.reason import Reason
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import Checkpoint, read_lineage, retire
 from workers.storage.verifying import why_broken

@@ -7,9 +7,9 @@ cluster.
 from datetime import datetime, timedelta
 
 from service.clock import Every
-from service.control.job import Snapshot
-from service.control.observation import Capacity, Dead, HostSeen, Reporting, Seen
-from service.control.phases import TERMINAL, GenerationState, HostState
+from service.control.state.job import Snapshot
+from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, Seen
+from service.control.state.phases import TERMINAL, GenerationState, HostState
 from service.store.jobs import JobStore, RankRow
 
 NODES_EVERY = timedelta(seconds=2)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Any
 
-from service.control.reason import Reason
+from workers.messages.reason import Reason
 
 MOST_ADDING = 1 / 6
 """Of a step: with more, a rank computes less than five times as long as it adds with others."""

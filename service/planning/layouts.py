@@ -14,10 +14,10 @@ from service.planning.cores import Slowed
 from service.planning.needs import Needs
 from service.planning.pipeline import StageCost, pipeline_seconds
 from service.planning.ways import Ways, ways_of
-from workers.costs import CellCost, Cost, Survey
 from workers.numerics.cuts import Borders, cut
 from workers.numerics.sampling import deal, deal_by
 from workers.numerics.schedules import Schedule, runs_of
+from workers.wire.costs import CellCost, Cost, Survey
 
 SCHEDULES: Final[tuple[Schedule, ...]] = ("1f1b", "interleaved")
 """The third one, gpipe, is never faster, and takes more memory."""

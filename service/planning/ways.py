@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from workers.costs import Link, Survey
 from workers.numerics.sampling import deal
+from workers.wire.costs import Link, Survey
 
 TURN = 1e-4
 """Seconds that adding with other ranks of a node takes, whatever is added."""

@@ -13,15 +13,15 @@ import sqlalchemy as sa
 from msgspec import structs
 from sqlalchemy import Connection, Engine
 
-from service.control.job import Event
-from service.control.reason import Reason
+from service.control.state.job import Event
 from service.store import tables as t
 from service.store.bulk_tables import points
 from service.store.engine import insert_many, reading, writing
 from service.store.lease import check_term
 from service.store.logs import drop_lines, put_lines
 from service.store.metrics import sum_up
-from workers.reports import Record
+from workers.messages.reason import Reason
+from workers.wire.reports import Record
 
 INFINITE_FROM = 1e300
 """Values from this size on are stored as infinite, since their sums would overflow."""

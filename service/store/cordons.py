@@ -9,13 +9,13 @@ from datetime import datetime, timedelta
 import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
-from service.control.nodes import CORDON, DRAIN, QUARANTINE, Cordon, HostFate
-from service.control.reason import Reason
+from service.control.health.nodes import CORDON, DRAIN, QUARANTINE, Cordon, HostFate
 from service.errors import Conflict, NotFound
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.lease import check_term
 from service.store.rows import columns_of, sentence_from
+from workers.messages.reason import Reason
 
 LOSSES_COUNT_FOR = timedelta(hours=1)
 """A rank that was lost longer ago is no evidence against its node."""

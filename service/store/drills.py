@@ -9,16 +9,16 @@ from datetime import datetime
 import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
-from service.control.drill import Drill, Strike
-from service.control.job import Generation
-from service.control.phases import OVER
-from service.control.reason import Reason
+from service.control.health.drill import Drill, Strike
+from service.control.state.job import Generation
+from service.control.state.phases import OVER
 from service.errors import Conflict
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.lease import check_term
 from service.store.rows import generation_from
 from service.store.wishes import add_event
+from workers.messages.reason import Reason
 
 GOING_ON = t.drills.c.ended.is_(None) & t.drills.c.job.in_(sa.select(t.jobs.c.id).where(t.jobs.c.phase.not_in(OVER)))
 

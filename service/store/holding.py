@@ -8,9 +8,9 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import Connection
 
-from service.control.holders import Holder
-from service.control.phases import OVER, HostState
-from service.control.spec_parts import Layout, Resources
+from service.control.scheduling.holders import Holder
+from service.control.spec.sections import Layout, Resources
+from service.control.state.phases import OVER, HostState
 from service.store import tables as t
 
 

@@ -11,14 +11,13 @@ from datetime import datetime
 import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
-from service.control.draft import Decision
-from service.control.goodput import lived
-from service.control.job import Event, Generation, Host, PastFailure, Snapshot
-from service.control.observation import Node
-from service.control.phases import GenerationState, HostState, Phase
-from service.control.reason import parts_of
-from service.control.spec import FAILURES
-from service.control.spec_parts import Resources
+from service.control.lifecycle.draft import Decision
+from service.control.lifecycle.goodput import lived
+from service.control.spec.model import FAILURES
+from service.control.spec.sections import Resources
+from service.control.state.job import Event, Generation, Host, PastFailure, Snapshot
+from service.control.state.observation import Node
+from service.control.state.phases import GenerationState, HostState, Phase
 from service.errors import Fenced
 from service.store import tables as t
 from service.store.engine import reading, writing
@@ -32,6 +31,7 @@ from service.store.rows import (
     row_of_host,
     row_of_job,
 )
+from workers.messages.reason import parts_of
 
 PLANNED = GenerationState.PLANNED
 Usage = Mapping[str, tuple[float, int]]

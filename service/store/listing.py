@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 import sqlalchemy as sa
 
-from service.control.phases import Phase
+from service.control.state.phases import Phase
 from service.store.tables import jobs
 
 Sort = Literal["-created", "created", "-changed", "changed", "name", "-name"]

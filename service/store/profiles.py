@@ -8,15 +8,15 @@ from datetime import datetime
 import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
-from service.control.phases import OVER, TERMINAL, TRAINS, Phase
 from service.control.profile import Profile
-from service.control.reason import Reason
+from service.control.state.phases import OVER, TERMINAL, TRAINS, Phase
 from service.errors import Conflict
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.lease import check_term
 from service.store.rows import columns_of, sentence_from
 from service.store.wishes import add_event
+from workers.messages.reason import Reason
 
 
 class ProfileStore:

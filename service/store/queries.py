@@ -8,12 +8,12 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
-from service.control.goodput import speed, story
-from service.control.holders import held_by, waits_for_room
-from service.control.job import Generation
-from service.control.phases import TRAINS, GenerationState, Phase
-from service.control.replicas import pieces_of
-from service.control.spec_parts import Layout
+from service.control.lifecycle.goodput import speed, story
+from service.control.scheduling.holders import held_by, waits_for_room
+from service.control.spec.sections import Layout
+from service.control.state.job import Generation
+from service.control.state.phases import TRAINS, GenerationState, Phase
+from service.control.state.replicas import pieces_of
 from service.errors import NotFound
 from service.store import tables as t
 from service.store.engine import asking, reading

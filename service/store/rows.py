@@ -7,11 +7,11 @@ its text and its parts (reason.py). It must not query.
 from dataclasses import fields, replace
 from typing import Any
 
-from service.control.job import Generation, Host, Job
-from service.control.phases import GenerationState, HostState, Phase
-from service.control.reason import Reason, parts_of
-from service.control.spec import JobSpec
-from service.control.spec_parts import Layout
+from service.control.spec.model import JobSpec
+from service.control.spec.sections import Layout
+from service.control.state.job import Generation, Host, Job
+from service.control.state.phases import GenerationState, HostState, Phase
+from workers.messages.reason import Reason, parts_of
 
 Row = dict[str, Any]
 

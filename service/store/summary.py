@@ -11,9 +11,9 @@ from statistics import fmean
 import sqlalchemy as sa
 from sqlalchemy import Connection
 
-from service.control.goodput import STALL, story
-from service.control.job import Generation
-from service.control.phases import Phase
+from service.control.lifecycle.goodput import STALL, story
+from service.control.state.job import Generation
+from service.control.state.phases import Phase
 from service.store import tables as t
 from service.store.rows import generation_from
 

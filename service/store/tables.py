@@ -7,7 +7,7 @@ its parts (reason.py); rows of earlier releases have the text alone. It must not
 import sqlalchemy as sa
 from sqlalchemy import CheckConstraint, Column, ForeignKeyConstraint, Index, MetaData, Table
 
-from service.control.phases import GenerationState, HostState, Phase
+from service.control.state.phases import GenerationState, HostState, Phase
 from service.store.utc import Utc
 
 

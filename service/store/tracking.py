@@ -11,13 +11,13 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import Engine
 
-from service.control.phases import Phase
-from service.control.reason import Reason
+from service.control.state.phases import Phase
 from service.store import tables as t
 from service.store.bulk_tables import points
 from service.store.engine import reading, writing
 from service.store.metrics import Series, find_points, last_step
 from service.store.wishes import add_event
+from workers.messages.reason import Reason
 
 
 @dataclass(frozen=True, slots=True)

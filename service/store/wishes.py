@@ -13,15 +13,15 @@ import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import IntegrityError
 
-from service.control.job import SUBMITTED
-from service.control.phases import TRAINS, Phase
-from service.control.reason import Reason, in_ranks
-from service.control.spec import JobSpec
-from service.control.spec_parts import Layout
+from service.control.spec.model import JobSpec
+from service.control.spec.sections import Layout
+from service.control.state.job import SUBMITTED
+from service.control.state.phases import TRAINS, Phase
 from service.errors import Conflict, NotFound
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.rows import columns_of
+from workers.messages.reason import Reason, in_ranks
 
 LINKS_FOR = timedelta(hours=1)
 """How long used links are remembered: longer than any link is valid."""

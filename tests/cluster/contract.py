@@ -7,11 +7,11 @@ import msgspec
 
 from service.cluster.names import HostName
 from service.cluster.port import Cluster, Order
-from service.control.observation import Dead, HostSeen, Reporting
-from service.control.spec_parts import Resources
+from service.control.spec.sections import Resources
+from service.control.state.observation import Dead, HostSeen, Reporting
 from tests.eventually import eventually
-from workers.protocol import Cadence, Member, Plan, Restore, Work
-from workers.reports import HostReport
+from workers.wire.protocol import Cadence, Member, Plan, Restore, Work
+from workers.wire.reports import HostReport
 
 LIMIT = 180.0
 

@@ -10,7 +10,7 @@ import pytest
 
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
-from service.control.observation import Reporting
+from service.control.state.observation import Reporting
 from service.settings import ROOT
 from tests.cluster import contract
 from tests.service_fixture import TINY, host_of

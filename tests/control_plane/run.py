@@ -20,8 +20,7 @@ from sqlalchemy import Dialect, Engine
 
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
-from service.control import reason
-from service.control.phases import TERMINAL
+from service.control.state.phases import TERMINAL
 from service.controller.reconciler import Reconciler
 from service.controller.stores import Stores
 from service.errors import ClusterAway, Conflict, Deposed
@@ -38,6 +37,7 @@ from service.store.wishes import WishStore
 from service.telemetry import log_to_stderr
 from tests.builders import NOW
 from tests.fakes.world import FakeCluster, World
+from workers.messages import reason
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import Checkpoint, read_lineage
 

@@ -16,9 +16,9 @@ from datetime import timedelta
 from pathlib import Path
 from random import Random
 
-from service.control.observation import Node
-from service.control.phases import TERMINAL
-from service.control.spec_parts import Layout
+from service.control.spec.sections import Layout
+from service.control.state.observation import Node
+from service.control.state.phases import TERMINAL
 from service.store.wishes import WishStore
 from tests.builders import spec
 from tests.control_plane.happenings import happenings

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 import sqlalchemy as sa
 
-from service.control.observation import HostSeen
+from service.control.state.observation import HostSeen
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.wishes import WishStore

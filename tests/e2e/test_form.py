@@ -13,15 +13,15 @@ from playwright.sync_api import Browser, Dialog, Page, Route, expect
 
 from api.client import read_spec
 from service.clock import utc_now
-from service.control.draft import Decision
-from service.control.observation import Node
-from service.control.phases import Phase
-from service.control.reason import Reason
+from service.control.lifecycle.draft import Decision
+from service.control.state.observation import Node
+from service.control.state.phases import Phase
 from service.settings import ROOT
 from service.store.jobs import RankRow
 from tests.e2e.served import chromium, enter, served
 from tests.unit.api.bench import Bench
 from workers.jobfolder import bundle, packing
+from workers.messages.reason import Reason
 
 pytestmark = [pytest.mark.browser]
 Json = dict[str, Any]

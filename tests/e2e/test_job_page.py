@@ -8,15 +8,15 @@ import pytest
 from playwright.sync_api import expect
 
 from service.clock import utc_now
-from service.control.draft import Decision
-from service.control.phases import Phase
+from service.control.lifecycle.draft import Decision
+from service.control.state.phases import Phase
 from service.settings import ROOT
 from service.store.jobs import RankRow
 from tests.e2e.served import chromium, enter, served
 from tests.unit.api.test_profiles import end, running
-from workers.activity import Activity
 from workers.rank.trace import Made, Mark, clock_events
 from workers.storage.profiles import put_part
+from workers.wire.activity import Activity
 
 pytestmark = [pytest.mark.browser]
 

@@ -16,10 +16,10 @@ from service.settings import load_settings, service_mark
 from tests.e2e.jobs import ONE, held, kill_in, lived, undisturbed, wait_gone, wait_ranks, wait_step
 from tests.eventually import eventually
 from tests.service_fixture import TINY, Muster, cli, host_of, is_below, listening, rank_trees
-from workers.activity import Activity, read_activity
 from workers.host.process import folder_of, marked
 from workers.numerics.audit import expected_ledger
 from workers.numerics.sampling import Sampling
+from workers.wire.activity import Activity, read_activity
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 Json = dict[str, Any]

@@ -14,16 +14,16 @@ import msgspec
 
 from service.cluster.names import HostName
 from service.cluster.port import Order
-from service.control.observation import Capacity, Dead, HostSeen, Node, Reporting, Starting
+from service.control.state.observation import Capacity, Dead, HostSeen, Node, Reporting, Starting
 from service.errors import ClusterAway
-from workers.costs import CellCost, Cost, Link, Survey
 from workers.host.outbox import Outbox
 from workers.numerics.seating import computing, copies_of
-from workers.protocol import Command, Layout, Measure, Plan, Prepare, ProfileCommand, SaveCommand
 from workers.rank.reporting import tells
-from workers.reports import Batch, Exit, Failure, HostReport, Lost, RankReport, Record, Restored, Result, Standby
 from workers.storage.folder import Storage
 from workers.storage.lineage import Checkpoint, counting, publish, read_lineage, result_key
+from workers.wire.costs import CellCost, Cost, Link, Survey
+from workers.wire.protocol import Command, Layout, Measure, Plan, Prepare, ProfileCommand, SaveCommand
+from workers.wire.reports import Batch, Exit, Failure, HostReport, Lost, RankReport, Record, Restored, Result, Standby
 
 KILLED = Exit(None, 9, False, "")
 WHOLE = Cost((CellCost(1.0, 4 << 20, 1 << 10),) * 4, 12.0, 0.4, 48 << 20, 4 << 20)

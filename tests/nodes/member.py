@@ -17,8 +17,8 @@ from workers.collectives.memory import Memory
 from workers.collectives.timing import time_link
 from workers.collectives.tree import TreeReduce
 from workers.errors import PeerLost
-from workers.headers import Header, ShardRecord
-from workers.protocol import Plan
+from workers.wire.headers import Header, ShardRecord
+from workers.wire.protocol import Plan
 
 
 def main() -> None:

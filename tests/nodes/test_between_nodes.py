@@ -15,9 +15,9 @@ import pytest
 from service.settings import ROOT
 from tests.network import ip, needs_root, slow_down
 from tests.unit.workers.test_collectives import SHARDS, reduce_with
-from workers.costs import Link
 from workers.numerics.sampling import deal
-from workers.protocol import Member, Plan, Restore
+from workers.wire.costs import Link
+from workers.wire.protocol import Member, Plan, Restore
 
 pytestmark = [pytest.mark.slow, needs_root]
 ADDRESSES = ("10.87.13.1", "10.87.13.2")

@@ -19,11 +19,11 @@ from tests.machines import HEAD, Machines, machines
 from tests.network import ip, needs_root, slow_down, space_of
 from tests.numerics.runs import SPREAD
 from tests.service_fixture import TINY, Muster
-from workers.activity import read_activity
-from workers.costs import Link, Survey
 from workers.host.process import folder_of
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import Checkpoint, read_lineage, survey_key
+from workers.wire.activity import read_activity
+from workers.wire.costs import Link, Survey
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, needs_root]
 LONG: dict[str, Any] = {"epochs": None, "steps": 1000}

@@ -6,7 +6,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Tensor, nn
 
-from workers.compute.dropout import HashDropout
+from workers.compute.rng.dropout import HashDropout
 
 
 class Twice(nn.Cell):  # type: ignore[misc]

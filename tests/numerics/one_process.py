@@ -13,16 +13,16 @@ from typing import Any
 
 import numpy as np
 
-from workers.activity import ActivityPage
-from workers.compute.evaluation import evaluate
+from workers.compute.engine.evaluation import evaluate
 from workers.errors import ProgramError
 from workers.local_spec import checked, read_spec, work_of
 from workers.numerics.flat_buffer import merge
 from workers.numerics.metrics import means
 from workers.numerics.reduction import combine
 from workers.numerics.sampling import deal
-from workers.protocol import Precision, Work
 from workers.rank.session import Prepared, prepare
+from workers.wire.activity import ActivityPage
+from workers.wire.protocol import Precision, Work
 
 HALF = " in fp16"
 

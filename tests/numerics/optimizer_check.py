@@ -13,16 +13,16 @@ from mindspore import Tensor, nn
 from benchmarks.support.optimizers import OPTIMIZERS, SCHEDULES
 from service.settings import ROOT
 from tests.numerics import one_process
-from workers.activity import ActivityPage
-from workers.compute.building import load
-from workers.compute.runtime import choose_device
-from workers.compute.sliced_layers import get_slice_info
+from workers.compute.device.runtime import choose_device
+from workers.compute.loading.building import load
+from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.errors import ProgramError
 from workers.local_spec import checked, read_spec, work_of
 from workers.numerics.optimizer_state import migrate_optimizer_state
-from workers.protocol import Layout
+from workers.profiling.cost_profile import survey
 from workers.rank.session import prepare
-from workers.survey import survey
+from workers.wire.activity import ActivityPage
+from workers.wire.protocol import Layout
 
 FOLDER = ROOT / "tests" / "programs" / "optimizers"
 DEFAULTS = {"network": "plain", "trains": ""}

@@ -11,7 +11,7 @@ import mindspore as ms
 from mindspore import nn
 
 from tests.programs.exported import program
-from workers.export import convert
+from workers.tools.convert_ckpt import convert
 
 
 class Sum(nn.Cell):

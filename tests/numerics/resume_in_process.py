@@ -9,10 +9,10 @@ import sys
 from pathlib import Path
 
 from tests.numerics.one_process import replace_case, step
-from workers.activity import ActivityPage
 from workers.errors import ProgramError
 from workers.local_spec import checked, read_spec, work_of
 from workers.rank.session import prepare
+from workers.wire.activity import ActivityPage
 
 
 def compare_runs(work, page):

@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
-from service.control.reason import Reason, kind_of
 from service.settings import ROOT
 from tests.numerics.runs import train
 from workers.host.environment import FIXED, QUIET
 from workers.local import LocalFailed
+from workers.messages.reason import Reason, kind_of
 
 pytestmark = pytest.mark.mindspore
 FOLDER = ROOT / "tests" / "programs" / "assumptions"

@@ -13,11 +13,11 @@ from tests.numerics.runs import train
 from workers.local import LocalRun
 from workers.local_spec import LocalFailed, read_spec
 from workers.numerics.state import sha256_of
-from workers.protocol import Layout
 from workers.storage.folder import FolderStorage
 from workers.storage.tensors import unpack
 from workers.storage.verifying import find
 from workers.weights.reading import read_weights
+from workers.wire.protocol import Layout
 
 pytestmark = [pytest.mark.mindspore]
 PROGRAM = ROOT / "tests" / "programs" / "exported"

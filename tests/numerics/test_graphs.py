@@ -6,8 +6,8 @@ import pytest
 
 from tests.builders import write
 from tests.numerics.runs import SPREAD
-from workers.graphs import keep_graphs
 from workers.local_spec import LocalFailed, read_spec
+from workers.tools.dump_graphs import keep_graphs
 
 pytestmark = [pytest.mark.mindspore]
 BROKEN = """

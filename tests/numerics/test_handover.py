@@ -10,8 +10,8 @@ from tests.numerics.runs import SPREAD
 from tests.numerics.test_regroup import SPEC, crew, like
 from workers.jobfolder.jobfile import read_spec
 from workers.local import run_local
-from workers.protocol import Layout
-from workers.reports import Result
+from workers.wire.protocol import Layout
+from workers.wire.reports import Result
 
 pytestmark = [pytest.mark.mindspore]
 

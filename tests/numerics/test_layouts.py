@@ -13,7 +13,7 @@ from tests.numerics.test_regroup import SPEC, crew, like
 from workers.jobfolder.jobfile import read_spec
 from workers.local import LocalResult, run_local
 from workers.local_spec import LocalFailed
-from workers.reports import Result
+from workers.wire.reports import Result
 
 pytestmark = [pytest.mark.mindspore]
 SHORT = {"epochs": None, "steps": 10}

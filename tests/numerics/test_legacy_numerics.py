@@ -5,11 +5,11 @@ import json
 import msgspec
 import pytest
 
-from service.control.reason import Reason, kind_of
 from service.settings import ROOT
 from tests.numerics.runs import train
 from workers import local
 from workers.local_spec import work_of
+from workers.messages.reason import Reason, kind_of
 from workers.storage.checkpoint import load_newest
 from workers.storage.folder import open_storage
 

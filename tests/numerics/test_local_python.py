@@ -45,5 +45,7 @@ def test_worker_entry_points_import_in_a_minimal_environment(tmp_path):
     (tmp_path / "requirements.txt").write_text("--no-index\n")
     python = interpreter("requirements.txt", tmp_path, tmp_path)
     subprocess.run(
-        [python, "-c", "import workers.survey, workers.rank.session, workers.script.rank"], cwd=ROOT, check=True
+        [python, "-c", "import workers.profiling.cost_profile, workers.rank.session, workers.script.rank"],
+        cwd=ROOT,
+        check=True,
     )

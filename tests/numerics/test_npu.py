@@ -8,7 +8,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
-from workers.compute.npu import Ascend, cann_version, choose_npu, compiler_fault
+from workers.compute.device.npu import Ascend, cann_version, choose_npu, compiler_fault
 from workers.errors import ProgramError
 from workers.local import run_local
 from workers.local_spec import LocalFailed, read_spec

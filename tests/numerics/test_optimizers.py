@@ -8,10 +8,10 @@ from concurrent.futures import ProcessPoolExecutor
 
 import pytest
 
-from service.control.reason import Reason, kinds_in
 from service.planning.layouts import choices
 from service.settings import ROOT
 from tests.numerics.runs import train
+from workers.messages.reason import Reason, kinds_in
 
 pytestmark = [pytest.mark.mindspore]
 FOLDER = ROOT / "tests" / "programs" / "optimizers"

@@ -12,8 +12,8 @@ from tests.numerics.test_handover import fields
 from tests.numerics.test_regroup import SPEC, crew, like
 from workers.local import LocalRun, run_local
 from workers.numerics.seating import computing
-from workers.protocol import Member
-from workers.reports import Result
+from workers.wire.protocol import Member
+from workers.wire.reports import Result
 
 pytestmark = [pytest.mark.mindspore]
 

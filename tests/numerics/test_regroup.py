@@ -16,13 +16,13 @@ from service.settings import ROOT
 from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.numerics.runs import WRAPPED
-from workers.activity import Activity, read_activity
 from workers.local import LocalRun, run_local
 from workers.local_spec import read_spec
-from workers.protocol import Layout
-from workers.reports import Result
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import Checkpoint, counting, read_lineage
+from workers.wire.activity import Activity, read_activity
+from workers.wire.protocol import Layout
+from workers.wire.reports import Result
 
 pytestmark = [pytest.mark.mindspore]
 TINY = ROOT / "tests" / "programs" / "tiny"

@@ -11,9 +11,9 @@ from mindspore import Parameter, Tensor, nn, ops
 
 from tests.fork_servers import SERVERS
 from tests.numerics.test_regroup import SPEC, TINY, crew, like, undisturbed
-from workers.compute.road import Copied, InPlace, Road, road_between
+from workers.compute.device.transfer import Copied, InPlace, Road, road_between
 from workers.local import LocalRun, run_local
-from workers.reports import Result
+from workers.wire.reports import Result
 
 pytestmark = pytest.mark.mindspore
 

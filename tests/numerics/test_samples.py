@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from workers.compute.building import with_samples
+from workers.compute.loading.building import with_samples
 from workers.data.chance import rule_chance
 from workers.data.feed import Feed
 from workers.errors import ProgramError

@@ -8,8 +8,8 @@ import pytest
 from service.planning.layouts import choices
 from service.settings import ROOT
 from workers.local_spec import checked, read_spec, work_of
-from workers.protocol import encode
-from workers.survey_process import measure
+from workers.profiling.process import measure
+from workers.wire.protocol import encode
 
 pytestmark = [pytest.mark.mindspore]
 

@@ -8,8 +8,8 @@ from typing import NoReturn
 import pytest
 
 from service.settings import ROOT
-from workers.compute import repeating
-from workers.compute.operator_cases import Case
+from workers.compute.checks import determinism as repeating
+from workers.compute.checks.operator_cases import Case
 
 pytestmark = pytest.mark.mindspore
 

@@ -10,8 +10,8 @@ from typing import NamedTuple
 from tests.regroup.membership import Membership, is_closed, is_whole, put
 from tests.regroup.search import Wrong
 from workers.errors import DivergenceError
-from workers.headers import Header
 from workers.rank.regroup import GoOn, LeaveFor, after_step, committed, followed, start_of
+from workers.wire.headers import Header
 
 SEATS = (0, 1, 0, 1)
 """Which half of the network each of the first hosts holds."""

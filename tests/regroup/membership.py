@@ -6,8 +6,8 @@ A world has `ranks`, `plans`, `told` and `notes`. It must not know what a rank d
 from functools import cache
 from typing import Any, TypeVar
 
-from workers.protocol import Member, Plan
 from workers.rank.regroup import ends_at_once
+from workers.wire.protocol import Member, Plan
 
 World = TypeVar("World", bound=Any)
 Membership = tuple[tuple[int, ...], tuple[int, ...]]

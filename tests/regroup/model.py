@@ -23,8 +23,8 @@ from tests.regroup.membership import (
     with_plan,
 )
 from tests.regroup.search import Wrong, run, search
-from workers.headers import Header
 from workers.rank.regroup import GoOn, LeaveFor, after_step, committed, start_of
+from workers.wire.headers import Header
 
 RANKS = 3
 NEWCOMER = 3

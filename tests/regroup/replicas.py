@@ -1,7 +1,8 @@
 """Is regrouping right where no rank holds the whole network? Two replicas of two ranks, and one that may join.
 
 Every distinct state is visited, with deaths at every message. The controller follows the real rules of
-`service.control.replicas`; whom it prefers of equal hosts is left open. `python -m tests.regroup.replicas --deaths 2`
+`service.control.state.replicas`; whom it prefers of equal hosts is left open.
+`python -m tests.regroup.replicas --deaths 2`
 goes further than the tests do.
 """
 
@@ -9,7 +10,7 @@ import sys
 from collections.abc import Iterator
 from itertools import permutations
 
-from service.control.replicas import Bounds, chosen_replicas
+from service.control.state.replicas import Bounds, chosen_replicas
 from tests.regroup.halves import NEWCOMER, World, advance, begin, send
 from tests.regroup.membership import ACTIVE, MAX_PLANS, hear, put, tidy, with_plan
 from tests.regroup.search import Wrong, run, search

@@ -15,13 +15,13 @@ from datetime import timedelta
 from pathlib import Path
 
 from tests.eventually import eventually
-from workers.forks import GROUP_FILE, Fork, Kind
-from workers.frames import read_frame, send_frame
 from workers.host.forking import ForkServers, fork
-from workers.protocol import Cadence, Member, Plan, Restore, Work, decode, encode
-from workers.reports import RankReport, Record
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import files_folder, seal
+from workers.wire.forks import GROUP_FILE, Fork, Kind
+from workers.wire.frames import read_frame, send_frame
+from workers.wire.protocol import Cadence, Member, Plan, Restore, Work, decode, encode
+from workers.wire.reports import RankReport, Record
 
 ROOT = Path(__file__).parents[2]
 SHAPES = ROOT / "tests/programs/scripts/shapes"

@@ -18,7 +18,7 @@ from workers.collectives.memory import Borrowed, Memory
 from workers.collectives.message import FRAME, LENT, MAGIC, READS, Receiving, Sending
 from workers.collectives.port import Arrival, Parcel
 from workers.errors import PeerLost, StepAborted, WireError
-from workers.protocol import Plan
+from workers.wire.protocol import Plan
 
 MIN_LENT_BYTES = 1 << 15
 """Smaller buffers are sent: to read them in the peer's memory would cost more."""

@@ -18,7 +18,7 @@ from workers.collectives.links import Bell, Handshake, Listener, Proven, answeri
 from workers.collectives.memory import NOWHERE, reach
 from workers.errors import PeerLost, StepAborted, WireError
 from workers.numerics.grid import peers_of
-from workers.protocol import Plan
+from workers.wire.protocol import Plan
 
 CONNECT_TIMEOUT_SECONDS = 5.0
 """A peer that has not accepted a connection after this time cannot be reached."""

@@ -14,12 +14,12 @@ from msgspec import Raw
 from workers.collectives.buffers import Packing, settle
 from workers.collectives.port import Arrival, Group, Parcel
 from workers.collectives.tree import CHUNK, Totals, TreeReduce, add_up, totals_of
-from workers.headers import Header
 from workers.numerics.flat_buffer import FlatLayout, Floats, Section, slices
 from workers.numerics.grid import distances, grid_of
 from workers.numerics.reduction import Subtree, cover
 from workers.numerics.seating import Place
-from workers.protocol import decode, encode
+from workers.wire.headers import Header
+from workers.wire.protocol import decode, encode
 
 Buffers = Mapping[int, Sequence[memoryview]]
 """Those to send to each peer, or to receive into from each."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from workers.collectives.memory import PLACE, Memory
 from workers.errors import WireError
-from workers.protocol import Plan
+from workers.wire.protocol import Plan
 
 NONCE_BYTES = 16
 DIGEST_BYTES = 32

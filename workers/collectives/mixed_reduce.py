@@ -14,12 +14,12 @@ from workers.collectives.buffers import Packing, settle
 from workers.collectives.grid_reduce import Lent
 from workers.collectives.port import Arrival, Group, Parcel
 from workers.collectives.tree import Totals, TreeReduce, add_up, totals_of
-from workers.headers import Header
 from workers.numerics.flat_buffer import FlatLayout, Floats, Slot, average
 from workers.numerics.reduction import Subtree, cover
 from workers.numerics.seating import copies_of
 from workers.numerics.ways import ways_of
-from workers.protocol import Plan, decode, encode
+from workers.wire.headers import Header
+from workers.wire.protocol import Plan, decode, encode
 
 
 class MixedReduce:

@@ -13,11 +13,11 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.activity import Activity, ActivityPage
 from workers.collectives.buffers import raw, settle
 from workers.collectives.port import Group, Parcel
 from workers.numerics.flat_buffer import Floats, aligned_bytes, aligned_zeros
-from workers.protocol import decode, encode
+from workers.wire.activity import Activity, ActivityPage
+from workers.wire.protocol import decode, encode
 
 Array = NDArray[Any]
 

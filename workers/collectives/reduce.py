@@ -7,11 +7,11 @@ from workers.collectives.grid_reduce import GridReduce, Lent
 from workers.collectives.mixed_reduce import MixedReduce
 from workers.collectives.port import Group
 from workers.collectives.tree import Totals, TreeReduce
-from workers.headers import Header
 from workers.numerics.flat_buffer import FlatLayout, Floats
 from workers.numerics.reduction import Subtree
 from workers.numerics.seating import Place
-from workers.protocol import Plan
+from workers.wire.headers import Header
+from workers.wire.protocol import Plan
 
 
 class Reduce(Protocol):

@@ -1,6 +1,6 @@
 """How do the ranks of one replica add what the parts of a cell give, in the middle of a compiled graph?
 
-`Row.add` is called by MindSpore (workers/compute/sums.py). An exception there would leave the process unable to run
+`Row.add` is called by MindSpore. An exception there would leave the process unable to run
 any graph again. So a lost peer is only noted, the rest of the graph computes with zeros, and `raise_trouble` does so
 afterwards: the step is dropped then, as any other. It must not know cells.
 """
@@ -16,12 +16,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.activity import Activity, ActivityPage
 from workers.collectives.port import Group, Parcel
 from workers.errors import WireError
 from workers.numerics.flat_buffer import LINE, Floats, aligned_zeros
 from workers.numerics.reduction import Subtree, combine, cover
 from workers.numerics.sampling import deal, deal_by
+from workers.wire.activity import Activity, ActivityPage
 
 Array = NDArray[Any]
 

@@ -13,9 +13,9 @@ from workers.collectives.exchange import HostGroup
 from workers.collectives.forming import form
 from workers.collectives.links import Listener
 from workers.collectives.port import Parcel
-from workers.costs import Link
 from workers.errors import PeerLost
-from workers.protocol import Layout, Plan
+from workers.wire.costs import Link
+from workers.wire.protocol import Layout, Plan
 
 FORM_LIMIT = timedelta(seconds=30)
 """The other one was told at the same time."""

@@ -13,11 +13,11 @@ import numpy as np
 
 from workers.collectives.buffers import Packing, settle
 from workers.collectives.port import Arrival, Group, Parcel
-from workers.headers import Header
 from workers.numerics.flat_buffer import FlatLayout, Floats, Kind, average, merged, slices
 from workers.numerics.metrics import in_order
 from workers.numerics.reduction import Subtree, combine_below, cover, tree_sum
-from workers.protocol import decode, encode
+from workers.wire.headers import Header
+from workers.wire.protocol import decode, encode
 
 CHUNK = 1 << 16
 """So many floats are added at a time, so that partial sums stay in the second-level cache."""

@@ -7,7 +7,7 @@ anything.
 from collections.abc import Mapping
 from pathlib import Path
 
-from workers.forks import JOB_PYTHONPATH
+from workers.wire.forks import JOB_PYTHONPATH
 
 MARK = "MUSTER_HOST"
 """The variable by which all processes of one host are found."""

@@ -21,9 +21,9 @@ from datetime import timedelta
 from pathlib import Path
 
 from workers.errors import ForkFailed
-from workers.forks import GROUP_FILE, PROGRAM, ROOM, SOCKET, Fork, Kind
 from workers.host.environment import LATE
-from workers.protocol import encode
+from workers.wire.forks import GROUP_FILE, PROGRAM, ROOM, SOCKET, Fork, Kind
+from workers.wire.protocol import encode
 
 LOCK, LOG = "lock", "log"
 """Files in a fork server's folder: who holds the first may start it."""

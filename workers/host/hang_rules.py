@@ -6,8 +6,8 @@ waits for its peers is not at fault: it is evidence against them. It must neithe
 
 from dataclasses import dataclass
 
-from workers.activity import Activity
-from workers.reports import Stuck
+from workers.wire.activity import Activity
+from workers.wire.reports import Stuck
 
 STOPPED_SECONDS = 1.0
 """A process must be stopped by a signal for this long: a shell may stop one for a moment."""

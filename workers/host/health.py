@@ -15,8 +15,8 @@ from typing import Any
 import numpy as np
 
 from workers.errors import StorageError
-from workers.reports import Health
 from workers.storage.folder import Storage
+from workers.wire.reports import Health
 
 Array = np.ndarray[Any, Any]
 MATRIX_ROWS = 128

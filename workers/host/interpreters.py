@@ -13,9 +13,9 @@ from workers.host.environment import environment
 from workers.host.packages.cache import ensure_environment
 from workers.host.packages.errors import UnfitPython
 from workers.host.packages.installer import NEEDED, NUMPY
-from workers.protocol import Work
 from workers.storage.folder import open_storage
 from workers.storage.lineage import folder
+from workers.wire.protocol import Work
 
 MIN_PYTHON = 3, 11
 PROBE = (

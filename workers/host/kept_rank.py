@@ -14,14 +14,14 @@ from collections.abc import Callable
 
 import msgspec
 
-from workers.activity import read_activity
-from workers.frames import read_frame, unpack
 from workers.host.hang_evidence import IN_STEPS, HangWatcher
 from workers.host.outbox import Outbox
 from workers.host.process import RankProcess
 from workers.host.usage import Meter
-from workers.protocol import Work
-from workers.reports import Exit, RankReport, Record, Stuck, Usage
+from workers.wire.activity import read_activity
+from workers.wire.frames import read_frame, unpack
+from workers.wire.protocol import Work
+from workers.wire.reports import Exit, RankReport, Record, Stuck, Usage
 
 RANK_POLL_SECONDS = 0.5
 """How often the host looks at the rank process and its output."""

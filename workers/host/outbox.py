@@ -8,7 +8,7 @@ import threading
 from collections import deque
 from itertools import islice
 
-from workers.reports import Batch, Record
+from workers.wire.reports import Batch, Record
 
 MAX_BATCH_RECORDS, MAX_BATCH_CHARACTERS = 5000, 2_000_000
 """The limits of a batch: with any text in its records it must fit into a frame."""

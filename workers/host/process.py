@@ -17,11 +17,11 @@ from pathlib import Path
 
 import psutil
 
-from workers.forks import GROUP_FILE, Fork
 from workers.host.environment import LATE, MARK
 from workers.host.forking import Forked, ForkServers, fork
 from workers.host.output import Output
-from workers.reports import Exit
+from workers.wire.forks import GROUP_FILE, Fork
+from workers.wire.reports import Exit
 
 NEWCOMER_NICENESS = 10
 """The niceness of a joining rank while it starts."""

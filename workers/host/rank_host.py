@@ -16,8 +16,6 @@ from pathlib import Path
 import msgspec
 
 from workers.errors import ForkFailed, ProgramError, UnfitNode, WorkerError
-from workers.forks import PROGRAM, SCRIPT, VISIBLE
-from workers.frames import send_frame
 from workers.host.devices import wait_free
 from workers.host.environment import environment
 from workers.host.fault_injection import strike
@@ -30,7 +28,11 @@ from workers.host.packages.errors import UnfitPython
 from workers.host.process import RankProcess, folder_of, mark_of, spawn, sweep
 from workers.host.surveying import Surveying
 from workers.jobfolder.bundle import unpack
-from workers.protocol import (
+from workers.storage.folder import open_storage
+from workers.storage.lineage import files_folder
+from workers.wire.forks import PROGRAM, SCRIPT, VISIBLE
+from workers.wire.frames import send_frame
+from workers.wire.protocol import (
     Measure,
     Plan,
     Prepare,
@@ -41,9 +43,7 @@ from workers.protocol import (
     decode_command,
     encode,
 )
-from workers.reports import Failure, HostReport, RankReport, Refused, Standby
-from workers.storage.folder import open_storage
-from workers.storage.lineage import files_folder
+from workers.wire.reports import Failure, HostReport, RankReport, Refused, Standby
 
 
 def clear(mark: str, folder: Path) -> bool:

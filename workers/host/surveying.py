@@ -1,6 +1,6 @@
 """What do the cells of a host's program take, and how fast is the way to another node? Measured while the rank trains.
 
-The cells are measured by another process (workers/survey.py). What is found stays in the
+The cells are measured by another process (workers/profiling/cost_profile.py). What is found stays in the
 job's storage, so that a job measures once. This file must not load MindSpore, or choose a layout.
 """
 
@@ -12,12 +12,12 @@ import msgspec
 
 from workers.collectives.links import Listener, listen
 from workers.collectives.timing import time_link
-from workers.costs import Survey
 from workers.errors import WorkerError
-from workers.protocol import Measure, Plan, Work, encode
+from workers.profiling.process import measure
 from workers.storage.folder import open_storage
 from workers.storage.lineage import survey_key
-from workers.survey_process import measure
+from workers.wire.costs import Survey
+from workers.wire.protocol import Measure, Plan, Work, encode
 
 Here = tuple[Work, Mapping[str, str], str]
 """The work with its code on this node, and the environment and Python of a process that does it."""

@@ -7,7 +7,7 @@ import time
 
 import psutil
 
-from workers.reports import Usage
+from workers.wire.reports import Usage
 
 MEASURE_SECONDS = 5.0
 """How often to measure: reading the memory of a large process takes milliseconds."""

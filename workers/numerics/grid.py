@@ -10,7 +10,7 @@ from math import isqrt
 
 from workers.numerics.sampling import deal
 from workers.numerics.seating import place_of
-from workers.protocol import Plan
+from workers.wire.protocol import Plan
 
 MAX_MESH = 32
 """Up to so many ranks are connected each with each. More of them form a grid, in which a sum takes more turns."""

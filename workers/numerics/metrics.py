@@ -7,9 +7,9 @@ send them.
 import math
 
 from workers.errors import LossNotFinite, PeerLost
-from workers.headers import Header, ShardRecord
 from workers.numerics.reduction import tree_sum
-from workers.protocol import Plan
+from workers.wire.headers import Header, ShardRecord
+from workers.wire.protocol import Plan
 
 
 def in_order(headers: tuple[Header, ...]) -> tuple[ShardRecord, ...]:

@@ -6,7 +6,7 @@ piece is.
 
 from dataclasses import dataclass
 
-from workers.protocol import Layout, Plan
+from workers.wire.protocol import Layout, Plan
 
 
 @dataclass(frozen=True, slots=True)

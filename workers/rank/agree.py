@@ -14,14 +14,14 @@ from workers.collectives.buffers import raw, settle
 from workers.collectives.port import Group, Parcel
 from workers.collectives.reduce import Reduce
 from workers.errors import DivergenceError
-from workers.headers import Header
 from workers.numerics.flat_buffer import slices
 from workers.numerics.grid import peers_of
 from workers.numerics.seating import place_of
 from workers.numerics.state import Array, State
-from workers.protocol import Plan, decode, encode
 from workers.rank.regroup import copies, start_of
-from workers.reports import Record
+from workers.wire.headers import Header
+from workers.wire.protocol import Plan, decode, encode
+from workers.wire.reports import Record
 
 
 class StateExtras(msgspec.Struct, frozen=True, array_like=True):

@@ -7,17 +7,17 @@ from dataclasses import asdict
 
 import msgspec
 
-from workers.activity import Activity, ActivityPage
 from workers.collectives.port import Group
 from workers.numerics.sampling import Sampling
 from workers.numerics.seating import place_of
 from workers.numerics.state import State
-from workers.protocol import Plan, Work
 from workers.rank.host_channel import HostChannel
 from workers.rank.saving import Saving
 from workers.storage.checkpoint import Save, Saver
 from workers.storage.folder import Storage
 from workers.weights.index import Origins
+from workers.wire.activity import Activity, ActivityPage
+from workers.wire.protocol import Plan, Work
 
 
 class Checkpointing:

@@ -20,8 +20,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
-from workers.forks import GROUP_FILE, ROOM, SOCKET, VISIBLE, Fork, Kind
-from workers.protocol import decode
+from workers.wire.forks import GROUP_FILE, ROOM, SOCKET, VISIBLE, Fork, Kind
+from workers.wire.protocol import decode
 
 PR_SET_PTRACER = 0x59616D61
 LOOK_SECONDS = 5.0

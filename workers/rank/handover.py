@@ -15,8 +15,8 @@ from workers.collectives.buffers import raw, settle
 from workers.collectives.port import Group, Parcel
 from workers.errors import DivergenceError
 from workers.numerics.state import Array, State
-from workers.protocol import Plan, decode, encode
 from workers.rank.agree import StateExtras
+from workers.wire.protocol import Plan, decode, encode
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True):

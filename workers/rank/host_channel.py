@@ -14,8 +14,8 @@ from typing import Any
 import msgspec
 
 from workers.errors import WireError
-from workers.frames import read_frame, send_frame
-from workers.protocol import (
+from workers.wire.frames import read_frame, send_frame
+from workers.wire.protocol import (
     Command,
     Measure,
     Plan,
@@ -27,7 +27,7 @@ from workers.protocol import (
     decode_command,
     encode,
 )
-from workers.reports import RankReport, Record
+from workers.wire.reports import RankReport, Record
 
 MAX_RECORDS_PER_FRAME = 5000
 """More records than this go in several frames: there may be many after the host was stopped for long."""

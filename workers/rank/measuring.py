@@ -8,12 +8,12 @@ import msgspec
 
 from workers.collectives.links import Listener
 from workers.collectives.timing import pair_of, time_link
-from workers.protocol import Work
+from workers.profiling.cost_profile import survey
 from workers.rank.host_channel import HostChannel
-from workers.reports import Result
 from workers.storage.folder import open_storage
 from workers.storage.lineage import put_result, survey_key
-from workers.survey import survey
+from workers.wire.protocol import Work
+from workers.wire.reports import Result
 
 
 def measure(work: Work, channel: HostChannel, listener: Listener) -> None:

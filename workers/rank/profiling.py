@@ -11,18 +11,18 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from workers.activity import Activity, ActivityPage
-from workers.compute.operators import Operators
+from workers.compute.device.profiler import Operators
 from workers.errors import StorageError
-from workers.headers import Header
-from workers.protocol import Plan, Work
 from workers.rank.host_channel import HostChannel
 from workers.rank.trace import Made, Mark, clock_events, operator_events
 from workers.storage.folder import Storage
 from workers.storage.profiles import MINDSPORE, MUSTER, put_part
+from workers.wire.activity import Activity, ActivityPage
+from workers.wire.headers import Header
+from workers.wire.protocol import Plan, Work
 
 if TYPE_CHECKING:
-    from workers.compute.step import Clock
+    from workers.compute.engine.step import Clock
 
 MAX_EVENTS = 200_000
 """A whole profile has at most so many runs of operators, and as many parts of steps: browsers draw no more. Each rank

@@ -19,14 +19,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from workers.activity import ActivityPage
 from workers.error_text import summarize
 from workers.errors import PeerLost, ProgramError, StepAborted, StorageError, WorkerError
-from workers.protocol import Plan, Work
 from workers.rank.host_channel import HostChannel
 from workers.rank.notice import on_notice
-from workers.reports import Failure, Lost
 from workers.storage.folder import open_storage
+from workers.wire.activity import ActivityPage
+from workers.wire.protocol import Plan, Work
+from workers.wire.reports import Failure, Lost
 
 if TYPE_CHECKING:
     from workers.collectives.links import Listener

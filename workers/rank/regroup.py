@@ -8,9 +8,9 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from workers.errors import DivergenceError
-from workers.headers import Header
-from workers.protocol import Plan
-from workers.reports import Result
+from workers.wire.headers import Header
+from workers.wire.protocol import Plan
+from workers.wire.reports import Result
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,13 +6,13 @@ over. It must not decide when a step is over.
 
 from collections.abc import Iterable
 
-from workers.headers import Header
 from workers.numerics.sampling import Sampling
 from workers.rank.host_channel import HostChannel
 from workers.rank.regroup import committed
 from workers.rank.saving import Saving
 from workers.rank.step_times import StepTimes
-from workers.reports import Record
+from workers.wire.headers import Header
+from workers.wire.reports import Record
 
 MAX_TELLERS = 16
 """At most so many members report the metrics of a step, which all have: one would do, if it were sure to live."""

@@ -12,11 +12,11 @@ from workers.errors import DivergenceError, StorageError
 from workers.numerics.optimizer_state import migrate_optimizer_state
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
-from workers.protocol import Plan
-from workers.reports import Restored
 from workers.storage.checkpoint import Loaded, load_newest
 from workers.storage.folder import Storage
 from workers.weights.index import Origins
+from workers.wire.protocol import Plan
+from workers.wire.reports import Restored
 
 MACHINE = "mindspore", "numpy", "device", "instructions", "cores", "cann"
 """The parts of a numeric class that no user chooses with the program."""

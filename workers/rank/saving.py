@@ -9,11 +9,11 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from workers.activity import Activity, ActivityPage
 from workers.numerics.state import Array
-from workers.protocol import Cadence, Plan
-from workers.reports import Record
 from workers.storage.checkpoint import Save, Saver
+from workers.wire.activity import Activity, ActivityPage
+from workers.wire.protocol import Cadence, Plan
+from workers.wire.reports import Record
 
 Look = Callable[[], None]
 """Called again and again while a rank waits; it raises when the wait must end, as when a peer is lost."""

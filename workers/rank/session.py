@@ -15,48 +15,48 @@ from pathlib import Path
 
 import msgspec
 
-from workers.activity import Activity, ActivityPage
 from workers.collectives.forming import form
 from workers.collectives.links import Bell, Listener
 from workers.collectives.port import Group
 from workers.collectives.row import Row
-from workers.compute.advice import Given, of_build, of_graph
-from workers.compute.building import build, refuse_free_gradients
-from workers.compute.model import Model
+from workers.compute.cells.precision import with_borders
+from workers.compute.checks.loss_check import rehearse
+from workers.compute.checks.probe import numeric_class, probe
+from workers.compute.device.runtime import choose_device, settle
+from workers.compute.device.thread_pools import describe_thread_limit
+from workers.compute.engine.model import Model
+from workers.compute.engine.side_effects import describe_python_state, read_numeric_attributes
+from workers.compute.engine.step import Step
+from workers.compute.loading.building import build, refuse_free_gradients
+from workers.compute.loading.error_hints import Given, of_build, of_graph
+from workers.compute.loading.recomputing import recompute
+from workers.compute.loading.rewriting import slice_marked
+from workers.compute.optimizers.factory import compare_schedule
+from workers.compute.optimizers.lr_checks import compare_rate
 from workers.compute.optimizers.search import OptimizerSearch
 from workers.compute.optimizers.sharding import Placement
 from workers.compute.optimizers.unsharded import UnshardedNetwork
-from workers.compute.optimizing import compare_schedule
-from workers.compute.origins import find_origins, record_loss_names
-from workers.compute.precision import with_borders
-from workers.compute.probe import numeric_class, probe
-from workers.compute.rates import compare_rate
-from workers.compute.recomputing import recompute
-from workers.compute.rehearsal import rehearse
-from workers.compute.rewriting import slice_marked
-from workers.compute.runtime import choose_device, settle
-from workers.compute.side_effects import describe_python_state, read_numeric_attributes
-from workers.compute.staged_step import StagedStep
-from workers.compute.staging import build_stages
-from workers.compute.step import Step
-from workers.compute.sums import drop_remote_partitions
-from workers.compute.threads.pinning import describe_thread_limit
+from workers.compute.pipeline_parallel.build import build_stages
+from workers.compute.pipeline_parallel.step import StagedStep
+from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
+from workers.compute.tensor_parallel.sums import drop_remote_partitions
 from workers.data.feed import Feed
 from workers.errors import ProgramError, StepAborted, WorkerError
-from workers.misspelling import notes_of
+from workers.jobfolder.misspelling import notes_of
 from workers.numerics.flat_buffer import Floats, aligned_zeros
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import State
 from workers.program import Context
-from workers.protocol import Plan, Work
 from workers.rank.handover import gives, joint
 from workers.rank.host_channel import HostChannel
 from workers.rank.regroup import Finished, Left, Stopped, ends_at_once
 from workers.rank.trainer import Trainer
-from workers.reports import Result
 from workers.storage.folder import Storage
 from workers.storage.lineage import put_result
 from workers.weights.index import Origins
+from workers.wire.activity import Activity, ActivityPage
+from workers.wire.protocol import Plan, Work
+from workers.wire.reports import Result
 
 FORM_LIMIT = timedelta(minutes=30)
 """Long, as a newcomer waits until the others have ended their step. A newer plan ends the wait."""

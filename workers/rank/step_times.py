@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from workers.collectives.port import Group
 from workers.collectives.reduce import Reduce
-from workers.compute.step import Clock
+from workers.compute.engine.step import Clock
 
 STEPS_OF_MEDIAN = 32
 MIN_STEPS_MEASURED = 4

@@ -10,18 +10,15 @@ from collections.abc import Callable
 
 import msgspec
 
-from workers.activity import Activity, ActivityPage
 from workers.collectives.grid_reduce import Lent
 from workers.collectives.port import Group
 from workers.collectives.reduce import Reduce, reducing
 from workers.collectives.tree import TreeReduce
-from workers.compute.evaluation import evaluate
-from workers.compute.step import Step
-from workers.headers import Header, ShardRecord
+from workers.compute.engine.evaluation import evaluate
+from workers.compute.engine.step import Step
 from workers.numerics.metrics import in_order, means, refuse_not_finite, refuse_weightless
 from workers.numerics.seating import Place, place_of
 from workers.numerics.state import State
-from workers.protocol import Plan, Work
 from workers.rank.agree import StateExtras, agree
 from workers.rank.checkpointing import Checkpointing
 from workers.rank.deduplication import announce_keys, find_duplicates
@@ -34,9 +31,12 @@ from workers.rank.restoring import notes_of_class, refuse_other_start, restore
 from workers.rank.step_times import StepWatch
 from workers.rank.whole_steps import WholeSteps
 from workers.rank.whole_weights import weights_sha256
-from workers.reports import Record, Restored, Result
 from workers.storage.folder import Storage
 from workers.storage.lineage import number_of
+from workers.wire.activity import Activity, ActivityPage
+from workers.wire.headers import Header, ShardRecord
+from workers.wire.protocol import Plan, Work
+from workers.wire.reports import Record, Restored, Result
 
 
 class Trainer:

@@ -8,9 +8,9 @@ they still have. It must not know what a generation is.
 import msgspec
 
 from workers.collectives.reduce import Reduce
-from workers.compute.step import Step
-from workers.headers import Header, ShardRecord
+from workers.compute.engine.step import Step
 from workers.rank.regroup import followed
+from workers.wire.headers import Header, ShardRecord
 
 
 class WholeSteps:

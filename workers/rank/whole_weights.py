@@ -12,9 +12,9 @@ import numpy as np
 from workers.collectives.buffers import raw, settle
 from workers.collectives.port import Group, Parcel
 from workers.collectives.reduce import Reduce
-from workers.headers import Header
 from workers.numerics.state import Array, State, sha256_in_order
-from workers.protocol import decode, encode
+from workers.wire.headers import Header
+from workers.wire.protocol import decode, encode
 
 Named = tuple[str, str, tuple[int, ...]]
 """A weight's name, type and shape."""

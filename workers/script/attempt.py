@@ -9,13 +9,13 @@ from statistics import median
 
 import msgspec
 
-from workers.activity import ActivityPage
-from workers.protocol import Plan, Work
 from workers.rank.host_channel import HostChannel
 from workers.rank.saving import MAX_CARRIED_RECORDS
-from workers.reports import Record, Restored
 from workers.storage.checkpoint import Loaded
 from workers.storage.folder import Storage
+from workers.wire.activity import ActivityPage
+from workers.wire.protocol import Plan, Work
+from workers.wire.reports import Record, Restored
 
 MAX_TIMES = 20
 """The median of so many steps is told."""

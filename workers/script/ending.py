@@ -9,10 +9,10 @@ import time
 
 import msgspec
 
-from workers.reports import Result
 from workers.script.attempt import Attempt
 from workers.script.snapshots import resume_folder
 from workers.storage.lineage import folder, put_result, result_key
+from workers.wire.reports import Result
 
 POLL_SECONDS = 0.1
 

@@ -16,14 +16,11 @@ from typing import NoReturn
 
 import numpy as np
 
-from workers.activity import ActivityPage
-from workers.compute.script_cells import Cells, gather, joined, meet
-from workers.compute.script_model import watch
+from workers.compute.script.cells import Cells, gather, joined, meet
+from workers.compute.script.model import watch
 from workers.errors import ProgramError, StorageError, WorkerError
-from workers.protocol import Plan, Work
 from workers.rank import rank_main
 from workers.rank.host_channel import HostChannel
-from workers.reports import Failure
 from workers.script import told
 from workers.script.attempt import Attempt
 from workers.script.ending import end_together
@@ -35,6 +32,9 @@ from workers.script.training import Stopped, Training
 from workers.snapshot.files import FileTracker
 from workers.storage.checkpoint import load_newest
 from workers.storage.folder import open_storage
+from workers.wire.activity import ActivityPage
+from workers.wire.protocol import Plan, Work
+from workers.wire.reports import Failure
 
 
 def main(channel_number: int) -> int:

@@ -30,7 +30,7 @@ GLOBAL_STEP = "global_step"
 
 
 class Cells(Protocol):
-    """The cells that a script trains; see workers/compute/script_cells.py."""
+    """The cells that a script trains; see workers/compute/script/cells.py."""
 
     def add(self, *cells: Any, are_networks: bool = False) -> None:
         """Register cells, the main network first."""

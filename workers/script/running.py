@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType, TracebackType
 
-from workers.compute.user_modules import ROOT, apply_python_path, step_aside
-from workers.protocol import Plan
+from workers.compute.loading.user_modules import ROOT, apply_python_path, step_aside
+from workers.wire.protocol import Plan
 
 TOPOLOGY_SECONDS = 600
 """How long MindSpore waits until all ranks have come; the default of msrun."""

@@ -10,7 +10,6 @@ from typing import Any
 
 import msgspec
 
-from workers.activity import Activity
 from workers.numerics.epochs import Place
 from workers.numerics.state import Array, sha256_of
 from workers.rank.saving import WishedSave
@@ -23,6 +22,7 @@ from workers.snapshot.calls import Call, Resumption
 from workers.snapshot.files import FileTracker
 from workers.storage.checkpoint import Save, Saver, assign
 from workers.storage.lineage import Checkpoint, read_lineage
+from workers.wire.activity import Activity
 
 POLL_SECONDS = 0.05
 MAX_COMPLETED_GIB = 16

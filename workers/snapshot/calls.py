@@ -11,7 +11,7 @@ Restore = Callable[[Collection[str]], None]
 
 
 class PythonState(Protocol):
-    """The Python objects that a call can change; see workers/compute/script_state.py."""
+    """The Python objects that a call can change; see workers/compute/script/state.py."""
 
     inputs: str
     is_seekable: bool

@@ -72,7 +72,7 @@ def files_folder(job: str) -> str:
 
 
 def survey_key(job: str) -> str:
-    """Return the key of what the program's cells take (workers/costs.py)."""
+    """Return the key of what the program's cells take (workers/wire/costs.py)."""
     return f"{folder(job)}/survey.json"
 
 

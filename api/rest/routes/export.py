@@ -180,7 +180,7 @@ def _converted(data: bytes) -> bytes:
     with tempfile.TemporaryDirectory(prefix="muster-export-") as folder:
         source, target = Path(folder, "weights.safetensors"), Path(folder, "weights.ckpt")
         source.write_bytes(data)
-        command = [sys.executable, "-m", "workers.export", str(source), str(target)]
+        command = [sys.executable, "-m", "workers.tools.convert_ckpt", str(source), str(target)]
         ended = subprocess.run(command, capture_output=True, text=True, timeout=CONVERT_LIMIT, check=False)
         if ended.returncode != 0:
             raise Problem(503, f"the weights could not be written for MindSpore: {ended.stderr.strip()[-500:]}")

@@ -11,7 +11,7 @@ from api.rest.backend import Back
 from api.rest.problems import PROBLEMS
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import Rows, finite
-from service.control.meant import MAX_NUMBER
+from service.control.spec.coercion import MAX_NUMBER
 from service.planning.advice import advice as advise
 from service.store.logs import Wanted
 from service.store.metrics import Series

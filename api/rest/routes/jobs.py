@@ -19,11 +19,11 @@ from api.rest.mistakes import in_words, mistake
 from api.rest.problems import PROBLEMS, Problem, field_errors, unacceptable
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import JobList, JobView, Scale, Status, finite
-from service.control.phases import Phase
-from service.control.reason import SENTENCES
-from service.control.spec import JobSpec
-from service.control.spec_parts import Layout
+from service.control.spec.model import JobSpec
+from service.control.spec.sections import Layout
+from service.control.state.phases import Phase
 from service.store.listing import Listing, Sort
+from workers.messages.reason import SENTENCES
 
 BEAT = timedelta(seconds=6)
 JOB_POLL_SECONDS = 0.05

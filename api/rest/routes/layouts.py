@@ -14,12 +14,12 @@ from api.rest.mistakes import mistake
 from api.rest.problems import PROBLEMS, Problem, unacceptable
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import Rows
-from service.control import meant
-from service.control.room import room_of
-from service.control.spec_parts import Resources
+from service.control.scheduling.placement import room_of
+from service.control.spec import coercion as meant
+from service.control.spec.sections import Resources
 from service.planning.layouts import choices, listed
-from workers.costs import Survey
 from workers.storage.lineage import survey_key
+from workers.wire.costs import Survey
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
 MAX_RANKS = 1024

@@ -20,7 +20,7 @@ from api.rest.backend import Back, Backend
 from api.rest.problems import PROBLEMS, answers
 from api.rest.request_limits import known_parameters
 from api.rest.routes.jobs import view
-from service.control.phases import Phase
+from service.control.state.phases import Phase
 from service.store.logs import Wanted
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)

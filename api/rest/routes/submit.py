@@ -16,10 +16,10 @@ from api.rest.draft import Draft
 from api.rest.problems import PROBLEMS, Problem, unacceptable
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import Bundle, Submitted, Written
-from service.control.meant import LEAST_MEMORY, doubts
-from service.control.room import room_for
-from service.control.spec import DIGEST, JobSpec
-from service.control.storable import refuse_unstorable
+from service.control.scheduling.placement import room_for
+from service.control.spec.coercion import LEAST_MEMORY, doubts
+from service.control.spec.model import DIGEST, JobSpec
+from service.control.spec.storable import refuse_unstorable
 from service.errors import StoreAway
 from workers.jobfolder import bundle
 from workers.jobfolder.jobfile import fields_of

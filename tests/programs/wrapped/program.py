@@ -44,7 +44,7 @@ def train_something_else():
 def abort_at(points):
     """Make the rank drop each of the (phase, step) points once, as an abort at that point does."""
     from workers.errors import StepAborted
-    from workers.activity import ActivityPage
+    from workers.wire.activity import ActivityPage
 
     left = [tuple(point) for point in points]
     enter = ActivityPage.enter
@@ -75,22 +75,22 @@ def stick(rank, step):
 
 def shift_dropout():
     """Draw every dropout key from another seed."""
-    import workers.compute.model
+    import workers.compute.engine.model
 
-    keys = workers.compute.model.keys
+    keys = workers.compute.engine.model.keys
 
     def other_keys(seed, step, shard, layers):
         return keys(seed + 1, step, shard, layers)
 
-    workers.compute.model.keys = other_keys
+    workers.compute.engine.model.keys = other_keys
 
 
 def share_no_weights(step):
     """Make the rank drop a step after it has updated its share of the weights, before it has the others'."""
-    import workers.compute.step
+    import workers.compute.engine.step
     from workers.errors import StepAborted
 
-    share, calls = workers.compute.step.share_updates, []
+    share, calls = workers.compute.engine.step.share_updates, []
 
     def share_or_abort(*given):
         calls.append(1)
@@ -98,21 +98,21 @@ def share_no_weights(step):
             raise StepAborted("told to stop before the weights are shared")
         share(*given)
 
-    workers.compute.step.share_updates = share_or_abort
+    workers.compute.engine.step.share_updates = share_or_abort
 
 
 def start_scale(scale):
     """Multiply the first loss by another number."""
-    import workers.compute.scaling
+    import workers.compute.cells.loss_scale
 
-    workers.compute.scaling.FIRST = scale
+    workers.compute.cells.loss_scale.FIRST = scale
 
 
 def chain():
     """Add each shard's gradients to the sum of those before, not along the tree."""
-    import workers.compute.shard_sums
+    import workers.compute.engine.accumulation
 
-    workers.compute.shard_sums.merges_after = lambda node, shard: int(shard > node[0])
+    workers.compute.engine.accumulation.merges_after = lambda node, shard: int(shard > node[0])
 
 
 def build(ctx):

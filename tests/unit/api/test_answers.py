@@ -11,20 +11,20 @@ import pytest
 from api import answers, job_rows
 from api.client import Client
 from api.rest.schemas import DrillView, JobView
-from service.control.allocate import Offer
 from service.control.decide import decide
-from service.control.draft import Decision
-from service.control.drill import FAULTS, Strike
-from service.control.observation import Node, Seen
-from service.control.phases import GenerationState, Phase
+from service.control.health.drill import FAULTS, Strike
+from service.control.lifecycle.draft import Decision
+from service.control.scheduling.allocate import Offer
+from service.control.state.observation import Node, Seen
+from service.control.state.phases import GenerationState, Phase
 from service.store import bulk_tables, tables
 from service.store.drills import DrillStore
 from service.store.jobs import RankRow
 from tests.builders import NOW, at, failed, host, live
 from tests.fakes.world import SURVEY
 from tests.unit.api.bench import SPEC, Bench
-from workers.reports import Record, Result
 from workers.storage.lineage import survey_key
+from workers.wire.reports import Record, Result
 
 RECORDS = [
     Record("metric", 1, 1, "loss", 0.5), Record("epoch", 1, 1, "a digest", 0.0), Record("checkpoint", 1, 1, "", 1.0),

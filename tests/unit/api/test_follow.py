@@ -14,8 +14,8 @@ from api.cli.follow import fitting, follow, follow_drill, numbers
 from api.cli.render import job_text, lasts
 from api.client import Client, MusterError, NotReachable
 from api.rest.routes.drills import holds, same_weights
-from service.control.drill import StrikeOutcome
-from service.control.phases import Phase
+from service.control.health.drill import StrikeOutcome
+from service.control.state.phases import Phase
 from tests.builders import NOW
 from tests.unit.api.bench import Bench
 from tests.unit.api.still import JOB, client_of_a_still_job

@@ -9,10 +9,10 @@ from api.cli.follow import follow_drill
 from api.cli.render import job_text
 from api.client import Client
 from service.control.decide import Decision
-from service.control.job import Event
-from service.control.reason import Reason
+from service.control.state.job import Event
 from tests.builders import at, live
 from tests.unit.api.test_profiles import running
+from workers.messages.reason import Reason
 
 
 def update(bench, job, generation=None, events=(), **changes):

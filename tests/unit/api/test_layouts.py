@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
-from service.control.observation import Node
+from service.control.state.observation import Node
 from tests.fakes.world import SURVEY
 from tests.unit.api.bench import Bench
-from workers.costs import Link
 from workers.storage.lineage import survey_key
+from workers.wire.costs import Link
 
 
 def test_layouts_are_listed_once_the_program_is_measured(bench: Bench) -> None:

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from service.control.phases import Phase
+from service.control.state.phases import Phase
 from service.store.queries import Queries
 from tests.builders import at
 from tests.unit.api.bench import Bench, Json
-from workers.reports import Record
+from workers.wire.reports import Record
 
 
 @pytest.fixture
@@ -95,7 +95,7 @@ def test_a_job_that_no_node_could_take_is_taken_with_a_warning(bench: Bench) -> 
 
 
 def node(name: str, cpus: float) -> Any:
-    from service.control.observation import Node
+    from service.control.state.observation import Node
 
     return Node(name, name, {"CPU": cpus})
 
@@ -200,7 +200,7 @@ def test_an_archive_is_sent_whole_and_none_is_kept(
 def ended(before: Any, phase: Phase) -> Any:
     from dataclasses import replace
 
-    from service.control.draft import Decision
+    from service.control.lifecycle.draft import Decision
 
     return Decision(replace(before.snapshot.job, phase=phase), None, ())
 

@@ -12,7 +12,7 @@ import api.cli.__main__  # noqa: F401 - its commands belong to the app
 from api.cli.shell import app
 from workers.local import LocalResult
 from workers.local_spec import LocalFailed
-from workers.reports import RankReport, Result
+from workers.wire.reports import RankReport, Result
 
 JOB = "name: x\nprogram: program:build\nshard_batch: 4\nsteps: 3\n"
 LEFT = Result(3, 12, {"eval_accuracy": 0.97}, "ab" * 32, "", 1)

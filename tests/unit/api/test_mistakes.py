@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from api.cli.render import refusal
 from api.rest.draft import Draft
-from service.control.spec import JobSpec
-from service.control.spec_parts import Part
+from service.control.spec.model import JobSpec
+from service.control.spec.sections import Part
 from tests.unit.api.bench import SPEC, Bench, Json
 
 

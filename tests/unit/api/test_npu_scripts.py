@@ -2,7 +2,7 @@
 
 import pytest
 
-from service.control.spec import JobSpec
+from service.control.spec.model import JobSpec
 from service.store.wishes import WishStore
 
 SCRIPT = {"script": "program.py", "program": None, "shard_batch": None, "steps": None, "shards": None}

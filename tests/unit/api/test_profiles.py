@@ -5,10 +5,10 @@ from dataclasses import replace
 
 from api.cli.render import taken
 from service.control.decide import Decision
-from service.control.phases import Phase
-from service.control.reason import NOTHING, Reason
+from service.control.state.phases import Phase
 from tests.builders import NOW, at, host, live
 from tests.unit.api.bench import Bench
+from workers.messages.reason import NOTHING, Reason
 from workers.storage.profiles import MAX_KEPT, put_part
 
 

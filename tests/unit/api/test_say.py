@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from playwright.sync_api import Page, Route, sync_playwright
 
-from service.control.reason import SENTENCES, Reason, in_ranks, parts_of
 from service.settings import ROOT
+from workers.messages.reason import SENTENCES, Reason, in_ranks, parts_of
 
 pytestmark = pytest.mark.browser
 HTML = """<!doctype html><html lang="zh"><script type="module">

@@ -23,11 +23,11 @@ from api.cli.follow import follow_drill
 from api.cli.render import curve, drill_text, event_lines, job_row, table
 from api.cli.shell import app, out
 from api.client import Client, NotReachable
-from service.control.holders import Holder, held_by
-from service.control.reason import Reason, parts_of
+from service.control.scheduling.holders import Holder, held_by
 from service.settings import ROOT, load_settings
 from tests.unit.api.still import JOB, client_of_a_still_job
 from workers.local_spec import LocalFailed
+from workers.messages.reason import Reason, parts_of
 
 
 def test_the_version_is_that_of_the_project() -> None:
@@ -237,9 +237,9 @@ def test_a_dry_run_with_graphs_says_where_they_are_or_why_there_are_none(
     (tmp_path / "job.yaml").write_text("name: x")
     alone = CliRunner().invoke(app, ["submit", ".", "--graphs"])
     assert (alone.exit_code, "give --dry-run with it" in alone.output) == (3, True)
-    monkeypatch.setattr("workers.graphs.keep_graphs", lambda *_: 12)
+    monkeypatch.setattr("workers.tools.dump_graphs.keep_graphs", lambda *_: 12)
     kept = CliRunner().invoke(app, ["submit", ".", "--dry-run", "--graphs"])
     assert (kept.exit_code, f"12 files of graphs are in {tmp_path}/graphs-" in kept.output) == (0, True)
-    monkeypatch.setattr("workers.graphs.keep_graphs", fail)
+    monkeypatch.setattr("workers.tools.dump_graphs.keep_graphs", fail)
     failed = CliRunner().invoke(app, ["submit", ".", "--dry-run", "--graphs"])
     assert (failed.exit_code, "refused: it does not build: program.py, line 3" in failed.output) == (3, True)

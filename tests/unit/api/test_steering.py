@@ -2,7 +2,7 @@
 
 import pytest
 
-from service.control.observation import Node
+from service.control.state.observation import Node
 from tests.builders import at
 from tests.unit.api.bench import Bench, Json
 

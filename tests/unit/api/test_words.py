@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from api.rest.routes.pages import WEB
-from service.control.observation import Node
-from service.control.spec import JobSpec
+from service.control.spec.model import JobSpec
+from service.control.state.observation import Node
 from tests.builders import write
 from tests.unit.api.bench import Bench
 from tests.unit.api.test_profiles import running

@@ -11,15 +11,15 @@ from typing import Any
 import typer
 
 from api.cli.__main__ import app
-from service.control.failure import UNHURRIED
-from service.control.spec import JobSpec, default_budgets
-from service.control.spec_parts import Backoff
+from service.control.health.failure import UNHURRIED
+from service.control.spec.model import JobSpec, default_budgets
+from service.control.spec.sections import Backoff
 from service.settings import ROOT
 
 Json = dict[str, Any]
 SPEC_HEAD = """# Fields of a job
 
-What `job.yaml` may hold, and `--set FIELD=VALUE` may change. Generated from `service/control/spec.py`; the same as a
+What `job.yaml` may hold, and `--set FIELD=VALUE` may change. Generated from `service/control/spec`; the same as a
 JSON Schema: `GET /v1/schema/job`.
 A field with a dot stands within another one: `ranks: {initial: 2}`, or `--set ranks.initial=2`.
 

@@ -3,11 +3,11 @@
 import time
 from dataclasses import replace
 
-from service.control.allocate import Claim, allocate, claim_of
-from service.control.job import Snapshot
-from service.control.observation import Capacity, Node
-from service.control.phases import Phase
-from service.control.spec_parts import Resources
+from service.control.scheduling.allocate import Claim, allocate, claim_of
+from service.control.spec.sections import Resources
+from service.control.state.job import Snapshot
+from service.control.state.observation import Capacity, Node
+from service.control.state.phases import Phase
 from tests.builders import at, capacity, host, job, live, spec
 
 

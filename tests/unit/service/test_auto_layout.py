@@ -6,21 +6,21 @@ from typing import Any
 import msgspec
 import pytest
 
-from service.control.auto_layout import chosen
-from service.control.draft import Draft
 from service.control.effects import Tell, required_effects
-from service.control.job import GenerationSpeed, Job, Snapshot
-from service.control.observation import HostSeen, Reporting, Seen
-from service.control.spec import JobSpec
-from service.control.spec_parts import Layout
+from service.control.lifecycle.draft import Draft
+from service.control.policies.auto_layout import chosen
+from service.control.spec.model import JobSpec
+from service.control.spec.sections import Layout
+from service.control.state.job import GenerationSpeed, Job, Snapshot
+from service.control.state.observation import HostSeen, Reporting, Seen
 from service.store.rows import spec_in_layout
 from tests.builders import at, host, live, report, spec
 from tests.fakes.world import LINK, SURVEY
 from tests.unit.service.test_regroup import again, running, turn
-from workers import protocol
-from workers.costs import Survey
-from workers.protocol import Measure, Plan
-from workers.reports import Exit, Failure, RankReport, Standby
+from workers.wire import protocol
+from workers.wire.costs import Survey
+from workers.wire.protocol import Measure, Plan
+from workers.wire.reports import Exit, Failure, RankReport, Standby
 
 FOUR: dict[str, Any] = {"layout": "auto", "shards": 6, "steps": 1000, "ranks": {"initial": 4, "max": 4}}
 

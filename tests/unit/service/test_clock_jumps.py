@@ -2,13 +2,13 @@
 
 from datetime import timedelta
 
-from service.control.allocate import Offer
-from service.control.clock_jumps import begun_by
 from service.control.decide import decide
-from service.control.job import Snapshot
-from service.control.nodes import QUARANTINE, QUARANTINE_FOR, Cordon, standing
-from service.control.observation import Node, Seen
-from service.control.phases import Phase
+from service.control.health.nodes import QUARANTINE, QUARANTINE_FOR, Cordon, standing
+from service.control.lifecycle.clock_jumps import begun_by
+from service.control.scheduling.allocate import Offer
+from service.control.state.job import Snapshot
+from service.control.state.observation import Node, Seen
+from service.control.state.phases import Phase
 from tests.builders import NOW, at, generation, host, job, live, report
 
 HOUR = timedelta(hours=1)

@@ -11,10 +11,10 @@ from ray.exceptions import GetTimeoutError
 from service.cluster import ray_cluster
 from service.cluster.deaths import why_dead
 from service.cluster.names import HostName
-from service.control.observation import Dead, Node, Reporting
+from service.control.state.observation import Dead, Node, Reporting
 from tests.builders import report
 from tests.eventually import eventually
-from workers.protocol import SaveCommand, encode
+from workers.wire.protocol import SaveCommand, encode
 
 DIED = """The actor died unexpectedly before finishing this task.
 \tclass_name: RankHostActor

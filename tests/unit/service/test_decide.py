@@ -6,17 +6,17 @@ from typing import Any
 
 import pytest
 
-from service.control.allocate import Claim, Offer, allocate, claim_of
 from service.control.decide import decide
-from service.control.draft import Decision
-from service.control.failure import delay
-from service.control.job import Generation, Host, Job, PastFailure, Snapshot
-from service.control.nodes import UNREACHABLE
-from service.control.observation import Dead, HostSeen, SealSeen, Seen, Starting
-from service.control.phases import GenerationState, HostState, Phase
-from service.control.spec_parts import Resources
+from service.control.health.failure import delay
+from service.control.health.nodes import UNREACHABLE
+from service.control.lifecycle.draft import Decision
+from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
+from service.control.spec.sections import Resources
+from service.control.state.job import Generation, Host, Job, PastFailure, Snapshot
+from service.control.state.observation import Dead, HostSeen, SealSeen, Seen, Starting
+from service.control.state.phases import GenerationState, HostState, Phase
 from tests.builders import at, capacity, failed, generation, host, job, killed, live, report, spec
-from workers.reports import Lost, Restored
+from workers.wire.reports import Lost, Restored
 
 ROOM = Offer(("a", "b", "a", "b"), "{cpu 1}; free: node-a cpu 2, node-b cpu 2")
 NO_ROOM = Offer((), "{cpu 1}; free: node-a cpu 0, node-b cpu 0")

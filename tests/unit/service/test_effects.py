@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 from service.control.effects import EndHost, LaunchHost, SealLineage, Tell, required_effects, work_of
-from service.control.job import Generation, Host, Job, Snapshot
-from service.control.observation import Dead, HostSeen, Seen, Starting
-from service.control.phases import HostState, Phase
+from service.control.state.job import Generation, Host, Job, Snapshot
+from service.control.state.observation import Dead, HostSeen, Seen, Starting
+from service.control.state.phases import HostState, Phase
 from tests.builders import generation, host, job, live, report, spec
-from workers.protocol import Plan, Restore, SaveCommand
+from workers.wire.protocol import Plan, Restore, SaveCommand
 
 
 def effects(state: Job, current: Generation, hosts: tuple[Host, ...], seen: dict[int, HostSeen]) -> list[object]:

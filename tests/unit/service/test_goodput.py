@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from service.control.goodput import Story, speed, story
-from service.control.job import Generation
-from service.control.phases import GenerationState
-from service.control.reason import Reason, in_ranks
+from service.control.lifecycle.goodput import Story, speed, story
+from service.control.state.job import Generation
+from service.control.state.phases import GenerationState
 from tests.builders import at, generation, live
+from workers.messages.reason import Reason, in_ranks
 
 
 def ended(number: int, first: float, last: float, **changes: Any) -> Generation:

@@ -5,12 +5,12 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from service.control.failure import find_causes, gravest
-from service.control.hang import standstill
-from service.control.job import PastFailure
-from service.control.observation import HostSeen, Reporting, Seen, Starting
+from service.control.health.failure import find_causes, gravest
+from service.control.health.hang import standstill
+from service.control.state.job import PastFailure
+from service.control.state.observation import HostSeen, Reporting, Seen, Starting
 from tests.builders import generation, killed, live, report
-from workers.reports import Stuck
+from workers.wire.reports import Stuck
 
 GROUP = live(hosts=(1, 2, 3))
 

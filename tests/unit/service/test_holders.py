@@ -7,13 +7,12 @@ import pytest
 import sqlalchemy as sa
 from msgspec import structs
 
-from service.control.allocate import Offer
 from service.control.decide import decide
-from service.control.draft import Decision
-from service.control.holders import Holder, held_by, waits_for_room
-from service.control.observation import Capacity, Node, Reporting, Seen
-from service.control.phases import Phase
-from service.control.reason import Reason
+from service.control.lifecycle.draft import Decision
+from service.control.scheduling.allocate import Offer
+from service.control.scheduling.holders import Holder, held_by, waits_for_room
+from service.control.state.observation import Capacity, Node, Reporting, Seen
+from service.control.state.phases import Phase
 from service.controller.status import StatusWriter
 from service.store.engine import reading, writing
 from service.store.holding import holders
@@ -25,7 +24,8 @@ from service.store.tables import jobs
 from service.store.wishes import WishStore
 from tests.builders import NOW, generation, host, report, spec
 from tests.databases import Databases
-from workers.reports import Usage
+from workers.messages.reason import Reason
+from workers.wire.reports import Usage
 
 NEEDS = Reason.of("needs", ranks=1, room="{cpu 1}")
 

@@ -6,19 +6,19 @@ from typing import Any
 
 import msgspec
 
-from service.control import spec_parts
-from service.control.allocate import Offer
-from service.control.draft import Decision
 from service.control.effects import Tell, required_effects
-from service.control.job import Job, Snapshot
-from service.control.observation import HostSeen, Reporting, Seen
-from service.control.phases import Phase
-from service.control.spec import JobSpec
+from service.control.lifecycle.draft import Decision
+from service.control.scheduling.allocate import Offer
+from service.control.spec import sections as spec_parts
+from service.control.spec.model import JobSpec
+from service.control.state.job import Job, Snapshot
+from service.control.state.observation import HostSeen, Reporting, Seen
+from service.control.state.phases import Phase
 from service.store.rows import spec_in_layout
 from tests.builders import at, host, job, killed, live, report, spec
 from tests.unit.service.test_regroup import again, parked, running, states, trains, turn
-from workers.protocol import Layout, Plan, Prepare
-from workers.reports import Failure, RankReport, Standby
+from workers.wire.protocol import Layout, Plan, Prepare
+from workers.wire.reports import Failure, RankReport, Standby
 
 PAIR: dict[str, Any] = {"choice": "given", "tensor": 2, "stages": 1, "schedule": "1f1b", "optimizer": 1, "min": None,
                         "speeds": None}  # fmt: skip

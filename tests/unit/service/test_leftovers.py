@@ -6,20 +6,20 @@ from typing import Any
 
 import msgspec
 
-from service.control.allocate import Offer
-from service.control.balance import deal_shards
 from service.control.decide import decide
-from service.control.draft import Decision
 from service.control.effects import plan_of
-from service.control.job import Generation, Host, Job, Snapshot
-from service.control.observation import HostSeen, Reporting, Seen
-from service.control.phases import Phase
-from service.control.replicas import pieces_of
-from service.control.spec_parts import Layout, Resources
+from service.control.lifecycle.draft import Decision
+from service.control.policies.balance import deal_shards
+from service.control.scheduling.allocate import Offer
+from service.control.spec.sections import Layout, Resources
+from service.control.state.job import Generation, Host, Job, Snapshot
+from service.control.state.observation import HostSeen, Reporting, Seen
+from service.control.state.phases import Phase
+from service.control.state.replicas import pieces_of
 from tests.builders import at, job, killed, live, report, spec
 from tests.unit.service.test_layout_change import of_new
-from workers import protocol
-from workers.reports import Failure, RankReport, Standby
+from workers.wire import protocol
+from workers.wire.reports import Failure, RankReport, Standby
 
 PAIR = Layout(tensor=2, min=1)
 ALONE: dict[str, Any] = Layout(min=1).model_dump(mode="json")

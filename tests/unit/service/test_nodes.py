@@ -4,8 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from service.control.allocate import allocate
-from service.control.nodes import (
+from service.control.health.nodes import (
     CORDON,
     DRAIN,
     QUARANTINE,
@@ -17,7 +16,8 @@ from service.control.nodes import (
     find_unfit,
     standing,
 )
-from service.control.observation import Capacity, Node, Notice, Reporting, Seen
+from service.control.scheduling.allocate import allocate
+from service.control.state.observation import Capacity, Node, Notice, Reporting, Seen
 from service.controller.node_monitor import NodeMonitor
 from service.errors import Conflict, NotFound
 from service.store.cordons import CordonStore
@@ -26,7 +26,7 @@ from service.store.lease import new_term
 from tests.builders import NOW, at, capacity, report
 from tests.databases import Databases
 from tests.unit.service.test_allocate import claim
-from workers.reports import Health
+from workers.wire.reports import Health
 
 WELL = Health(0.001, 0.004, 0.01, 0.001)
 TWO = capacity(a=4, b=4).nodes

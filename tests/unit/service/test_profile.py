@@ -5,13 +5,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from service.control.job import Snapshot
-from service.control.observation import HostSeen, Reporting, Seen
-from service.control.phases import Phase
 from service.control.profile import Ask, Over, Profile, next_of
-from service.control.reason import kind_of
+from service.control.state.job import Snapshot
+from service.control.state.observation import HostSeen, Reporting, Seen
+from service.control.state.phases import Phase
 from tests.builders import NOW, host, job, killed, live, report
-from workers.protocol import ProfileCommand
+from workers.messages.reason import kind_of
+from workers.wire.protocol import ProfileCommand
 
 PROFILE = Profile(7, "j1", 5, NOW)
 ROWS = Snapshot(job(Phase.RUNNING, generation=1), live(), (host(1), host(2)), last=3)

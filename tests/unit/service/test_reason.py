@@ -7,11 +7,11 @@ from string import Formatter
 
 import pytest
 
-from service.control.drill import FAULTS
-from service.control.phases import Phase
-from service.control.reason import SENTENCES, Reason, in_ranks, parts_of
-from service.control.spec import FAILURES
+from service.control.health.drill import FAULTS
+from service.control.spec.model import FAILURES
+from service.control.state.phases import Phase
 from service.settings import ROOT
+from workers.messages.reason import SENTENCES, Reason, in_ranks, parts_of
 
 SOURCES = [path for path in (ROOT / "service").rglob("*.py") if "migrations" not in path.parts]
 

@@ -4,8 +4,8 @@ from unittest.mock import MagicMock
 
 import msgspec
 
-from service.control.job import Snapshot
-from service.control.observation import Reporting, Seen
+from service.control.state.job import Snapshot
+from service.control.state.observation import Reporting, Seen
 from service.controller.records import Records
 from tests.builders import NOW, host, job, live, report
 

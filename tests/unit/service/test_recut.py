@@ -6,16 +6,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from service.control.balance import unevenness
-from service.control.draft import Decision, Draft
-from service.control.job import Job, Snapshot
-from service.control.observation import HostSeen, Reporting, Seen
-from service.control.recut import recut
-from service.control.spec_parts import Layout
+from service.control.lifecycle.draft import Decision, Draft
+from service.control.policies.balance import unevenness
+from service.control.policies.repartition import recut
+from service.control.spec.sections import Layout
+from service.control.state.job import Job, Snapshot
+from service.control.state.observation import HostSeen, Reporting, Seen
 from tests.builders import at, host, live, report, spec
 from tests.unit.service.test_regroup import again, running, turn
-from workers.protocol import Layout as Told
-from workers.reports import Failure, RankReport, Standby
+from workers.wire.protocol import Layout as Told
+from workers.wire.reports import Failure, RankReport, Standby
 
 TWO = {"stages": 2}
 MEASURED: dict[str, Any] = {"balance": "measured", "shards": 4, "steps": 1000, "ranks": {"initial": 2, "min": 2}}

@@ -6,15 +6,15 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from service.control.allocate import Offer, allocate, claim_of
-from service.control.balance import deal_shards, shares_of
 from service.control.decide import decide
 from service.control.effects import plan_of
-from service.control.job import Host, Job, Snapshot
-from service.control.observation import HostSeen, Seen
-from service.control.phases import Phase
-from service.control.scaling import Measured, expected
-from service.control.spec import JobSpec
+from service.control.policies.balance import deal_shards, shares_of
+from service.control.policies.scaling import Measured, expected
+from service.control.scheduling.allocate import Offer, allocate, claim_of
+from service.control.spec.model import JobSpec
+from service.control.state.job import Host, Job, Snapshot
+from service.control.state.observation import HostSeen, Seen
+from service.control.state.phases import Phase
 from tests.builders import at, capacity, job, killed, live, report, spec
 
 PAIRS: dict[str, Any] = {"redundancy": 1, "layout": {"tensor": 2}, "ranks": {"initial": 4, "min": 2}}

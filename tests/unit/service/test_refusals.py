@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from service.control.reason import SENTENCES, Reason, parts_of
 from service.settings import ROOT
-from workers.compute import advice
-from workers.compute.advice import OF_BUILD, Given, of_build, of_graph
+from workers.compute.loading import error_hints as advice
+from workers.compute.loading.error_hints import OF_BUILD, Given, of_build, of_graph
+from workers.messages.reason import SENTENCES, Reason, parts_of
 from workers.program import Program
 from workers.script.running import summary_of
 
 SAID = {"ProgramError", "LossNotFinite", "DivergenceError", "RestoreError", "StorageError", "UnfitNode", "TypeError"}
 ELSEWHERE = {"advice", "why"}
-"""What is raised under these names is made elsewhere: by `workers.compute.advice`, and of a loss in `metrics`."""
+"""What is raised under these names is made elsewhere: by `error_hints`, and of a loss in `metrics`."""
 Texts = Mapping[str, str]
 
 

@@ -8,17 +8,17 @@ from typing import Any
 import msgspec
 import pytest
 
-from service.control.allocate import Offer
 from service.control.decide import decide
-from service.control.draft import Decision
 from service.control.effects import Tell, required_effects
-from service.control.job import Generation, Host, Job, PastFailure, Snapshot
-from service.control.membership import largest_connected
-from service.control.observation import Dead, HostSeen, Notice, Seen, Starting
-from service.control.phases import GenerationState, HostState, Phase
+from service.control.lifecycle.draft import Decision
+from service.control.scheduling.allocate import Offer
+from service.control.state.job import Generation, Host, Job, PastFailure, Snapshot
+from service.control.state.membership import largest_connected
+from service.control.state.observation import Dead, HostSeen, Notice, Seen, Starting
+from service.control.state.phases import GenerationState, HostState, Phase
 from tests.builders import at, failed, generation, host, job, killed, live, report, spec
-from workers.protocol import SaveCommand
-from workers.reports import Exit, Lost, Stuck
+from workers.wire.protocol import SaveCommand
+from workers.wire.reports import Exit, Lost, Stuck
 
 NO_ROOM = Offer((), "{cpu 1}; free: node-a cpu 0")
 SOON = at(1)

@@ -7,19 +7,19 @@ import pytest
 from pydantic import ValidationError
 
 from api.rest.hints import beyond
-from service.control.allocate import Offer
 from service.control.decide import decide
-from service.control.draft import Decision
 from service.control.effects import plan_of
-from service.control.job import Generation, Host, Job, Snapshot
-from service.control.membership import differs
-from service.control.observation import HostSeen, Seen
-from service.control.phases import GenerationState, Phase
-from service.control.reason import Reason
-from service.control.replicas import Place, places_for, whole_replicas
-from service.control.spec import JobSpec
+from service.control.lifecycle.draft import Decision
+from service.control.scheduling.allocate import Offer
+from service.control.spec.model import JobSpec
+from service.control.state.job import Generation, Host, Job, Snapshot
+from service.control.state.membership import differs
+from service.control.state.observation import HostSeen, Seen
+from service.control.state.phases import GenerationState, Phase
+from service.control.state.replicas import Place, places_for, whole_replicas
 from tests.builders import at, job, killed, live, report, spec
-from workers.reports import Lost
+from workers.messages.reason import Reason
+from workers.wire.reports import Lost
 
 PAIRS = {"layout": {"tensor": 2}, "ranks": {"initial": 4, "min": 2, "max": 4}}
 FOUR = tuple(Host(number, 1, "a", seat=(number - 1) % 2) for number in (1, 2, 3, 4))

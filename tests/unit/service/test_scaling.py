@@ -5,15 +5,15 @@ from typing import Any
 
 import pytest
 
-from service.control.allocate import Claim, Offer, allocate, claim_of
-from service.control.balance import unevenness
 from service.control.decide import decide
-from service.control.draft import Decision, Draft
-from service.control.job import Generation, GenerationSpeed, Host, Job, Snapshot
-from service.control.observation import HostSeen, Seen
-from service.control.phases import Phase
-from service.control.scaling import Measured, expected, worth
-from service.control.spec_parts import Resources
+from service.control.lifecycle.draft import Decision, Draft
+from service.control.policies.balance import unevenness
+from service.control.policies.scaling import Measured, expected, worth
+from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
+from service.control.spec.sections import Resources
+from service.control.state.job import Generation, GenerationSpeed, Host, Job, Snapshot
+from service.control.state.observation import HostSeen, Seen
+from service.control.state.phases import Phase
 from tests.builders import at, capacity, host, job, live, report, spec
 
 PACE = {"step_seconds": 0.4, "shard_seconds": 0.1}

@@ -8,20 +8,20 @@ import msgspec
 import pytest
 from pydantic import ValidationError
 
-from service.control.allocate import Claim, Offer, allocate, claim_of
 from service.control.decide import decide
-from service.control.draft import Decision
 from service.control.effects import Tell, required_effects, work_of
-from service.control.job import Generation, Job, Snapshot
-from service.control.observation import HostSeen, Reporting, Seen
-from service.control.phases import Phase
-from service.control.reason import Reason, kind_of
-from service.control.spec import JobSpec
-from service.control.spec_parts import Resources
+from service.control.lifecycle.draft import Decision
+from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
+from service.control.spec.model import JobSpec
+from service.control.spec.sections import Resources
+from service.control.state.job import Generation, Job, Snapshot
+from service.control.state.observation import HostSeen, Reporting, Seen
+from service.control.state.phases import Phase
 from tests.builders import DIGEST, at, capacity, failed, host, job, killed, live, report
-from workers.protocol import Plan
-from workers.reports import Stuck
+from workers.messages.reason import Reason, kind_of
 from workers.snapshot import reasons
+from workers.wire.protocol import Plan
+from workers.wire.reports import Stuck
 
 NO_ROOM = Offer((), "{cpu 1}; free: node-a cpu 0")
 HOSTS = (host(1), host(2))

@@ -5,14 +5,14 @@ from typing import Any
 
 import pytest
 
-from service.control.allocate import Offer, claim_of
 from service.control.decide import decide
-from service.control.draft import Decision
-from service.control.job import Job, Snapshot
-from service.control.observation import HostSeen, Seen
-from service.control.phases import GenerationState, Phase
-from service.control.smaller import cut_for
-from service.control.spec_parts import Layout
+from service.control.lifecycle.draft import Decision
+from service.control.scheduling.allocate import Offer, claim_of
+from service.control.scheduling.degraded_layout import cut_for
+from service.control.spec.sections import Layout
+from service.control.state.job import Job, Snapshot
+from service.control.state.observation import HostSeen, Seen
+from service.control.state.phases import GenerationState, Phase
 from tests.builders import at, failed, job, spec
 from tests.unit.service.test_layout_change import new
 

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from service.control.spec import JobSpec
-from service.control.spec_parts import CheckpointPolicy, Layout, Ranks
+from service.control.spec.model import JobSpec
+from service.control.spec.sections import CheckpointPolicy, Layout, Ranks
 from tests.builders import spec
 
 

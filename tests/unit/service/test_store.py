@@ -13,11 +13,11 @@ from alembic.migration import MigrationContext
 from sqlalchemy import Engine
 from sqlalchemy.exc import IntegrityError
 
-from service.control.draft import Decision
-from service.control.job import Event, Generation, Host, Job
-from service.control.nodes import find_deadly
-from service.control.observation import Node
-from service.control.phases import GenerationState, HostState, Phase
+from service.control.health.nodes import find_deadly
+from service.control.lifecycle.draft import Decision
+from service.control.state.job import Event, Generation, Host, Job
+from service.control.state.observation import Node
+from service.control.state.phases import GenerationState, HostState, Phase
 from service.errors import Conflict, Deposed, Fenced, NotFound
 from service.store import tables as t
 from service.store.bulk import BulkStore
@@ -33,7 +33,7 @@ from service.store.rows import generation_from
 from service.store.wishes import WishStore
 from tests.builders import NOW, at, generation, host, live, spec
 from tests.databases import Databases
-from workers.reports import Record
+from workers.wire.reports import Record
 
 
 class Bench(Databases):

@@ -3,11 +3,11 @@
 import pytest
 
 from service.control.effects import work_of
-from service.control.membership import differs
-from service.control.phases import Phase
-from service.control.reason import kind_of
+from service.control.state.membership import differs
+from service.control.state.phases import Phase
 from tests.builders import job
-from workers.reports import RankReport
+from workers.messages.reason import kind_of
+from workers.wire.reports import RankReport
 
 OLD = {"device": "CPU", "rules": "2"}
 NEW = {"device": "CPU", "rules": "3", "thread_pool": "pinned"}

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from service.control.draft import Decision
-from service.control.phases import Phase
+from service.control.lifecycle.draft import Decision
+from service.control.state.phases import Phase
 from service.store.bulk import BulkStore
 from service.store.jobs import JobStore
 from service.store.lease import new_term
@@ -18,7 +18,7 @@ from service.store.wishes import WishStore
 from service.tracking.tracker import RETRY_AFTER, Tracker
 from tests.builders import NOW, spec
 from tests.databases import Databases
-from workers.reports import Record
+from workers.wire.reports import Record
 
 
 @dataclass

@@ -2,7 +2,7 @@
 
 import pytest
 
-from workers.compute.advice import Given, of_build, of_graph
+from workers.compute.loading.error_hints import Given, of_build, of_graph
 from workers.errors import ProgramError
 from workers.program import Program
 

@@ -7,11 +7,11 @@ import numpy as np
 from tests.unit.workers.test_collectives import LAYOUT, Rank, members, together
 from workers.collectives.exchange import HostGroup
 from workers.collectives.tree import TreeReduce
-from workers.headers import Header
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.state import EMPTY, Array, State
 from workers.rank.agree import StateExtras, agree
-from workers.reports import Record
+from workers.wire.headers import Header
+from workers.wire.reports import Record
 
 
 def point(step: int) -> Record:

@@ -11,10 +11,10 @@ import pytest
 from service.control.effects import work_of
 from tests.builders import job
 from tests.eventually import eventually
-from workers import interleaved_timing
 from workers.host import kept_rank, process
 from workers.host.forking import Forked, ForkServers
 from workers.host.outbox import Outbox
+from workers.profiling import interleaved_timing
 
 
 @pytest.mark.parametrize("cost", [0.002, 0.7], ids=["short", "long"])

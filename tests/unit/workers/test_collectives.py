@@ -23,12 +23,12 @@ from workers.collectives.memory import Memory
 from workers.collectives.port import Parcel
 from workers.collectives.reduce import reducing
 from workers.errors import PeerLost, StepAborted
-from workers.headers import Header, ShardRecord
 from workers.numerics.flat_buffer import FlatLayout, Floats, aligned_zeros, lay_out
 from workers.numerics.reduction import Subtree, combine, cover
 from workers.numerics.sampling import deal
 from workers.numerics.seating import place_of
-from workers.protocol import Layout, Member, Plan, Restore
+from workers.wire.headers import Header, ShardRecord
+from workers.wire.protocol import Layout, Member, Plan, Restore
 
 SHARDS = 5
 LIMIT = timedelta(seconds=10)

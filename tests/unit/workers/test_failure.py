@@ -1,8 +1,8 @@
 """Does a rank's failure reach its host, whatever is in the text?"""
 
-from workers.protocol import decode, encode
 from workers.rank.rank_main import failure_of
-from workers.reports import Failure
+from workers.wire.protocol import decode, encode
+from workers.wire.reports import Failure
 
 
 def test_a_name_that_is_no_utf_8_is_told() -> None:

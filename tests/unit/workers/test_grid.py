@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from workers.errors import DivergenceError
 from workers.numerics.grid import Grid, distances, peers_of
-from workers.protocol import Layout, Member, Plan
 from workers.rank.regroup import Start, copies
+from workers.wire.protocol import Layout, Member, Plan
 
 COUNTS = st.integers(1, 150)
 

@@ -4,9 +4,9 @@ from collections.abc import Iterable
 
 import pytest
 
-from workers.activity import Activity
 from workers.host.hang_rules import Look, Standing, follow, suspect
-from workers.reports import Stuck
+from workers.wire.activity import Activity
+from workers.wire.reports import Stuck
 
 PATIENCE = 60.0
 USUAL = 0.05

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from workers.numerics.cuts import LAST, cut, loads_of
 from workers.numerics.schedules import RUNS, Backward, Forward, Pass, Schedule, passes
 from workers.numerics.seating import place_of
-from workers.protocol import Layout, Member, Plan
+from workers.wire.protocol import Layout, Member, Plan
 
 
 def plan(replicas: int, layout: Layout) -> Plan:

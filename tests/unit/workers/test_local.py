@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from api.rest import hints
-from service.control.spec import JobSpec
+from service.control.spec.model import JobSpec
 from workers.host.forking import ForkServers
 from workers.local import main, run_local, train
 from workers.local_spec import NAMES, LocalFailed, checked, ranks_of, read_spec

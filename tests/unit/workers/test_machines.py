@@ -17,15 +17,15 @@ from service.settings import ROOT
 from workers.collectives import memory
 from workers.collectives.buffers import raw
 from workers.collectives.memory import Borrowed, open_memory
-from workers.compute.cpu import cpu_class
+from workers.compute.device.cpu import cpu_class
 from workers.errors import ProgramError, StorageError
-from workers.forks import Fork
 from workers.host import process
 from workers.host.forking import Forked, ForkServers
 from workers.host.process import may_hurry, spawn
 from workers.rank.rank_main import _failure
-from workers.reports import RankReport
 from workers.storage.folder import FolderStorage
+from workers.wire.forks import Fork
+from workers.wire.reports import RankReport
 
 
 def refuse(code: int) -> object:

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from service.control.reason import Reason, parts_of
 from tests.builders import write
-from workers.misspelling import notes_of
+from workers.jobfolder.misspelling import notes_of
+from workers.messages.reason import Reason, parts_of
 
 DIRECT = """
 def build(ctx):

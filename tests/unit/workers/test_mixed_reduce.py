@@ -11,12 +11,12 @@ from workers.collectives.exchange import HostGroup
 from workers.collectives.grid_reduce import Lent
 from workers.collectives.reduce import reducing
 from workers.errors import DivergenceError
-from workers.headers import Header, ShardRecord
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.sampling import deal
 from workers.numerics.seating import copies_of, place_of
 from workers.numerics.ways import ways_of
-from workers.protocol import Layout, Plan
+from workers.wire.headers import Header, ShardRecord
+from workers.wire.protocol import Layout, Plan
 
 COPY = (0, 0, 1, 1, 2)
 """Which copy of the network each rank belongs to: two of two ranks, and a smaller one."""

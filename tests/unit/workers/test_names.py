@@ -26,7 +26,7 @@ import sys
 
 def main():
     from pathlib import Path
-    from workers.compute.building import load, with_samples
+    from workers.compute.loading.building import load, with_samples
     from workers.program import Program
     build = load("program:build", Path(sys.argv[1]))
     assert [getattr(part, "__module__", part) for part in build(None)] == [
@@ -54,7 +54,7 @@ def build(ctx: Context):
 LOADED = """
 import sys
 from pathlib import Path
-from workers.compute.building import load
+from workers.compute.loading.building import load
 from workers.program import Context
 assert load("program:build", Path(sys.argv[1])).__annotations__ == {"ctx": Context}
 """

@@ -1,8 +1,8 @@
 """Does everything that a host keeps come out again, whatever it is?"""
 
 from workers.host.outbox import MAX_BATCH_RECORDS, Outbox
-from workers.protocol import MAX_FRAME, encode
-from workers.reports import Record
+from workers.wire.protocol import MAX_FRAME, encode
+from workers.wire.reports import Record
 
 
 def drained(box: Outbox) -> list[int]:

@@ -16,15 +16,15 @@ import pytest
 from service.control.effects import work_of
 from tests.builders import job
 from tests.eventually import eventually
-from workers.activity import Activity, ActivityPage
-from workers.frames import send_frame
 from workers.host.kept_rank import KeptRank
 from workers.host.outbox import Outbox
 from workers.host.output import Output
 from workers.host.process import RankProcess
 from workers.host.rank_host import RankHost
-from workers.protocol import Plan, decode, encode
-from workers.reports import Exit, HostReport, RankReport, Refused
+from workers.wire.activity import Activity, ActivityPage
+from workers.wire.frames import send_frame
+from workers.wire.protocol import Plan, decode, encode
+from workers.wire.reports import Exit, HostReport, RankReport, Refused
 
 FORKS = """
 import os, sys, time

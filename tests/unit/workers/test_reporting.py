@@ -3,10 +3,10 @@
 from types import SimpleNamespace
 from typing import Any
 
-from workers.headers import Header
 from workers.numerics.sampling import Sampling
 from workers.rank.reporting import MAX_TELLERS, Reporting, tells
-from workers.reports import RankReport, Record
+from workers.wire.headers import Header
+from workers.wire.reports import RankReport, Record
 
 MANY = 40
 

@@ -10,11 +10,11 @@ from workers.collectives.buffers import Packing
 from workers.collectives.exchange import HostGroup
 from workers.collectives.grid_reduce import Lent
 from workers.collectives.reduce import reducing
-from workers.headers import Header, ShardRecord
 from workers.numerics.flat_buffer import Floats, aligned_zeros, lay_out, merge
 from workers.numerics.reduction import Subtree, combine, cover
 from workers.numerics.rounding import halves_of, round_off, widen
 from workers.numerics.seating import place_of
+from workers.wire.headers import Header, ShardRecord
 
 SHARDS = 6
 LAYOUT = lay_out([("w", "rounded", (400,)), ("m", "mean", (5,)), ("x", "max", (2, 2))])

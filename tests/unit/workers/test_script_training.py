@@ -10,13 +10,10 @@ import numpy as np
 import pytest
 
 from tests.unit.workers.test_scripts import among
-from workers.activity import ActivityPage
 from workers.errors import StorageError
 from workers.numerics.epochs import Place
 from workers.numerics.state import Array
-from workers.protocol import Cadence, Member, Plan, Work
 from workers.rank.host_channel import HostChannel
-from workers.reports import RankReport
 from workers.script.attempt import Attempt
 from workers.script.training import Stopped, Training
 from workers.snapshot.calls import Call
@@ -24,6 +21,9 @@ from workers.snapshot.files import FileTracker
 from workers.storage.checkpoint import load_newest
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import Checkpoint, counting, read_lineage
+from workers.wire.activity import ActivityPage
+from workers.wire.protocol import Cadence, Member, Plan, Work
+from workers.wire.reports import RankReport
 
 
 class Cells:

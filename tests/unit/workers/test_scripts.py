@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from workers.numerics.epochs import Place, convert_place
-from workers.protocol import Member, Plan
 from workers.script.agreement import NOTHING, Agreement, Wish, agree_on_reason, alike
 from workers.script.losses import Counter, Epochs, Told, told_by
 from workers.script.running import variables
+from workers.wire.protocol import Member, Plan
 
 
 @pytest.mark.parametrize(

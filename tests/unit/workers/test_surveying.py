@@ -10,18 +10,18 @@ import psutil
 import pytest
 
 from service.control.effects import work_of
-from service.control.reason import Reason, kind_of
 from tests.builders import job
 from tests.eventually import eventually
 from tests.fakes.world import SURVEY
 from workers.collectives import timing
-from workers.costs import Link, Survey
 from workers.errors import ProgramError
 from workers.host.surveying import Surveying
-from workers.protocol import Measure, Member, Plan
+from workers.messages.reason import Reason, kind_of
+from workers.profiling.process import TOO_LARGE, measure, refuse_too_large
 from workers.storage.folder import open_storage
 from workers.storage.lineage import survey_key
-from workers.survey_process import TOO_LARGE, measure, refuse_too_large
+from workers.wire.costs import Link, Survey
+from workers.wire.protocol import Measure, Member, Plan
 
 
 class End:

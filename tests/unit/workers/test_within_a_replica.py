@@ -7,14 +7,14 @@ import numpy as np
 import pytest
 
 from tests.unit.workers.test_collectives import Rank, members, together
-from workers.activity import ActivityPage
 from workers.collectives.exchange import HostGroup
 from workers.collectives.pipe import MAX_UNREAD, Pipe
 from workers.collectives.row import Row
 from workers.errors import PeerLost
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.reduction import combine, cover
-from workers.protocol import Layout
+from workers.wire.activity import ActivityPage
+from workers.wire.protocol import Layout
 
 NEAR = [pytest.param(2, id="shared memory"), pytest.param(0, id="between nodes")]
 PARTS = [np.random.default_rng(part).standard_normal((3, 40)).astype(np.float32) for part in range(4)]

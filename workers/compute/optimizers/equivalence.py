@@ -15,7 +15,7 @@ from mindspore.graph.api import _cell_graph_executor
 from workers.compute.optimizers.dataflow import trace_update
 from workers.compute.optimizers.expressions import Expression, Shape, digest_of, find_variables
 from workers.compute.optimizers.mindir import UntraceableGraph
-from workers.compute.sliced_layers import get_slice_info
+from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.numerics.slices import SliceInfo
 
 

@@ -10,10 +10,10 @@ from dataclasses import replace
 
 from mindspore import Parameter, Tensor, nn, ops
 
-from workers.compute.graphs import Apply
+from workers.compute.cells.graphs import Apply
 from workers.compute.optimizers.equivalence import Reference, compile_update
 from workers.compute.optimizers.restriction import get_user_name
-from workers.compute.sliced_layers import get_slice_info
+from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.program import Program
 
 log = logging.getLogger(__name__)

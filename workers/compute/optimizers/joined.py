@@ -5,9 +5,9 @@ from typing import Any
 
 from mindspore import Parameter, Tensor, nn, ops
 
-from workers.compute.graphs import Apply
+from workers.compute.cells.graphs import Apply
 from workers.compute.optimizers.restriction import get_user_name
-from workers.compute.sliced_layers import get_slice_info
+from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 
 
 class JoinedApply(nn.Cell):  # type: ignore[misc]

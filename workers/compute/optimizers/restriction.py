@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from mindspore import Parameter, nn
 
-from workers.compute.sliced_layers import get_slice_info
+from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 
 
 def get_user_name(parameter: Parameter) -> str:

@@ -7,8 +7,8 @@ from functools import cached_property, partial
 
 from mindspore import Parameter, nn
 
-from workers.compute import optimizing
-from workers.compute.graphs import Apply
+from workers.compute.cells.graphs import Apply
+from workers.compute.optimizers import factory as optimizing
 from workers.compute.optimizers.equivalence import Reference, compile_update
 from workers.compute.optimizers.mindir import UntraceableGraph
 from workers.compute.optimizers.restriction import Restriction, get_user_name

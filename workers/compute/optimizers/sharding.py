@@ -10,11 +10,11 @@ from workers.compute.optimizers.joined import JoinedApply
 from workers.compute.optimizers.restriction import Restriction, get_user_name
 from workers.compute.optimizers.search import Candidate, OptimizerSearch
 from workers.compute.optimizers.unsharded import UnshardedNetwork
-from workers.compute.sliced_layers import get_slice_info
+from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.errors import ProgramError
 from workers.program import Program
-from workers.protocol import Layout
 from workers.storage.checkpoint import assign
+from workers.wire.protocol import Layout
 
 
 class UnshardableOptimizer(ProgramError):

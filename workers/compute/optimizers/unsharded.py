@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 from mindspore import nn
 
-from workers.compute.parameters import parts, to_train
-from workers.compute.sums import Sum
+from workers.compute.cells.parameters import parts, to_train
+from workers.compute.tensor_parallel.sums import Sum
 from workers.program import Program
 
 

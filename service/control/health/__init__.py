@@ -1,0 +1,1 @@
+"""Failure classification, hang detection, node health and fault drills."""

@@ -1,0 +1,114 @@
+"""Which nodes take new ranks, which are to be left, and which are not to be trusted?
+
+Pure: operators' and Ray's notices, hosts' measurements and the fates of ranks in; reasons out. A node is judged by
+comparison with the others, and by jobs that live on other nodes: a job that fails everywhere blames no node. This
+module must not move ranks.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from statistics import median
+from typing import Final, Literal
+
+from service.control.state.observation import Node, Notice
+from workers.messages.reason import Reason
+from workers.wire.reports import Health
+
+CORDON: Final = "cordon"
+DRAIN: Final = "drain"
+QUARANTINE: Final = "quarantine"
+CordonKind = Literal["cordon", "drain", "quarantine"]
+WORDS: Mapping[str, str] = {CORDON: "cordoned", DRAIN: "draining", QUARANTINE: "quarantined"}
+QUARANTINE_FOR = timedelta(hours=1)
+"""After that time the node takes ranks again, and is judged by new measurements."""
+MIN_JOBS_HARMED = 3
+"""A node is quarantined when this many jobs lost a rank on it within an hour but live on other nodes."""
+UNREACHABLE: Final = "UNREACHABLE"
+"""The fault of a host that cannot be ended, though Ray does not call its node dead."""
+BLAMES = frozenset({"RANK_CRASH", "MEMORY", "HANG", "STARTUP"})
+"""Kinds of failure that may be the node's fault."""
+SLOW_FROM = {"compute": (4.0, 0.0), "memory": (4.0, 0.0), "disk": (20.0, 2.0), "storage": (20.0, 2.0)}
+"""A measurement is too slow above (so many times the other nodes' median, and this many seconds)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cordon:
+    """Why a node takes no new ranks."""
+
+    node: str
+    """Its id, which changes when the node comes back."""
+    name: str
+    """Its name, which stays."""
+    kind: CordonKind
+    why: Reason
+    by: datetime | None = None
+    """Of a drain: when all ranks must have left. Of a quarantine: when it ends."""
+
+
+@dataclass(frozen=True, slots=True)
+class HostFate:
+    """A host that was on a node: its job, and the kind of failure by which it was lost, "" if it was not."""
+
+    job: str
+    node: str
+    fault: str
+
+
+def standing(nodes: Iterable[Node], cordons: Iterable[Cordon], now: datetime) -> tuple[Node, ...]:
+    """Return the nodes with their cordons applied; a cordon still holds for a node that came back under its name."""
+    nodes, cordons = tuple(nodes), tuple(cordons)
+    there = {node.id for node in nodes if node.is_alive}
+    return tuple(_stands(node, [item for item in cordons if _is_meant(item, node, there)], now) for node in nodes)
+
+
+def _is_meant(item: Cordon, node: Node, there: set[str]) -> bool:
+    return item.node == node.id or (item.name == node.name and item.node not in there)
+
+
+def _stands(node: Node, cordons: Iterable[Cordon], now: datetime) -> Node:
+    for item in cordons:
+        # A quarantine that would last longer than an hour was begun before the clock was set back.
+        if item.kind == QUARANTINE and item.by is not None and not now < item.by <= now + QUARANTINE_FOR:
+            continue
+        node = replace(node, closed=_because(WORDS[item.kind], item.why))
+        if item.kind == DRAIN:
+            times = [by for by in (item.by, node.notice.by if node.notice else None) if by is not None]
+            return replace(node, notice=Notice(_because("its node drains", item.why), min(times, default=None)))
+    if node.notice is not None and not node.closed:
+        return replace(node, closed=_because(WORDS[DRAIN], node.notice.why))
+    return node
+
+
+def _because(what: str, why: str) -> Reason:
+    return Reason.of("because", what=what, why=why) if why else Reason(what)
+
+
+def find_unfit(healths: Mapping[str, Health]) -> dict[str, Reason]:
+    """Return the nodes that compute wrong results, or far slower than the others, with what was measured there."""
+    found = {node: Reason(health.wrong) for node, health in healths.items() if health.wrong}
+    for part, (times, least) in SLOW_FROM.items():
+        for node, health in healths.items():
+            others = [getattr(other, part) for name, other in healths.items() if name != node and not other.wrong]
+            mine = getattr(health, part)
+            if node not in found and others and mine > max(least, times * median(others)):
+                usual = f"{median(others):.3g}"
+                found[node] = Reason.of("slow_node", part=part, mine=f"{mine:.3g}", usual=usual)
+    return found
+
+
+def find_deadly(fates: Iterable[HostFate]) -> dict[str, Reason]:
+    """Return the nodes that do not answer, or cost several jobs a rank that lived on other nodes."""
+    fates = tuple(fates)
+    away = {item.node: Reason.of("unreachable_node") for item in fates if item.fault == UNREACHABLE}
+    lost = {(item.job, item.node) for item in fates if item.fault in BLAMES}
+    lived = {(item.job, item.node) for item in fates} - lost
+    jobs: dict[str, set[str]] = {}
+    for job, node in lost:
+        lost_elsewhere = any(other == job and place != node for other, place in lost)
+        if not lost_elsewhere and any(other == job for other, _ in lived):
+            jobs.setdefault(node, set()).add(job)
+    return away | {
+        node: Reason.of("deadly_node", count=len(its), jobs=", ".join(sorted(its)[:5]))
+        for node, its in jobs.items() if len(its) >= MIN_JOBS_HARMED
+    }  # fmt: skip

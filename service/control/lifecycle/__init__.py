@@ -1,0 +1,1 @@
+"""Job transitions, restarts and goodput accounting."""

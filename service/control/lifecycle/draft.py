@@ -1,0 +1,166 @@
+"""What does a decision about one job look like, finished and in the making?
+
+Pure values. It must not know when to decide what.
+"""
+
+from collections.abc import KeysView, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import Any
+
+from service.control.health.failure import Cause
+from service.control.state.job import Event, Generation, Host, Job, Json, Snapshot
+from service.control.state.observation import Dead, Notice, Reporting, Seen, Starting, Unknown
+from service.control.state.phases import MOVES, GenerationState, HostState, Phase
+from service.errors import ForbiddenMove
+from workers.messages.reason import Reason, kinds_in
+from workers.wire.reports import RankReport
+
+ROOM = "free"
+"""The kind of reason (reason.py) that says how much room nodes have."""
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """The rows to commit, and the events that tell why."""
+
+    job: Job
+    generation: Generation | None
+    hosts: tuple[Host, ...]
+    events: tuple[Event, ...] = ()
+    look_again: datetime | None = None
+    """When to decide again even if nothing has changed by then."""
+    next: Generation | None = None
+    closed: tuple[Generation, ...] = ()
+    """Generations that end with this decision, and are neither the job's current nor its next one any more."""
+
+
+@dataclass(slots=True)
+class Draft:
+    """A decision in the making."""
+
+    job: Job
+    generation: Generation | None
+    hosts: tuple[Host, ...]
+    seen: Seen
+    now: datetime
+    snapshot: Snapshot
+    events: list[Event]
+    look_again: datetime | None = None
+    next: Generation | None = None
+    closed: list[Generation] = field(default_factory=list)
+    _wanted: tuple[tuple[Host, ...], KeysView[int]] = ((), {}.keys())
+    """The hosts for which `wanted` was asked last, and its answer."""
+
+    def say(self, kind: str, text: Reason) -> None:
+        """Add an event."""
+        self.events.append(Event(kind, text))
+
+    def move(self, phase: Phase, reason: Reason, **changes: Any) -> None:
+        """Change the phase and say why. ForbiddenMove when MOVES does not allow the change."""
+        if phase not in MOVES[self.job.phase]:
+            raise ForbiddenMove(f"job {self.job.id} cannot go from {self.job.phase} to {phase} ({reason})")
+        self.job = replace(self.job, phase=phase, reason=reason, **changes)
+        self.say(phase.value, reason)
+
+    def explain(self, kind: str, reason: Reason) -> None:
+        """Give the reason for where the job stands, with an event if it is another one than before.
+
+        That other jobs take or free some room is no event: a job may wait for days.
+        """
+        is_news = reason != self.job.reason
+        if is_news and ROOM in (kinds := kinds_in(reason)):
+            is_news = kinds != kinds_in(self.job.reason)
+        self.job = replace(self.job, reason=reason)  # also the same text: an earlier release stored no parts
+        if is_news:
+            self.say(kind, reason)
+
+    def look_at(self, when: datetime) -> None:
+        """Have the job decided again at that time, or earlier if something else asks for it."""
+        self.look_again = when if self.look_again is None else min(self.look_again, when)
+
+    @property
+    def next_number(self) -> int:
+        """The number for the next generation."""
+        return self.snapshot.last + 1
+
+    def close_next(self, outcome: str, cause: Reason) -> None:
+        """End the planned generation, if there is one, before any rank has trained in it."""
+        if self.next is not None:
+            ended = replace(self.next, state=GenerationState.ENDED, ended_at=self.now, outcome=outcome, cause=cause)
+            self.closed.append(ended)
+            self.next = None
+
+    def launch(self, generation: int, places: Sequence[tuple[str, int]], ahead: Json | None = None) -> list[Host]:
+        """Want one more host in each place, a node and a seat; return them.
+
+        `ahead`: the layout to come for which they are built, if they have no place in the present one.
+        """
+        hosts = []
+        for number, (node, seat) in enumerate(places, self.job.next_host):
+            host = Host(number, generation, node, wanted_at=self.now, seat=seat)
+            if ahead is not None:
+                host = replace(host, next_layout=ahead, next_seat=seat, next_since=self.now, is_ahead=True)
+            hosts.append(host)
+        self.hosts = (*self.hosts, *hosts)
+        self.job = replace(self.job, next_host=self.job.next_host + len(hosts))
+        return hosts
+
+    def doom(self, *numbers: int) -> None:
+        """End these hosts: they are never wanted again."""
+        self.hosts = tuple(
+            replace(host, state=HostState.DOOMED) if host.number in numbers and host.state is HostState.WANTED else host
+            for host in self.hosts
+        )
+
+    def mark(self, number: int, notice: Notice) -> None:
+        """Note that a host is to leave as soon as the job can do without it."""
+        self.hosts = tuple(
+            replace(host, leaves=notice.why, leaves_by=notice.by, leaves_from=self.job.step)
+            if host.number == number else host for host in self.hosts
+        )  # fmt: skip
+
+    def blame(self, causes: Mapping[int, Cause]) -> None:
+        """Store by which kind of failure each host was lost: nodes are judged by that (nodes.py)."""
+        self.hosts = tuple(
+            replace(host, fault=host.fault or causes[host.number].kind, lost_at=self.now)
+            if host.number in causes else host for host in self.hosts
+        )  # fmt: skip
+
+    def asked(self) -> frozenset[int]:
+        """Return the wanted hosts that must leave."""
+        return frozenset(host.number for host in self.hosts if host.leaves and host.state is HostState.WANTED)
+
+    def wanted(self) -> KeysView[int]:
+        """Return the numbers of the wanted hosts, in their order."""
+        if self._wanted[0] is not self.hosts:  # asked for once a host, of which there may be hundreds
+            wanted = dict.fromkeys(host.number for host in self.hosts if host.state is HostState.WANTED)
+            self._wanted = self.hosts, wanted.keys()
+        return self._wanted[1]
+
+    @property
+    def live(self) -> Generation:
+        """The current generation; only in phases in which there is one."""
+        assert self.generation is not None, "the phase implies a generation"
+        return self.generation
+
+    @property
+    def reached(self) -> int:
+        """The newest step that this generation has committed: below the job's step while it repeats earlier ones."""
+        if self.job.replaying_from is None:
+            return self.job.step
+        steps = [here.report.rank.step for number in self.live.hosts
+                 if isinstance(here := self.seen.host(number), Reporting)
+                 and here.report.rank.generation == self.live.number]  # fmt: skip
+        return max(steps, default=self.job.replaying_from)
+
+    def reports(self) -> list[RankReport] | None:
+        """Return the rank reports of the generation's hosts in rank order, or None when one has not reported."""
+        found = []
+        for number in self.live.hosts:
+            match self.seen.host(number):
+                case Reporting(report):
+                    found.append(report.rank)
+                case Starting() | Dead() | Unknown():
+                    return None
+        return found

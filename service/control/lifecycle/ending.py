@@ -1,0 +1,212 @@
+"""How does a generation end, and which phase follows for its job?
+
+Pure. A generation ends by the job's end record, by a cancel, by a failure whose cause is known, or by one of which only
+symptoms are. This module must not plan the next generation.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Any
+
+from service.control.health.failure import Cause, budget_in_words, delay, find_causes, gravest, is_last, symptoms
+from service.control.health.nodes import UNREACHABLE
+from service.control.lifecycle.draft import Draft
+from service.control.spec.sections import Layout
+from service.control.state.job import Host
+from service.control.state.observation import Dead, Reporting
+from service.control.state.phases import GenerationState, HostState, Phase
+from workers.messages.reason import Reason, in_ranks
+
+MAX_WAIT_FOR_CAUSE = timedelta(seconds=1)
+MAX_EVIDENCE_CHARACTERS = 8000
+"""Characters told of a lost rank's stack and last output."""
+PAUSED = "PAUSED"
+"""The outcome of a generation whose job its user paused: neither a failure nor a standstill."""
+
+
+def finish_or_cancel(draft: Draft) -> bool:
+    """End the generation if its job has finished or was cancelled; say whether it ends."""
+    finished = [report.rank.result for number in draft.live.hosts
+                if isinstance(here := draft.seen.host(number), Reporting)
+                and (report := here.report).rank.result is not None]  # fmt: skip
+    if draft.seen.result is not None:
+        _finish(draft, draft.seen.result)
+    elif draft.job.desired_run == "cancel":
+        drain(draft, Phase.CANCELLED, "CANCELLED", Reason.of("cancelled"))
+    elif finished:
+        # A rank reports its result after the end record is durable: the next turn reads that from the storage.
+        draft.look_at(draft.now)
+    else:
+        return False
+    return True
+
+
+def end_start(draft: Draft) -> bool:
+    """End a generation whose start failed; say whether it did, or may have."""
+    causes = find_causes(draft.live, draft.live.hosts, draft.seen)
+    if causes:
+        draft.blame(causes)
+        fail(draft, gravest(causes.values(), draft.snapshot.past))
+    elif (text := symptoms(draft.live, draft.seen)) is not None:
+        _await_cause(draft, text)
+    else:
+        return False
+    return True
+
+
+def _finish(draft: Draft, result: Mapping[str, Any]) -> None:
+    """End the generation, since the end record is there.
+
+    Ranks that have not reported their end yet have a second to hand their last records to their hosts.
+    """
+    late = [number for number in draft.live.hosts
+            if isinstance(here := draft.seen.host(number), Reporting)
+            and here.is_reachable and here.report.exit is None and here.report.rank.result is None]  # fmt: skip
+    due = _grace(draft)
+    if late and draft.now < due:
+        draft.look_at(due)
+    else:
+        first = draft.seen.host(draft.live.hosts[0])
+        if isinstance(first, Reporting):
+            clock = {name: value for name, value in first.report.rank.seconds.items() if name.startswith("step_")}
+            draft.generation = replace(draft.live, seconds=draft.live.seconds | clock)
+        drain(draft, Phase.SUCCEEDED, "FINISHED", Reason.of("done"), **result_of(result))
+
+
+def _grace(draft: Draft) -> datetime:
+    """Return until when to wait for what hosts have not reported yet: a second from the first turn that missed it."""
+    since = draft.live.symptom_at or draft.now
+    draft.generation = replace(draft.live, symptom_at=since)
+    return since + MAX_WAIT_FOR_CAUSE
+
+
+def _await_cause(draft: Draft, text: Reason) -> None:
+    """Wait a second for the lost rank's host to report what happened: only the peers' symptoms are known so far."""
+    due = _grace(draft)
+    if draft.now >= due:
+        fail(draft, Cause("RANK_CRASH", Reason.of("no_cause", symptoms=text), -1))
+    else:
+        draft.look_at(due)
+
+
+def say_evidence(draft: Draft, causes: Iterable[Cause]) -> None:
+    """Add an event with the stack and the last lines of each lost rank."""
+    for cause in causes:
+        if cause.traceback.strip():
+            draft.say(
+                "EVIDENCE",
+                Reason.of("evidence", why=cause.text, seen=cause.traceback.strip()[-MAX_EVIDENCE_CHARACTERS:]),
+            )
+
+
+def fail(draft: Draft, cause: Cause) -> None:
+    """End the generation by a failure; the job tries again if its budget allows that."""
+    before = draft.snapshot.before
+    is_starting = draft.job.phase is Phase.LAUNCHING
+    if cause.is_final and is_starting and draft.job.whole is not None:
+        _give_up_cut(draft, cause)
+        return
+    if cause.is_final and is_starting and before and draft.job.layout_in(before) != draft.job.spec.layout:
+        _go_back(draft, draft.job.layout_in(before), cause)
+        return
+    past, spec = draft.snapshot.past, draft.job.spec
+    is_over = is_last(draft.snapshot, cause)
+    failure = {"kind": cause.kind, "text": str(cause.text), "step": cause.step, "traceback": cause.traceback}
+    counted = budget_in_words(draft.snapshot, cause.kind)
+    say_evidence(draft, [cause])
+    if is_over:
+        reason = Reason.of("failed", outcome=cause.kind, why=cause.text)
+        if not cause.is_final:
+            reason = Reason.of("failed_last", outcome=cause.kind, why=cause.text, count=counted)
+        drain(draft, Phase.FAILED, cause.kind, reason, cause, failure=failure)
+    else:
+        wait = delay(spec, cause.kind, past)
+        reason = Reason.of("failed_again", outcome=cause.kind, why=cause.text, count=counted)
+        drain(draft, Phase.WAITING, cause.kind, reason, cause, not_before=draft.now + wait)
+
+
+def _give_up_cut(draft: Draft, cause: Cause) -> None:
+    """Wait for more room, or start with fewer ranks still: the program cannot be cut for these."""
+    reason = Reason.of("cut_refused", ranks=in_ranks(draft.job.spec.layout.ranks), why=cause.text)
+    draft.say("LAYOUT", reason)
+    refused = draft.job.spec.layout.model_dump(mode="json")
+    draft.job = draft.job.in_whole_layout()
+    drain(draft, Phase.WAITING, "RESCALE", reason, refused_layout=refused)
+
+
+def _go_back(draft: Draft, layout: Layout, cause: Cause) -> None:
+    """Start again in the layout in which the job has trained: in the one that was asked for it cannot."""
+    reason = Reason.of("layout_refused", why=cause.text)
+    draft.say("LAYOUT", reason)
+    refused = draft.job.spec.layout.model_dump(mode="json")
+    draft.job = draft.job.in_layout(layout)
+    drain(draft, Phase.WAITING, "RESCALE", reason, refused_layout=refused)
+
+
+def drain(
+    draft: Draft, ending: Phase, outcome: str, reason: Reason, cause: Cause | None = None, **changes: Any
+) -> None:
+    """End the generation and its hosts; the job enters the phase `ending` once they are gone."""
+    draft.close_next("SUPERSEDED", reason)
+    seconds = dict(draft.live.seconds)
+    draft.generation = replace(
+        draft.live, state=GenerationState.ENDED, ended_at=draft.now, ended_step=draft.reached, outcome=outcome,
+        cause=reason if cause is None else cause.text,
+        seconds=seconds | ({"cause_step": cause.step} if cause is not None else {}),
+    )  # fmt: skip
+    draft.doom(*draft.wanted())
+    draft.move(Phase.DRAINING, reason, ending=ending, replaying_from=None, aim=None, room_since=None, **changes)
+
+
+def paused_at(step: int) -> Reason:
+    """Return why a paused job waits."""
+    return Reason.of("paused", step=step)
+
+
+def leave_drained(draft: Draft) -> None:
+    """Enter the phase that follows DRAINING, once every host is gone."""
+    bury(draft)
+    if any(host.state is not HostState.GONE for host in draft.hosts):
+        return
+    ending = draft.job.ending or Phase.WAITING
+    if ending is Phase.WAITING and draft.job.desired_run == "cancel":
+        ending = Phase.CANCELLED
+    draft.move(ending, draft.job.reason, ending=None)
+
+
+def bury(draft: Draft) -> None:
+    """Note which doomed hosts are gone, so that their room is free."""
+    draft.hosts = tuple(_buried(draft, host) if host.state is HostState.DOOMED else host for host in draft.hosts)
+
+
+def _buried(draft: Draft, host: Host) -> Host:
+    match draft.seen.host(host.number):
+        case Dead(node_lost=True) | Dead(is_swept=True):
+            return replace(host, state=HostState.GONE)
+        case Dead(is_away=True):
+            return _given_up(draft, host)
+        case _:
+            return host
+
+
+def _given_up(draft: Draft, host: Host) -> Host:
+    """Count a host as gone that could not be ended for `limits.lost_node`.
+
+    Should its rank live on, the seal before the job's next generation keeps that one's checkpoints out.
+    """
+    words = {"host": str(host.number), "seconds": f"{draft.job.spec.limits.lost_node:g}"}
+    if host.fault != UNREACHABLE:  # which also closes the node: the job would start there again
+        draft.say("TROUBLE", Reason.of("node_away", **words))
+        host = replace(host, fault=UNREACHABLE, lost_at=draft.now)
+    due = (host.lost_at or draft.now) + timedelta(seconds=draft.job.spec.limits.lost_node)
+    if draft.now < due:
+        draft.look_at(due)
+        return host
+    draft.say("TROUBLE", Reason.of("node_given_up", **words))
+    return replace(host, state=HostState.GONE)
+
+
+def result_of(body: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the changes of a job's row that its end record implies."""
+    return {"result": dict(body), "step": int(body["steps"]), "samples": int(body["samples"])}

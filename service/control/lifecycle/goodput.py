@@ -1,0 +1,130 @@
+"""Which share of a job's time went into new steps (its goodput), and what took the rest?
+
+Pure: stored generations in; goodput, faults and rescales, seconds of standstill, repeated steps and speed out. This
+module must not decide.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import pairwise
+
+from service.control.lifecycle.ending import PAUSED
+from service.control.spec.model import FAILURES
+from service.control.state.job import Generation, GenerationSpeed
+from workers.messages.reason import kinds_in
+
+STALL = ("detect", "decide", "form", "copy")
+"""The parts of a regroup in which nobody trains, in order. The ranks that live through it measure them."""
+JOINING = ("start", "import", "build", "probe")
+"""The parts of a newcomer's start, during which the others train on."""
+TOLD_TO_GO = frozenset({"leaves", "only_rank_leaves", "no_successor", "places_go"})
+"""Kinds of reason (reason.py) of generations that end because a rank's place is taken away."""
+MIN_STEPS_MEASURED = 5
+"""A generation with fewer steps tells no speed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Story:
+    """What a job has lived through, in figures."""
+
+    goodput: float | None
+    """The share of its time since the first step that went into new steps; pauses by its user are left out."""
+    stalled: float
+    """Seconds in which nobody trained."""
+    steps_redone: int
+    faults: int = 0
+    """How often it lost ranks, or had some told to go, and trained on."""
+    rescales: int = 0
+    """How often its number of ranks changed without a fault."""
+
+
+def story(generations: Iterable[Generation], until: datetime) -> Story:
+    """Sum up a job's generations, given in order, up to the moment `until`."""
+    generations = tuple(generations)
+    lived = [item for item in generations if item.live_at is not None]
+    if not lived or lived[0].live_at is None:
+        return Story(None, 0.0, 0)
+    last = lived[-1]
+    stalled, redone, replayed, paused = 0.0, 0, 0.0, 0.0
+    for before, after in pairwise(lived):
+        if before.outcome == PAUSED:
+            paused += _between(before, after)
+        else:
+            stalled += _between(before, after)
+        again = max(0, (before.ended_step or 0) - (after.from_step or 0))
+        redone += again
+        replayed += again * _seconds_a_step(after)
+    # A generation that lost members stands still until the next one trains, which may take long.
+    planned = [item.planned_at for item in generations if item.number > last.number and last.outcome]
+    stands_since = last.ended_at or last.parked_at or min(planned, default=None)
+    if last.outcome == PAUSED and last.ended_at is not None:
+        paused += (until - last.ended_at).total_seconds()
+    elif stands_since is not None and last.outcome != "FINISHED":
+        stalled += max(0.0, (until - stands_since).total_seconds())
+    end = last.ended_at if last.ended_at is not None and last.outcome == "FINISHED" else until
+    whole = (end - lived[0].live_at).total_seconds() - paused
+    goodput = None if whole <= 0 else min(1.0, max(0.0, 1 - (stalled + replayed) / whole))
+    return Story(goodput, stalled, redone, *_disturbances(generations))
+
+
+def _disturbances(generations: Iterable[Generation]) -> tuple[int, int]:
+    """Return how many faults a job lived through, and how many rescales: replacing a lost rank is none."""
+    faults, rescales, size = 0, 0, 0
+    met = set[str]()
+    is_counted = False  # the restart after a closing generation repeats that generation's reason
+    for item in generations:
+        if item.live_at is not None:
+            is_struck = bool(met) or bool(TOLD_TO_GO & kinds_in(item.why))
+            faults += len(met) or (is_struck and not is_counted)
+            is_counted = is_struck and item.is_closing
+            if not is_struck:
+                rescales += size not in (0, len(item.hosts))
+                size = len(item.hosts)
+            met = set()
+        if item.outcome in FAILURES:  # one fault may end two generations: the live one, and the planned one after it
+            met.add(item.cause)
+    return faults, rescales
+
+
+def speed(generations: Iterable[Generation], step: int, until: datetime) -> float | None:
+    """Return the steps per second of the newest generation that has made enough steps; None if none has."""
+    for item in reversed(tuple(generations)):
+        if item.live_at is None or item.from_step is None:
+            continue
+        end = item.ended_at or item.parked_at or until
+        steps, seconds = (step if item.ended_step is None else item.ended_step) - item.from_step, end - item.live_at
+        if steps >= MIN_STEPS_MEASURED and seconds.total_seconds() > 0:
+            return steps / seconds.total_seconds()
+    return None
+
+
+def lived(generations: Iterable[Generation]) -> tuple[GenerationSpeed, ...]:
+    """Return how fast each generation trained."""
+    return tuple(_lived(item) for item in generations if item.live_at is not None)
+
+
+def _lived(item: Generation) -> GenerationSpeed:
+    assert item.live_at is not None, "it trained"
+    is_over = item.ended_at is not None
+    return GenerationSpeed(
+        len(item.hosts), (item.ended_step or 0) - (item.from_step or 0) if is_over else 0,
+        0.0 if item.ended_at is None else (item.ended_at - item.live_at).total_seconds(),
+        sum(float(item.seconds.get(name, 0.0)) for name in STALL) if item.is_in_place else 0.0,
+        sum(float(item.seconds.get(name, 0.0)) for name in JOINING), item.layout, frozenset(item.seconds),
+    )  # fmt: skip
+
+
+def _between(before: Generation, after: Generation) -> float:
+    """Return the seconds without a step between two generations that trained."""
+    if after.is_in_place:
+        return sum(float(after.seconds.get(name, 0.0)) for name in STALL)
+    assert after.live_at is not None, "it trained"
+    return 0.0 if before.ended_at is None else max(0.0, (after.live_at - before.ended_at).total_seconds())
+
+
+def _seconds_a_step(generation: Generation) -> float:
+    if generation.live_at is None or generation.ended_at is None:
+        return 0.0
+    steps = (generation.ended_step or 0) - (generation.from_step or 0)
+    return (generation.ended_at - generation.live_at).total_seconds() / steps if steps > 0 else 0.0

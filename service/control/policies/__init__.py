@@ -1,0 +1,1 @@
+"""Autoscaling, load balancing, repartitioning and automatic parallelism."""

@@ -1,0 +1,88 @@
+"""How are a job's shards dealt to its ranks, and is it worth dealing them anew?
+
+Pure: measured seconds of a shard by rank in, shares and a reason out. Which rank computes a shard never changes a bit
+of the result. It must not plan generations.
+"""
+
+from collections.abc import Sequence
+from statistics import median
+
+from service.control.lifecycle.draft import Draft
+from service.control.policies.scaling import is_ripe, pays, weigh_again
+from service.control.ranks.standby import preparing
+from service.control.spec.model import JobSpec
+from service.control.state.membership import report_of
+from workers.messages.reason import Reason
+from workers.numerics.sampling import deal, deal_by
+
+MIN_GAIN = 0.1
+"""The slowest rank must get faster by this share."""
+
+
+def shares_for(draft: Draft, wanted: Sequence[int]) -> tuple[int, ...]:
+    """Return the shares of the next generation's members."""
+    copies = _copies(draft.job.spec, wanted)
+    return deal_shards(draft.job.spec, [len(copy) for copy in copies], [_seconds(draft, copy) for copy in copies])
+
+
+def shares_of(spec: JobSpec, ranks: int) -> tuple[int, ...]:
+    """Return the same of so many ranks whose speeds are not known."""
+    copies = ranks // spec.layout.network
+    return deal_shards(spec, [spec.layout.network] * copies, [0.0] * copies)
+
+
+def _copies(spec: JobSpec, hosts: Sequence[int]) -> list[Sequence[int]]:
+    """Return the hosts of each copy of the network, of which the last one may be smaller."""
+    each = spec.layout.network
+    return [hosts[begin : begin + each] for begin in range(0, len(hosts), each)]
+
+
+def deal_shards(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[float]) -> tuple[int, ...]:
+    """Return how many shards each copy of the network computes; empty if they are dealt to all evenly.
+
+    `ranks`: those of each copy. `seconds`: how long one shard takes it; 0 if that is not known.
+    """
+    busy = -(-spec.computing(sum(ranks)) // spec.layout.network)
+    known = [one if spec.balance == "measured" else 0.0 for one in seconds[:busy]]
+    if any(known) or min(ranks) < max(ranks):
+        # One that has not been measured yet counts as the median, given its ranks.
+        usual = median([one * count for one, count in zip(known, ranks, strict=False) if one] or [1.0])
+        shares = deal_by(spec.shard_count, [one or usual / count for one, count in zip(known, ranks, strict=False)])
+    elif busy == len(ranks):
+        return ()
+    else:
+        shares = tuple(end - begin for begin, end in deal(spec.shard_count, busy))
+    return (*shares, *[0] * (len(ranks) - busy))
+
+
+def unevenness(draft: Draft) -> Reason | None:
+    """Return why the live generation's shards should be dealt anew, or None."""
+    live, job = draft.live, draft.job
+    if job.spec.balance == "even" or live.live_at is None or preparing(draft):
+        return None  # ranks for another layout are nearly ready, for which shards are dealt anyway
+    # Ranks that only repeat updates come last, and have no speed.
+    each = job.spec.layout.network
+    shares = [end - begin for begin, end in live.ranges(job.spec.shard_count, each)[::each] if begin < end]
+    seconds = [_seconds(draft, copy) for copy in _copies(job.spec, live.hosts)[: len(shares)]]
+    if len(seconds) < 2 or min(seconds) <= 0:
+        return None
+    if not is_ripe(draft, live.live_at):
+        return None
+    anew = deal_by(job.spec.shard_count, seconds)
+    now, then = _slowest(shares, seconds), _slowest(anew, seconds)
+    if then > now * (1 - MIN_GAIN) or not pays(draft, now - then):
+        weigh_again(draft)
+        return None
+    before, after = ("-".join(map(str, counts)) for counts in (shares, anew))
+    return Reason.of("dealt_anew", before=before, after=after, then=f"{then:.3g}", now=f"{now:.3g}")
+
+
+def _seconds(draft: Draft, copy: Sequence[int]) -> float:
+    """Return how long one shard takes the slowest rank of a copy; 0 if that is not known of each."""
+    reports = [report_of(draft.seen, number) for number in copy]
+    found = [0.0 if report is None else report.shard_seconds for report in reports]
+    return max(found) if min(found) > 0 else 0.0
+
+
+def _slowest(shares: Sequence[int], seconds: Sequence[float]) -> float:
+    return max(count * each for count, each in zip(shares, seconds, strict=True))

@@ -1,0 +1,92 @@
+"""Should replicas be cut otherwise, since some of their ranks are slower than others?
+
+Pure: which share of the network each rank computes, and how long a shard takes it, in; the job in another layout out.
+A slow rank then holds fewer cells, or parts of cells. It must not change the layout: layout_change.py does.
+"""
+
+from collections.abc import Sequence
+
+from service.control.lifecycle.draft import Draft
+from service.control.policies.balance import MIN_GAIN
+from service.control.policies.scaling import is_ripe, pays, weigh_again
+from service.control.ranks.joining import newcomers
+from service.control.ranks.standby import preparing
+from service.control.spec.sections import Layout
+from service.control.state.job import Job
+from service.control.state.membership import report_of
+from service.control.state.observation import Reporting
+from service.control.state.phases import Phase
+
+MIN_DIFFERENCE = 0.25
+"""A rank's speed must differ by this share from what its layout says: cells and parts are no finer, mostly."""
+FASTEST = 10
+"""The speed of the fastest rank in a layout; the others' are counted in its tenths."""
+
+
+def recut(draft: Draft) -> Job | None:
+    """Return the job with its replicas cut by the measured speeds of their ranks; None if they are cut well."""
+    job, layout = draft.job, draft.job.spec.layout
+    if job.spec.balance == "even" or layout.network == 1 or draft.live.smaller is not None or not is_steady(draft):
+        return None
+    if job.desired_layout is not None and Layout.model_validate(job.desired_layout).speeds is not None:
+        return None  # its operator has chosen how it is cut
+    for host in preparing(draft):  # what is under way is not weighed again
+        if (begun := Layout.model_validate(host.next_layout)).even == layout.even:
+            return job.in_layout(begun)
+    if job.refused_layout is not None and Layout.model_validate(job.refused_layout).even == layout.even:
+        return None  # another cut did not start; by now the speeds may be a little different, and it would not either
+    found = _wanted(draft, layout)
+    return None if found is None else job.in_layout(found)
+
+
+def is_steady(draft: Draft) -> bool:
+    """Say whether no change is under way, and nothing keeps the ranks from taking another layout."""
+    if draft.job.phase is not Phase.RUNNING or draft.next is not None or newcomers(draft):
+        return False
+    sights = [draft.seen.host(number) for number in draft.live.hosts]
+    return all(isinstance(sight, Reporting) and sight.report.can_prepare for sight in sights)
+
+
+def _wanted(draft: Draft, layout: Layout) -> Layout | None:
+    """Return the layout by the speeds measured now, if that pays."""
+    live = draft.live
+    if not is_ripe(draft, live.live_at):
+        return None
+    weigh_again(draft)
+    found = _measured(draft, layout.network)
+    if not found:
+        return None
+    shares, speeds = zip(*found, strict=True)
+    before = layout.told.speeds or (1,) * layout.network
+    now, then = max(share / speed for share, speed in found), sum(shares) / sum(speeds)
+    copies = len(live.hosts) // layout.network
+    saved = (now - then) * draft.job.spec.shard_count / copies
+    if then > now * (1 - MIN_GAIN) or not _differ(before, speeds) or not pays(draft, saved):
+        return None
+    fastest = max(speeds)
+    text = "-".join(str(max(1, round(FASTEST * speed / fastest))) for speed in speeds)
+    return layout.model_copy(update={"speeds": text})
+
+
+def _measured(draft: Draft, each: int) -> list[tuple[float, float]]:
+    """Return, for each place in a copy, its share of the computing, and the speed of the slowest rank there.
+
+    Empty while some rank has not told. Ranks that only repeat updates have no speed.
+    """
+    live, found = draft.live, list[tuple[float, float]]()
+    ranges = live.ranges(draft.job.spec.shard_count, each)
+    for place in range(each):
+        busy = [number for number, (begin, end) in zip(live.hosts, ranges, strict=True) if begin < end][place::each]
+        ranks = [report_of(draft.seen, number) for number in busy]
+        known = [(rank.load, rank.load / rank.shard_seconds) for rank in ranks
+                 if rank is not None and rank.load > 0 and rank.shard_seconds > 0]  # fmt: skip
+        if not known or len(known) < len(ranks):
+            return []
+        found.append(min(known, key=lambda one: one[1]))
+    return found
+
+
+def _differ(before: Sequence[float], now: Sequence[float]) -> bool:
+    """Say whether the ranks' speeds have another relation to each other than their layout says."""
+    scale = sum(before) / sum(now)
+    return any(abs(new * scale / old - 1) > MIN_DIFFERENCE for old, new in zip(before, now, strict=True))

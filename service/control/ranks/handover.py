@@ -1,0 +1,59 @@
+"""Do ranks that are to take over the state get it from those that hold it?
+
+Pure. The members of a planned generation may not hold the whole state among them: they have another layout, or the only
+rank leaves that holds some part. Then the live ranks give it to them, and keep it until they train. This module must
+not plan generations.
+"""
+
+from datetime import timedelta
+
+from service.control.lifecycle.draft import Draft
+from service.control.ranks.standby import changing_over, why_unready
+from service.control.state.job import Generation
+from service.control.state.membership import why_gone
+from service.control.state.observation import Reporting
+from service.control.state.replicas import must_be_given
+from workers.messages.reason import Reason
+from workers.wire.reports import RankReport
+
+
+def is_handover(draft: Draft) -> bool:
+    """Say whether the live ranks must give the state to the planned ones, or hosts change over to other ranks."""
+    after = draft.next
+    if after is None:
+        return False
+    return must_be_given(draft.job, draft.hosts, draft.live, after) or bool(changing_over(draft, after))
+
+
+def is_of_leftovers(draft: Draft) -> bool:
+    """Say whether only hosts of a replica that lacks ranks change over: then the others go on without them."""
+    after = draft.next
+    return after is not None and after.layout == draft.live.layout and bool(changing_over(draft, after))
+
+
+def failed_handover(draft: Draft) -> Reason | None:
+    """Return why the planned ranks will not take over the state, or None."""
+    after = draft.next
+    assert after is not None, "a handover is planned"
+    found = [why_gone(draft.seen.host(number)) for number in after.hosts if number not in draft.live.hosts]
+    found += [_why_given_up(rank, after) for rank in _ranks(draft)]
+    found += [why_unready(draft, host) for host in changing_over(draft, after)]
+    deadline = after.planned_at + timedelta(seconds=draft.job.spec.limits.step)
+    draft.look_at(deadline)
+    if draft.now >= deadline:
+        found.append(Reason.of("late"))
+    return next((text for text in found if text is not None), None)
+
+
+def _ranks(draft: Draft) -> list[RankReport]:
+    """Return the reports of all ranks that take part, also of those that a host has beside its own."""
+    numbers = {*draft.live.hosts, *(draft.next.hosts if draft.next is not None else ())}
+    sights = [draft.seen.host(number) for number in sorted(numbers)]
+    reports = [sight.report for sight in sights if isinstance(sight, Reporting)]
+    return [report.rank for report in reports] + [report.standby.rank for report in reports if report.standby]
+
+
+def _why_given_up(rank: RankReport, after: Generation) -> Reason | None:
+    if rank.state == "parked" and rank.generation == after.number and rank.lost is not None:
+        return Reason.heard(rank.lost.why)
+    return None

@@ -1,0 +1,136 @@
+"""Which ranks must leave a job that trains, and when does it give back all its hosts?
+
+Pure. An operator's wish, a drained node or a rank's SIGTERM marks a host. A marked host leaves in order as soon as
+enough others are there. When no others can come, or too few ranks have waited for too long, all ranks save a checkpoint
+and give their hosts back. This module must not plan generations.
+"""
+
+from collections.abc import Sequence
+from datetime import timedelta
+
+from service.control.lifecycle.draft import Draft
+from service.control.lifecycle.ending import PAUSED, drain, paused_at
+from service.control.ranks.joining import newcomers
+from service.control.scheduling.allocate import Offer
+from service.control.state.job import Generation, Host
+from service.control.state.membership import last_word, report_of
+from service.control.state.observation import Notice, Reporting, Starting
+from service.control.state.phases import Phase
+from service.control.state.replicas import is_whole
+from workers.messages.reason import Reason, in_ranks
+
+SAVE_BEFORE_DEADLINE = timedelta(seconds=10)
+"""A rank that is still needed saves a checkpoint this long before its place is taken away."""
+
+
+def mark_leavers(draft: Draft) -> bool:
+    """Mark the hosts that an operator asked to leave, and those whose places go away; say whether any mark is new."""
+    before = draft.hosts
+    for host in draft.hosts:
+        notice = _notice_to(draft, host.number) if host.number in draft.wanted() else None
+        if notice is None or (host.leaves and not _is_sooner(notice, host)):
+            continue
+        draft.mark(host.number, notice)
+        reason = Reason.of("newcomer_leaves", host=host.number, why=notice.why)
+        if host.number in draft.live.hosts:
+            rank = draft.live.hosts.index(host.number)
+            reason = Reason.of("is_to_leave", rank=rank, host=host.number, why=notice.why)
+        draft.say("LEAVE", reason)
+    return draft.hosts != before
+
+
+def _notice_to(draft: Draft, number: int) -> Notice | None:
+    """Return why a host must leave, by the notice with the earliest deadline; None when it may stay."""
+    report = report_of(draft.seen, number)
+    found = [draft.seen.notices[number]] if number in draft.seen.notices else []
+    if report is not None and report.notice:
+        # A signal names no deadline: the spec's `limits.notice` does.
+        found.append(Notice(Reason(report.notice), draft.now + timedelta(seconds=draft.job.spec.limits.notice)))
+    if number in draft.job.desired_leaving:
+        found.append(Notice(Reason.of("operator_asks")))
+    return min(found, key=lambda notice: (notice.by is None, notice.by or draft.now), default=None)
+
+
+def _is_sooner(notice: Notice, host: Host) -> bool:
+    """Say whether a notice takes a host's place away earlier than the notice before."""
+    return notice.by is not None and (host.leaves_by is None or notice.by < host.leaves_by)
+
+
+def dismiss_leavers(draft: Draft) -> None:
+    """End the hosts whose ranks have left in order, or have taken too long to leave."""
+    since = draft.live.live_at or draft.now
+    deadline = since + timedelta(seconds=draft.job.spec.limits.stop)
+    for number in set(draft.live.leaving) & set(draft.wanted()):
+        match draft.seen.host(number):
+            case Reporting(report) if report.exit is None and report.rank.state != "stopped" and draft.now < deadline:
+                draft.look_at(deadline)
+            case Starting() if draft.now < deadline:  # it has not reported to this controller yet
+                draft.look_at(deadline)
+            case _:
+                draft.doom(number)
+
+
+def reason_to_close(
+    draft: Draft, newest_plan: Generation, staying: Sequence[int], least: int, offer: Offer
+) -> Reason | None:
+    """Return why the ranks must save and give their hosts back, or None. A closing that has begun is not taken back."""
+    if newest_plan.is_closing or draft.live.is_closing:
+        return newest_plan.why if newest_plan.is_closing else draft.live.why
+    if draft.job.desired_paused:
+        return Reason.of("pausing")
+    asked = sorted(draft.asked() & set(staying))
+    if asked and len(asked) == len(staying) and draft.job.spec.busy_ranks == 1:
+        return Reason.of("only_rank_leaves")
+    if (late := _runs_out(draft, asked, len(staying), least)) is not None:
+        return late
+    coming = newcomers(draft)
+    if draft.live.parked_at is not None and draft.next is None and len(staying) + len(coming) < least:
+        limit = timedelta(seconds=draft.job.spec.limits.park_for)
+        if draft.now >= draft.live.parked_at + limit:
+            return Reason.of(
+                "parked_long", count=len(staying), least=in_ranks(least), seconds=f"{limit.total_seconds():g}"
+            )
+        draft.look_at(draft.live.parked_at + limit)
+        return None
+    if coming:
+        return None
+    return None if offer.nodes or draft.job.backs_off(draft.now) else _no_successor(draft, staying, asked, least)
+
+
+def _no_successor(draft: Draft, staying: Sequence[int], asked: Sequence[int], least: int) -> Reason | None:
+    """Return why hosts that must leave are needed still, where no others can come."""
+    ranks = ", ".join(str(draft.live.hosts.index(number)) for number in asked if number in draft.live.hosts)
+    each = draft.job.spec.layout.ranks
+    if asked and each > 1 and not is_whole(draft.hosts, set(staying) & set(draft.live.hosts) - set(asked), each):
+        return Reason.of("only_holders", ranks=ranks)
+    if asked and len(staying) - len(asked) < least:
+        return Reason.of("no_successor", ranks=ranks, least=least)
+    return None
+
+
+def _runs_out(draft: Draft, asked: Sequence[int], count: int, least: int) -> Reason | None:
+    """Return why the state must be saved now: needed ranks are about to lose their places, and no others have come."""
+    if not asked or count - len(asked) >= max(1, least):
+        return None
+    times = [host.leaves_by for host in draft.hosts if host.number in asked and host.leaves_by is not None]
+    due = min(times, default=None)
+    if due is None:
+        return None
+    if draft.now >= due - SAVE_BEFORE_DEADLINE:
+        return Reason.of("places_go", time=f"{due:%H:%M:%S}")
+    draft.look_at(due - SAVE_BEFORE_DEADLINE)
+    return None
+
+
+def give_back(draft: Draft) -> bool:
+    """End a closing generation once its checkpoint is published; say whether it ended."""
+    reports = [last_word(draft.seen, number) for number in draft.live.hosts]
+    if not draft.live.is_closing or not any(report is not None and report.state == "stopped" for report in reports):
+        return False
+    # A rank stops only after it has seen the checkpoint published: one that stopped is enough.
+    if draft.job.desired_paused:
+        drain(draft, Phase.WAITING, PAUSED, paused_at(draft.reached))
+    else:
+        reason = Reason.of("saved_and_waits", why=draft.live.why, step=draft.reached)
+        drain(draft, Phase.WAITING, "RESCALE", reason)
+    return True

@@ -1,0 +1,73 @@
+"""Which rank does a host prepare beside its own, and is it ready?
+
+Pure. A host prepares one for the layout that the job is to take, or for another place in a replica. It must not decide
+which.
+"""
+
+from dataclasses import replace
+
+from service.control.lifecycle.draft import Draft
+from service.control.spec.sections import Layout
+from service.control.state.job import Generation, Host, Json
+from service.control.state.membership import why_ended, why_gone
+from service.control.state.observation import Reporting
+from service.control.state.phases import HostState
+from workers.messages.reason import Reason
+from workers.wire.reports import RankReport, Standby
+
+
+def standby_of(draft: Draft, host: Host) -> Standby | None:
+    """Return the rank that a host prepares, once it has begun to."""
+    layout, seat = Layout.model_validate(host.next_layout).told, host.next_seat or 0
+    match draft.seen.host(host.number):
+        case Reporting(report) if host.is_ahead:
+            return Standby(layout, seat, report.rank, report.exit)
+        case Reporting(report) if report.standby and (report.standby.layout, report.standby.seat) == (layout, seat):
+            return report.standby
+        case _:
+            return None
+
+
+def prepared(draft: Draft, host: Host, layout: Json | None) -> RankReport | None:
+    """Return the rank that a host has ready for a layout, or None. One that is parked should have taken over before."""
+    if layout is None or host.next_layout != layout:
+        return None
+    standby = standby_of(draft, host)
+    if standby is None or standby.exit is not None or standby.rank.state not in ("ready", "parked"):
+        return None
+    return standby.rank
+
+
+def preparing(draft: Draft) -> list[Host]:
+    """Return the hosts that have, or are to have, a rank besides their own, or ahead of the job's layout."""
+    return [host for host in draft.hosts if host.next_layout is not None and host.state is HostState.WANTED]
+
+
+def changing_over(draft: Draft, after: Generation) -> list[Host]:
+    """Return the hosts that come into a generation by the rank that they have prepared."""
+    return [host for host in preparing(draft)
+            if (host.next_layout == after.layout and host.number in after.whole)
+            or (host.next_layout == after.smaller and host.number in after.rest)]  # fmt: skip
+
+
+def why_refused(draft: Draft, host: Host) -> Reason | None:
+    """Return why the program cannot have the layout for which a host prepares a rank, or None."""
+    standby = standby_of(draft, host)
+    if standby is None or standby.rank.failure is None or standby.rank.failure.kind != "user":
+        return None
+    return Reason.heard(standby.rank.failure.summary)
+
+
+def why_unready(draft: Draft, host: Host) -> Reason | None:
+    """Return why the rank that a host prepares will not be ready, or None."""
+    if host.is_ahead:
+        return host.leaves or why_gone(draft.seen.host(host.number))
+    standby = standby_of(draft, host)
+    return None if standby is None else why_ended(standby.rank, standby.exit)
+
+
+def prepares(draft: Draft, host: Host, layout: Json | None, seat: int | None = None) -> Host:
+    """Return the host's row with the rank that it is to prepare; None: no rank."""
+    if host.is_ahead or (host.next_layout, host.next_seat) == (layout, seat):
+        return host
+    return replace(host, next_layout=layout, next_seat=seat, next_since=None if layout is None else draft.now)

@@ -1,0 +1,1 @@
+"""Elastic reconfiguration: planning and entering the next generation."""

@@ -1,0 +1,65 @@
+"""How does a planned generation become the one that trains?
+
+Pure. It must not plan generations.
+"""
+
+from dataclasses import replace
+
+from service.control.lifecycle.draft import Draft
+from service.control.lifecycle.goodput import JOINING, STALL
+from service.control.ranks.degraded_replica import take_seats
+from service.control.regroup.layout_change import enter_layout
+from service.control.state.job import Generation
+from service.control.state.membership import entered, report_of
+from service.control.state.phases import GenerationState, Phase
+from workers.messages.reason import Reason
+
+
+def enter_next(draft: Draft) -> None:
+    """Make the planned generation the live one as soon as one of its members trains in it.
+
+    The generation before it ends at the step with which the new one began.
+    """
+    after = draft.next
+    if after is None:
+        return
+    said = entered(after, draft.seen)
+    if not said:
+        return
+    before, step = draft.live, said[0].entered
+    outcome, cause = (before.outcome, before.cause) if before.outcome else ("RESCALE", after.why)
+    draft.closed.append(replace(
+        before, state=GenerationState.ENDED, ended_at=draft.now, ended_step=step, outcome=outcome, cause=cause
+    ))  # fmt: skip
+    seconds = {name: max(report.seconds.get(name, 0.0) for report in said) for name in STALL} | _joining(draft, after)
+    seconds["regroup"] = (draft.now - after.planned_at).total_seconds()
+    if draft.job.layout_in(after) != draft.job.layout_in(before):
+        enter_layout(draft, after)
+    else:
+        take_seats(draft, after)
+    draft.generation = replace(
+        after, state=GenerationState.LIVE, live_at=draft.now, from_step=step, seconds=after.seconds | seconds
+    )
+    draft.next = None
+    draft.job = replace(draft.job, generation=after.number)
+    kind = "goes_on" if len(after.hosts) == 1 else "go_on"
+    reason = Reason.of(kind, count=len(after.hosts), step=step, why=after.why)
+    if draft.job.phase is Phase.REGROUPING:
+        draft.move(Phase.RUNNING, reason)
+    else:
+        draft.job = replace(draft.job, reason=reason)
+        draft.say("REGROUPED", reason)
+
+
+def _joining(draft: Draft, after: Generation) -> dict[str, float]:
+    """Return the seconds of each part of the newcomers' start: of the slowest newcomer in that part."""
+    wanted_at = {host.number: host.wanted_at for host in draft.hosts}
+    found: dict[str, float] = {}
+    for number in after.hosts:
+        report, since = report_of(draft.seen, number), wanted_at.get(number)
+        if number in draft.live.hosts or report is None or since is None:
+            continue
+        parts = {name: report.seconds.get(name, 0.0) for name in JOINING}
+        parts["start"] = max(0.0, (after.planned_at - since).total_seconds() - sum(parts.values()))
+        found = {name: max(value, found.get(name, 0.0)) for name, value in parts.items()}
+    return found

@@ -1,0 +1,81 @@
+"""Which row is the next generation, given its members?
+
+Pure. It must not decide who is in it.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from service.control.lifecycle.draft import Draft
+from service.control.policies.balance import shares_for
+from service.control.ranks.degraded_replica import rest_for
+from service.control.ranks.joining import waiting_for_partners
+from service.control.ranks.standby import prepared
+from service.control.regroup.change import why_changed
+from service.control.spec.sections import Layout
+from service.control.state.job import Generation, Json
+from service.control.state.membership import forms_grid, report_of
+from service.control.state.phases import GenerationState, Phase
+from workers.messages.reason import Reason, in_ranks
+
+
+def plan(
+    draft: Draft,
+    members: tuple[int, ...],
+    secret: Callable[[], str],
+    why: Reason | None = None,
+    *,
+    is_closing: bool = False,
+    is_broken: bool = False,
+) -> None:
+    """Plan a generation of these members, and of a smaller replica; hosts that are not in it any more leave in order.
+
+    `why`: the reason, where the change of members does not say it all. `is_broken`: the live ranks have lost others.
+    """
+    rest, smaller = ((), None) if is_closing else rest_for(draft, members, may_change=not is_broken)
+    everybody, layout = (*members, *rest), draft.job.spec.layout.model_dump(mode="json")
+    addresses = _addresses(draft, dict.fromkeys(members, layout) | dict.fromkeys(rest, smaller))
+    if not all(addresses):
+        return  # a newcomer has not reported to this controller yet: plan once it has
+    leaving = _leaving(draft, everybody)
+    why = why or why_changed(draft, everybody, leaving)
+    draft.close_next("SUPERSEDED", why)
+    draft.next = Generation(
+        draft.next_number, GenerationState.PLANNED, everybody, why, draft.now, secret(), addresses=addresses,
+        is_in_place=True, leaving=leaving, is_closing=is_closing, shares=shares_for(draft, everybody),
+        layout=layout, smaller=smaller, is_grid=forms_grid(everybody, draft.seen),
+    )  # fmt: skip
+    draft.say("REGROUP", Reason.of("planned", number=draft.next_number, why=why))
+    if smaller is not None and rest != draft.live.rest:
+        draft.say("LAYOUT", Reason.of("cut_rest", ranks=in_ranks(len(rest))))
+
+
+def save_by_rest(draft: Draft, secret: Callable[[], str], why: Reason) -> None:
+    """Have the smaller replica save, which alone holds the whole state; the job then starts anew in all its room."""
+    each, smaller = draft.job.spec.layout.ranks, Layout.model_validate(draft.live.smaller)
+    draft.doom(*(number for number in draft.wanted() if number not in draft.live.rest))
+    draft.hosts = tuple(
+        replace(host, seat=host.seat - each) if host.number in draft.live.rest else host for host in draft.hosts
+    )
+    draft.job = draft.job.cut_to(smaller)
+    plan(draft, draft.live.rest, secret, why, is_closing=True)
+    if draft.job.phase is Phase.RUNNING:
+        draft.move(Phase.REGROUPING, why)
+
+
+def _leaving(draft: Draft, members: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the hosts that are in no plan any more, also those that should have left by one that was never entered."""
+    here = {*(draft.next or draft.live).hosts, *draft.live.hosts} & set(draft.wanted())
+    return tuple(sorted(here - set(members) - set(waiting_for_partners(draft, here, members))))
+
+
+def _addresses(draft: Draft, members: Mapping[int, Json | None]) -> tuple[str, ...]:
+    """Return the addresses of ranks, given the layout of each; its host may have one ready for that beside its own.
+
+    A rank of the live generation keeps its address while its host is silent: its peers will tell whether it is there.
+    """
+    known, rows = dict(zip(draft.live.hosts, draft.live.addresses, strict=False)), {h.number: h for h in draft.hosts}
+    ranks = [prepared(draft, rows[number], layout) or report_of(draft.seen, number)
+             for number, layout in members.items()]  # fmt: skip
+    return tuple(known.get(number, "") if rank is None else rank.address
+                 for number, rank in zip(members, ranks, strict=True))  # fmt: skip

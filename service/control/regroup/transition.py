@@ -1,0 +1,284 @@
+"""How does a job go from one generation to the next while its ranks live?
+
+Pure: losses, newcomers and wishes in, the next planned generation and its reason out. The surviving ranks go on at
+once, and those that replace the lost ones join later. This module must not restart a job from a checkpoint: ending.py
+does, when no rank is left that holds the state.
+"""
+
+from collections.abc import Callable, Container, Iterable, Mapping
+from dataclasses import replace
+from datetime import timedelta
+
+from service.control.health.failure import Cause, budget_in_words, delay, find_causes, gravest, is_last
+from service.control.lifecycle.draft import Draft
+from service.control.lifecycle.ending import bury, fail, say_evidence
+from service.control.policies.balance import unevenness
+from service.control.ranks.degraded_replica import prepare_leftovers, rest_for
+from service.control.ranks.handover import failed_handover, is_handover
+from service.control.ranks.joining import (
+    MAX_WAIT_FOR_JOIN,
+    drop_late_newcomers,
+    launch_newcomers,
+    ready_newcomers,
+)
+from service.control.ranks.leaving import dismiss_leavers, mark_leavers, reason_to_close
+from service.control.regroup.layout_change import change_layout, give_up
+from service.control.regroup.next_members import chosen
+from service.control.regroup.planning import plan, save_by_rest
+from service.control.scheduling.allocate import Offer
+from service.control.state.job import Generation
+from service.control.state.membership import complaints, largest_connected, report_of
+from service.control.state.observation import HostSeen, Reporting, Starting
+from service.control.state.phases import Phase
+from service.control.state.replicas import is_whole, whole_replicas
+from workers.messages.reason import Reason, in_ranks
+
+MAX_SILENCE = timedelta(seconds=0.3)
+"""When peers report a rank as lost, its own host has this time to report on it before the rank is left out."""
+
+
+def regroup(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
+    """Plan the next generation when members are lost, newcomers are ready, or another number is wished for."""
+    bury(draft)
+    dismiss_leavers(draft)
+    if mark_leavers(draft):
+        return  # the room for others in their places is counted in the next turn, which follows at once
+
+    # Ranks that are to take over the state are no members yet: those before them hold it.
+    newest_plan = draft.live if is_handover(draft) else draft.next or draft.live
+    if not _goes_on(draft, newest_plan, secret):
+        return
+    failed = None
+    if is_broken := is_handover(draft):
+        if (why := failed_handover(draft)) is None:
+            return
+        failed = give_up(draft, why)
+    drop_late_newcomers(draft)
+    staying = _staying(draft, newest_plan)
+    # Members may also have given it up although all of them live: a connection between them was cut.
+    is_broken |= staying != newest_plan.hosts or complaints(newest_plan, staying, draft.seen) is not None
+    least = min(draft.job.target, draft.job.spec.least_ranks)
+    closing = failed or reason_to_close(draft, newest_plan, staying, least, offer)
+    # Lost members are left out first, unless the others are parked: they may be enough in another layout.
+    if closing is None and draft.next is None and (not is_broken or draft.live.parked_at is not None):
+        closing = change_layout(draft, staying, offer, secret)
+    if closing is not None:
+        if is_broken or (draft.next is None and not newest_plan.is_closing):
+            _close(draft, newest_plan, staying, secret, closing)
+    elif not is_handover(draft):
+        _gain_or_lose(draft, newest_plan, staying, offer, secret, is_broken=is_broken)
+    if is_broken:
+        _stand_still(draft)
+
+
+def _stand_still(draft: Draft) -> None:
+    """If the plan of this turn replaces lost members, nobody trains until it is entered."""
+    after = draft.next
+    if after is not None and after.number == draft.next_number and draft.job.phase is Phase.RUNNING:
+        draft.move(Phase.REGROUPING, after.why)
+
+
+def _close(
+    draft: Draft, newest_plan: Generation, staying: tuple[int, ...], secret: Callable[[], str], why: Reason
+) -> None:
+    """Have the ranks save and give their hosts back, as many of them as make whole replicas."""
+    staying, cut = _reachable(draft, newest_plan, staying)
+    each = draft.job.spec.layout.ranks
+    if cut and _has_lost_a_part(draft, staying):
+        fail(draft, Cause("NODE_LOST", cut, -1))
+        return
+    if each > 1:
+        seats = {host.number: host.seat for host in draft.hosts}
+        staying = whole_replicas(sorted(staying, key=lambda number: number not in draft.live.hosts), seats, each)
+    plan(draft, staying, secret, why, is_closing=True)
+
+
+def _gain_or_lose(
+    draft: Draft, newest_plan: Generation, staying: tuple[int, ...], offer: Offer, secret: Callable[[], str],
+    *, is_broken: bool,
+) -> None:  # fmt: skip
+    """Go on without lost members, with newcomers that are ready, and start those that are missing."""
+    # Newcomers that a plan took in which was never entered are among `staying` already.
+    ready = tuple(number for number in ready_newcomers(draft) if number not in staying)
+    if is_broken or draft.next is None:
+        staying, cut = _reachable(draft, newest_plan, staying)
+        if cut and _has_lost_a_part(draft, staying):
+            fail(draft, Cause("NODE_LOST", cut, -1))
+            return
+        _change_members(draft, staying, ready, secret, cut, is_broken=is_broken)
+    if not draft.job.wishes_other_layout and draft.job.whole is None:
+        prepare_leftovers(draft, offer)
+        launch_newcomers(draft, offer)
+
+
+def _has_lost_a_part(draft: Draft, staying: tuple[int, ...]) -> bool:
+    """Say whether nobody that stays holds some part of the state."""
+    each = draft.job.spec.layout.ranks
+    return each > 1 and not is_whole(draft.hosts, set(staying) & set(draft.live.hosts), each)
+
+
+def _change_members(
+    draft: Draft, staying: tuple[int, ...], ready: tuple[int, ...], secret: Callable[[], str], cut: Reason | None,
+    *, is_broken: bool,
+) -> None:  # fmt: skip
+    """Plan the next generation if it has other members, or deals the shards otherwise."""
+    least = min(draft.job.target, draft.job.spec.least_ranks)
+    next_members = chosen(draft, staying, ready, least)
+    if len(next_members) < least:
+        _park(draft, staying)
+    elif is_broken or (*next_members, *rest_for(draft, next_members, may_change=True)[0]) != draft.live.hosts:
+        plan(draft, next_members, secret, cut, is_broken=is_broken)
+    elif (uneven := unevenness(draft)) is not None:
+        plan(draft, next_members, secret, uneven)
+
+
+def _goes_on(draft: Draft, newest_plan: Generation, secret: Callable[[], str]) -> bool:
+    """Leave out the lost members.
+
+    Return False while it is not clear yet who is lost, and when the loss ends the generation.
+    """
+    causes = _lost(draft, newest_plan)
+    if causes:
+        cause = gravest(causes.values(), draft.snapshot.past)
+        is_over = is_last(draft.snapshot, cause)
+        members = {*newest_plan.hosts, *_waiting(draft, newest_plan)}
+        holders = members & set(draft.live.hosts) & set(draft.wanted()) - set(causes)
+        if is_over or not is_whole(draft.hosts, holders, draft.job.spec.layout.ranks):
+            if draft.next is None and not is_over and draft.live.rest and holders >= set(draft.live.rest):
+                _leave_out(draft, causes, cause)
+                save_by_rest(draft, secret, cause.text)
+                return False
+            draft.blame(causes)
+            # A part of the state, or all, is held by nobody any more: the job starts again from its newest checkpoint.
+            fail(draft, cause)
+            return False
+        _leave_out(draft, causes, cause)
+    return causes is not None
+
+
+def _staying(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
+    """Return the members of the newest plan that are left; if it is given up, those that it left out may be needed."""
+    staying = tuple(number for number in newest_plan.hosts if number in draft.wanted())
+    is_given_up = draft.next is None and newest_plan.number > draft.live.number
+    return (*staying, *_waiting(draft, newest_plan)) if is_given_up else staying
+
+
+def _waiting(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
+    """Return the hosts that a plan leaves out, since they lack partners, and whose ranks hold the state still."""
+    others = set(draft.live.hosts) & set(draft.wanted()) - {*newest_plan.hosts, *newest_plan.leaving}
+    return tuple(number for number in sorted(others)
+                 if (rank := report_of(draft.seen, number)) is not None and rank.state == "parked")  # fmt: skip
+
+
+def _lost(draft: Draft, newest_plan: Generation) -> dict[int, Cause] | None:
+    """Return, by host, why members cannot go on.
+
+    None: peers report a member as lost, and its own host still has a moment to report on it.
+    """
+    members = [number for number in newest_plan.hosts if number in draft.wanted()]
+    causes = find_causes(newest_plan, members, draft.seen, draft.live.hosts)
+    if draft.next is not None:
+        causes |= _stuck_before(draft, draft.next, causes)
+    said = complaints(newest_plan, members, draft.seen)
+    silent = [number for number in said.silent if number in members and number not in causes] if said else []
+    if said is None or not silent:
+        if draft.live.symptom_at is not None and not draft.live.is_closing:
+            draft.generation = replace(draft.live, symptom_at=None)  # the next silent host gets its full time again
+        return causes
+    since = draft.live.symptom_at or draft.now
+    if draft.now < since + MAX_SILENCE:
+        draft.generation = replace(draft.live, symptom_at=since)
+        draft.look_at(since + MAX_SILENCE)
+        return None
+    for number in silent:
+        text = Reason.of("lost_by_peers", rank=newest_plan.hosts.index(number), said=said.text)
+        accusers = {who for who, of in said.cuts if of == number}
+        # When only newcomers cannot reach a rank that holds the state, the newcomers are left out instead.
+        is_theirs = number in draft.live.hosts and accusers and not accusers & set(draft.live.hosts)
+        lost = accusers if is_theirs else {number, *_cut_off_with(draft, number, members)}
+        causes |= {each: Cause("NODE_LOST", text, -1) for each in lost if each not in causes}
+    return causes
+
+
+def _cut_off_with(draft: Draft, number: int, members: Iterable[int]) -> set[int]:
+    """Return the members on the node of a host that nobody reaches, if their hosts are silent, too."""
+    nodes = {host.number: host.node for host in draft.hosts}
+    if not _is_silent(draft.seen.host(number)):
+        return set()
+    return {other for other in members if nodes[other] == nodes[number] and _is_silent(draft.seen.host(other))}
+
+
+def _stuck_before(draft: Draft, after: Generation, known: Container[int]) -> dict[int, Cause]:
+    """Return why members of the live generation will never reach the agreed step after which the planned one begins."""
+    staying = [number for number in draft.live.hosts if number in draft.wanted() and number not in known]
+    found = {number: cause for number, cause in find_causes(draft.live, staying, draft.seen).items()
+             if cause.kind == "HANG"}  # fmt: skip
+    if draft.now < after.planned_at + MAX_WAIT_FOR_JOIN:
+        return found
+    deaf = [number for number in staying if _is_deaf(draft.seen.host(number), after)]
+    if len(deaf) < len(staying):
+        found |= {number: Cause("NODE_LOST", Reason.of("deaf", host=number), -1) for number in deaf}
+    return found
+
+
+def _is_deaf(sight: HostSeen, plan: Generation) -> bool:
+    """Say whether a host has not received a plan and does not answer."""
+    return _is_silent(sight) and not (isinstance(sight, Reporting) and sight.report.generation >= plan.number)
+
+
+def _is_silent(sight: HostSeen) -> bool:
+    """Say whether a host has left several calls without an answer."""
+    return isinstance(sight, Reporting | Starting) and sight.is_silent
+
+
+def _leave_out(draft: Draft, causes: Mapping[int, Cause], cause: Cause) -> None:
+    """End the lost members' hosts, and store the cause with the generation that it ends, planned or live."""
+    draft.doom(*causes)
+    draft.blame(causes)
+    draft.say(cause.kind, Reason.of("counted", why=cause.text, count=budget_in_words(draft.snapshot, cause.kind)))
+    say_evidence(draft, causes.values())
+    wait = delay(draft.job.spec, cause.kind, draft.snapshot.past)
+    draft.job = replace(draft.job, not_before=draft.now + wait)
+    if draft.next is not None:
+        draft.close_next(cause.kind, cause.text)
+    if not draft.live.outcome and set(causes) & set(draft.live.hosts):
+        seconds = draft.live.seconds | {"cause_step": cause.step}
+        draft.generation = replace(draft.live, outcome=cause.kind, cause=cause.text, seconds=seconds)
+    draft.generation = replace(draft.live, symptom_at=None)
+
+
+def _reachable(
+    draft: Draft, newest_plan: Generation, staying: tuple[int, ...]
+) -> tuple[tuple[int, ...], Reason | None]:
+    """Leave out members so that all others can reach each other; return the others, and the links that are cut.
+
+    Members of a live generation that only closed connections to each other are tried together once more.
+    """
+    said = complaints(newest_plan, staying, draft.seen)
+    if said is None or (draft.next is None and not said.are_cut):
+        return staying, None
+    # Members that hold the state come first: newcomers that reach only each other have no state to train on.
+    holders = [number for number in staying if number in draft.live.hosts]
+    kept = largest_connected(holders or staying, said.cuts)
+    apart = {frozenset(pair) for pair in said.cuts}
+    joining = [number for number in staying if number not in draft.live.hosts
+               and not any(frozenset((number, other)) in apart for other in kept)]  # fmt: skip
+    together = tuple(number for number in staying if number in (*kept, *largest_connected(joining, said.cuts)))
+    left_out = [number for number in staying if number not in together]
+    if not left_out:
+        return staying, None
+    draft.doom(*left_out)
+    rank = newest_plan.hosts.index
+    links = sorted({tuple(sorted((rank(one), rank(other)))) for one, other in said.cuts})
+    pairs = [Reason.of("pair", one=one, other=other) for one, other in links]
+    return together, Reason.of("cut", ranks=", ".join(str(rank(number)) for number in left_out), pairs=pairs)
+
+
+def _park(draft: Draft, staying: tuple[int, ...]) -> None:
+    """Let ranks that are too few to train wait, with the state in their memory, until there is room for more."""
+    draft.close_next("SUPERSEDED", Reason.of("too_few"))
+    if draft.live.parked_at is None:
+        draft.generation = replace(draft.live, parked_at=draft.now)
+    if draft.job.phase is Phase.RUNNING:
+        least = draft.job.spec.least_ranks
+        draft.move(Phase.REGROUPING, Reason.of("parked", count=len(staying), least=in_ranks(least)))

@@ -1,0 +1,1 @@
+"""Capacity allocation and rank placement."""

@@ -1,0 +1,52 @@
+"""Which jobs hold the room that another job waits for, and how can their users give it back?
+
+Pure: what other jobs hold in, words out. This module must not take room from any job.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from workers.messages.reason import Reason, in_ranks, kind_of, kinds_in
+
+MAX_JOBS_NAMED = 3
+"""How many of the jobs that hold room are named, those with most ranks first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """A job that holds room for ranks."""
+
+    job: str
+    name: str
+    ranks: int
+    pinned: int | None
+    """The number of ranks that `muster scale` set, None for `auto`."""
+    initial: int
+    least: int
+
+
+def waits_for_room(reason: Reason) -> bool:
+    """Say whether a job waits because others hold the room. It does not if even the whole cluster is too small."""
+    return kind_of(reason) in ("needs", "missing") and "whole_cluster" not in kinds_in(reason)
+
+
+def held_by(reason: Reason, job: str, holders: Iterable[Holder]) -> Reason:
+    """Return a waiting job's reason with the jobs that hold the room."""
+    others = sorted((item for item in holders if item.job != job), key=lambda item: (-item.ranks, item.job))
+    if not others:
+        return reason
+    told: list[Reason] = [_in_words(item) for item in others[:MAX_JOBS_NAMED]]
+    if len(others) > MAX_JOBS_NAMED:
+        told.append(Reason.of("more_hold", count=len(others) - MAX_JOBS_NAMED))
+    return Reason.of("held", why=reason, holders=told)
+
+
+def _in_words(item: Holder) -> Reason:
+    ranks = in_ranks(item.ranks)
+    holds = Reason.of("holds" if item.pinned is None else "holds_pinned", name=item.name, job=item.job, ranks=ranks)
+    if item.pinned is not None and item.ranks > item.initial:
+        return Reason.of("gives_back", holds=holds, job=item.job, to="auto", ranks=in_ranks(item.ranks - item.initial))
+    if item.ranks > item.least:
+        less = in_ranks(item.ranks - item.least)
+        return Reason.of("gives_back", holds=holds, job=item.job, to=str(item.least), ranks=less)
+    return Reason.of("pause_frees", holds=holds, job=item.job)

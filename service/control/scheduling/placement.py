@@ -1,0 +1,88 @@
+"""Which node takes the next rank?
+
+Pure: free room by node in, nodes out. It must not know whose turn it is.
+"""
+
+from collections import Counter
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import dataclass
+
+from service.control.spec.sections import UNIT, Resources
+from service.control.state.observation import Capacity
+
+
+@dataclass(slots=True)
+class Room:
+    """The free room by node, in units, while it is shared out."""
+
+    free: dict[str, dict[str, int]]
+
+    def copy(self) -> "Room":
+        """Return a copy, in which a placement can be tried."""
+        return Room({node: dict(units) for node, units in self.free.items()})
+
+    def place(self, resources: Resources, most: int, there: Iterable[str] = (), apart: int = 0) -> list[str]:
+        """Take room for up to `most` ranks, each on the node with the most free CPUs.
+
+        `apart`: a node with so many of the job's ranks, whose nodes are `there`, gets one only if no other has room.
+        """
+        wanted, placed, count = _units(resources.wanted()), list[str](), Counter(there)
+        while len(placed) < most:
+            full = {node for node in count if count[node] >= apart} if apart else set()
+            if (roomiest := _roomiest(self.free, wanted, full)) is None:
+                break
+            _take(self.free[roomiest], wanted)
+            placed.append(roomiest)
+            count[roomiest] += 1
+        return placed
+
+    def place_all(self, resources: Resources, count: int, there: Iterable[str] = (), apart: int = 0) -> list[str]:
+        """Take room for so many ranks, or none."""
+        placed = self.place(resources, count, there, apart)
+        if len(placed) < count:
+            self.give_back(resources, placed)
+            return []
+        return placed
+
+    def take(self, resources: Resources, nodes: Iterable[str]) -> None:
+        """Take the room of one rank on each of the nodes."""
+        self._change(resources, nodes, 1)
+
+    def give_back(self, resources: Resources, nodes: Iterable[str]) -> None:
+        """Give back the room of one rank on each of the nodes."""
+        self._change(resources, nodes, -1)
+
+    def _change(self, resources: Resources, nodes: Iterable[str], times: int) -> None:
+        wanted = _units(resources.wanted())
+        for node in nodes:
+            if node in self.free:
+                _take(self.free[node], wanted, times)
+
+
+def room_for(resources: Resources, ranks: int, capacity: Capacity) -> int:
+    """Return how many of these ranks would fit into the cluster if it were empty."""
+    return len(room_of(capacity).place(resources, ranks))
+
+
+def room_of(capacity: Capacity) -> Room:
+    """Return the room of the nodes on which ranks may start, as if nothing ran there."""
+    return Room({node.id: _units(node.total) for node in capacity.nodes if node.is_alive and not node.closed})
+
+
+def _units(amounts: Mapping[str, float]) -> dict[str, int]:
+    """Return amounts in whole ten-thousandths, as Ray counts them, so that twenty tenths of a CPU are two CPUs."""
+    return {name: round(amount * UNIT) for name, amount in amounts.items()}
+
+
+def _take(free: dict[str, int], wanted: Mapping[str, int], times: int = 1) -> None:
+    for name, amount in wanted.items():
+        free[name] = free.get(name, 0) - amount * times
+
+
+def _roomiest(
+    free: Mapping[str, Mapping[str, int]], wanted: Mapping[str, int], full: Container[str] = ()
+) -> str | None:
+    fitting = [
+        node for node, room in free.items() if all(room.get(name, 0) >= amount for name, amount in wanted.items())
+    ]
+    return max(sorted(fitting), key=lambda node: (node not in full, free[node].get("CPU", 0)), default=None)

@@ -1,0 +1,1 @@
+"""The job spec: its model, coercion and validation."""

@@ -1,0 +1,1 @@
+"""Job state, cluster observations and generation membership."""

@@ -1,0 +1,181 @@
+"""Which members of a generation live, and which of them can form the next one?
+
+Pure: host rows and observations in, sets and reasons out. "Its peers cannot reach it" does not mean that it died: a
+member that peers report as lost is left out only if its own host is silent, too. This module must not change rows.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from itertools import combinations
+
+from service.control.state.job import Generation, Job, Json
+from service.control.state.observation import Dead, HostSeen, Reporting, Seen
+from workers.messages.reason import Reason
+from workers.numerics.grid import is_many
+from workers.wire.protocol import THREAD_POOL
+from workers.wire.reports import Exit, HostReport, RankReport
+
+TRAINS = ("training", "evaluating", "saving", "stopped", "finished")
+RULES = "rules"
+"""The part of a numeric class that holds the version of the numerics, which is not a property of the rank."""
+INSTALLED = frozenset({"mindspore", "numpy"})
+"""The parts that say what a rank's Python has installed."""
+SEAT = " of seat "
+"""Stands in the names of a probe's parts where ranks hold different pieces of the network."""
+MAX_MEMBERS_SEARCHED = 12
+"""The largest connected set is searched for exactly up to this many members, and approximated above."""
+
+
+@dataclass(frozen=True, slots=True)
+class Complaints:
+    """What parked members report about peers that they lost."""
+
+    cuts: tuple[tuple[int, int], ...]
+    """Pairs of hosts (who reports, about whom): those that could not reach each other, or all, unless `are_cut`."""
+    silent: tuple[int, ...]
+    """Hosts that peers report as lost, and that are not parked themselves."""
+    text: Reason
+    are_cut: bool = False
+    """Whether some member could not reach a peer at all, which says more than that the peer closed a connection."""
+
+
+def running(seen: Seen, number: int) -> HostReport | None:
+    """Return a host's last report if its rank process runs."""
+    match seen.host(number):
+        case Reporting(report) if report.exit is None:
+            return report
+        case _:
+            return None
+
+
+def report_of(seen: Seen, number: int) -> RankReport | None:
+    """Return the rank's last report if its host reports, the process runs, and the rank has not failed."""
+    host = running(seen, number)
+    return None if host is None or host.rank.failure is not None else host.rank
+
+
+def forms_grid(members: Sequence[int], seen: Seen) -> bool:
+    """Say whether these members are to be connected as a grid: if they are many, and the ranks of all know how."""
+    return is_many(len(members)) and all(
+        isinstance(sight := seen.host(number), Reporting) and sight.report.knows_grids for number in members
+    )
+
+
+def why_ended(rank: RankReport, end: Exit | None) -> Reason | None:
+    """Return why a rank that does not train yet never will, or None."""
+    if rank.failure is not None:
+        return Reason.heard(rank.failure.summary)
+    return None if end is None else Reason.of("process_ended")
+
+
+def why_gone(sight: HostSeen) -> Reason | None:
+    """Return the same of a host."""
+    match sight:
+        case Reporting(report):
+            return why_ended(report.rank, report.exit)
+        case Dead(why):
+            return Reason.heard(why)
+        case _:
+            return None
+
+
+def entered(generation: Generation, seen: Seen) -> list[RankReport]:
+    """Return the reports of the members that have trained in a generation, also of those that lost their peers since.
+
+    Ranks of an older release do not report in which generation they trained, only that they train.
+    """
+    found = [report for number in generation.hosts if (report := last_word(seen, number)) is not None]
+    return [report for report in found
+            if report.lived == generation.number
+            or (report.generation == generation.number and report.state in TRAINS)]  # fmt: skip
+
+
+def last_word(seen: Seen, number: int) -> RankReport | None:
+    """Return the rank's last report, also if it has ended in order: no controller may have looked since."""
+    match seen.host(number):
+        case Reporting(report) if report.exit is not None and report.rank.state in ("stopped", "finished"):
+            return report.rank
+        case _:
+            return report_of(seen, number)
+
+
+def complaints(generation: Generation, members: Iterable[int], seen: Seen) -> Complaints | None:
+    """Return what the members that lost a peer in this generation report about it; None if there are none."""
+    pairs, cuts, texts, parked = [], [], [], set()
+    for number in members:
+        report = report_of(seen, number)
+        if report is None or report.state != "parked" or report.generation != generation.number:
+            continue
+        parked.add(number)
+        if report.lost is not None:
+            mine = [(number, generation.hosts[rank]) for rank in report.lost.ranks if rank < len(generation.hosts)]
+            pairs += mine
+            cuts += mine if report.lost.is_cut else []
+            texts.append(Reason.of("of_rank", rank=generation.hosts.index(number), why=Reason.heard(report.lost.why)))
+    if not pairs:
+        return None
+    silent = tuple(sorted({of for _, of in pairs} - parked))
+    return Complaints(tuple(cuts or pairs), silent, Reason.all(texts), bool(cuts))
+
+
+def largest_connected(members: Sequence[int], cuts: Iterable[tuple[int, int]]) -> tuple[int, ...]:
+    """Return the largest set of members without a cut pair; of equally large ones that with the earliest members."""
+    apart = {frozenset(pair) for pair in cuts}
+    if len(members) <= MAX_MEMBERS_SEARCHED:
+        for size in range(len(members), 0, -1):
+            for chosen in combinations(members, size):
+                if not any(frozenset(pair) in apart for pair in combinations(chosen, 2)):
+                    return chosen
+        return ()
+    kept: list[int] = []
+    fewest_first = sorted(members, key=lambda member: (sum(member in pair for pair in apart), members.index(member)))
+    for member in fewest_first:
+        if not any(frozenset((member, other)) in apart for other in kept):
+            kept.append(member)
+    return tuple(member for member in members if member in kept)
+
+
+def by_new_rules(job: Job, report: RankReport) -> Job:
+    """Return a restarting job with the probe and numeric class of this rank, if a new release changed the rules.
+
+    A new release may compute a program to other bits, since the one before was wrong or rounded. No rank is at fault
+    then, and none is left that computes the old bits.
+    """
+    rules = report.numeric_class.get(RULES)
+    if not job.probe or rules == job.numeric_class.get(RULES):
+        return job
+    renewed = {part: value for part, value in report.numeric_class.items() if part in (RULES, "data")}
+    return replace(job, probe=report.probe, numeric_class=job.numeric_class | renewed)
+
+
+def differs(job: Job, report: RankReport) -> Reason | None:
+    """Return in which parts a rank's numeric class or probe differs from the job's; None if its bits are the same."""
+    if job.spec.layout.ranks > 1 and report.probe and not any(SEAT in name for name in report.probe):
+        return Reason.of("knows_no_layouts")
+    # The class first: a different class explains a different probe.
+    pairs = (
+        ("class_differs", _with_defaults(job.numeric_class), _with_defaults(report.numeric_class)),
+        ("probe_differs", job.probe, report.probe),
+    )
+    for kind, mine, theirs in pairs:
+        if parts := _unlike(mine, theirs):
+            part = parts[0]
+            values = {"part": part, "its": repr(theirs.get(part)), "wanted": repr(mine.get(part))}
+            return Reason.of(kind, parts=", ".join(parts), **values)
+    return None
+
+
+def _with_defaults(numeric_class: Json) -> Json:
+    """Complete the class of an older release: its rank may pass the probe, and still differ in a later step."""
+    return {THREAD_POOL: "unpinned"} | numeric_class if numeric_class else numeric_class
+
+
+def packages(job: Job, report: RankReport) -> str:
+    """Return what a rank's Python must have for the job's bits, as pip takes it; "" if that alone would not do."""
+    parts = _unlike(job.numeric_class, report.numeric_class)
+    return " ".join(f"{part}=={job.numeric_class[part]}" for part in parts) if INSTALLED.issuperset(parts) else ""
+
+
+def _unlike(mine: Json, theirs: Json) -> list[str]:
+    """Return the parts that differ, of those that both have: an older release did not know all of them."""
+    return sorted(part for part in mine.keys() & theirs.keys() - {RULES} if mine[part] != theirs[part])

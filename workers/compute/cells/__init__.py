@@ -1,0 +1,1 @@
+"""Cell-level transformations: modes, mixed precision and graph wrappers."""

@@ -1,0 +1,158 @@
+"""Which graphs does MindSpore compile for a program?
+
+Three: a shard's (loss sum, weight, gradients), the optimizer's update, and an evaluation's sums. What a loss returns is
+checked while it is compiled, so that nothing else is taken for a loss or a weight. It must not run the graphs.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import mindspore as ms
+from mindspore import Parameter, Tensor, nn, ops
+
+from workers.compute.cells.loss_scale import LossScale
+from workers.compute.cells.precision import outputs_of
+from workers.program import Program
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, Tensor) and value.shape == (1,) * value.ndim
+
+
+def _weigh(value: Any, count: int, who: str) -> tuple[Tensor, Tensor]:
+    """Return (sum, weight) of what a loss or a network returned. TypeError, while it is compiled, for anything else.
+
+    The check costs no step any time. MindSpore puts its own text around the error, in which advice.py finds it again.
+    """
+    samples = ops.cast(count, ms.float32)
+    if isinstance(value, (tuple, list)):  # noqa: UP038 - MindSpore compiles no union
+        if len(value) == 2 and _is_number(value[1]):
+            return value[0], ops.stop_gradient(value[1])
+        if len(value) == 2 and isinstance(value[1], (int, float)):  # noqa: UP038 - a count, as x.shape[0] is
+            return value[0], ops.cast(value[1], ms.float32)
+        for other in value[1:]:
+            if _is_number(other):
+                raise TypeError(f"Muster: {who} returns {len(value)} values, and not only the first is one number. "
+                                "Return one loss, the mean over the batch, or (sum, weight)")  # fmt: skip
+        value = value[0]  # models may return more than their loss, as logits, which is not needed here
+    if isinstance(value, dict):
+        raise TypeError(f"Muster: {who} returns a dict; wanted is one number, the mean loss over the batch")
+    if not isinstance(value, Tensor):
+        raise TypeError(f"Muster: {who} returns no tensor; wanted is one number, the mean loss over the batch")
+    if not _is_number(value):
+        raise TypeError(f"Muster: {who} gives the shape {value.shape}; wanted is one number, the mean loss over the "
+                        "batch. MindSpore's losses give it with reduction='mean'")  # fmt: skip
+    return value * samples, samples
+
+
+def shard_sum(program: Program, scale: float, moving: LossScale | None = None) -> Callable[..., tuple[Tensor, Tensor]]:
+    """Return the function that gives a shard's (loss sum, weight), the sum times both scales."""
+    network, loss = outputs_of(program.network), program.loss
+    who = f"the network {type(program.network).__name__}, which must return the loss as there is no loss=,"
+    if loss is not None:
+        who = f"the loss {getattr(loss, '__name__', type(loss).__name__)}"
+
+    def weighed(*batch: Tensor) -> tuple[Tensor, Tensor]:
+        if loss is None:
+            return _weigh(network(*batch), batch[0].shape[0], who)
+        return _weigh(loss(network(*batch[:-1]), batch[-1]), batch[0].shape[0], who)
+
+    def scaled(*batch: Tensor) -> tuple[Tensor, Tensor]:
+        total, weight = weighed(*batch)
+        if moving is not None:
+            total = moving(total)
+        return total * scale, weight
+
+    return weighed if scale == 1.0 and moving is None else scaled
+
+
+class Gradient(nn.Cell):  # type: ignore[misc]
+    """The shard's graph. A closure holds the network, so that its parameters keep their names.
+
+    `scale`: the optimizer's loss_scale, by which it divides gradients; the loss is multiplied by it. `moving`: another
+    one, which follows overflows.
+    """
+
+    def __init__(
+        self, program: Program, weights: Sequence[Parameter], scale: float, moving: LossScale | None = None
+    ) -> None:
+        super().__init__()
+        self.both = ms.value_and_grad(shard_sum(program, scale, moving), None, weights, has_aux=True)
+
+    def construct(self, *batch: Tensor) -> Any:
+        """Return ((loss sum, weight), gradients)."""
+        return self.both(*batch)
+
+
+def open_inputs(network: nn.Cell, batch: Sequence[Tensor]) -> tuple[Tensor, ...]:
+    """Return the inputs with the open shapes that `network.set_inputs` declared; () if it was not called.
+
+    One graph then serves all lengths. The label, which is no input of the network, may have any shape.
+    """
+    given = network.get_inputs()
+    if not given:
+        return ()
+    return (*given, *[Tensor(shape=[None] * item.ndim, dtype=item.dtype) for item in batch[len(given) :]])
+
+
+class Apply(nn.Cell):  # type: ignore[misc]
+    """The update: the user's on_gradients, then the optimizer."""
+
+    def __init__(self, program: Program, optimizer: nn.Optimizer, scale: float) -> None:
+        super().__init__()
+        self.update = _updater(program, optimizer, scale)
+
+    def construct(self, *gradients: Tensor) -> Any:
+        """Return a tensor that is available once the whole update is done."""
+        return self.update(gradients)
+
+
+def _updater(program: Program, optimizer: nn.Optimizer, scale: float) -> Callable[..., Any]:
+    on_gradients = program.on_gradients
+    types = tuple(item.dtype for item in optimizer.parameters)
+    is_plain = set(types) == {ms.float32}
+
+    def changed(gradients: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        """Apply the user's on_gradients to the gradients of the loss itself, not of the scaled loss."""
+        if on_gradients is None:
+            return gradients
+        if scale == 1.0:
+            return on_gradients(gradients)
+        return by(on_gradients(by(gradients, 1.0 / scale)), scale)
+
+    def by(gradients: tuple[Tensor, ...], factor: float) -> tuple[Tensor, ...]:
+        return tuple([gradient * factor for gradient in gradients])
+
+    def typed(gradients: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        """Convert each gradient to its parameter's type: gradients are added in float32."""
+        if is_plain:
+            return gradients
+        return tuple([gradient.astype(kind) for gradient, kind in zip(gradients, types)])  # noqa: B905 - as it compiles
+
+    def update(gradients: tuple[Tensor, ...]) -> Any:
+        # The caller waits for this tensor, and with it for the whole update.
+        return ops.functional.depend(optimizer.global_step, optimizer(typed(changed(gradients))))
+
+    return update
+
+
+class Evaluate(nn.Cell):  # type: ignore[misc]
+    """The user's sums over one evaluation batch."""
+
+    def __init__(self, program: Program) -> None:
+        super().__init__()
+        self.both = _evaluator(program)
+
+    def construct(self, *batch: Tensor) -> Any:
+        """Return the sums."""
+        return self.both(*batch)
+
+
+def _evaluator(program: Program) -> Callable[..., Any]:
+    network = outputs_of(program.network)
+    sums = program.evaluate.sums if program.evaluate is not None else None
+
+    def run(*batch: Tensor) -> Any:
+        return sums(network(*batch[:-1]), batch[-1])  # type: ignore[misc]
+
+    return run

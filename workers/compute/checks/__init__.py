@@ -1,0 +1,1 @@
+"""Startup and device checks for bitwise reproducibility."""

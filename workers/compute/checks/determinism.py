@@ -1,0 +1,199 @@
+"""Does a device give the same bits each time, and how fast are values copied there and back?
+
+`python -m workers.compute.checks.determinism npu` prints each finding as JSON;
+`muster doctor --device` shows them. It must not
+train.
+"""
+
+import hashlib
+import json
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import chain
+from typing import Any
+
+import mindspore as ms
+import numpy as np
+from mindspore import Parameter, Tensor, nn, ops
+
+from workers.compute.checks.operator_cases import OPTIMIZERS, Case, cases
+from workers.compute.device.cpu import numeric_cpu
+from workers.compute.device.npu import compiler_fault, loading_fault
+from workers.compute.device.runtime import choose_device
+from workers.compute.device.transfer import write
+from workers.compute.rng.dropout import HashUniform
+from workers.errors import ProgramError
+
+UPDATES = 20
+COPIED = 64 << 20
+"""The bytes of the parameter by which copying is measured."""
+RUNS = 5
+DRAWN = "fb6e1617bfd7b843b9c4857af7aedcd2224807793f2a55a45fd0abdccd8a81d2"
+"""The hash of the first random numbers that dropouts draw, on any device that multiplies whole numbers as CPUs do."""
+ABSENT = "Unsupported op [", "operator needs to be supplemented with an adapter"
+"""What MindSpore says when a device has no kernel for an operator: CPUs, and NPUs."""
+NOT_HERE = "not on this device: MindSpore has no kernel for it here"
+Digests = tuple[str, str]
+Finding = tuple[str, bool | None, str]
+"""What was looked at, whether it is well (None: it is not there), and what was seen."""
+
+
+def digest(outputs: Any) -> str:
+    """Return the hash of what a graph gave."""
+    total = hashlib.sha256()
+    for output in outputs if isinstance(outputs, tuple) else (outputs,):
+        total.update(output.asnumpy().tobytes())
+    return total.hexdigest()
+
+
+def inputs(case: Case) -> list[Tensor]:
+    """Return the operator's inputs, made anew: some write into theirs."""
+    seed = int.from_bytes(hashlib.sha256(case.name.encode()).digest()[:4], "big")
+    draw = np.random.default_rng(seed)
+    return [Tensor(draw.standard_normal(shape).astype(np.float32)) for shape in case.shapes]
+
+
+def summed(case: Case) -> Callable[..., Any]:
+    """Return a function that gives one number, which each element of the operator's output changes by another share."""
+    function = case.function
+
+    def total(*given: Any) -> Any:
+        out = function(*given)
+        # A plain sum would give every element the same gradient.
+        return (out * ops.sin(ops.arange(0, out.size).astype(ms.float32)).reshape(out.shape)).sum()
+
+    return total
+
+
+class Forward(nn.Cell):  # type: ignore[misc]
+    """Computes an operator."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        super().__init__()
+        self.function = function
+
+    def construct(self, *given: Any) -> Any:
+        """Return its output."""
+        return self.function(*given)
+
+
+class Backward(nn.Cell):  # type: ignore[misc]
+    """Computes the gradients of a function's `count` inputs."""
+
+    def __init__(self, function: Callable[..., Any], count: int) -> None:
+        super().__init__()
+        self.gradients = ms.grad(function, grad_position=tuple(range(count)))
+
+    def construct(self, *given: Any) -> Any:
+        """Return the gradients."""
+        return self.gradients(*given)
+
+
+def operated(case: Case, calls: int) -> list[Digests]:
+    """Return the hashes of an operator's output and gradients, in so many calls."""
+    forward = Forward(case.function).set_train()
+    backward = Backward(summed(case), len(case.shapes)).set_train()
+    return [(digest(forward(*inputs(case))), digest(backward(*inputs(case)))) for _ in range(calls)]
+
+
+def updated(make: Callable[[list[Parameter]], nn.Optimizer]) -> str:
+    """Return the hash of weights after some updates by an optimizer."""
+    draw = np.random.default_rng(9)
+    shapes = ((131, 301), (257,), (63, 17, 3, 3))
+    weights = [Parameter(Tensor(draw.standard_normal(shape).astype(np.float32)), name=f"w{number}")
+               for number, shape in enumerate(shapes)]  # fmt: skip
+    optimizer = make(weights)
+    for _ in range(UPDATES):
+        optimizer(tuple(Tensor(draw.standard_normal(shape).astype(np.float32)) for shape in shapes))
+    return digest(tuple(weights))
+
+
+def first_line(error: BaseException) -> str:
+    """Return the first line of an error that says something."""
+    lines = [line.strip() for line in str(error).splitlines() if any(letter.isalpha() for letter in line)]
+    return (lines or [type(error).__name__])[0][:160]
+
+
+def repeated(names: Sequence[str]) -> Iterator[Finding]:
+    """Compute each operator and optimizer, or the named ones, twice; yield what was found."""
+    runs: dict[str, Callable[[], Sequence[Any]]] = {case.name: partial(operated, case, 2) for case in cases()}
+    runs |= {name: partial(_updated_twice, make) for name, make in OPTIMIZERS.items()}
+    for name in names or runs:
+        if name not in runs:
+            yield name, False, f"is not among those that are tried: {', '.join(runs)}"
+            continue
+        try:
+            first, second = runs[name]()
+        except Exception as error:  # noqa: BLE001 - an operator without a kernel is a finding
+            is_absent = any(text in str(error) for text in ABSENT)
+            yield name, None if is_absent else False, NOT_HERE if is_absent else f"fails: {first_line(error)}"
+        else:
+            yield name, first == second, "the same bits twice" if first == second else "other bits the second time"
+
+
+def _updated_twice(make: Callable[[list[Parameter]], nn.Optimizer]) -> list[str]:
+    return [updated(make), updated(make)]
+
+
+def _copied() -> str:
+    """Measure how fast a parameter is written and read."""
+    parameter, values = Parameter(Tensor(np.zeros(COPIED, np.uint8)), name="copied"), np.ones(COPIED, np.uint8)
+    seconds = []
+    for _ in range(RUNS):
+        began = time.perf_counter()
+        write(parameter, values)
+        parameter.asnumpy().copy()  # a device may still be writing: reading waits for it
+        written = time.perf_counter()
+        parameter.asnumpy().copy()
+        seconds.append((written - began, time.perf_counter() - written))
+    both, back = (min(each) for each in zip(*seconds, strict=True))
+    there = max(both - back, 1e-9)
+    return f"{COPIED >> 20} MiB go there at {COPIED / there / 1e9:.1f} GB/s, and come back at {COPIED / back / 1e9:.1f}"
+
+
+def _arithmetic() -> Iterator[Finding]:
+    """Yield whether whole numbers wrap around and large ones become infinite, as on CPUs: no error would tell."""
+    if digest(HashUniform(0)((4096,))) == DRAWN:
+        yield "dropout", True, "drops what it drops on CPUs"
+    else:
+        yield "dropout", False, "drops others than on CPUs, and maybe far too many or few: train without"
+    if np.isinf((Tensor(np.full(1, 3e38, np.float32)) * 10).asnumpy()).all():
+        yield "overflow", True, "gives infinity, so that a diverged loss is seen"
+    else:
+        yield "overflow", False, "gives a large number: a diverged loss goes unseen, and no loss scale adapts"
+
+
+def _compiler() -> Finding:
+    if fault := compiler_fault():
+        return "compiler", False, f"CANN's cannot be loaded, see its list of Python packages: {fault}"
+    return "compiler", True, "CANN's can be loaded"
+
+
+def _say(name: str, is_well: bool | None, text: str) -> None:
+    sys.stdout.write(json.dumps({"name": name, "is_well": is_well, "text": text}) + "\n")
+    sys.stdout.flush()
+
+
+def main() -> int:
+    """Process entry: `repeating DEVICE [OPERATOR...]`."""
+    device, *names = sys.argv[1:]
+    try:
+        found = choose_device(1, is_npu=device == "npu")
+    except ProgramError as error:
+        _say("device", False, str(error))
+        if device == "npu" and (fault := loading_fault()):
+            _say("mindspore", False, f"lacks for NPUs: {fault}")
+        return 1
+    _say("device", True, ", ".join({**numeric_cpu(), **found}.values()))
+    if device == "npu":
+        _say(*_compiler())
+    _say("copies", True, _copied())
+    for finding in chain(_arithmetic(), repeated(names)):
+        _say(*finding)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

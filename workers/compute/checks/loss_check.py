@@ -1,0 +1,101 @@
+"""Does a program's loss return a mean over the batch, or a (sum, weight), as Muster takes it to do?
+
+It tries that out: it computes shards with changed weights or other samples, and restores the state. It must not train.
+"""
+
+import numpy as np
+from mindspore import nn
+
+from workers.compute.engine.step import Step
+from workers.errors import ProgramError
+from workers.numerics.sampling import Ids
+from workers.numerics.state import State
+
+SHARDS_LOOKED_AT = 4
+NUDGE = np.float32(2**-6)
+SUM = (
+    "the loss grows with the number of samples: it is their sum, and Muster takes it for their mean, so that gradients "
+    "are as many times as large as a shard has samples. Say reduction='mean', or return (sum, number of samples)"
+)
+
+
+def rehearse(step: Step, state: State) -> tuple[str, ...]:
+    """Return what a program's author should know of its loss. ProgramError for two losses given as (sum, weight)."""
+    before = state.copy()
+    ids = step.sampling.ids(0, 0)
+    try:
+        _, weight = _loss(step, ids)
+        notes = (_note_of_lengths(step),) if step.model.program.collate is not None else ()
+        if weight == len(ids):  # the program returns a single loss
+            return (*notes, SUM if _is_sum(step) else "")
+        for item in step.model.weights:
+            if state.arrays[item.name].dtype.kind == "f":
+                state.arrays[item.name][...] += NUDGE
+        _refuse_two_losses(weight, _loss(step, ids)[1])
+        return notes
+    finally:
+        state.write(before)
+        step.drop_metrics()
+
+
+def _loss(step: Step, ids: Ids) -> tuple[float, float]:
+    """Return the loss and its weight for some samples."""
+    step.model.draw_anew(step.sampling.seed, 0, 0)
+    output = step.model.gradient(step.feed.fetch(ids, 0).arrays)
+    return output.loss / output.weight if output.weight else 0.0, output.weight
+
+
+def _note_of_lengths(step: Step) -> str:
+    """Return a note if full batches of the first step have different shapes: MindSpore compiles for each shape."""
+    if step.model.program.network.get_inputs():
+        return ""
+    sampling = step.sampling
+    whole = [
+        ids
+        for shard in range(min(SHARDS_LOOKED_AT, sampling.shards))
+        if len(ids := sampling.ids(0, shard)) == sampling.shard_batch
+    ]
+    batches = [step.feed.fetch(ids, 0).arrays for ids in whole]
+    shapes = {tuple(array.shape for array in batch) for batch in batches}
+    if len(shapes) < 2:
+        return ""
+    count = len(batches[0]) - (step.model.program.loss is not None)
+    inputs = ", ".join(f"Tensor(shape={[None] * array.ndim}, dtype=ms.{array.dtype})" for array in batches[0][:count])
+    return (
+        "batches have different lengths, and MindSpore compiles for each, which takes seconds. "
+        f"One graph serves all after network.set_inputs({inputs})"
+    )
+
+
+def _refuse_two_losses(weight: float, then: float) -> None:
+    """ProgramError if the "weight" changes with the network's weights: it is a second loss then.
+
+    A weight that is a whole number both times counts something, and may change.
+    """
+    if then != weight and not (weight.is_integer() and then.is_integer()):
+        raise ProgramError(
+            f"two numbers are returned as the loss, and the second ({weight:.4g}) changes with the weights as a loss "
+            "does. Two numbers mean (sum, weight). Return one loss; to train both, their sum"
+        )
+
+
+def _is_sum(step: Step) -> bool:
+    """Say whether the loss grows with the number of samples, as a sum does and a mean does not.
+
+    It compares an epoch's last, smaller batch, which is compiled already, with a full batch of the same samples.
+    """
+    sampling = step.sampling
+    last, many = sampling.steps_per_epoch - 1, len(sampling.ids(0, 0))
+    few = sampling.ids(last, sampling.occupied(last) - 1)
+    if 2 * len(few) > many:
+        return is_sum_by_name(step.model.program.loss)
+    small, large = (_loss(step, ids)[0] for ids in (few, np.resize(few, many)))
+    return small != 0 and large / small > 0.8 * many / len(few)
+
+
+def is_sum_by_name(loss: object) -> bool:
+    """Say whether this is one of MindSpore's own losses, made with reduction='sum'."""
+    if not type(loss).__module__.startswith("mindspore."):
+        return False
+    is_sum = isinstance(loss, nn.LossBase) and loss.reduce and not loss.average
+    return bool(is_sum) or getattr(loss, "reduction", "") == "sum"

@@ -1,0 +1,130 @@
+"""Does this rank compute the same bits as the job's first rank, and on what do they depend?
+
+The probe computes step 0 of shard 0 on the state as built, applies it, and undoes it. By that all graphs are compiled,
+too. The numeric class names what the bits depend on. It must not train.
+"""
+
+import hashlib
+from pathlib import Path
+
+import numpy as np
+
+from workers.compute.device.cpu import numeric_cpu
+from workers.compute.engine.evaluation import try_out
+from workers.compute.engine.model import Model, versions
+from workers.compute.engine.side_effects import refuse_undeclared
+from workers.compute.engine.step import Clock, Step
+from workers.data.digests import code_digest, columns_digest, data_digest
+from workers.data.feed import Feed
+from workers.errors import ProgramError
+from workers.numerics.flat_buffer import average
+from workers.numerics.sampling import Sampling
+from workers.numerics.state import Array, State, sha256_of
+from workers.wire.activity import ActivityPage
+
+RULES = "3"
+"""To be raised when a release computes other bits for a program, since the old ones were wrong or rounded."""
+
+
+def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
+    """Compute and apply step 0, shard 0; return digests of initial weights, ids, gradient and result; undo it."""
+    model = step.model
+    before = state.copy()
+    initial = state.weights_sha256()
+    try_out(model, step.sampling.shard_batch)
+    step.drop_metrics()
+    _refuse_changed_by_evaluation(model, before)
+    # The first run compiles, and may move the parameters' memory. The two runs after it must give equal bits.
+    _one_shard(step, page)
+    model.refuse_shared_draws()
+    refuse_undeclared(_changed(model, before))
+    _compile_tail(step, page)
+    state.write(before)
+    first = _one_shard(step, page)
+    gradient = _one_shard(step, page)
+    if gradient != first:
+        raise ProgramError(
+            "the same shard of the same step gave two different gradients: the program draws random numbers from a "
+            "source of its own, or keeps a state that is not a parameter; draw from the rng of transform(item, rng), "
+            "or from numpy.random or random, which are seeded for each sample"
+        )
+    if model.moving is not None:  # after an overflow nothing is applied, and so nothing compiled
+        np.nan_to_num(model.reduced, copy=False, posinf=0.0, neginf=0.0)
+    given = model.reduced.copy()
+    step.apply()  # the first run is no measure (see Step)
+    model.road.bind()
+    state.write(before)
+    model.reduced[:] = given  # which on_gradients may have written over
+    step.apply()
+    _refuse_detached(model)
+    model.refuse_hidden()
+    result = sha256_of(state.arrays)
+    state.write(before)
+    model.reduced[:] = given
+    step.apply()
+    if sha256_of(state.arrays) != result:
+        raise ProgramError("the same gradients applied twice to the same state gave two results: on_gradients or the "
+                           "optimizer draws random numbers, or keeps a state that is not a parameter")  # fmt: skip
+    state.write(before)
+    # The probe is no training: time and shards are counted from here.
+    step.clock = Clock()
+    step.is_probed = True
+    ids = hashlib.sha256(step.sampling.ids(0, 0).tobytes()).hexdigest()
+    return {"initial_weights": initial, "sample_ids": ids, "gradient": gradient, "result": result}
+
+
+def _compile_tail(step: Step, page: ActivityPage) -> None:
+    """Run an epoch's last, smaller batch once, or its compilation would delay all ranks for seconds in training."""
+    sampling = step.sampling
+    last = sampling.steps_per_epoch - 1
+    shard = sampling.occupied(last) - 1
+    if len(sampling.ids(last, shard)) != len(sampling.ids(0, 0)):
+        step.release(list(step.compute(last, (shard, shard + 1), page, lambda: None).sums.values()))
+
+
+def _one_shard(step: Step, page: ActivityPage) -> str:
+    computed = step.compute(0, (0, 1), page, lambda: None)
+    total = hashlib.sha256()
+    shards = step.sampling.occupied(0)
+    for node, flat in computed.sums.items():
+        np.copyto(step.model.reduced, flat)
+        total.update(repr((node, shards)).encode() + flat.tobytes())
+    step.release(list(computed.sums.values()))
+    record = computed.records[0]
+    for section in step.model.layout.sections:
+        part = step.model.reduced[section.begin : section.end]
+        average(section.kind, part, record.weight, float(record.samples), part)
+    return total.hexdigest()
+
+
+def _changed(model: Model, before: dict[str, Array]) -> list[str]:
+    model.road.bind()
+    return [name for name, value in before.items() if not np.array_equal(value, model.views[name], equal_nan=True)]
+
+
+def _refuse_changed_by_evaluation(model: Model, before: dict[str, Array]) -> None:
+    changed = _changed(model, before)
+    if changed:
+        raise ProgramError(f"an evaluation changes {', '.join(changed)}; it must leave the state as it is (a batch "
+                           "normalisation must not be made with use_batch_statistics=True)")  # fmt: skip
+
+
+def _refuse_detached(model: Model) -> None:
+    detached = model.road.detached()
+    if detached:
+        raise ProgramError(f"the graph no longer uses the memory of {', '.join(detached)}")
+
+
+def numeric_class(code: Path, feed: Feed, sampling: Sampling, threads: int) -> dict[str, str]:
+    """Return what the bits of this job depend on, part by part."""
+    fingerprint = getattr(feed.dataset, "fingerprint", None)
+    return {
+        **numeric_cpu(),
+        **versions(),
+        "threads": str(threads),
+        "mode": "graph",
+        "rules": RULES,
+        "code": code_digest(code),
+        "data": str(fingerprint()) if callable(fingerprint) else data_digest(feed, sampling.seed),
+        **({"rows": digest} if (digest := columns_digest(feed)) else {}),
+    }

@@ -1,0 +1,1 @@
+"""Device selection, thread pools and host-device transfer."""

@@ -1,0 +1,75 @@
+"""Machine-independent partitioning of CPU kernels.
+
+The way a kernel splits its work decides the order of its additions. MindSpore and oneDNN derive the split from the
+core count, the affinity mask and timing measurements; see docs/decisions/threads.md.
+"""
+
+import ctypes
+import os
+import platform
+
+import mindspore as ms
+
+from workers.compute.device.linking import LIBC, find_slots, list_regions, open_loaded, write_slot
+
+MAX_THREADS = 4
+"""In a larger pool, MindSpore chooses the thread count of each oneDNN kernel by timing it."""
+CORE_COUNT_SYMBOLS = {
+    "libmindspore": b"_ZNSt6thread20hardware_concurrencyEv",
+    "libdnnl": b"_ZN4dnnl4impl3cpu8platform22get_max_threads_to_useEv",
+}
+"""The function by which libraries count cores, by the prefix of their file names."""
+MXCSR_WORD, FLUSH_TO_ZERO, DENORMALS_ARE_ZERO = 7, 0x8000, 0x0040
+"""The place of the SSE control register in glibc's fenv_t, and two of its flags."""
+
+
+def pin_thread_pools(threads: int) -> str:
+    """Make kernel results depend on `threads` alone. Call it before the first operator runs.
+
+    Returns the pool's entry in the numeric class. For a MindSpore build that cannot be pinned it holds the core count,
+    so that ranks with another count are refused.
+    """
+    threads = min(threads, MAX_THREADS)
+    _flush_denormals()
+    # oneDNN uses the whole pool. MindSpore's own kernels stay serial, because they choose their split by timing.
+    ms.device_context.cpu.op_tuning.threads_num(1)
+    ms.runtime.dispatch_threads_num(threads)
+    cores = f"{len(os.sched_getaffinity(0))} of {os.cpu_count()} cores"
+    try:
+        rebound = [_rebind_core_count(prefix, symbol, threads) for prefix, symbol in CORE_COUNT_SYMBOLS.items()]
+    except OSError as error:
+        return f"{cores} ({error})"
+    return "pinned" if all(rebound) else cores
+
+
+def describe_thread_limit(threads: int) -> tuple[str, ...]:
+    """Return a note for the user if a rank uses fewer threads than the spec asks for."""
+    if threads <= MAX_THREADS:
+        return ()
+    return (
+        f"threads is {threads}, but a rank uses {MAX_THREADS}: with more, MindSpore's results depend on timing; "
+        "add ranks to use more cores",
+    )
+
+
+def _rebind_core_count(prefix: str, symbol: bytes, cores: int) -> bool:
+    """Make a family of libraries count this number of cores. False if it is loaded and does not import the symbol."""
+    # On Linux this pair only stores and returns an integer. A Python callback would need the GIL in kernel threads.
+    LIBC.pthread_setconcurrency(cores)
+    replacement = ctypes.cast(LIBC.pthread_getconcurrency, ctypes.c_void_p)
+    regions = list_regions()
+    paths = {region.path for region in regions if region.path.name.startswith(prefix)}
+    slots = [slot for path in paths for slot in find_slots(open_loaded(path), symbol)]
+    for slot in slots:
+        write_slot(slot, replacement, regions)
+    return bool(slots) or not paths
+
+
+def _flush_denormals() -> None:
+    """Treat denormals as zero, as MindSpore's pool threads do on x86-64: a kernel may run on either thread."""
+    if platform.machine() != "x86_64":
+        return
+    libm, environment = ctypes.CDLL("libm.so.6"), (ctypes.c_uint32 * 8)()
+    libm.fegetenv(environment)
+    environment[MXCSR_WORD] |= FLUSH_TO_ZERO | DENORMALS_ARE_ZERO
+    libm.fesetenv(environment)

@@ -1,0 +1,1 @@
+"""The training step: compiled graphs, gradient accumulation and evaluation."""

@@ -1,0 +1,77 @@
+"""How is a program evaluated so that the result is the same for any number of ranks?
+
+Batches of a fixed size are dealt to a fixed number of evaluation shards, whose float64 sums are added along the tree.
+It must not send.
+"""
+
+import hashlib
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from workers.compute.engine.model import Array, Model
+from workers.data.feed import Feed
+from workers.errors import ProgramError
+from workers.numerics.sampling import Ids, deal
+from workers.program import Evaluation, Program
+from workers.wire.headers import ShardRecord
+
+
+def try_out(model: Model, batch: int) -> None:
+    """Evaluate one batch of each size and drop the results, so that errors show before the training.
+
+    Both sizes are compiled then, and delay no rank later.
+    """
+    wanted = model.program.evaluate
+    if wanted is not None:
+        feed = Feed(wanted.dataset, model.program, 0, training=False)
+        for number in sorted({0, _batches(model.program, feed, batch) - 1}):
+            _one_batch(model, wanted, feed, number, batch)
+
+
+def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Array]]:
+    """Yield the first and the last batch of an evaluation, if there is one."""
+    if program.evaluate is not None:
+        feed = Feed(program.evaluate.dataset, program, 0, training=False)
+        for number in sorted({0, _batches(program, feed, batch) - 1}):
+            yield feed.fetch(_ids(feed, number, batch), 0).arrays
+
+
+def evaluate(model: Model, shards: int, batch: int, mine: tuple[int, int]) -> tuple[ShardRecord, ...]:
+    """Evaluate this rank's evaluation shards; each record's metrics are (sum, samples) by name."""
+    wanted = model.program.evaluate
+    if wanted is None:
+        return ()
+    feed = Feed(wanted.dataset, model.program, 0, training=False)
+    dealt = deal(_batches(model.program, feed, batch), shards)
+    records = []
+    for shard in range(*mine):
+        sums, samples = [0.0] * len(wanted.names), 0
+        for number in range(*dealt[shard]):
+            values, used = _one_batch(model, wanted, feed, number, batch)
+            sums = [total + value for total, value in zip(sums, values, strict=True)]
+            samples += used
+        if samples:
+            metrics = {name: (value, float(samples)) for name, value in zip(wanted.names, sums, strict=True)}
+            digest = hashlib.sha256(f"evaluation|{shard}".encode()).digest()
+            records.append(ShardRecord(shard, samples, 0.0, 0.0, digest, metrics))
+    return tuple(records)
+
+
+def _batches(program: Program, feed: Feed, batch: int) -> int:
+    """Return how many batches an evaluation has. With `drop_remainder` a last, smaller one is left out."""
+    return max(1, feed.length // batch) if program.drop_remainder else -(-feed.length // batch)
+
+
+def _one_batch(model: Model, wanted: Evaluation, feed: Feed, number: int, batch: int) -> tuple[tuple[float, ...], int]:
+    ids = _ids(feed, number, batch)
+    arrays = feed.fetch(ids, 0).arrays
+    model.draw_anew(0, -1, number)
+    values = model.evaluate(arrays)
+    if len(values) != len(wanted.names):
+        raise ProgramError(f"evaluate gave {len(values)} sums for the names {wanted.names}")
+    return values, len(ids)
+
+
+def _ids(feed: Feed, number: int, batch: int) -> Ids:
+    return np.arange(number * batch, min((number + 1) * batch, feed.length), dtype=np.int64)

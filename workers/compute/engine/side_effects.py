@@ -1,0 +1,114 @@
+"""Run-time checks that forward and backward passes have no side effects outside the declared buffers.
+
+The startup probe sees one micro-batch. These checks cover the others: graphs compiled for new input shapes, branches
+that were not taken, and parameter writes that change a value only for some inputs.
+"""
+
+import random
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import numpy as np
+import xxhash
+from mindspore import nn
+from mindspore.train.anf_ir_pb2 import ModelProto
+
+from workers.compute.device.transfer import Road
+from workers.compute.rng.graph_checks import refuse_random, serialize_subgraphs
+from workers.errors import ProgramError
+
+READ_ONLY = frozenset({"Load", "Depend", "UpdateState", "BatchNorm", "BatchNormGrad"})
+"""An operator that writes takes the parameter itself instead of its Load. BatchNorm writes declared buffers only."""
+
+
+@dataclass(frozen=True, slots=True)
+class Inspection:
+    """What is known about a graph cell."""
+
+    compilations: int = 0
+    writable: frozenset[str] = frozenset()
+    """The parameters that one of its compilations may write."""
+
+
+class SideEffectGuard:
+    """Watches the runs of a model's graphs.
+
+    `constants` maps the names of the parameters that they must not change to their names in the state.
+    """
+
+    def __init__(self, constants: Mapping[str, str], road: Road, cells: Sequence[nn.Cell]) -> None:
+        self._constants = constants
+        self._road = road
+        self._cells = cells
+        self._inspections = dict[int, Inspection]()
+
+    @contextmanager
+    def watch(self, graph: nn.Cell) -> Iterator[None]:
+        """Raise ProgramError if the enclosed run compiles a stateful random operator or changes a constant."""
+        known = self._inspections.get(id(graph), Inspection())
+        before = self._hash_values(known.writable)
+        yield
+        if len(graph.compile_cache) != known.compilations:
+            self._road.bind()  # a first run may move the parameters
+            self._inspections[id(graph)] = self._inspect(graph, known)
+        after = self._hash_values(known.writable)
+        refuse_undeclared(sorted(name for name in before if before[name] != after[name]))
+
+    def _inspect(self, graph: nn.Cell, known: Inspection) -> Inspection:
+        proto = graph.get_func_graph_proto()
+        nodes = ModelProto.FromString(proto).graph.node
+        what = "the network or its loss" if graph.training else "the evaluation"
+        refuse_random(what, proto + serialize_subgraphs(graph, proto), self._cells)
+        used = {item.name for node in nodes if node.op_type not in READ_ONLY for item in node.input}
+        return Inspection(len(graph.compile_cache), known.writable | (used & self._constants.keys()))
+
+    def _hash_values(self, names: Collection[str]) -> dict[str, bytes]:
+        return {name: xxhash.xxh3_64_digest(self._road.views[self._constants[name]].tobytes()) for name in names}
+
+
+def refuse_undeclared(changed: Sequence[str]) -> None:
+    """Raise ProgramError if a forward pass changed parameters that are not buffers."""
+    if changed:
+        raise ProgramError(
+            f"a forward pass changes {', '.join(changed)}, which nobody declared; name it in buffers={{...}} as "
+            "'mean', 'sum' or 'max'"
+        )
+
+
+@contextmanager
+def refuse_constant_noise() -> Iterator[None]:
+    """Raise ProgramError if the enclosed compilation draws from the global generator of Python or NumPy."""
+    before = _read_generators()
+    yield
+    if _read_generators() != before:
+        raise ProgramError(
+            "construct() calls random or numpy.random. MindSpore compiles the result into a constant, which would "
+            "depend on the layout; use nn.Dropout, or draw the numbers in transform(item, rng)"
+        )
+
+
+def _read_generators() -> tuple[object, ...]:
+    _, key, *position = np.random.get_state()
+    return random.getstate(), np.asarray(key).tobytes(), position
+
+
+def read_numeric_attributes(network: nn.Cell) -> dict[str, str]:
+    """Return the public Python numbers that a network's cells hold, by attribute path."""
+    return {
+        f"{path}.{name}".lstrip("."): repr(value)
+        for path, cell in network.cells_and_names()
+        for name, value in vars(cell).items()
+        if type(value) in (int, float) and not name.startswith("_")
+    }
+
+
+def describe_python_state(before: Mapping[str, str], after: Mapping[str, str]) -> tuple[str, ...]:
+    """Return a warning about attributes that forward passes change. It is no error: they may serve logging alone."""
+    changed = ", ".join(name for name in before if after.get(name) != before[name])
+    if not changed:
+        return ()
+    return (
+        f"construct() changes the Python attribute {changed}, which is not checkpointed. If the loss depends on it, "
+        "the weights are not reproducible; make it a Parameter and declare it in buffers",
+    )

@@ -1,0 +1,299 @@
+"""How is one step computed so that it can be dropped at any point without changing the state?
+
+Every shard starts with the buffers (as batch statistics) from before the step. What it changes in them is taken out,
+and they are reset; only `apply` changes the state. It must not know peers: the trainer exchanges the sums, by the tree.
+"""
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from typing import TypeVar
+
+import numpy as np
+
+from workers.collectives.port import Group
+from workers.collectives.row import Row
+from workers.collectives.shares import share_updates
+from workers.compute.engine.accumulation import Pool, ShardSums, joined
+from workers.compute.engine.model import Model, ShardOutput
+from workers.compute.engine.side_effects import refuse_constant_noise
+from workers.data.chance import seed_sample
+from workers.data.feed import Fed, Feed
+from workers.numerics.clipping import factor, overflows, square_sum
+from workers.numerics.flat_buffer import Floats
+from workers.numerics.reduction import Subtree, cover
+from workers.numerics.sampling import Sampling
+from workers.numerics.seating import Place
+from workers.numerics.state import Array, ids_digest
+from workers.program import Context
+from workers.wire.activity import Activity, ActivityPage
+from workers.wire.headers import ShardRecord
+
+Given = TypeVar("Given")
+DATA_CHECK_STEPS = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Computed:
+    """The sums of this rank's subtrees in one step, and a record of each of its shards."""
+
+    sums: Mapping[Subtree, Floats]
+    records: tuple[ShardRecord, ...]
+
+
+@dataclass(slots=True)
+class Clock:
+    """Seconds spent in the parts of all steps so far; step_times.py and the benchmarks read it."""
+
+    fetch: float = 0.0
+    """Reading samples."""
+    graph: float = 0.0
+    """Computing gradients."""
+    paced: float = 0.0
+    """Sleeping, as the spec's `pace_ms` asks for."""
+    sum: float = 0.0
+    """Adding the gradients of this rank's shards along the tree."""
+    exchange: float = 0.0
+    """Sending, receiving, and waiting for peers."""
+    wait: float = 0.0
+    """The part of `exchange` that was waiting."""
+    add: float = 0.0
+    """Adding the ranks' sums of this rank's slice."""
+    apply: float = 0.0
+    """The optimizer's graph."""
+    row: float = 0.0
+    """The part of `graph` that was adding parts with the other ranks of a row."""
+    bubble: float = 0.0
+    """Waiting for the stages beside this one."""
+    whole: float = 0.0
+    """The whole steps."""
+    steps: int = 0
+    shards: int = 0
+
+    @property
+    def over(self) -> float:
+        """The rest of `whole`: what the trainer itself and reading samples cost."""
+        parts = self.graph + self.paced + self.sum + self.exchange + self.add + self.apply
+        return self.whole - parts
+
+    def since(self, before: "Clock") -> "Clock":
+        """Return what was spent since `before`, an earlier copy."""
+        return Clock(*(getattr(self, name) - getattr(before, name) for name in self.__slots__))
+
+
+class Step:
+    """Computes and applies steps of one program on this rank."""
+
+    def __init__(
+        self, model: Model, feed: Feed, sampling: Sampling, context: Context, pace: float, row: Row | None = None
+    ) -> None:
+        self.model = model
+        self.feed = feed
+        self.sampling = sampling
+        self.pace = pace
+        self.row = row or Row()
+        self.clock = Clock()
+        self.is_probed = False
+        """After the startup probe, the order in which graphs are compiled depends on the rank."""
+        self._context = context
+        self._pool = Pool(model.layout, model.flat)
+        parts = model.layouts
+        self._pools = [self._pool] if len(parts) == 1 else [Pool(each, each.empty) for each in parts]
+        """Those in which the values of each of the rank's runs of cells are added."""
+        self._shapes: set[tuple[object, ...]] = set()
+        """The graphs computed so far, with the shapes of their inputs: MindSpore compiles for each new one."""
+
+    def compute(self, step: int, shards: tuple[int, int], page: ActivityPage, look: Callable[[], None]) -> Computed:
+        """Compute this rank's shards of the step; `look` is called between shards and may raise to drop it."""
+        occupied = self.sampling.occupied(step)
+        nodes, records = cover(occupied, *shards), list[ShardRecord]()
+        sums = [ShardSums(pool, nodes) for pool in self._pools]
+        if (step + 1) % DATA_CHECK_STEPS == 0 or step + 1 == self._context.steps:
+            page.enter(Activity.FETCH, step)
+            self.feed.verify_first_batch()
+        before = self._buffers()
+        try:
+            for output, record in self._outputs(step, range(shards[0], min(shards[1], occupied)), page, look):
+                leaf = self._leaf(output, record.samples, before)
+                self._reset(before)
+                began = time.perf_counter()
+                sums[output.run].push(record.shard, leaf)
+                self.clock.sum += time.perf_counter() - began
+                if output.run in (-1, len(sums) - 1):  # of several runs of cells the last one speaks for the shard
+                    records.append(record)
+                    self.clock.shards += 1
+        except BaseException:
+            for each in sums:
+                each.release()
+            raise
+        finally:
+            self._reset(before)
+            self.clock.row = self.row.seconds
+        return Computed(self._whole(sums), tuple(records))
+
+    @property
+    def load(self) -> float:
+        """The share of its copy of the network that this rank computes."""
+        return self.row.load
+
+    def enter(self, group: Group, place: Place, page: ActivityPage) -> None:
+        """Compute with the other ranks of the replica from now on."""
+        self.row.enter(group, place.row, page)
+
+    def end_exchanges(self) -> None:
+        """End the exchanges with the other ranks of the replica, and raise what happened in them."""
+        self.row.raise_trouble()
+
+    def share(self, group: Group, place: Place, page: ActivityPage) -> None:
+        """Exchange the updated weights, where each rank updates some of them."""
+        if self.model.others:
+            with page.within(Activity.SEND):
+                share_updates(group, place.sharers, self.model.views, self.model.dealt)
+
+    def release(self, buffers: list[Floats]) -> None:
+        """Keep these flat vectors for the next step."""
+        self._pool.free.extend(buffers)
+
+    def drop_metrics(self) -> None:
+        """Drop the metrics that the program's code gave outside of a step, as in an evaluation."""
+        self._context.take_metrics()
+
+    def squares(self) -> dict[str, float]:
+        """Return the sum of squares of each reduced gradient, if these are clipped, or the loss is scaled."""
+        if self.model.program.clip_norm is None and self.model.moving is None:
+            return {}
+        return {slot.name: square_sum(slot.view(self.model.reduced)) for slot in self.model.layout.gradients}
+
+    def apply(self, step: int = 0, squares: Mapping[str, float] | None = None) -> None:
+        """Apply the reduced buffers and gradients of the step with this index.
+
+        `squares`: those of all gradients, where other ranks hold some of them.
+        """
+        if not self._adjust(self.squares() if squares is None else squares):
+            return
+        for slot in self.model.layout.buffers:
+            view, value = self.model.views[slot.name], slot.view(self.model.reduced)
+            view[...] = view + value if slot.kind == "sum" else value
+        # Random numbers in on_gradients must be the same on all ranks, whichever shards they computed.
+        self.model.draw_anew(self.sampling.seed, step, -1)
+        began = time.perf_counter()
+        self.model.apply()
+        self.clock.apply += time.perf_counter() - began
+
+    def _adjust(self, squares: Mapping[str, float]) -> bool:
+        """Clip the gradients, and undo the scale of the loss that the optimizer does not know.
+
+        False if they are not finite: the step then counts, but changes nothing else than that scale.
+        """
+        model = self.model
+        if not squares:
+            return True
+        if model.moving is not None and overflows(squares):
+            model.follow(overflows=True)
+            return False
+        by = factor(squares, model.program.clip_norm, model.loss_scale) * np.float32(model.scale / model.loss_scale)
+        if by != 1:
+            for slot in model.layout.gradients:
+                slot.view(model.reduced)[...] *= by
+        model.follow(overflows=False)
+        return True
+
+    def _outputs(
+        self, step: int, shards: range, page: ActivityPage, look: Callable[[], None]
+    ) -> Iterator[tuple[ShardOutput, ShardRecord]]:
+        """Yield what each shard gives, in their order."""
+        for shard in shards:
+            look()
+            yield self._shard(step, shard, page)
+
+    def _shard(self, step: int, shard: int, page: ActivityPage) -> tuple[ShardOutput, ShardRecord]:
+        page.enter(Activity.FETCH, step)
+        began = time.perf_counter()
+        fed = self._fetch(step, shard)
+        ready = time.perf_counter()
+        output = self._run(self.model.gradient, fed.arrays, (step, shard), page)
+        self.clock.fetch += ready - began
+        self.clock.graph += time.perf_counter() - ready
+        self._pause()
+        metrics = self._context.take_metrics(is_first=(step, shard) == (0, 0))
+        return output, ShardRecord(shard, len(fed.ids), output.loss, output.weight, ids_digest(fed.ids), metrics)
+
+    def _pause(self, share: float = 1.0) -> None:
+        """Sleep as the spec's `pace_ms` asks for."""
+        if self.pace:
+            began = time.perf_counter()
+            time.sleep(self.pace * share)
+            self.clock.paced += time.perf_counter() - began
+
+    def _fetch(self, step: int, shard: int) -> Fed:
+        ids = self.sampling.ids(step, shard)
+        fed = self.feed.fetch(ids, self.sampling.epoch_of(step))
+        if fed.ids is not ids and not np.array_equal(fed.ids, ids):
+            raise ValueError(f"the feed gave samples {fed.ids[:4]}…, asked were {ids[:4]}…")
+        return fed
+
+    def _run(
+        self,
+        graph: Callable[[Sequence[Array], int], Given],
+        arrays: Sequence[Array],
+        at: tuple[int, int],
+        page: ActivityPage,
+        run: int = -1,
+    ) -> Given:
+        """Run one of the model's graphs on a shard of a step. `run`: that of which of the rank's runs of cells."""
+        step, shard = at
+        self.model.draw_anew(self.sampling.seed, step, shard)
+        shapes = (graph, run, *(array.shape for array in arrays))
+        if shapes not in self._shapes:
+            page.enter(Activity.COMPILE, step)
+            self._warm_up(graph, arrays, run)
+            self._shapes.add(shapes)
+            self.model.draw_anew(self.sampling.seed, step, shard)
+        page.enter(Activity.COMPUTE, step)
+        output = graph(arrays, run)
+        self.row.raise_trouble()
+        return output
+
+    def _warm_up(self, graph: Callable[[Sequence[Array], int], object], arrays: Sequence[Array], run: int) -> None:
+        """Compile a graph and discard its first result: with unpinned threads, only that run flushes denormals."""
+        before = self._buffers()
+        if self.is_probed:  # the compiler turns draws from the global generators into constants
+            seed_sample(self.sampling.seed, *(size for array in arrays for size in array.shape))
+        check = refuse_constant_noise() if self.load < 1 else nullcontext()
+        with check, self.row.alone():  # the other ranks of the replica may have run theirs before
+            graph(arrays, run)
+        self.model.road.bind()  # the first run may have moved the parameters
+        self._reset(before)
+
+    def _whole(self, sums: Sequence[ShardSums]) -> Mapping[Subtree, Floats]:
+        """Return the sums of all of this rank's values."""
+        if len(sums) == 1:
+            return sums[0].done
+        found = joined(self._pool, sums, self._pools)
+        for each in sums:
+            each.release()
+        return found
+
+    def _buffers(self) -> dict[str, Array]:
+        """Return copies of what forward passes change."""
+        return {item.parameter.name: self.model.views[item.parameter.name].copy() for item in self.model.buffers}
+
+    def _leaf(self, output: ShardOutput, samples: int, before: Mapping[str, Array]) -> dict[str, Array]:
+        leaf: dict[str, Array] = dict(output.gradients)
+        for item in self.model.buffers:
+            if (name := item.parameter.name) not in self._pools[output.run].slots:
+                continue
+            after = self.model.views[name]
+            match item.kind:
+                case "mean":
+                    leaf[name] = after * np.float32(samples)
+                case "sum":
+                    leaf[name] = after - before[name]
+                case _:
+                    leaf[name] = after.copy()
+        return leaf
+
+    def _reset(self, before: Mapping[str, Array]) -> None:
+        for name, value in before.items():
+            self.model.views[name][...] = value

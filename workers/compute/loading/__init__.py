@@ -1,0 +1,1 @@
+"""Importing and building the user's program."""

@@ -1,0 +1,93 @@
+"""How does a user's `build` become a program that can train?
+
+Its module is imported from the code folder, `build` is called with seeded random generators, and what it returns is
+checked. It must not compile or run anything.
+"""
+
+import importlib
+import random
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from workers.collectives.row import Row
+from workers.compute.loading.user_modules import apply_python_path, step_aside
+from workers.compute.tensor_parallel.sums import Sum, refuse_tied
+from workers.data.chance import rule_chance
+from workers.data.dataset import take
+from workers.errors import ProgramError
+from workers.program import Context, Program
+from workers.wire.protocol import Layout
+
+
+def load(entry: str, code: Path) -> Callable[[Context], Any]:
+    """Import `module:function` from the code folder. ProgramError when there is no such thing."""
+    module_name, _, function = entry.partition(":")
+    step_aside(code)
+    apply_python_path(code)
+    sys.path.insert(0, str(code))
+    try:
+        module = importlib.import_module(module_name)
+    except Exception as error:
+        raise ProgramError(f"the program {entry!r} does not import: {error!r}") from error
+    found = getattr(module, function, None)
+    if not callable(found):
+        raise ProgramError(f"the program's module {module_name!r} has no function {function!r}")
+    return found  # type: ignore[no-any-return]
+
+
+def seed_everything(seed: int) -> None:
+    """Seed the generators that a user's build may draw initial values from."""
+    import mindspore as ms
+
+    random.seed(seed)
+    np.random.seed(seed % (1 << 32))
+    ms.set_seed(seed % (1 << 31))
+
+
+def build(entry: str, code: Path, context: Context, row: Row) -> Program:
+    """Import and call the user's build. ProgramError, with the user's exception as its cause, when it fails."""
+    rule_chance(context.aside)
+    seed_everything(context.seed)  # the module may sample when it is imported
+    function = load(entry, code)
+    seed_everything(context.seed)
+    context.make_sum = partial(Sum, row=row)
+    try:
+        program = function(context)
+    except Exception as error:
+        raise ProgramError(f"{entry} raised {type(error).__name__}: {error}") from error
+    if not isinstance(program, Program):
+        raise ProgramError(f"{entry} returned {type(program).__name__}; it must return ctx.Program(...)")
+    refuse_lambdas(program)
+    refuse_tied(program.network)
+    context.end_build()
+    return with_samples(program)
+
+
+def with_samples(program: Program) -> Program:
+    """Return the program with its datasets turned into some that give a sample by its index."""
+    dataset, evaluate = take(program.dataset), program.evaluate
+    if evaluate is not None:
+        evaluate = replace(evaluate, dataset=take(evaluate.dataset))
+    drops = program.drop_remainder or getattr(dataset, "drops_remainder", False) is True
+    return replace(program, dataset=dataset, evaluate=evaluate, drop_remainder=drops)
+
+
+def refuse_free_gradients(program: Program, layout: Layout) -> None:
+    """ProgramError for code that must see all gradients, in a layout in which no rank has them."""
+    if program.on_gradients is not None and layout.ranks > 1:
+        raise ProgramError(f"on_gradients sees all gradients, and of a replica's {layout.ranks} ranks each has some; "
+                           "to clip them by their norm, give clip_norm=")  # fmt: skip
+
+
+def refuse_lambdas(program: Program) -> None:
+    """ProgramError for a lambda that would be compiled: MindSpore reads its source lines, with other code on them."""
+    sums = program.evaluate.sums if program.evaluate is not None else None
+    for name, function in (("loss", program.loss), ("on_gradients", program.on_gradients), ("evaluate's sums", sums)):
+        if getattr(function, "__name__", "") == "<lambda>":
+            raise ProgramError(f"{name} is a lambda, which MindSpore cannot compile reliably; define it with `def`")

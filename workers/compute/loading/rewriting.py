@@ -1,0 +1,96 @@
+"""How do cells that `ctx.slice` marks become sums of parts, of which each rank may hold some?
+
+slicing.py finds how their layers can be cut, sliced_layers.py computes them. It must not train.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+
+from mindspore import nn
+
+from workers.collectives.row import Row
+from workers.compute.rng.swapping import put
+from workers.compute.tensor_parallel.sliced_layers import ByInputs, ByOutputs, ByRows, get_slice_info
+from workers.compute.tensor_parallel.slicing import Cuts, find_cuts, spans_of
+from workers.compute.tensor_parallel.tracing import Layers
+from workers.errors import ProgramError
+from workers.numerics.state import Array
+from workers.program import Program
+
+MOST_NAMED = 8
+
+
+def slice_marked(
+    program: Program, marked: Sequence[tuple[nn.Cell, int]], batch: Sequence[Array], row: Row, *, unties: bool = False
+) -> Iterator[str]:
+    """Rewrite the marked cells, each with its number of parts; yield what the program's author should know.
+
+    `unties`: also slice layers with tied weights, as the checkpoints of jobs with legacy numerics require.
+    """
+    network = program.network
+    inputs = batch if program.loss is None else batch[:-1]
+    for cell, parts in marked:
+        if parts < row.ranks:
+            raise ProgramError(f"ctx.slice makes {parts} parts, and layout.tensor is {row.ranks}: make as many parts "
+                               "as ranks, or more, or lower layout.tensor")  # fmt: skip
+        inner = {id(item) for _, item in cell.cells_and_names()}
+        known = dict(network.cells_and_names())
+        layers = {path: layer for path, layer in known.items() if type(layer) in (nn.Dense, nn.Embedding)}
+        wanted = {path for path, layer in layers.items() if id(layer) in inner}
+        if not wanted:
+            raise ProgramError(f"ctx.slice was given a {type(cell).__name__} without an nn.Dense or nn.Embedding that "
+                               "the network has; give it the network, or a cell in it")  # fmt: skip
+        sliced = {path for path, layer in layers.items() if any(map(get_slice_info, layer.get_parameters()))}
+        wanted -= sliced  # together with a cell that was marked earlier
+        if not wanted:
+            continue
+        shared = _find_shared(program, layers)
+        cuts = find_cuts(program, layers, wanted, inputs, parts, sliced if unties else sliced | shared)
+        if untied := ", ".join(sorted(shared & cuts.paths())):
+            yield (
+                f"this job began under a release whose ctx.slice untied the weights of {untied}. It continues with "
+                "untied weights; submit it again to train them tied"
+            )
+        for path in sorted(cuts.paths()):
+            owner, _, name = path.rpartition(".")
+            put(
+                known[owner],
+                name,
+                _in_parts(path, layers[path], cuts, parts, Row() if path in cuts.replicated else row),
+            )
+        yield _told(wanted, cuts, parts)
+        if cuts.replicated:
+            yield (
+                f"every rank holds all slices of {', '.join(sorted(cuts.replicated)[:MOST_NAMED])}: other weights "
+                "or a residual connection act between these layers; use ctx.Sum to distribute them"
+            )
+
+
+def _find_shared(program: Program, layers: Layers) -> set[str]:
+    """Return the layers with tied weights or declared buffers. Slices are copies, which other references would miss."""
+    roots = [root for root in (program.network, program.loss) if isinstance(root, nn.Cell)]
+    cells = {id(cell): cell for root in roots for _, cell in root.cells_and_names()}
+    uses = Counter(id(item) for cell in cells.values() for item in (*cell._cells.values(), *cell._params.values()))
+    return {
+        path
+        for path, layer in layers.items()
+        for item in layer.get_parameters()
+        if item.name in program.buffers or (item.requires_grad and max(uses[id(item)], uses[id(layer)]) > 1)
+    }
+
+
+def _in_parts(path: str, layer: nn.Cell, cuts: Cuts, parts: int, row: Row) -> nn.Cell:
+    if path in cuts.by_outputs:
+        return ByOutputs(layer, spans_of(layer.out_channels, parts, cuts.by_outputs[path]), row)
+    if path in cuts.by_inputs:
+        return ByInputs(layer, spans_of(layer.in_channels, parts)[0], row)
+    return ByRows(layer, spans_of(layer.vocab_size, parts)[0], row)
+
+
+def _told(wanted: Collection[str], cuts: Cuts, parts: int) -> str:
+    text = f"ctx.slice computes {len(cuts.paths())} layers in {parts} parts"
+    whole = sorted(set(wanted) - cuts.paths())
+    if not whole:
+        return text
+    more = f" and {len(whole) - MOST_NAMED} more" if len(whole) > MOST_NAMED else ""
+    return f"{text}; {', '.join(whole[:MOST_NAMED])}{more} stay whole: small, or needed as a whole by other code"

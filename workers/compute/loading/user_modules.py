@@ -1,0 +1,89 @@
+"""Import path of user code: the job's PYTHONPATH, and precedence over Muster's packages.
+
+If user code has a package such as `workers`, Muster's modules are renamed and its folder is removed from sys.path. An
+import inside a function of Muster's that runs after that must be a relative one.
+"""
+
+import contextlib
+import importlib
+import os
+import pkgutil
+import sys
+from importlib.machinery import PathFinder
+from pathlib import Path
+from types import FunctionType, ModuleType
+
+from workers.errors import ProgramError
+from workers.wire.forks import JOB_PYTHONPATH
+
+ROOT = Path(__file__).resolve().parents[3]
+PACKAGE = __name__.partition(".")[0]
+ELSEWHERE = "muster_"
+"""The prefix of the new names."""
+
+
+def apply_python_path(code: Path) -> None:
+    """Add the job's PYTHONPATH for this process and its children. Relative entries start at the code folder."""
+    if not (value := os.environ.get(JOB_PYTHONPATH)):
+        return
+    entries = [os.path.normpath(code / entry) for entry in value.split(os.pathsep)]
+    for entry in entries:
+        if entry not in sys.path:
+            _check_shadowing(entry)
+        step_aside(Path(entry))
+    sys.path[1:] = dict.fromkeys([*entries, *sys.path[1:]])
+    inherited = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys([*entries, *inherited]))
+
+
+def _check_shadowing(entry: str) -> None:
+    """Refuse a vendored copy of an already imported library: plain Python would use it, and this process cannot."""
+    for name, module in list(sys.modules.items()):
+        if "." in name or name == "__main__" or not (spec := PathFinder.find_spec(name, [entry])) or not spec.origin:
+            continue
+        loaded = Path(getattr(module, "__file__", None) or "")
+        if {"site-packages", "dist-packages"} & {*loaded.parts} and not loaded.is_relative_to(ROOT):
+            raise ProgramError(
+                f"environment.PYTHONPATH provides {name}, which is imported before relative entries take effect; "
+                "use an absolute path, or install it through requirements.txt"
+            )
+
+
+def step_aside(code: Path) -> None:
+    """Let the program's own modules win over Muster's of the same names."""
+    ours = [item.name for item in ROOT.iterdir() if item.is_dir()]
+    theirs = [name for name in ours if (code / f"{name}.py").exists() or any((code / name).rglob("*.py"))]
+    if code.resolve() == ROOT or not theirs:
+        return
+    if "muster" in ours and "muster" not in theirs:
+        importlib.import_module("muster")  # a program may import it, and could not find it later
+    sys.path[:] = [place for place in sys.path if Path(place).resolve() != ROOT]
+    main = sys.modules["__main__"]
+    if main.__spec__ is not None and main.__spec__.name.startswith(f"{PACKAGE}."):
+        # A child process of the program would import Muster's main module by its name, but needs nothing of it.
+        main.__spec__ = None
+        del main.__file__
+    if PACKAGE in theirs and ELSEWHERE + PACKAGE not in sys.modules:  # a program may be built twice, as for a plan
+        for found in pkgutil.walk_packages(sys.modules[PACKAGE].__path__, f"{PACKAGE}."):
+            # A job's Python may lack libraries that only hosts and the CLI need, such as PyYAML.
+            with contextlib.suppress(ModuleNotFoundError):
+                importlib.import_module(found.name)  # now, since later it could not import its neighbours
+        for name in [name for name in sys.modules if name == PACKAGE or name.startswith(f"{PACKAGE}.")]:
+            _rename(sys.modules.pop(name), name)
+
+
+def _rename(module: ModuleType, name: str) -> None:
+    """Rename a module, also in what it defines: MindSpore looks up a function's globals by its module's name."""
+    new = ELSEWHERE + name
+    sys.modules[new] = module
+    module.__name__ = new
+    if module.__spec__ is not None:
+        module.__spec__.name = new
+        module.__package__ = module.__spec__.parent
+    for item in list(vars(module).values()):
+        if isinstance(item, type | FunctionType) and item.__module__ == name:
+            item.__module__ = new
+            for part in vars(item).values():
+                if isinstance(part, FunctionType):
+                    with contextlib.suppress(AttributeError):
+                        part.__module__ = new

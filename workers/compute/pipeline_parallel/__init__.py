@@ -1,0 +1,1 @@
+"""Pipeline parallelism: partitioning into stages, and their execution."""

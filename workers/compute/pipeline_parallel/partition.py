@@ -1,0 +1,192 @@
+"""Which cells of a network are this rank's stage, and what passes its borders?
+
+Each cell runs forward once or twice, to see what it takes and gives. The first rank to know where to cut writes it into
+the job's storage, and all cut there. It must not train.
+"""
+
+import json
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+from mindspore import Parameter, Tensor, nn
+from numpy.typing import NDArray
+
+from workers.compute.cells.chain import Run, chain_of
+from workers.compute.cells.modes import chosen
+from workers.compute.pipeline_parallel.stage_graphs import LastStage
+from workers.compute.tensor_parallel.sums import refuse_shared
+from workers.errors import ProgramError, StorageError
+from workers.numerics.cuts import cut, loads_of
+from workers.numerics.schedules import Schedule, runs_of
+from workers.program import Program
+from workers.storage.folder import Storage
+from workers.wire.protocol import Layout
+
+Array = NDArray[Any]
+Border = tuple[str, tuple[int, ...]]
+"""The type and shape of what passes between two cells."""
+OF_ALL, PLAIN = frozenset(vars(nn.Cell())), (int, float, str, tuple)
+TIMED_RUNS = 5
+"""The fastest of them counts: other processes start at the same time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """A run of neighbouring cells of the network."""
+
+    number: int
+    stages: int
+    schedule: Schedule
+    cells: tuple[int, int]
+    """The first of them, and the one behind the last."""
+    takes: dict[int, Border]
+    """What the cell before gives for each number of samples."""
+    gives: dict[int, Border]
+    """What its last cell gives."""
+    load: float
+    """The share of the network's computing that it does."""
+
+    @property
+    def is_first(self) -> bool:
+        """Whether it takes samples."""
+        return self.number == 0
+
+    @property
+    def is_last(self) -> bool:
+        """Whether the loss follows."""
+        return self.number == self.stages - 1
+
+
+def find_stages(
+    program: Program, batches: Sequence[Sequence[Array]], layout: Layout, rank: int, storage: Storage, key: str
+) -> tuple[Stage, ...]:
+    """Return the stages that a rank computes, by its place among the ranks of a replica that have others.
+
+    ProgramError if the network has too few cells for so many stages.
+    """
+    cells = list(chain_of(program, "layout.stages").values())
+    has_weights = [bool([*cell.get_parameters()]) for cell in cells]
+    count = layout.stages * runs_of(layout.schedule)
+    if sum(has_weights) < count:
+        raise ProgramError(
+            f"the layout cuts the network into {count}, and it has {sum(has_weights)} cells with weights among its "
+            f"{len(cells)}; lower layout.stages, or write it in more cells"
+        )
+    modes = chosen(program.network)
+    modes.evaluate()
+    forms, seconds = survey_cells(cells, batches)
+    modes.train()
+    borders = cut(seconds, has_weights, _speeds(layout) * runs_of(layout.schedule))
+    storage.put(key, json.dumps(borders).encode())
+    if (agreed := storage.read(key)) is None:
+        raise StorageError(f"{key} is gone, which says where the network is cut")
+    found = json.loads(agreed)
+    weights = [[item for cell in cells[begin:end] for item in cell.get_parameters()] for begin, end in found]
+    if isinstance(program.loss, nn.Cell):
+        weights[-1] += program.loss.get_parameters()
+    refuse_shared(weights)
+    loads = loads_of(seconds, found)
+    return tuple(
+        Stage(
+            number,
+            count,
+            layout.schedule,
+            (begin, end),
+            {samples: given[begin] for samples, given in forms.items()},
+            {samples: given[end] for samples, given in forms.items()},
+            loads[number],
+        )
+        for number, (begin, end) in enumerate(found)
+        if number % layout.stages == rank
+    )
+
+
+def _speeds(layout: Layout) -> list[float]:
+    """Return how fast the ranks of each stage are together."""
+    speeds, each = layout.speeds or (1,) * layout.network, layout.tensor
+    return [sum(speeds[begin : begin + each]) for begin in range(0, layout.network, each)]
+
+
+def survey_cells(
+    cells: Sequence[nn.Cell], batches: Sequence[Sequence[Array]]
+) -> tuple[dict[int, list[Border]], list[float]]:
+    """Return the forms before and behind each cell by the number of samples, and the seconds of each cell.
+
+    Of cells of one kind only the first is run.
+    """
+    forms, seconds = dict[int, list[Border]](), list[float]()
+    known = dict[Any, tuple[Tensor, float]]()
+    for number, arrays in enumerate(batches):
+        x = Tensor.from_numpy(arrays[0])
+        found = [_border(x, "the dataset")]
+        for index, cell in enumerate(cells):
+            kind = (_kind(cell), found[-1])
+            if kind not in known or not kind[0][1]:  # what a cell without weights does is in none of its properties
+                known[kind] = (cell(x), min(_seconds_of(cell, x) for _ in range(TIMED_RUNS)))
+            x, taken = known[kind]
+            found.append(_border(x, f"cell {index}, a {type(cell).__name__},"))
+            if number == 0:
+                seconds.append(taken)
+        forms[len(arrays[0])] = found
+    return forms, seconds
+
+
+def last_of(program: Program, weights: Sequence[Parameter], batch: Sequence[Array]) -> Callable[[], object]:
+    """Return what computes the last cell and the loss, forward and backward, as the last stage does."""
+    name, cell = [*chain_of(program, "layout.stages").items()][-1]
+    own = {id(item) for item in cell.get_parameters()}
+    graph = LastStage(replace(program, network=Run({name: cell})), [item for item in weights if id(item) in own], 1.0)
+    graph.set_train()
+    given = [Tensor.from_numpy(array) for array in batch]
+    return lambda: graph(*given)[0][0].asnumpy()
+
+
+def _kind(cell: nn.Cell) -> tuple[str, tuple[tuple[int, ...], ...]]:
+    """Return what cells that compute alike have in common: inner cells, plain attributes, the shapes of weights."""
+    chosen = [
+        sorted((name, value) for name, value in vars(each).items() if name not in OF_ALL and isinstance(value, PLAIN))
+        for _, each in cell.cells_and_names()
+    ]
+    return f"{cell} {chosen}", tuple(tuple(item.shape) for item in cell.get_parameters())
+
+
+def _seconds_of(cell: nn.Cell, x: Tensor) -> float:
+    began = time.perf_counter()
+    _numbers(cell(x))
+    return time.perf_counter() - began
+
+
+def _numbers(given: Any) -> None:
+    """Wait until a result is there."""
+    if isinstance(given, Tensor):
+        given.asnumpy()
+
+
+def _border(given: Any, who: str) -> Border:
+    if not isinstance(given, Tensor):
+        raise ProgramError(f"{who} gives a {type(given).__name__}; between two cells that may be on different ranks "
+                           "goes one tensor")  # fmt: skip
+    return given.asnumpy().dtype.name, tuple(given.shape)
+
+
+def keep(program: Program, stages: Sequence[Stage]) -> tuple[Program, list[Run]]:
+    """Return the program with these stages' cells as its network, without the loss if that is another stage's, and the
+    cells of each stage.
+    """
+    chain = [*chain_of(program, "layout.stages").items()]
+    each = [dict(chain[slice(*stage.cells)]) for stage in stages]
+    runs = [Run(cells) for cells in each]
+    network = runs[0] if len(runs) == 1 else Run({name: cell for cells in each for name, cell in cells.items()})
+    names = {item.name for item in network.get_parameters()}
+    buffers = {name: kind for name, kind in program.buffers.items() if name in names}
+    loss = program.loss if stages[-1].is_last else None
+    return replace(program, network=network, buffers=buffers, loss=loss), runs
+
+
+def samples_like(forms: dict[int, Border], count: int) -> Array:
+    """Return an array such as passes a border for so many samples: what the probe computes with."""
+    kind, shape = forms[count]
+    return np.resize(np.linspace(-1, 1, 997), shape).astype(kind)

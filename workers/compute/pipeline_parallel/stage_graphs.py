@@ -1,0 +1,78 @@
+"""Which graphs does MindSpore compile for one stage of a network?
+
+Forward alone; backward, which computes forward again; and for the last stage both at once, with the loss. Each gives
+((loss sum, weight), gradients, (gradient of the input,)) as far as there are such. It must not run them.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import mindspore as ms
+from mindspore import Parameter, ParameterTuple, Tensor, nn, ops
+
+from workers.compute.cells.graphs import shard_sum
+from workers.compute.cells.loss_scale import LossScale
+from workers.program import Program
+
+
+class StageForward(nn.Cell):  # type: ignore[misc]
+    """What a stage gives to the next one."""
+
+    def __init__(self, network: nn.Cell) -> None:
+        super().__init__()
+        self.network = _held(network)
+
+    def construct(self, *batch: Tensor) -> Any:
+        """Return the activations."""
+        return self.network(*batch)
+
+
+def _held(network: nn.Cell) -> Any:
+    """Return the network in a closure, so that its parameters keep their names."""
+
+    def run(*batch: Tensor) -> Any:
+        return network(*batch)
+
+    return run
+
+
+class StageBackward(nn.Cell):  # type: ignore[misc]
+    """The gradients of a stage, given its input and the gradient of its output."""
+
+    def __init__(self, network: nn.Cell, weights: Sequence[Parameter], *, is_first: bool) -> None:
+        super().__init__()
+        self.run = _held(network)
+        self.weights = ParameterTuple(weights)
+        self.is_first, self.is_frozen = is_first, not weights
+        self.differentiate = ops.GradOperation(get_all=not is_first, get_by_list=bool(weights), sens_param=True)
+        self.nothing = Tensor(0.0, ms.float32)
+
+    def construct(self, *batch: Tensor) -> Any:
+        """Return the gradients; a stage without a loss gives zero for that."""
+        if self.is_frozen and self.is_first:  # the forward pass still updates buffers, such as BatchNorm statistics
+            return (ops.depend(self.nothing, self.run(*batch[:-1])), self.nothing), (), ()
+        if self.is_frozen:
+            return (self.nothing, self.nothing), (), self.differentiate(self.run)(*batch)
+        found = self.differentiate(self.run, self.weights)(*batch)
+        if self.is_first:
+            return (self.nothing, self.nothing), found, ()
+        return (self.nothing, self.nothing), found[1], found[0]
+
+
+class LastStage(nn.Cell):  # type: ignore[misc]
+    """The loss of the last stage, and its gradients."""
+
+    def __init__(
+        self, program: Program, weights: Sequence[Parameter], scale: float, moving: LossScale | None = None
+    ) -> None:
+        super().__init__()
+        self.both = ms.value_and_grad(shard_sum(program, scale, moving), 0, weights or None, has_aux=True)
+        self.is_frozen = not weights
+
+    def construct(self, *batch: Tensor) -> Any:
+        """Return the loss, the gradients, and the gradient of the input."""
+        if self.is_frozen:
+            loss, of_input = self.both(*batch)
+            return loss, (), (of_input,)
+        loss, (of_input, gradients) = self.both(*batch)
+        return loss, gradients, (of_input,)

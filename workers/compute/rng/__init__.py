@@ -1,0 +1,1 @@
+"""Counter-based random numbers in place of stateful operators."""

@@ -1,0 +1,129 @@
+"""Which parts of a network does Muster replace before it trains?
+
+Above all MindSpore's random operators, whose generators cannot be reset, wherever they are used: in cells, in the
+library's functions, or in a user's. The replacements are in dropout.py and stand_ins.py. It must not change anything
+else that a network computes.
+"""
+
+from collections.abc import Callable, Sequence
+from inspect import signature
+from typing import Any
+
+from mindspore import nn
+from mindspore.ops.function import random_func
+
+from workers.compute.rng.dropout import HashDropout, HashDropoutOf, Hashing, HashNormal, HashUniform
+from workers.compute.rng.stand_ins import Maker, stand_ins
+from workers.compute.tensor_parallel.sums import Sum
+
+try:
+    from mindspore.graph._parse.resources import convert_object_map
+except ImportError:  # MindSpore before 2.9
+    from mindspore._extends.parse.resources import convert_object_map
+
+FUNCTIONS = 3
+"""So many cells draw for functions: dropouts, even numbers, normal ones."""
+
+
+class Held(nn.Cell):  # type: ignore[misc]
+    """Replaces a primitive that a cell holds."""
+
+    def __init__(self, call: Callable[..., Any]) -> None:
+        super().__init__()
+        self.call = call
+
+    def construct(self, *given: Any) -> Any:
+        """Compute what the primitive would."""
+        return self.call(*given)
+
+
+def swap(parts: Sequence[nn.Cell]) -> tuple[Hashing, ...]:
+    """Replace the random operators in `parts` and in the functions that they call; return the cells that draw instead.
+
+    Those of dropout cells come first, in the order of their names, and last those for functions.
+    """
+    found: list[Hashing] = []
+    within = _places([cell for part in parts for _, cell in part.cells_and_names()])
+    for part in parts:
+        _swap_cells(part, found, within)
+    count = sum(isinstance(cell.layer, int) for cell in found)
+    dropout, uniform, normal = HashDropoutOf(count), HashUniform(count + 1), HashNormal(count + 2)
+    makers = stand_ins(dropout, uniform, normal)
+    for part in parts:
+        _swap_primitives(part, makers)
+    # By this map MindSpore's parser compiles the replacement wherever a program or the library uses the original.
+    convert_object_map.update(makers)
+    convert_object_map[random_func._set_prim_op_user_data] = _unchanged
+    for cell in (*found, dropout, uniform, normal):
+        cell.key.name = f"dropout_key_{cell.layer}"
+    return (*found, dropout, uniform, normal)
+
+
+def _places(cells: Sequence[nn.Cell]) -> dict[int, str]:
+    """Return for each cell in a part of a ctx.Sum, by its id, in which part of which sum it is.
+
+    The number of a dropout in the network would depend on which parts this rank holds.
+    """
+    sums = [cell for cell in cells if isinstance(cell, Sum)]
+    return {
+        id(cell): f"{order}.{number}"
+        for order, each in enumerate(sums)
+        for number, part in each.parts.items()
+        for _, cell in part.cells_and_names()
+    }
+
+
+def _swap_cells(network: nn.Cell, found: list[Hashing], within: dict[int, str]) -> None:
+    for _, owner in list(network.cells_and_names()):
+        for name, child in list(owner.name_cells().items()):
+            if isinstance(child, nn.Dropout) and type(child).construct is nn.Dropout.construct:
+                swapped = HashDropout(_rate(child), _layer(within.get(id(child)), found))
+                found.append(swapped)
+                put(owner, name, swapped)
+            elif isinstance(child, Hashing) and child not in found:
+                child.layer = _layer(within.get(id(child)), found)
+                found.append(child)
+
+
+def _layer(place: str | None, found: Sequence[Hashing]) -> int | str:
+    """Return by what a dropout's keys are drawn: its number among those outside of sums, or within its part."""
+    if place is None:
+        return sum(isinstance(cell.layer, int) for cell in found)
+    return f"{place}.{sum(str(cell.layer).startswith(f'{place}.') for cell in found)}"
+
+
+def _rate(cell: nn.Dropout) -> float:
+    if getattr(cell, "p", None) is not None:
+        return float(cell.p)
+    return 1.0 - float(cell.keep_prob)
+
+
+def put(owner: nn.Cell, name: str, cell: nn.Cell) -> None:
+    """Replace a cell in its owner. Parameters keep their names."""
+    names = [(item, item.name) for item in cell.get_parameters()]
+    if isinstance(owner, nn.SequentialCell):
+        owner[list(owner.name_cells()).index(name)] = cell
+        owner.cell_list = list(owner._cells.values())
+    elif isinstance(owner, nn.CellList):
+        owner[int(name)] = cell
+    else:
+        setattr(owner, name, cell)
+    for item, known in names:
+        item.name = known
+
+
+def _swap_primitives(network: nn.Cell, makers: dict[Any, Maker]) -> None:
+    for _, owner in list(network.cells_and_names()):
+        for name, primitive in list(owner._primitives.items()):
+            maker = makers.get(type(primitive))
+            if maker is not None:
+                del owner._primitives[name]
+                chosen = {
+                    key: getattr(primitive, key) for key in signature(maker).parameters if hasattr(primitive, key)
+                }
+                setattr(owner, name, Held(maker(**chosen)))
+
+
+def _unchanged(primitive: Any, key: str, value: Any) -> Any:
+    """Replace a function by which the library changes a random primitive: the replacements need no change."""
+    return primitive

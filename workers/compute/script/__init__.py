@@ -1,0 +1,1 @@
+"""MindSpore hooks for unmodified training scripts."""

@@ -1,0 +1,252 @@
+"""Interception of the training loop behind `Model.train` and `Model.fit`.
+
+The loop always starts with the script's own arguments. To resume, it is left after `on_train_begin` and entered again
+at the checkpoint's epoch with the same callback parameters, so callbacks cannot tell the difference.
+"""
+
+import functools
+import inspect
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, Protocol
+
+import mindspore as ms
+from mindspore import nn
+from mindspore.train import Model
+
+from workers.compute.script.cells import loss_of
+from workers.compute.script.pipeline import Pipeline, Remainder, replay, seek
+from workers.compute.script.rng import RandomOperators
+from workers.compute.script.state import CallState, changed_rngs, read_rngs
+from workers.numerics.epochs import Place
+from workers.snapshot.calls import Call, Resumption
+
+
+class Training(Protocol):
+    """Receives the progress of training calls, and decides where they start."""
+
+    @property
+    def wants_state(self) -> bool:
+        """Whether the Python state of the next call must be inspected."""
+        ...
+
+    def enter(self, call: Call) -> Resumption | None:
+        """Start a call; return where it resumes, or None to run it as the script asked."""
+        ...
+
+    def report_replay(self, batches: int) -> None:
+        """Report that consumed batches are being read again."""
+        ...
+
+    def begin_step(self) -> None:
+        """Report that a step starts."""
+        ...
+
+    def end_step(self, place: Place, steps: int, loss: Callable[[], float]) -> None:
+        """Report the call's position and step count after a step. Raises if the job must stop."""
+        ...
+
+    def leave(self, *, is_complete: bool) -> None:
+        """Report that the call has made its last step, or has raised an exception."""
+        ...
+
+
+class _Reenter(BaseException):
+    """Leaves MindSpore's loop before its first step."""
+
+    def __init__(self, resumption: Resumption) -> None:
+        self.resumption = resumption
+
+
+class Loop:
+    """One run of the training loop. It takes the place of MindSpore's callback manager."""
+
+    def __init__(
+        self, training: Training, operators: RandomOperators, arguments: dict[str, Any], is_sink: bool
+    ) -> None:
+        self._training, self._operators, self._arguments, self._is_sink = training, operators, arguments, is_sink
+        self._model, self._data = arguments["self"], arguments["train_dataset"]
+        self._manager, self._params = arguments["list_callback"], arguments["cb_params"]
+        self._epochs = arguments["epoch"]
+        size = self._params.batch_num if is_sink else self._data.get_dataset_size()
+        self._place = Place(arguments["initial_epoch"], 0 if is_sink else self._data.get_init_step() % size, size)
+        self._steps = self._last_step_number = 0
+        self._context: Any = None
+        self._batches: Iterable[Any] = ()
+        self._is_inside_epoch = self._has_left = False
+        self._pipeline: Pipeline | Exception | None = None
+        self._rngs = read_rngs()
+        self._pipeline_rngs: set[str] = set()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._manager, name)
+
+    def run(self, process: Callable[..., None]) -> None:
+        """Run MindSpore's loop, from a checkpoint if there is one to resume."""
+        if not self._is_sink:
+            self._inspect_pipeline()
+            self._model._exec_preprocess = self._start_iterator
+        try:
+            if (resumption := self._run_from_start(process)) is not None:
+                self._resume(process, resumption)
+        finally:
+            vars(self._model).pop("_exec_preprocess", None)
+            self._batches = ()  # stops the pipeline's workers, as the end of MindSpore's loop would
+            if self._context is not None and not self._has_left:
+                self._training.leave(is_complete=False)
+
+    def _inspect_pipeline(self) -> None:
+        try:
+            self._pipeline = Pipeline(self._data) if self._training.wants_state else None
+        except Exception as error:  # noqa: BLE001 - raised again by _inspect_state, where it becomes a reason to rerun
+            self._pipeline = error
+
+    def _run_from_start(self, process: Callable[..., None]) -> Resumption | None:
+        try:
+            process(**self._arguments | {"list_callback": self})
+        except _Reenter as signal:
+            return signal.resumption
+        return None
+
+    def _start_iterator(self, *args: Any, **kwargs: Any) -> tuple[Any, Any]:
+        """Replace `Model._exec_preprocess` once, to share the iterator between both entries of the loop."""
+        del self._model._exec_preprocess
+        if self._context is None:
+            self._batches, _ = self._model._exec_preprocess(*args, **kwargs)
+        return self._batches, self._model._train_network
+
+    def _resume(self, process: Callable[..., None], resumption: Resumption) -> None:
+        place = self._place = resumption.place
+        self._steps = resumption.steps
+        is_epoch_over = self._fast_forward(resumption)
+        modes = _read_modes(self._model._train_network)
+        step_number = self._params.cur_step_num + resumption.steps
+        # A generator that the pipeline draws from is ahead by the prefetched batches, and the replay has restored it.
+        is_prefetching = resumption.replays and not place.is_over
+        resumption.restore(self._pipeline_rngs | changed_rngs(self._rngs) if is_prefetching else ())
+        if not resumption.is_exact:
+            self._params.cur_step_num = step_number
+        if place.is_over:
+            if resumption.is_exact:
+                self._compile_skipped_call(modes)
+            self._leave()
+            if resumption.has_state:
+                self._manager.on_train_end(self._context)
+            return
+        self._batches = Remainder(self._batches, is_epoch_over or self._context.get_stop_requested())
+        self._is_inside_epoch = resumption.has_state
+        self._model._exec_preprocess = self._start_iterator
+        process(**self._arguments | {"list_callback": self, "initial_epoch": place.epoch})
+
+    def _compile_skipped_call(self, initial_modes: list[tuple[nn.Cell, bool]]) -> None:
+        """Compile the graph as the skipped call did: later calls reuse it, with the constants that it has now."""
+        network, batch = self._model._train_network, self._params.train_dataset_element
+        if ms.get_context("mode") == ms.GRAPH_MODE and batch is not None:
+            restored_modes = _read_modes(network)
+            _write_modes(initial_modes)
+            network.compile(*batch)
+            _write_modes(restored_modes)
+
+    def _fast_forward(self, resumption: Resumption) -> bool:
+        """Move the iterator to the checkpoint; return whether it is already past the end of that epoch."""
+        place = resumption.place
+        is_epoch_over = place.step >= place.batches
+        if resumption.replays:
+            replay(self._batches, resumption.steps, self._epochs, self._training.report_replay)
+            if place.is_over and is_epoch_over:
+                next(iter(self._batches), None)  # lets a generator run its code after the last sample
+            return False
+        self._batches = ()
+        if not place.is_over and place.steps < self._epochs * place.batches:
+            self._batches = seek(self._data, resumption.steps, self._epochs)
+        return is_epoch_over
+
+    def _inspect_state(self, checkpointed: Collection[int]) -> CallState:
+        if isinstance(self._pipeline, Exception):
+            raise self._pipeline
+        assert self._pipeline is not None, "the state is inspected only if it is wanted"
+        roots = {f"{type(item).__name__}[{index}]": item for index, item in enumerate(self._manager._callbacks)}
+        roots |= {"model": self._model, "run_context": self._context, "validation": self._arguments["valid_infos"]}
+        return CallState(roots, self._pipeline, self._operators, checkpointed)
+
+    def _leave(self) -> None:
+        self._has_left = True
+        self._training.leave(is_complete=True)
+
+    def on_train_begin(self, context: Any) -> None:
+        """See Callback."""
+        if self._context is not None:
+            context.__dict__ = vars(self._context)  # callbacks may hold the first context, and request a stop there
+            return
+        self._pipeline_rngs = changed_rngs(self._rngs)
+        self._manager.on_train_begin(context)
+        self._context, self._rngs, self._last_step_number = context, read_rngs(), self._params.cur_step_num
+        self._operators.reset()
+        model = self._model
+        cells = tuple(cell for cell in (model._network, model._optimizer, model._train_network) if cell is not None)
+        call = Call(cells, self._epochs, self._place, self._inspect_state, self._is_sink)
+        if (resumption := self._training.enter(call)) is not None:
+            raise _Reenter(resumption)
+
+    def on_train_epoch_begin(self, context: Any) -> None:
+        """See Callback."""
+        if not self._is_inside_epoch:
+            self._manager.on_train_epoch_begin(self._context)
+
+    def on_train_step_begin(self, context: Any) -> None:
+        """See Callback."""
+        self._manager.on_train_step_begin(self._context)
+        self._training.begin_step()
+
+    def on_train_step_end(self, context: Any) -> None:
+        """See Callback."""
+        # In sink mode, one callback stands for all batches of a sink.
+        count = self._params.cur_step_num - self._last_step_number if self._is_sink else 1
+        self._manager.on_train_step_end(self._context)
+        self._last_step_number, self._steps = self._params.cur_step_num, self._steps + count
+        self._place = Place(self._place.epoch, self._place.step + count, self._place.batches)
+        self._training.end_step(self._place, self._steps, lambda: loss_of(self._params.net_outputs))
+
+    def on_train_epoch_end(self, context: Any) -> None:
+        """See Callback."""
+        self._manager.on_train_epoch_end(self._context)
+        self._place, self._is_inside_epoch = Place(self._place.epoch + 1, 0, self._place.batches), False
+
+    def on_train_end(self, context: Any) -> None:
+        """See Callback."""
+        self._leave()  # before the callbacks, which run again when a restarted script skips this call
+        self._manager.on_train_end(self._context)
+
+
+def _read_modes(network: nn.Cell) -> list[tuple[nn.Cell, bool]]:
+    return [(cell, cell.training) for _, cell in network.cells_and_names()]
+
+
+def _write_modes(modes: list[tuple[nn.Cell, bool]]) -> None:
+    for cell, is_training in modes:
+        cell.add_flags(training=is_training)
+
+
+def watch(training: Training) -> None:
+    """Intercept every training call from now on."""
+    operators = RandomOperators()
+    operators.install()
+    running: list[Loop] = []
+
+    def intercept(process: Callable[..., None], *, is_sink: bool) -> Callable[..., None]:
+        @functools.wraps(process)
+        def intercepted(*args: Any, **kwargs: Any) -> None:
+            if running:  # a callback trains another model, which is part of that callback's work
+                process(*args, **kwargs)
+                return
+            bound = inspect.signature(process).bind(*args, **kwargs)
+            bound.apply_defaults()
+            running.append(Loop(training, operators, dict(bound.arguments), is_sink))
+            try:
+                running[0].run(process)
+            finally:
+                running.clear()
+
+        return intercepted
+
+    Model._train_process = intercept(Model._train_process, is_sink=False)
+    Model._train_dataset_sink_process = intercept(Model._train_dataset_sink_process, is_sink=True)

@@ -1,0 +1,108 @@
+"""Snapshot support for MindSpore's objects: which state of cells, tensors, models and datasets matters."""
+
+import dis
+import functools
+import pickle
+import random
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any
+
+import mindspore as ms
+import numpy as np
+from mindspore import dataset as ds
+from mindspore import nn, ops
+from mindspore.train import Model, ModelCheckpoint
+from mindspore.train.callback import _InternalCallbackParam
+
+from workers.compute.script.cells import to_array
+from workers.snapshot import nodes
+from workers.snapshot.nodes import Node, State, attributes
+
+GLOBAL_RNGS: dict[str, Any] = {"numpy.random": np.random.mtrand._rand, "random": vars(random)["_inst"]}
+MODEL_PARTS = ("_network", "_optimizer", "_loss_fn", "_train_network", "_eval_network", "_loss_scale_manager")
+DATASET_PARTS = (
+    "children", "source", "sampler", "batch_sampler", "collate_fn", "operations", "per_batch_map", "batch_size",
+    "predicate", "element_length_function", "dataset_dir", "dataset_files",
+)  # fmt: skip
+CELL_CONTENTS = ("_params", "_cells", "_buffers", "_params_list", "_primitives")
+CELL_HOOKS = ("_lazy_forward_pre_hook", "_lazy_forward_hook", "_lazy_backward_pre_hook", "_lazy_backward_hook")
+COMPILER_ATTRIBUTES = {"broadcast_flag", "_mutable_flags", "sequence_modified", "current_phase"}
+STATELESS_MODULES = (
+    "mindspore._c_", "mindspore.ops.", "mindspore.common.dtype", "mindspore.common.initializer", "mindspore.profiler",
+    "mindspore.train.summary", "mindspore.train.callback._summary_collector",
+)  # fmt: skip
+
+
+def describe(item: Any, checkpointed: Collection[int] = ()) -> Node:
+    """Return the node of any object. `checkpointed`: ids of the parameters whose values the checkpoint holds anyway."""
+    if isinstance(item, ms.Tensor):
+        return _describe_tensor(item, id(item) in checkpointed)
+    if isinstance(item, nn.Cell):
+        return _describe_cell(item)
+    is_global_rng = any(item is rng for rng in GLOBAL_RNGS.values())
+    if is_global_rng or isinstance(item, ops.Primitive) or str(type(item).__module__).startswith(STATELESS_MODULES):
+        return Node()
+    if isinstance(item, Model):
+        own = attributes(vars(item), lambda name: not name.startswith("_"))
+        return Node((own,), {name.lstrip("_"): vars(item).get(name) for name in (*MODEL_PARTS, "_metric_fns")})
+    if isinstance(item, ds.Dataset):
+        return Node((State(attributes(vars(item), DATASET_PARTS.__contains__).read),))
+    return _describe_callback_state(item)
+
+
+def _describe_callback_state(item: Any) -> Node:
+    if isinstance(item, _InternalCallbackParam):
+        return Node((attributes(item, lambda name: name != "train_dataset"),))
+    if isinstance(item, ModelCheckpoint):  # it picks a new prefix when it finds the files of an earlier attempt
+        return Node((replace(attributes(vars(item)), pinned=("_prefix",)),), {"__class__": type(item)})
+    return nodes.describe(item)
+
+
+def _describe_tensor(tensor: ms.Tensor, is_checkpointed: bool) -> Node:
+    is_parameter = isinstance(tensor, ms.Parameter)
+    states = [State(lambda: {"requires_grad": tensor.requires_grad})] if is_parameter else []
+    if not is_checkpointed:
+        assign = tensor.set_data if is_parameter else tensor.assign_value
+        # Reading a lazily initialized tensor would draw random numbers earlier than the script does.
+        states.append(
+            State(
+                lambda: b"" if tensor.has_init else to_array(tensor), lambda new: assign(ms.Tensor(new, tensor.dtype))
+            )
+        )
+    return Node(tuple(states))
+
+
+def _describe_cell(cell: nn.Cell) -> Node:
+    namespace, internal = vars(cell), _cell_internals()
+    own = attributes(namespace, lambda name: name not in internal and not name.startswith("__"))
+    if ms.get_context("mode") == ms.GRAPH_MODE or hasattr(cell.construct, "__wrapped__"):
+        own = State(own.read)  # compiled as constants: a restarted script would compile other values
+
+    def read_contents() -> dict[str, Any]:
+        return {name: value for part in CELL_CONTENTS for name, value in (namespace.get(part) or {}).items()}
+
+    if isinstance(cell, nn.Dropout) and (cell.p == 0 or cell.keep_prob == 1):
+        return Node((State(lambda: [cell.p, cell.keep_prob]),))  # its random operator never runs
+    return Node((own, State(read_contents)), {"__class__": type(cell)} | {n: namespace.get(n) for n in CELL_HOOKS})
+
+
+@functools.cache
+def _cell_internals() -> frozenset[str]:
+    """Return the attributes in which MindSpore keeps a cell's mode and compilation state."""
+    methods = [getattr(value, "fset", None) or value for value in vars(nn.Cell).values()]
+    code = [each for method in methods if hasattr(method, "__code__") for each in dis.get_instructions(method)]
+    assigned = {each.argval for each in code if each.opname == "STORE_ATTR"}
+    initialized = {name for name in nn.Cell.__init__.__code__.co_consts if isinstance(name, str)}
+    return frozenset((assigned | initialized | COMPILER_ATTRIBUTES) - {"name"})
+
+
+def reduce(item: Any) -> Any:
+    """Pickle new tensors by value, and refuse new objects that have native state."""
+    if isinstance(item, nn.Cell | Model | ds.Dataset) or (isinstance(item, ms.Tensor) and item.has_init):
+        raise pickle.PicklingError(type(item).__name__)
+    if isinstance(item, ms.Parameter):
+        return ms.Parameter, (ms.Tensor(to_array(item), item.dtype), item.name, item.requires_grad)
+    if isinstance(item, ms.Tensor):
+        return ms.Tensor, (to_array(item), item.dtype)
+    return NotImplemented

@@ -1,0 +1,1 @@
+"""Tensor parallelism: `ctx.Sum` and `ctx.slice`."""

@@ -1,0 +1,104 @@
+"""What does a network compute if some of its layers gave something else?
+
+It runs the network as it is written, uncompiled, on a few samples. It must not change the network.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import mindspore as ms
+import numpy as np
+from mindspore import Tensor, nn
+
+from workers.compute.cells.modes import chosen
+from workers.numerics.state import Array
+
+Layers = Mapping[str, nn.Cell]
+Change = Callable[[Array], Array]
+
+
+@dataclass(frozen=True, slots=True)
+class Seen:
+    """What some layers took and gave in one run, by their paths and in the order of their calls."""
+
+    inputs: dict[str, list[Array]]
+    outputs: dict[str, list[Array]]
+    given: list[Array]
+    """What the network gave."""
+
+
+class Trial:
+    """A network, some of its layers, and samples to run it on."""
+
+    def __init__(self, network: nn.Cell, layers: Layers, batch: Sequence[Array]) -> None:
+        self._network, self._layers = network, layers
+        self._batch = [Tensor.from_numpy(array) for array in batch]
+        self.usual = self._run(lambda path, call, output: output)
+
+    def changed(self, changes: Mapping[str, Change]) -> dict[str, Array]:
+        """Return which numbers of a layer's input change for any sample, for each layer where some do.
+
+        The changes are made to what some layers give; the others give what they always do. "" stands for the network's
+        outputs.
+        """
+        usual = self.usual
+        now = self._run(lambda path, call, _: changes.get(path, _same)(usual.outputs[path][call]))
+        found = {path: _differ(usual.inputs[path], inputs) for path, inputs in now.inputs.items()}
+        found[""] = np.array([not np.array_equal(*pair) for pair in zip(usual.given, now.given, strict=True)])
+        return {path: which for path, which in found.items() if which.any()}
+
+    def _run(self, give: Callable[[str, int, Array], Array]) -> Seen:
+        seen = Seen(defaultdict(list), defaultdict(list), [])
+
+        def watch(path: str, layer: nn.Cell) -> Any:
+            def hook(cell: nn.Cell, given: Sequence[Tensor], output: Tensor) -> Tensor:
+                seen.inputs[path].append(given[0].asnumpy())
+                seen.outputs[path].append(output.asnumpy())
+                return Tensor(give(path, len(seen.outputs[path]) - 1, seen.outputs[path][-1]))
+
+            return layer.register_forward_hook(hook)
+
+        hooks = [watch(path, layer) for path, layer in self._layers.items()]
+        try:
+            with _as_written(self._network):
+                seen.given.extend(_arrays(self._network(*self._batch)))
+        finally:
+            for hook in hooks:
+                hook.remove()
+        return seen
+
+
+def _same(output: Array) -> Array:
+    return output
+
+
+def _differ(usual: Sequence[Array], now: Sequence[Array]) -> Array:
+    """Return which numbers of the last axis differ anywhere."""
+    each = [(one != other).reshape(-1, one.shape[-1]).any(0) for one, other in zip(usual, now, strict=True)]
+    found: Array = np.logical_or.reduce(each)
+    return found
+
+
+@contextmanager
+def _as_written(network: nn.Cell) -> Iterator[None]:
+    """Within, cells run uncompiled, in evaluation mode."""
+    mode, modes = ms.get_context("mode"), chosen(network)
+    ms.set_context(mode=ms.PYNATIVE_MODE)
+    modes.evaluate()
+    try:
+        yield
+    finally:
+        modes.train()
+        ms.set_context(mode=mode)
+
+
+def _arrays(given: Any) -> Iterator[Array]:
+    """Yield the tensors in what a network gave."""
+    if isinstance(given, Tensor):
+        yield given.asnumpy()
+    elif isinstance(given, dict | list | tuple):
+        for item in given.values() if isinstance(given, dict) else given:
+            yield from _arrays(item)

@@ -1,0 +1,1 @@
+"""Message codes and their English and Chinese templates."""

@@ -1,0 +1,1 @@
+"""Cost profiling of a program, for the parallelism planner."""

@@ -1,0 +1,223 @@
+"""Cost profile of a program on this machine, printed as JSON for `muster plan`.
+
+With `--of-work` a job's work comes on the standard input, from its host (workers/host/surveying.py).
+
+The program is built as a rank builds it: once whole, and once as one of the ranks that share the parts of its cells. It
+must not choose a layout.
+"""
+
+import argparse
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import psutil
+
+from workers.compute.cells.chain import chain_of, is_chain
+from workers.compute.engine.model import Array, Model
+from workers.compute.engine.step import Step
+from workers.compute.optimizers.sharding import UnshardableOptimizer
+from workers.compute.pipeline_parallel.partition import last_of, samples_like, survey_cells
+from workers.error_text import summarize
+from workers.errors import WorkerError
+from workers.profiling.contention import Contention, Others, crowd, measure_contention, shard_of
+from workers.profiling.interleaved_timing import time_interleaved
+from workers.profiling.process import refuse_too_large
+from workers.rank.session import prepare
+from workers.wire.costs import CellCost, Cost, Survey
+from workers.wire.forks import JOB_PYTHONPATH
+from workers.wire.protocol import Layout, Work, decode
+
+RUNS = 7
+TIMING_SECONDS = 3.0
+"""How long micro-batches are timed."""
+COPIED = 1 << 25
+"""The bytes by whose copy the way from rank to rank is measured."""
+
+
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """The compiled program, either whole or as one tensor-parallel partition."""
+
+    step: Step
+    work: Work
+    batch: Sequence[Array]
+    activation_bytes: int
+
+
+def survey(work: Work, others: Others = ()) -> Survey:
+    """Build the program of `work`, and measure it. ProgramError when it does not build.
+
+    `others`: processes by which it can be seen how ranks slow each other, if nothing else computes here.
+    """
+    # Without its pauses, which are counted apart: ranks that share cores sleep at the same time.
+    process, first = _memory(), msgspec.structs.replace(work, layout=Layout(), seat=0, pace_seconds=0.0)
+    prepared = prepare(first, for_planning=True)
+    whole, obstacle = prepared.step, prepared.sharding_obstacle
+    refuse_too_large(sum(item.nbytes for item in whole.model.weights))
+    variants = [_compile(whole, first)]
+    if whole.model.program.on_gradients is not None:
+        obstacle = "on_gradients needs all gradients on one rank. To clip by the global norm, pass clip_norm= instead"
+    parts, tensor_obstacle = 1 if obstacle else whole.row.most, ""
+    if parts > 1:
+        first = msgspec.structs.replace(first, layout=Layout(tensor=parts))
+        try:
+            variants.append(_compile(prepare(first).step, first))
+        except UnshardableOptimizer as error:
+            parts, tensor_obstacle = 1, error.reason
+    costs = _measure_costs(variants, others)
+    found, part = costs[0], costs[1] if parts > 1 else None
+    machine, cores = int(psutil.virtual_memory().total), len(os.sched_getaffinity(0)) if others else 0
+    halved = work.precision.gradients == "bf16", work.precision.activations == "fp16"
+    result = Survey(found, parts, part, process, _copied(), work.shards, cores, work.pace_seconds, machine, *halved)
+    return msgspec.structs.replace(result, sharding_obstacle=obstacle, tensor_obstacle=tensor_obstacle)
+
+
+def _compile(step: Step, work: Work) -> Variant:
+    """Compile everything that will be timed, and measure the activation memory."""
+    batch = step.feed.fetch(step.sampling.ids(0, 0), 0).arrays
+    growth = _grown(lambda: step.model.gradient(batch))
+    shard_of(step)()
+    activation_bytes = _kept(step.model, batch, growth)
+    step.apply()
+    return Variant(step, work, batch, activation_bytes)
+
+
+def _measure_costs(variants: Sequence[Variant], others: Others) -> list[Cost]:
+    """Time the variants together: the choice of a layout depends on the ratio of their times."""
+    runs = [shard_of(variant.step) for variant in variants]
+    contention = [measure_contention(others, variant.work, run) for variant, run in zip(variants, runs, strict=True)]
+    if contention[0] is None:
+        shards = time_interleaved(runs, TIMING_SECONDS)
+    else:  # The machine is otherwise idle, so the mean predicts a step better than the minimum.
+        ratios = time_interleaved(runs, TIMING_SECONDS) if len(runs) > 1 else [1.0]
+        shards = [contention[0].mean_seconds * ratio / ratios[0] for ratio in ratios]
+    updates = time_interleaved([variant.step.apply for variant in variants], 0.0)
+    return [_build_cost(*each) for each in zip(variants, shards, updates, contention, strict=True)]
+
+
+def _build_cost(variant: Variant, shard: float, update: float, contention: Contention | None) -> Cost:
+    step, slowdown = variant.step, () if contention is None else contention.slowdown
+    state = sum(view.nbytes for view in step.model.views.values())
+    cells, loss = _cells(step, variant.batch, shard)
+    return Cost(cells, shard, update, state, variant.activation_bytes, next(step.row.sums), loss, slowdown)
+
+
+def _kept(model: Model, arrays: Sequence[Array], first: int) -> int:
+    """Return the bytes that a shard takes while it is computed. `first`: by how many the first one grew the process."""
+    half, double = [array[: -(-len(array) // 2)] for array in arrays], [np.concatenate((item, item)) for item in arrays]
+    try:
+        # Each graph takes memory of its own; what half a shard keeps finds room in what a whole one has left.
+        graph = _grown(lambda: model.gradient(half))
+        return max(0, _grown(lambda: model.gradient(double)) - graph)
+    except Exception:  # noqa: BLE001 - the network takes no other batch, which MindSpore says in many ways
+        return first
+
+
+def _cells(step: Step, arrays: Sequence[Array], shard: float) -> tuple[tuple[CellCost, ...], float]:
+    """Return what each cell takes, and the seconds of the loss."""
+    program = step.model.program
+    if not is_chain(program.network) or program.loss is None or program.on_gradients is not None:
+        return (CellCost(shard, sum(item.nbytes for item in step.model.weights), 0),), 0.0
+    cells = list(chain_of(program, "layout.stages").values())
+    forms, seconds = survey_cells(cells, [arrays])  # as they train: a dropout takes time
+    borders = forms[len(arrays[0])]
+    trained = {item.name for item in step.model.weights}
+    untrained = set(step.model.weight_names()) - trained
+    weights, frozen = (
+        [sum(item.nbytes for item in cell.get_parameters() if item.name in names) for cell in cells]
+        for names in (trained, untrained)
+    )
+    gives = [int(np.prod(shape)) * np.dtype(kind).itemsize for kind, shape in borders[1:]]
+    loss = 0.0
+    if len(cells) > 1 and weights[-1]:
+        run = last_of(program, step.model.weights, (samples_like({0: borders[-2]}, 0), *arrays[1:]))
+        share = seconds[-1] / sum(seconds)
+        loss = max(0.0, _seconds(run) - share * shard) / (1 - share)
+    return tuple(CellCost(*each) for each in zip(seconds, weights, gives, frozen, strict=True)), loss
+
+
+def _seconds(run: Callable[[], object]) -> float:
+    """Return the fastest of some runs after two that compile: what else runs here is not counted."""
+    found = []
+    for _ in range(2 + RUNS):
+        began = time.perf_counter()
+        run()
+        found.append(time.perf_counter() - began)
+    return min(found[2:])
+
+
+def _grown(run: Callable[[], object]) -> int:
+    """Return by how many bytes the process is larger after something."""
+    before = _memory()
+    run()
+    return _memory() - before
+
+
+def _memory() -> int:
+    return int(psutil.Process().memory_info().rss)
+
+
+def _copied() -> float:
+    source, target = np.ones(COPIED, np.uint8), np.empty(COPIED, np.uint8)
+    return COPIED / _seconds(lambda: np.copyto(target, source))
+
+
+def _of_folder(folder: Path, changes: Sequence[str], scratch: str) -> Work:
+    # Imported here because it needs PyYAML, which a job's own Python may lack.
+    from workers.local_spec import LocalFailed, checked, ranks_of, read_spec, work_of
+
+    try:
+        fields = read_spec(folder, changes)
+        ranks_of(fields)  # the layout is not used, but must be valid
+        spec = checked(fields | {"layout": {}}, 1)
+    except LocalFailed as error:
+        raise WorkerError(str(error)) from error
+    os.environ[JOB_PYTHONPATH] = spec.environment.get("PYTHONPATH", "")
+    return work_of(spec, (folder if folder.is_dir() else folder.parent).resolve(), 0, scratch)
+
+
+def _read_job_work() -> Work:
+    """Read the work of a running job, and make this process the first choice of the out-of-memory killer.
+
+    Its CPU priority stays that of the ranks: at a lower one it would mostly time its wait for a core.
+    """
+    Path("/proc/self/oom_score_adj").write_text("1000")
+    return decode(Work, sys.stdin.buffer.read())
+
+
+def main() -> int:
+    """Process entry."""
+    parser = argparse.ArgumentParser(prog="python -m workers.profiling.cost_profile", description=__doc__)
+    parser.add_argument("folder", type=Path, nargs="?")
+    parser.add_argument("--of-work", action="store_true", help="measure the work that comes on the standard input")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
+    asked = parser.parse_args()
+    answer = os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)  # what the program prints is no part of the answer
+    with tempfile.TemporaryDirectory(prefix="muster-survey-") as scratch:
+        try:
+            work = _read_job_work() if asked.of_work else _of_folder(asked.folder, asked.set, scratch)
+            os.chdir(scratch)  # MindSpore leaves files where it fails
+            with nullcontext(()) if asked.of_work else crowd() as others:
+                answer.write(msgspec.json.encode(survey(work, others)))
+        except WorkerError as error:
+            answer.write(str(error).encode())
+            return 1
+        except Exception as error:  # noqa: BLE001 - the user's code may raise anything, and MindSpore writes pages
+            answer.write(summarize(f"{type(error).__name__}: {error}").partition("\n")[0].encode())
+            return 1
+        finally:
+            answer.close()
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

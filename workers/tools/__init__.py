@@ -1,0 +1,1 @@
+"""Helper processes of the CLI and the API."""

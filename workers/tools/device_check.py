@@ -1,0 +1,65 @@
+"""What holds on a device of this machine? `python -m workers.tools.device_check npu` says it, a finding in JSON a line.
+
+Whether operators repeat their bits, how fast values are copied, and whether two ranks end with the weights of one. It
+must not load MindSpore: what it starts needs the device for itself.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from datetime import timedelta
+from pathlib import Path
+
+from workers.errors import WorkerError
+from workers.host.devices import NPUS, count
+from workers.host.environment import environment
+from workers.host.forking import ForkServers
+from workers.host.interpreters import interpreter
+from workers.local import run_local
+from workers.local_spec import LocalFailed, npu_of, read_spec
+from workers.wire.forks import VISIBLE
+
+EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "digits"
+STEPS = 12
+
+
+def _job(device: str, python: str, scratch: Path) -> tuple[bool, str]:
+    """Train an example with one rank and with two; say whether their weights are equal."""
+    there = count(NPUS, os.environ.get(VISIBLE) or None)
+    resources = {"npu": 1.0 if there > 1 else 0.5} if device == "npu" else {}
+    fields = read_spec(EXAMPLE) | {"epochs": None, "steps": STEPS, "resources": resources}
+    servers = ForkServers(scratch, timedelta(seconds=5), python=python)
+    try:
+        one, two = (run_local(fields, EXAMPLE, ranks, scratch / str(ranks), servers=servers).result for ranks in (1, 2))
+    except LocalFailed as error:
+        return False, str(error).partition("\n")[0]
+    if one.weights_sha256 != two.weights_sha256:
+        return False, f"after {STEPS} steps two ranks have other weights than one"
+    return True, f"after {STEPS} steps two ranks have the weights of one, {one.weights_sha256[:12]}…"
+
+
+def _say(name: str, is_well: bool, text: str) -> int:
+    sys.stdout.write(json.dumps({"name": name, "is_well": is_well, "text": text}) + "\n")
+    return 0
+
+
+def main() -> int:
+    """Process entry: `try_device DEVICE PYTHON [OPERATOR...]`. `PYTHON`: as in a job's spec."""
+    device, asked, *operators = sys.argv[1:]
+    with tempfile.TemporaryDirectory(prefix="muster-device-") as scratch:
+        try:
+            python = interpreter(asked, Path.cwd(), Path(scratch))
+        except WorkerError as error:
+            return _say("python", False, str(error))
+        words = [python, "-m", "workers.compute.checks.determinism", device, *operators]
+        first = {VISIBLE: npu_of(0, 1, os.environ.get(VISIBLE, ""))} if device == "npu" else {}
+        env = environment(os.environ | first, {}, f"device-{os.getpid()}")
+        if code := subprocess.run(words, cwd=scratch, env=env, check=False).returncode:
+            return code
+        return _say("job", *_job(device, python, Path(scratch)))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
