@@ -1,3 +1,3 @@
 """HTTP: what users and operators talk to, and the SDK and CLI that talk to it."""
 
-VERSION = "0.1.0"
+VERSION = "0.2.0"

@@ -1,6 +1,6 @@
 """Bitwise reproducibility of MindSpore's operators and optimizers across core counts, calls and process history.
 
-Each setting runs in its own process. `--write` generates docs/operators.md.
+Each setting runs in its own process. `--write` generates docs/reference/operators.md.
 """
 
 import argparse
@@ -36,7 +36,7 @@ compared bitwise over {CALLS} calls and across processes; for optimizers, the we
 | `threads: 1` | one core; two cores, after other training; simulated machines with 1 and 64 cores |
 | `threads: 3` | one core; two cores; a simulated machine with 64 cores |
 | partition | the operator alone, and next to a second instance in one graph, as in `ctx.Sum` |
-| unpinned | control without Muster's [thread pinning](decisions/threads.md): one core; 64 simulated cores |
+| unpinned | control without Muster's [thread pinning](../decisions/threads.md): one core; 64 simulated cores |
 """
 Found = dict[str, dict[str, str]]
 
@@ -191,7 +191,7 @@ def main() -> int:
     """Process entry, of the parent and of each child."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*", help="such as 'operator matmul' (default: all)")
-    parser.add_argument("--write", action="store_true", help="generate docs/operators.md")
+    parser.add_argument("--write", action="store_true", help="generate docs/reference/operators.md")
     parser.add_argument("--check", action="store_true", help="exit 1 when a goal is missed")
     parser.add_argument("--full", action="store_true", help="the same as the default run")
     parser.add_argument("--child", type=Path, help=argparse.SUPPRESS)
@@ -204,7 +204,7 @@ def main() -> int:
         return 0
     report = build_report(chosen.cases)
     if chosen.write:
-        write_page(report, ROOT / "docs" / "operators.md")
+        write_page(report, ROOT / "docs" / "reference" / "operators.md")
     return report.end(chosen.check)
 
 

@@ -1,6 +1,6 @@
 """Which cells, losses, optimizers and datasets of MindSpore train with Muster, and what is said of the others?
 
-Tries all of them, or the sections that are named, and writes docs/mindspore.md after each section. What MindSpore
+Runs all or the named sections, and writes docs/reference/mindspore.md after each one. What MindSpore
 cannot do by itself has nothing to do with Muster, and is taken from the page; `--again` tries that too.
 """
 

@@ -1,4 +1,4 @@
-"""How do the findings look on docs/mindspore.md, and what does that page say of a name?"""
+"""How do the findings look on docs/reference/mindspore.md, and what does that page say of a name?"""
 
 import re
 from collections.abc import Mapping
@@ -7,7 +7,7 @@ from importlib.metadata import version
 from benchmarks.support.verdict import Kind, Verdict
 from service.settings import ROOT
 
-PAGE = ROOT / "docs" / "mindspore.md"
+PAGE = ROOT / "docs" / "reference" / "mindspore.md"
 HEAD = """# What of MindSpore trains with Muster
 
 Made by `python -m benchmarks.support` with MindSpore {version} on a CPU, from all public names of `mindspore.nn` and

@@ -1,4 +1,4 @@
-"""The program of docs/layouts.md and its job, as a reader would save them."""
+"""The program of docs/guides/parallelism.md and its job, as a reader would save them."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ from service.settings import ROOT
 
 def save(folder: Path, *, is_even: bool = False) -> Path:
     """`is_even`: with whole batches only. A smaller last one is compiled for by each rank, as long as all the rest."""
-    page = (ROOT / "docs" / "layouts.md").read_text()
+    page = (ROOT / "docs" / "guides" / "parallelism.md").read_text()
     for name, kind in (("program.py", "python"), ("job.yaml", "yaml")):
         [block] = re.findall(rf"```{kind}\n(.*?)```", page, re.DOTALL)
         block = re.sub(r"digits\.(data|target)\b", r"digits.\1[:1792]", block) if is_even else block

@@ -15,7 +15,7 @@ from workers.tools.convert_ckpt import convert
 
 
 class Sum(nn.Cell):
-    """The plain equivalent of ctx.Sum, as docs/export.md gives it."""
+    """The plain equivalent of ctx.Sum, as docs/guides/export.md gives it."""
 
     def __init__(self, parts):
         super().__init__()

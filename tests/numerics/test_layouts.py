@@ -1,4 +1,4 @@
-"""Does it leave a trace how a network is spread over ranks? The program of docs/layouts.md, in real processes."""
+"""Bitwise reproducibility across layouts, for the program of docs/guides/parallelism.md in real processes."""
 
 from functools import cache
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Is docs/mindspore.md still true, and does the program with two networks in docs/programs.md train?"""
+"""Checks of docs/reference/mindspore.md and of the GAN example in docs/guides/programs.md."""
 
 import json
 import os
@@ -26,7 +26,7 @@ def test_what_the_page_says_of_mindspore_is_true(tmp_path: Path) -> None:
 
 
 def test_two_networks_in_one_loss_train_alike_on_any_number_of_ranks(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "programs.md").read_text()
+    page = (ROOT / "docs" / "guides" / "programs.md").read_text()
     [program] = [block for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "def build" in block]
     (tmp_path / "program.py").write_text(program)
     fields = {"name": "gan", "program": "program:build", "shards": 4, "shard_batch": 16, "steps": 4}

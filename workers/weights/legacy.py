@@ -65,7 +65,7 @@ def _choose_axis(name: str, shapes: Mapping[str, Shape]) -> int:
         return 1
     raise ExportError(
         f"this checkpoint of an earlier release does not record the axis along which {name} is sliced. Resume the job "
-        "until it writes a new checkpoint, or run `muster export JOB --raw` and merge the slices (docs/export.md)"
+        "until it saves a new checkpoint, or run `muster export JOB --raw` and merge the slices (docs/guides/export.md)"
     )
 
 

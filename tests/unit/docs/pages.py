@@ -107,7 +107,7 @@ def _one_kind(schema: Json, field: Json) -> str:
         return f"a list of {_kind(schema, found['items'])}"
     if "propertyNames" in found:
         kinds = ", ".join(f"`{kind}`" for kind in found["propertyNames"]["enum"])
-        return f"by [kind](concepts.md#where-a-job-stands), {kinds}: {_kind(schema, found['additionalProperties'])}"
+        return f"by [kind](../concepts/jobs.md), {kinds}: {_kind(schema, found['additionalProperties'])}"
     if "properties" in found:
         return "fields " + ", ".join(f"`{name}`" for name in found["properties"])
     words = {"integer": "a whole number", "number": "a number", "string": "text", "object": "names and values"}
@@ -164,7 +164,7 @@ PAGES = {"job-spec.md": spec_page, "cli.md": cli_page, "rest.md": rest_page}
 def main() -> None:
     """Process entry."""
     for name, page in PAGES.items():
-        (ROOT / "docs" / name).write_text(page(), encoding="utf-8")
+        (ROOT / "docs" / "reference" / name).write_text(page(), encoding="utf-8")
 
 
 if __name__ == "__main__":

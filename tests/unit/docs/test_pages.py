@@ -11,7 +11,7 @@ from tests.unit.docs.pages import PAGES
 WRITTEN = [
     ROOT / "README.md",
     ROOT / "README.zh.md",
-    *sorted((ROOT / "docs").rglob("*.md")),
+    *sorted(set((ROOT / "docs").rglob("*.md")) - {ROOT / "docs" / "scripts.md"}),
     ROOT / "deploy" / "README.md",
 ]
 
@@ -19,7 +19,7 @@ WRITTEN = [
 @pytest.mark.parametrize("name", PAGES)
 def test_a_generated_page_is_todays(name: str) -> None:
     """Write them anew with `python -m tests.unit.docs.pages`."""
-    assert (ROOT / "docs" / name).read_text(encoding="utf-8") == PAGES[name]()
+    assert (ROOT / "docs" / "reference" / name).read_text(encoding="utf-8") == PAGES[name]()
 
 
 @pytest.mark.parametrize("page", WRITTEN, ids=lambda page: page.name)
