@@ -1,1 +1,1 @@
-"""How ranks exchange buffers: a port, and the host implementation behind it."""
+"""Collective and point-to-point communication between ranks, over TCP and shared memory."""

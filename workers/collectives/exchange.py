@@ -1,8 +1,8 @@
-"""How do rank processes exchange buffers through host memory?
+"""Process group over TCP and shared memory.
 
-Peers have one connection, and all of them send and receive at once, so that no order of sends can deadlock.
-A connection that a peer closes raises PeerLost at once. Between ranks of one node only headers travel: a rank reads
-large buffers in its peer's memory. It must not interpret headers or payloads.
+Each pair of peers has one connection. All sends and receives progress concurrently, so no send order can deadlock. A
+closed connection raises PeerLost immediately. Within a node, only headers use the socket: large buffers are read
+directly from the peer's memory. Headers and payloads are opaque to this module.
 """
 
 import contextlib
@@ -21,22 +21,22 @@ from workers.errors import PeerLost, StepAborted, WireError
 from workers.wire.protocol import Plan
 
 MIN_LENT_BYTES = 1 << 15
-"""Smaller buffers are sent: to read them in the peer's memory would cost more."""
+"""Minimum payload for shared memory. Smaller payloads are cheaper to send over the socket."""
 SILENCE_POLL_SECONDS = 1.0
-"""After this long without anything from the peers the kernel is asked whether their machines still answer."""
+"""Idle time after which the TCP state is checked for unreachable nodes."""
 DONE = object()
 
 
 @dataclass(frozen=True, slots=True)
 class Connections:
-    """How a rank reaches its peers."""
+    """A rank's sockets and shared-memory mappings."""
 
     links: Mapping[int, socket.socket]
     """An authenticated connection to each peer."""
     near: Mapping[int, Borrowed]
     """The memory of the peers on the same node."""
     memory: Memory | None
-    """This rank's own memory that they can read, if there is any."""
+    """This rank's shared memory, if available."""
 
 
 class HostGroup:
@@ -49,26 +49,26 @@ class HostGroup:
         self.far = frozenset(peer for peer, node in enumerate(nodes) if node != nodes[rank])
         self._generation = plan.generation
         self._sequence = 0
-        """Counts the exchanges of a generation in which all members take part in each: ranks of earlier releases do."""
+        """Sequence number for generations in which every member joins every exchange, as earlier releases expect."""
         is_whole = plan.layout.ranks == 1 and not plan.givers and not plan.is_grid
         self._sent = None if is_whole else dict.fromkeys(connections.links, 0)
-        """How many messages went to each peer, where some members also exchange among themselves."""
+        """Messages sent per peer. Replaces `_sequence` when subgroups communicate."""
         self._taken = None if is_whole else dict.fromkeys(connections.links, 0)
-        """How many came from it."""
+        """Messages received per peer."""
         self.links = dict(connections.links)
         self.near, self.memory = connections.near, connections.memory
         self._readers: set[int] = set()
-        """Peers that can read this rank's memory, as they have said."""
+        """Peers that have reported that they can read this rank's shared memory."""
         self._borrowed: set[int] = set()
-        """Peers whose buffers this rank has read in their memory."""
+        """Peers whose shared memory this rank has read."""
         self._posting: dict[int, threading.Thread] = {}
-        """By peer, the thread that sends what was posted last."""
+        """The thread of the latest asynchronous send, by peer."""
         if self.memory is not None:
             self.memory.lend_in(plan.generation)
         self.waiting = 0.0
-        """Seconds spent waiting for peers: nothing could be sent or received."""
+        """Seconds spent blocked on peers."""
         self._bell = bell
-        # `look` polls this between two shards: it shows a closed connection without reading what was sent before.
+        # Polled by `look` between micro-batches to detect a closed connection without consuming pending data.
         self._ends = select.poll()
         self._peers = {link.fileno(): peer for peer, link in self.links.items()}
         for number in self._peers:
@@ -83,7 +83,7 @@ class HostGroup:
             self._posting.pop(peer).join()
         open_parts: dict[int, list[Sending | Receiving]] = {}
         for peer, parcel in outgoing.items():
-            # Most small messages are sent at once.
+            # Most small messages complete without blocking.
             send = Sending(self._message(peer, parcel))
             if not self._advance(peer, send):
                 open_parts[peer] = [send]
@@ -138,18 +138,17 @@ class HostGroup:
 
     def close(self) -> None:
         """See port.Group.close."""
-        # First of all withdraw the loans: a peer that still reads here must learn it before the memory is written
-        # again.
+        # Invalidate the shared buffers first: a peer that is still reading must find out before they are overwritten.
         if self.memory is not None:
             self.memory.lend_in(0)
         for sock in self.links.values():
             with contextlib.suppress(OSError):  # the peer has closed it
-                sock.shutdown(socket.SHUT_RDWR)  # or a thread that still sends what was posted would keep it open
+                sock.shutdown(socket.SHUT_RDWR)  # a background send would otherwise keep it open
             sock.close()
         self._bell.close()
 
     def _turn(self, peer: int, turns: dict[int, int] | None) -> int:
-        """Return the number of the next message to or from a peer, which both count alike."""
+        """Return the sequence number of the next message to or from a peer."""
         if turns is None:
             return self._sequence
         turns[peer] += 1
@@ -164,7 +163,7 @@ class HostGroup:
         return [frame + parcel.header, *rest]
 
     def _loans(self, buffers: Sequence[memoryview]) -> bytes | None:
-        """Return where the buffers lie, or None if one of them is not in memory that peers can read."""
+        """Return shared-memory handles for the buffers, or None if any is in private memory."""
         if self.memory is None:
             return None
         loans = [self.memory.loan(buffer) for buffer in buffers]
@@ -183,7 +182,7 @@ class HostGroup:
     def _wait_for(
         self, open_parts: dict[int, list[Sending | Receiving]], work: Iterator[None], *, has_work: bool
     ) -> None:
-        """Send and receive until all parts are done, as their sockets allow, and go on with `work` while waiting."""
+        """Complete all pending sends and receives, overlapping them with `work`."""
         silent, ready = set[int](), select.poll()
         ready.register(self._bell.ear, select.POLLIN)
         for peer, parts in open_parts.items():
@@ -201,7 +200,7 @@ class HostGroup:
             has_work = has_work and next(work, DONE) is not DONE
 
     def _refuse_silent(self, peers: Iterable[int], before: set[int]) -> set[int]:
-        """Return the peers whose machines do not answer. PeerLost for those that did not the last time either."""
+        """Return the peers on unresponsive nodes. Raise PeerLost if one also failed the previous check."""
         silent = {peer for peer in peers if is_silent(self.links[peer])}
         if lost := sorted(silent & before):  # several if they are on one machine
             text = f"its machine has not answered for {SILENCE_SECONDS:g} s"
@@ -209,7 +208,7 @@ class HostGroup:
         return silent
 
     def _serve(self, peer: int, open_parts: dict[int, list[Sending | Receiving]], ready: select.poll) -> None:
-        """Go on with what is open with a peer."""
+        """Advance the pending send and receive of one peer."""
         left = [part for part in open_parts[peer] if not self._advance(peer, part)]
         if not left:
             ready.unregister(self.links[peer])

@@ -1,9 +1,8 @@
-"""How does each member of a plan connect to its peers: every other one, or in a large generation some?
+"""Rendezvous: connects each member of a generation to its peers.
 
-Of two ranks the higher one dials: it connects for good. The lower one knocks meanwhile: it connects only to see whether
-the peer lives, since a dead rank never dials. One loop serves all sockets without blocking, so that a stopped peer
-delays no other connection, and a newer plan ends the loop at once. It must not exchange anything after the challenge
-(links.py).
+The higher rank of each pair opens the connection. Meanwhile the lower rank opens a probe connection to detect a dead
+peer, which would never connect. One non-blocking loop serves all sockets, so a stopped peer delays no other connection
+and a newer plan aborts the rendezvous immediately. Authentication is in links.py.
 """
 
 import errno
@@ -21,19 +20,18 @@ from workers.numerics.grid import peers_of
 from workers.wire.protocol import Plan
 
 CONNECT_TIMEOUT_SECONDS = 5.0
-"""A peer that has not accepted a connection after this time cannot be reached."""
+"""A peer that does not accept a connection within this time is unreachable."""
 REDIAL_SECONDS = 0.02
-"""How soon to dial a peer again that closed the connection: it may not have this plan yet."""
+"""Retry delay after a peer closes the connection. The peer may not have received the plan yet."""
 KNOCK_AFTER_SECONDS = 0.1
-"""A lower rank waits this long to be dialled before it knocks."""
+"""Time that the lower rank waits for a connection before it probes the peer."""
 SOCKET_BUFFER_BYTES = 4 << 20
 
 
 def form(plan: Plan, rank: int, listener: Listener, limit: timedelta, bell: Bell | None = None) -> HostGroup:
-    """Connect to the peers that the plan gives a member.
+    """Connect a member to its peers and return the process group, which takes ownership of `bell`.
 
-    The bell becomes the group's, and is closed with it. PeerLost naming a member that is gone or did not come in time;
-    StepAborted when the bell rings.
+    Raises PeerLost if a member is dead or times out, and StepAborted if `bell` is signalled.
     """
     forming = _Forming(plan, rank, listener, bell or Bell(), time.monotonic() + limit.total_seconds(),
                        peers_of(plan, rank))  # fmt: skip
@@ -64,15 +62,15 @@ class _Forming:
     links: dict[int, socket.socket] = field(default_factory=dict)
     places: dict[int, bytes] = field(default_factory=dict)
     talks: dict[socket.socket, Handshake | None] = field(default_factory=dict)
-    """Connections whose challenge is under way; None: the connection itself is still being made."""
+    """Handshakes in progress. None while the socket is still connecting."""
     dialled: dict[socket.socket, int] = field(default_factory=dict)
-    """The peer that each connection of ours was made to."""
+    """The peer of each outgoing connection."""
     since: dict[int, float] = field(default_factory=dict)
-    """When a peer that has not been reached yet was first dialled."""
+    """Time of the first connection attempt, for peers not yet reached."""
     again: dict[int, float] = field(default_factory=dict)
-    """When to dial a peer next, or to knock."""
+    """Time of the next connection attempt or probe, by peer."""
     knocks: dict[socket.socket, int] = field(default_factory=dict)
-    """Connections made by knocking: nothing is sent on them, and they end when the peer does."""
+    """Liveness probes: idle connections that close when the peer exits."""
 
     def run(self) -> None:
         """Wait for connections until every peer is linked."""
@@ -130,7 +128,7 @@ class _Forming:
         self.selector.register(sock, selectors.EVENT_WRITE)
 
     def _knocked(self, sock: socket.socket) -> None:
-        """Keep a knock's connection open while the peer lives; when it ends, knock again."""
+        """Keep a probe connection open, and schedule another probe when it closes."""
         peer, code = self.knocks[sock], sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code == 0 and self.selector.get_key(sock).events == selectors.EVENT_WRITE:
             self.since.pop(peer, None)
@@ -142,8 +140,8 @@ class _Forming:
             self._try_later(peer, code)
 
     def _try_later(self, peer: int, code: int | None) -> None:
-        """Try a peer again soon. PeerLost when nothing listens where it did."""
-        if code == errno.ECONNREFUSED:  # the peer listened before the plan was made, and until its process ends
+        """Schedule a retry. Raise PeerLost if the connection was refused."""
+        if code == errno.ECONNREFUSED:  # a live member always listens
             raise PeerLost(peer, f"nothing listens at {self.plan.members[peer].address}", is_cut=True)
         self.again[peer] = time.monotonic() + REDIAL_SECONDS
 
@@ -162,7 +160,7 @@ class _Forming:
             if talk is None:
                 if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                     raise OSError(code, errno.errorcode.get(code, "?"))
-                # The peer lives, and now has no time limit: it may have to end a step first.
+                # The peer is alive, so the connect timeout no longer applies. It may have to finish a step first.
                 self.since.pop(self.dialled[sock], None)
                 calls = calling(self.plan, self.rank, self.dialled[sock], self.place)
                 talk = self.talks[sock] = Handshake(sock, calls)
@@ -177,7 +175,7 @@ class _Forming:
 
     @property
     def place(self) -> bytes:
-        """How peers find this rank's memory."""
+        """The locator of this rank's shared memory."""
         return self.listener.memory.place if self.listener.memory is not None else NOWHERE
 
     def _link(self, sock: socket.socket, proven: Proven) -> None:
@@ -189,7 +187,7 @@ class _Forming:
         self.since.pop(peer, None)
         before = self.links.get(peer)
         if before is not None:
-            # The caller knows the secret, so it is this member, and has given up its earlier connection.
+            # The authenticated peer has abandoned its earlier connection.
             self._forget(before)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         keep_alive(sock)
@@ -199,7 +197,7 @@ class _Forming:
         self.selector.modify(sock, selectors.EVENT_READ)
 
     def _watch(self, sock: socket.socket) -> None:
-        """Find out why a linked peer's socket is readable: it has begun to send, which can wait, or it is gone."""
+        """Raise PeerLost if a connected peer's socket is readable because it closed. Leave early data unread."""
         try:
             is_there = bool(sock.recv(1, socket.MSG_PEEK))
         except BlockingIOError:
@@ -216,7 +214,7 @@ class _Forming:
         self._forget(sock)
         peer = self.dialled.pop(sock, None)
         if peer is None:
-            return  # the caller was a stranger, or a member of another generation
+            return  # the client is not a member of this generation
         self._try_later(peer, getattr(error, "errno", None))
 
     def _forget(self, sock: socket.socket) -> None:

@@ -1,8 +1,8 @@
-"""How do many ranks add the shards' values, when each is connected with some of the others only?
+"""Hierarchical all-reduce for large generations that are not fully connected.
 
-The sums go through the grid (workers/numerics/grid.py): each block adds its own first, a slice of the vector on each of
-its ranks; then each lane adds those of all blocks, by the reduce of few ranks (tree.py); then each block gathers the
-slices. All of them add subtrees of one tree, so the bits are the same. It must not know what the values mean.
+The phases are a reduce-scatter within each block, an all-reduce along each lane (tree.py), and an all-gather within
+each block. workers/numerics/grid.py defines blocks and lanes. All phases follow the same summation tree, so the result
+is bitwise identical to a flat all-reduce.
 """
 
 import time
@@ -22,28 +22,28 @@ from workers.wire.headers import Header
 from workers.wire.protocol import decode, encode
 
 Buffers = Mapping[int, Sequence[memoryview]]
-"""Those to send to each peer, or to receive into from each."""
+"""Send or receive buffers, by peer."""
 AT_ONCE = 64
-"""So many headers are decoded together."""
+"""Number of headers decoded per call."""
 
 
 class Lent:
-    """Memory that peers may read. It lasts as long as its process, so later generations use it again."""
+    """Named shared-memory buffers. They live as long as the process, so later generations reuse them."""
 
     def __init__(self, zeros: Callable[[int], Floats]) -> None:
         self._zeros = zeros
         self._kept: dict[Hashable, Floats] = {}
 
     def floats(self, name: Hashable, size: int) -> Floats:
-        """Return the vector of this name, whatever is in it."""
+        """Return the buffer with this name, without clearing it."""
         if name not in self._kept or len(self._kept[name]) < size:
-            # Few sizes, since what is replaced stays with the process.
+            # Grow in powers of two, because a replaced buffer is never freed.
             self._kept[name] = self._zeros(1 << (size - 1).bit_length() if size else 0)
         return self._kept[name][:size]
 
 
 class GridReduce:
-    """The reduce of one generation with many members; `shared` is as TreeReduce wants it."""
+    """Hierarchical all-reduce for one generation. See TreeReduce for `shared`."""
 
     def __init__(self, group: Group, layout: FlatLayout, place: Place, shared: Floats, lent: Lent) -> None:
         self._group, self._lent = group, lent
@@ -51,15 +51,15 @@ class GridReduce:
         self._ranges = dict(zip(place.column, place.ranges, strict=True))
         block, lane = grid.blocks[grid.block_of(group.rank)], grid.lane_of(group.rank)
         self._mates = [rank for rank in block if rank != group.rank]
-        """The others in its block."""
+        """The other ranks in this rank's block."""
         cuts = slices(layout.size, len(grid.lanes))
         self._cuts = {rank: slice(*cut) for rank, cut in zip(block, cuts, strict=False)}
-        """The slice that each rank of the block adds; one rank may have none."""
+        """The slice that each rank of the block reduces. One rank may have none."""
         self._packing = Packing(layout, group.far)
         self._layout = _part(layout, self._cuts.get(group.rank, slice(0, 0)))
         spans = [(self._ranges[each[0]][0], self._ranges[each[-1]][1]) for each in grid.blocks]
         self._span = spans[grid.block_of(group.rank)]
-        """The shards of this block."""
+        """The block's range of micro-batches."""
         self._lane = TreeReduce(group, self._layout, spans, shared, lane) if lane else None
         self._inbox: dict[tuple[int, Subtree], Floats] = {}
         self._exchanging = self._adding = 0.0
@@ -75,29 +75,29 @@ class GridReduce:
         return self._adding + (self._lane.adding if self._lane is not None else 0.0)
 
     def talk(self, header: Header) -> tuple[Header, ...]:
-        """Exchange headers only; return those of all members in rank order."""
+        """All-gather the headers and return them in rank order."""
         count, rank = self._group.size, self._group.rank
         heard = [Raw(encode(header))]
-        """Of this rank, then of the one before it, and so on."""
+        """Headers in reverse ring order, starting with this rank's."""
         for turn in distances(count):
             to, of = ([(rank + way * far) % count for far in turn] for way in (1, -1))
             came = self._exchange(encode(heard), dict.fromkeys(to, ()), dict.fromkeys(of, ()))
             for far, other in zip(turn, of, strict=True):
                 heard += decode(list[Raw], came[other].header)[: count - far]
-        # A few at a time: hundreds of headers may be longer than any message.
+        # Decode in batches: hundreds of headers may exceed the message size limit.
         parts = (heard[begin : begin + AT_ONCE] for begin in range(0, count, AT_ONCE))
         headers = [header for part in parts for header in decode(list[Header], encode(part))]
         return tuple(headers[(rank - other) % count] for other in range(count))
 
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
-        """Exchange headers, and the first piece of the block's sums, to which `mine` belong."""
+        """All-gather the headers, reduce-scatter `mine` within the block, and start the lane's all-reduce."""
         headers = self.talk(header)
         sums = self._add_block(shards, mine) if self._mates else mine
         theirs = self._lane.gather(shards, sums) if self._lane is not None else {}
         return totals_of(headers, shards, sums, theirs)
 
     def finish(self, totals: Totals, result: Floats) -> None:
-        """Add this rank's slice in tree order into `result`, and collect the other ranks' slices there."""
+        """Reduce this rank's slice and all-gather the slices into `result`."""
         if self._lane is not None and not self._mates:
             self._lane.finish(totals, result)
             return
@@ -138,12 +138,12 @@ class GridReduce:
                 parts[node] = pack.taken(peer, buffer, self._place(peer, node), own.start)
         sums = {node: self._sum(place, node, parts) for place, node in enumerate(cover(shards, *self._span))}
         self._adding += time.perf_counter() - began
-        # Confirm what was read in peers' memory before anything computed from it is sent on.
+        # Validate shared-memory reads before sending anything derived from them.
         self._group.confirm()
         return sums
 
     def _sum(self, place: int, node: Subtree, parts: Mapping[Subtree, Floats]) -> Floats:
-        """Add what lies in one subtree, where peers may read it."""
+        """Sum one subtree into shared memory."""
         total = self._lent.floats(place, self._layout.size)
         below = {part: flat for part, flat in parts.items() if node[0] <= part[0] and part[1] <= node[1]}
         for section in self._layout.sections:
@@ -156,7 +156,7 @@ class GridReduce:
         return total
 
     def _place(self, peer: int, node: Subtree) -> Floats:
-        """Return the memory that receives a peer's sum, if that is not read in the peer's memory."""
+        """Return the receive buffer for a peer's partial sum. Unused with shared memory."""
         if (peer, node) not in self._inbox:
             self._inbox[peer, node] = np.empty(self._layout.size, dtype=np.float32)
         return self._inbox[peer, node]

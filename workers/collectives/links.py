@@ -1,8 +1,7 @@
-"""How do two ranks of one generation come to trust one connection?
+"""Listening sockets, keepalive and mutual HMAC authentication between ranks.
 
-Each rank listens on a free port, whose address the plan names. By a mutual challenge, an HMAC over (job, generation,
-ranks) with the plan's secret, both prove that they belong to the generation, and tell each other how to find their
-memory. The socket never blocks. It must not carry tensors or know a third rank.
+Each rank listens on an ephemeral port listed in the plan. In a non-blocking challenge-response handshake, both sides
+sign (job, generation, ranks) with the plan's secret and exchange their shared-memory locators.
 """
 
 import hmac
@@ -25,22 +24,19 @@ YES = b"\1"
 
 @dataclass(frozen=True, slots=True)
 class Proven:
-    """A peer that knows the secret: its rank, and the place of its memory."""
+    """An authenticated peer's rank and shared-memory locator."""
 
     rank: int
     place: bytes
 
 
 Talk = Generator[bytes | int, bytes, Proven]
-"""One side of the challenge: it yields bytes to send, or how many bytes it wants to receive, and returns the peer."""
+"""One side of the handshake. Yields bytes to send or a byte count to receive, and returns the peer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """The socket on which this rank process listens, and its memory that peers may read, if there is any.
-
-    Both last until the process ends, unlike connections and loans, which end with a generation.
-    """
+    """A rank's listening socket and optional shared memory. Unlike connections, both outlive a generation."""
 
     socket: socket.socket
     memory: Memory | None = None
@@ -60,7 +56,7 @@ def listen(host: str, memory: Memory | None = None) -> Listener:
 
 
 def family_of(host: str) -> socket.AddressFamily:
-    """Return the kind of socket that an address needs."""
+    """Return the address family of a host."""
     return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
@@ -71,7 +67,7 @@ TCP_INFO = struct.Struct("=xxBB52xI")
 
 
 def keep_alive(sock: socket.socket) -> None:
-    """Let the kernel probe the peer's machine every second while nothing else is sent."""
+    """Enable TCP keepalive with a one-second interval."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
         sock.setsockopt(socket.IPPROTO_TCP, option, 1)
@@ -79,29 +75,29 @@ def keep_alive(sock: socket.socket) -> None:
 
 
 def is_silent(sock: socket.socket) -> bool:
-    """Say whether the peer's machine has long failed to answer.
+    """Return whether the peer's node has stopped acknowledging packets.
 
-    A stopped or busy process does not count, since its kernel still answers. TCP_USER_TIMEOUT could not tell the two
-    apart: it also ends a connection whose peer is only slow to read.
+    The kernel of a stopped or busy process still acknowledges. TCP_USER_TIMEOUT is unsuitable because it also closes a
+    connection whose peer is merely slow to read.
     """
     retransmits, probes, since = TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size))
     return bool((retransmits or probes) and since > SILENCE_SECONDS * 1000)
 
 
 class Bell:
-    """Wakes a thread that waits for peers. Any other thread can ring it, and it keeps ringing."""
+    """A pollable signal that aborts a wait for peers. Any thread can set it, and it stays set."""
 
     def __init__(self) -> None:
         self.why: str | None = None
         self.ear, self._ring = socket.socketpair()
 
     def ring(self, why: str) -> None:
-        """Wake the thread, also if it begins to wait only later, and say why."""
+        """Abort current and future waits with the given reason."""
         self.why = why
         try:
             self._ring.send(b"!")
         except OSError:
-            return  # the bell is closed, so no thread waits any more
+            return  # already closed, so no thread is waiting
 
     def close(self) -> None:
         """Close both ends."""
@@ -110,7 +106,7 @@ class Bell:
 
 
 def calling(plan: Plan, me: int, peer: int, place: bytes) -> Talk:
-    """Take the side of the rank that dialled `peer`. WireError when the peer does not know the secret."""
+    """Run the client side of the handshake. Raise WireError if authentication fails."""
     nonce = secrets.token_bytes(NONCE_BYTES)
     yield HELLO.pack(MAGIC, plan.generation, me, peer) + nonce
     answer = yield NONCE_BYTES + PLACE.size + DIGEST_BYTES
@@ -124,7 +120,7 @@ def calling(plan: Plan, me: int, peer: int, place: bytes) -> Talk:
 
 
 def answering(plan: Plan, me: int, place: bytes) -> Talk:
-    """Take the side of the rank that was dialled. WireError when the caller is not a member of this plan."""
+    """Run the server side of the handshake. Raise WireError if the client is not a member of the plan."""
     hello = yield HELLO.size + NONCE_BYTES
     magic, generation, peer, hearer = HELLO.unpack(hello[: HELLO.size])
     if magic != MAGIC or generation != plan.generation or hearer != me:
@@ -140,13 +136,13 @@ def answering(plan: Plan, me: int, place: bytes) -> Talk:
 
 
 def _proof(plan: Plan, speaker: int, hearer: int, said: bytes) -> bytes:
-    """Return the speaker's proof that it knows the secret, over the hearer's nonce and the speaker's place."""
+    """Return the sender's HMAC over the receiver's nonce and the sender's shared-memory locator."""
     text = f"{plan.job}|{plan.generation}|{speaker}|{hearer}|".encode() + said
     return hmac.digest(bytes.fromhex(plan.secret), text, "sha256")
 
 
 class Handshake:
-    """A challenge under way over one non-blocking socket."""
+    """A handshake in progress on a non-blocking socket."""
 
     def __init__(self, sock: socket.socket, talk: Talk) -> None:
         self.socket = sock
@@ -159,11 +155,11 @@ class Handshake:
 
     @property
     def wants_to_send(self) -> bool:
-        """Whether it has something left to send."""
+        """Whether outgoing data is pending."""
         return bool(self._out)
 
     def advance(self) -> Proven | None:
-        """Go on as far as the socket allows; return the peer once it has proven itself. OSError, WireError."""
+        """Advance without blocking and return the peer once authenticated. May raise OSError or WireError."""
         try:
             while self._peer is None or self._out:
                 if self._out:
@@ -180,7 +176,7 @@ class Handshake:
         return self._peer
 
     def _go_on(self, data: bytes | None) -> None:
-        """Let the talk go on until it wants to receive something."""
+        """Resume the handshake generator until it needs input."""
         self._got.clear()
         try:
             asked = next(self._talk) if data is None else self._talk.send(data)

@@ -1,8 +1,8 @@
-"""Which memory of this process may the other ranks on its node read?
+"""Shared memory for zero-copy communication between ranks on one node.
 
-Memory from memfd_create: it has no name in the file system, and is gone with its process, however that ends. Only its
-owner writes to it. A peer opens it read-only through /proc, by the owner's process id and file descriptor, and
-recognises it by a nonce that it got over their authenticated connection. It must not send or wait.
+Segments come from memfd_create, so they have no file name and cannot leak after a crash. Only the owner writes. A peer
+maps a segment read-only through /proc/PID/fd and verifies it with a nonce from the authenticated handshake. A loan is a
+handle to a buffer within a segment, valid for one generation.
 """
 
 import errno
@@ -22,16 +22,16 @@ from workers.errors import WireError
 from workers.numerics.flat_buffer import Floats
 
 PAGE = 4096
-"""The first page of each piece holds its proof; what is lent begins behind it."""
+"""Size of a segment's header. Buffers start after it."""
 PROOF = struct.Struct("!16sQ")
-"""The owner's nonce, and the piece's serial number."""
+"""Segment header: the owner's nonce and the segment's serial number."""
 TERM = struct.Struct("=Q")
 """The generation in which loans are valid."""
 TERM_AT = 64
 PLACE = struct.Struct("!16sII16s")
-"""How a peer finds the memory: node, process, file descriptor, nonce."""
+"""Shared-memory locator: node, process id, file descriptor, nonce."""
 LOAN = struct.Struct("!IIQQ")
-"""Where a buffer lies: file descriptor and serial number of its piece, offset, size."""
+"""Buffer handle: the segment's file descriptor and serial number, offset, size."""
 F_ADD_SEALS = 1033
 SEALS = 0x1 | 0x2 | 0x4
 """No more seals, no shrinking (which would kill a reader), no growing."""
@@ -60,7 +60,7 @@ class _Piece:
 
 
 class Memory:
-    """This process's memory that peers may read: vectors taken from it can be lent without a copy."""
+    """Allocator of buffers that peers on the same node can read without a copy."""
 
     def __init__(self) -> None:
         self._nonce = secrets.token_bytes(16)
@@ -69,24 +69,23 @@ class Memory:
 
     @property
     def place(self) -> bytes:
-        """How peers find this memory."""
+        """The locator that peers use to map this memory."""
         return PLACE.pack(node_id(), os.getpid(), self._head.number, self._nonce)
 
     def floats(self, size: int) -> Floats:
-        """Return a new zeroed vector of `size` floats, on a 64-byte border."""
+        """Allocate a zeroed, 64-byte-aligned vector of `size` floats."""
         piece = self._piece(size * 4)
         return np.frombuffer(piece.map, dtype=np.float32, count=size, offset=PAGE)
 
     def lend_in(self, generation: int) -> None:
-        """Declare loans valid in this generation; 0: in none.
+        """Mark buffer handles as valid in `generation`. 0 invalidates them.
 
-        A peer checks this after it has read a loan. So a rank that was stopped for long notices that it may have read
-        the data of another step.
+        Peers check the mark after reading, so a stalled rank detects that it may have read another step's data.
         """
         TERM.pack_into(self._head.map, TERM_AT, generation)
 
     def loan(self, view: memoryview) -> bytes | None:
-        """Return where a peer finds these bytes, or None if they are not in this memory."""
+        """Return a handle for `view`, or None if it is not in shared memory."""
         address = int(np.frombuffer(view, np.uint8).__array_interface__["data"][0])
         for piece in self._pieces:
             offset = address - piece.address
@@ -114,7 +113,10 @@ class Memory:
 
 
 def _seal(number: int) -> None:
-    """Refuse other writers, if the kernel can; on older ones only this user's processes could write, and none does."""
+    """Seal a segment against resizing and, if the kernel supports it, other writers.
+
+    On older kernels, write access is still limited to the same user.
+    """
     try:
         fcntl.fcntl(number, F_ADD_SEALS, SEALS | ONE_WRITER)
     except OSError as error:
@@ -124,7 +126,7 @@ def _seal(number: int) -> None:
 
 
 def open_memory() -> Memory | None:
-    """Return memory that peers can read, or None if this machine has none: ranks then send everything over TCP."""
+    """Return a shared-memory allocator, or None if unsupported. Ranks then fall back to TCP."""
     try:
         return Memory()
     except (OSError, AttributeError) as error:  # Python has no memfd_create where its C library had none
@@ -136,7 +138,7 @@ class Borrowed:
     """A peer's memory, mapped for one generation."""
 
     def __init__(self, place: bytes) -> None:
-        """Map the memory's first piece. OSError or WireError when it cannot be reached from here."""
+        """Map the peer's first segment. Raise OSError or WireError if it is inaccessible."""
         node, self._process, number, self._nonce = PLACE.unpack(place)
         if node != node_id():
             raise WireError("the peer is on another node")
@@ -144,7 +146,7 @@ class Borrowed:
         self._head = self._map(number, 0)
 
     def view(self, loan: bytes) -> memoryview:
-        """Return the bytes that a loan names, read-only. OSError or WireError when they are not there."""
+        """Return a read-only view for a buffer handle. Raise OSError or WireError if it is invalid."""
         number, serial, offset, size = LOAN.unpack(loan)
         mapped = self._pieces.get(serial) or self._map(number, serial)
         if offset < PAGE or offset + size > len(mapped):
@@ -152,7 +154,7 @@ class Borrowed:
         return memoryview(mapped)[offset : offset + size]
 
     def stands(self, generation: int) -> bool:
-        """Say whether the peer's loans are still valid in this generation, and with them all that was read so far."""
+        """Return whether the peer's buffers, and thus all reads so far, are still valid in `generation`."""
         return bool(TERM.unpack_from(self._head, TERM_AT)[0] == generation)
 
     def _map(self, number: int, serial: int) -> mmap.mmap:
@@ -168,7 +170,7 @@ class Borrowed:
 
 
 def reach(place: bytes) -> Borrowed | None:
-    """Return a peer's memory, or None if it cannot be reached from here, as from another node."""
+    """Map a peer's shared memory. Return None if it is inaccessible, for example on another node."""
     try:
         return Borrowed(place)
     except (OSError, ValueError, WireError):

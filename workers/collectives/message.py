@@ -1,6 +1,6 @@
-"""What goes over a connection between two ranks: how is one message sent, and how is one received?
+"""Message framing and non-blocking socket I/O between two ranks.
 
-A frame, a header, then buffers, or where these lie in the sender's memory. It must not wait.
+A message consists of a fixed-size frame, a header, and either buffers or their shared-memory handles.
 """
 
 import select
@@ -13,16 +13,16 @@ from workers.collectives.port import Arrival
 from workers.errors import WireError
 
 FRAME = struct.Struct("!4sIQIQB")
-"""MAGIC, generation, number of the message, bytes of its header, bytes of its payload, flags."""
+"""MAGIC, generation, sequence number, header size, payload size, flags."""
 READS, LENT = 1, 2
-"""Flags: the sender can read the receiver's memory; the payload says where the buffers lie instead of their bytes."""
+"""READS: the sender can read the receiver's memory. LENT: the payload consists of shared-memory handles."""
 MAGIC = b"MUST"
 MAX_HEADER_BYTES = 16 << 20
 MAX_VECTORS = 64
 
 
 class Sending:
-    """A message to one peer that is being sent."""
+    """A send in progress."""
 
     __slots__ = ("_pieces",)
     interest = select.POLLOUT
@@ -31,7 +31,7 @@ class Sending:
         self._pieces = pieces
 
     def advance(self, sock: socket.socket) -> bool:
-        """Send as much as the socket takes; say whether the whole message is sent."""
+        """Send without blocking and return whether the message is complete."""
         pieces = self._pieces
         while pieces:
             try:
@@ -46,9 +46,9 @@ class Sending:
 
 
 class Receiving:
-    """A message from one peer that is being received.
+    """A receive in progress.
 
-    `number`: the generation, and which of its messages it must be. `near`: the peer's memory, if it can be read.
+    `number` is the expected (generation, sequence number). `near` is the peer's shared memory, if mapped.
     """
 
     __slots__ = ("_buffers", "_frame", "_header", "_loans", "_near", "_number", "_pieces", "flags")
@@ -62,7 +62,7 @@ class Receiving:
         self._pieces: list[bytearray | memoryview] = [self._frame]
 
     def advance(self, sock: socket.socket) -> bool:
-        """Receive what the socket has; say whether the message is complete."""
+        """Receive without blocking and return whether the message is complete."""
         pieces = self._pieces
         while pieces:
             try:
@@ -80,7 +80,7 @@ class Receiving:
         return True
 
     def _open(self, frame: bytearray) -> None:
-        """Find out from its frame what else belongs to the message."""
+        """Validate the frame and queue receive buffers for the header and payload."""
         magic, generation, sequence, header, payload, self.flags = FRAME.unpack(frame)
         is_lent = self.flags & LENT
         expected = LOAN.size * len(self._buffers) if is_lent else sum(map(len, self._buffers))
@@ -100,7 +100,7 @@ class Receiving:
             self._pieces += [buffer for buffer in self._buffers if len(buffer)]
 
     def arrival(self) -> Arrival:
-        """Return the complete message. OSError, WireError when a loan cannot be read."""
+        """Return the complete message. Raise OSError or WireError if its shared memory is unreadable."""
         header = bytes(self._header)
         if not self._loans:
             return Arrival(header, self._buffers)

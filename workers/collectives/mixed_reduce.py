@@ -1,7 +1,7 @@
-"""How are the shards' values added when the replicas of a generation are cut differently?
+"""All-reduce across data-parallel replicas that are partitioned differently.
 
-So it is while a replica has lost a rank, and there is no other for it: the rest is cut anew, and trains on. Each value
-takes its own way (workers/numerics/ways.py), along the same tree as always. It must not know what the values mean.
+A replica that loses a rank without replacement is repartitioned and continues as a degraded replica. Each tensor is
+then routed separately (workers/numerics/ways.py), with the usual summation order.
 """
 
 import time
@@ -23,7 +23,7 @@ from workers.wire.protocol import Plan, decode, encode
 
 
 class MixedReduce:
-    """The reduce of one generation whose last replica is smaller; `shared` is as TreeReduce wants it."""
+    """All-reduce for a generation whose last replica is degraded. See TreeReduce for `shared`."""
 
     def __init__(self, group: Group, layout: FlatLayout, plan: Plan, shared: Floats, lent: Lent) -> None:
         self._group, self._slots = group, {slot.name: slot for slot in layout.slots}
@@ -31,20 +31,20 @@ class MixedReduce:
         self._ranges = [(member.begin, member.end) for member in plan.members]
         self._packing = Packing(layout, group.far)
         self._result = lent.floats("result", layout.size)
-        """Where peers read what this rank has added."""
+        """Shared buffer from which peers read this rank's results."""
         self._inbox: dict[tuple[int, str, Subtree], Floats] = {}
         self._sums: dict[str, dict[Subtree, Floats]] = {}
-        """The sums of all replicas, of the values that this rank adds."""
+        """All replicas' partial sums of the tensors that this rank reduces."""
         self._exchanging = 0.0
         self.adding = 0.0
         """Seconds spent adding along the tree."""
         self._adds = list[Slot]()
         self._gives, self._takes, self._tells, self._hears = (defaultdict[int, list[Slot]](list) for _ in range(4))
-        """By peer: of which values it is given this rank's sums, or gives its own, and is told the result, or tells."""
+        """Tensors by peer: partial sums to send and to receive, then results to send and to receive."""
         self._find_ways(plan)
 
     def _find_ways(self, plan: Plan) -> None:
-        """Ask all members what they hold, and note what this rank has to do with each of its own values."""
+        """All-gather the members' tensor names and derive this rank's sends and receives."""
         rank, mine = self._group.rank, {name: slot.end - slot.begin for name, slot in self._slots.items()}
         others = [peer for peer in range(self._group.size) if peer != rank]
         came = self._exchange(dict.fromkeys(others, Parcel(encode(mine))), dict.fromkeys(others, ()))
@@ -70,11 +70,11 @@ class MixedReduce:
         return self._exchanging + self._headers.exchanging
 
     def talk(self, header: Header) -> tuple[Header, ...]:
-        """Exchange headers only; return those of all members in rank order."""
+        """All-gather the headers and return them in rank order."""
         return self._headers.talk(header)
 
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
-        """Exchange headers, and `mine`, the sums of this rank's subtrees."""
+        """All-gather the headers and send the partial sums in `mine` to their reducing ranks."""
         headers, pack = self.talk(header), self._packing
         sent = {
             peer: Parcel(b"", [pack.sent(peer, slot.cut(flat), slot.begin) for slot in slots for flat in mine.values()])
@@ -95,7 +95,7 @@ class MixedReduce:
         return totals_of(headers, shards, mine, {})
 
     def finish(self, totals: Totals, result: Floats) -> None:
-        """Add this rank's values in tree order into `result`, and collect the others there."""
+        """Reduce this rank's tensors and gather the remaining ones into `result`."""
         began, pack = time.perf_counter(), self._packing
         for slot in self._adds:
             total = slot.cut(self._result)
@@ -103,7 +103,7 @@ class MixedReduce:
                     totals.weight, totals.samples, total)  # fmt: skip
             np.copyto(slot.cut(result), total)
         self.adding += time.perf_counter() - began
-        # Confirm what was read in peers' memory before anything computed from it is sent on or applied.
+        # Validate shared-memory reads before sending or applying anything derived from them.
         self._group.confirm()
         sent = {
             peer: Parcel(b"", [pack.sent(peer, slot.cut(self._result), slot.begin) for slot in slots])
@@ -120,7 +120,7 @@ class MixedReduce:
         self._group.confirm()
 
     def _place(self, peer: int, slot: Slot, node: Subtree) -> Floats:
-        """Return the memory that receives a peer's sum, if that is not read in the peer's memory."""
+        """Return the receive buffer for a peer's partial sum. Unused with shared memory."""
         if (peer, slot.name, node) not in self._inbox:
             self._inbox[peer, slot.name, node] = np.empty(slot.end - slot.begin, dtype=np.float32)
         return self._inbox[peer, slot.name, node]

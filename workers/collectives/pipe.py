@@ -1,7 +1,6 @@
-"""How do activations and their gradients get from one stage of a replica to the next?
+"""Point-to-point transfer of activations and gradients between pipeline stages.
 
-Nobody waits to give: on one node the next stage reads them in this rank's memory, between nodes a thread sends them. It
-must not know what a stage computes.
+Sends are asynchronous: they use shared memory within a node and a background thread between nodes.
 """
 
 import time
@@ -23,50 +22,50 @@ Array = NDArray[Any]
 
 
 What = tuple[str, int, int]
-"""Which array it is: the "input" of a stage, or the "gradient" of what it gave; the stage, and the shard."""
+"""Identifies a transfer: "input" or "gradient" (of the output), the stage, and the micro-batch."""
 
 
 class Form(msgspec.Struct, frozen=True, array_like=True):
-    """What goes ahead of an array."""
+    """The header sent before an array."""
 
     what: What
     kind: str
-    """Its type; empty: no array follows, and the oldest one given was read."""
+    """The dtype. Empty for an acknowledgement of the oldest unread array."""
     shape: tuple[int, ...]
 
 
 READ = Form(("", 0, 0), "", ())
 MAX_UNREAD = 16
-"""So many arrays may wait for a neighbour that is slower; more would fill the memory."""
+"""Maximum unacknowledged arrays per neighbour. Bounds memory use when the neighbour is slower."""
 
 
 class Pipe:
-    """This rank's connections to the stages beside its own.
+    """A rank's channel to the adjacent pipeline stages.
 
-    `zeros`: makes memory that peers may read. `kind`: the type in which numbers of 32 bits travel.
+    `zeros` allocates shared memory. `kind` is the dtype in which float32 arrays are sent.
     """
 
     def __init__(self, zeros: Callable[[int], Floats] = aligned_zeros, kind: Any = np.float32) -> None:
         self._zeros, self._kind = zeros, kind
         self.before, self.after = -1, -1
-        """The ranks of the stages beside this one, if there are any."""
+        """The ranks of the previous and next stages, or -1."""
         self._group: Group | None = None
         self._page: ActivityPage | None = None
         self._free: list[Floats] = []
         self._unread: defaultdict[int, deque[Floats]] = defaultdict(deque)
-        """What was given to each neighbour and may not be changed yet."""
+        """Send buffers by neighbour, which must not change until acknowledged."""
         self._came: defaultdict[What, deque[Array]] = defaultdict(deque)
-        """What has come and was not asked for yet."""
+        """Received arrays that have not been requested yet."""
         self.waited = 0.0
         """The seconds that this rank has waited for its neighbours."""
 
     @property
     def is_open(self) -> bool:
-        """Whether there is somebody at its ends."""
+        """Whether the channel is attached to a process group."""
         return self._group is not None
 
     def enter(self, group: Group, before: int, after: int, page: ActivityPage) -> None:
-        """Take part in a generation."""
+        """Attach to a generation's process group."""
         self._group, self._page = group, page
         self.before, self.after = before, after
         self._free += [buffer for given in self._unread.values() for buffer in given]
@@ -74,7 +73,7 @@ class Pipe:
         self._came.clear()
 
     def give(self, rank: int, what: What, array: Array) -> None:
-        """Give an array to a neighbour."""
+        """Send an array to a neighbour. Blocks only if MAX_UNREAD arrays are unacknowledged."""
         while len(self._unread[rank]) >= MAX_UNREAD:
             self._hear(rank)
         if array.dtype == np.float32:
@@ -93,7 +92,7 @@ class Pipe:
         return self._came[what].popleft()
 
     def drain(self) -> None:
-        """Wait until the neighbours have read all that was given."""
+        """Wait until all sends are acknowledged."""
         for rank, given in self._unread.items():
             while given:
                 self._hear(rank)
@@ -107,7 +106,7 @@ class Pipe:
         """Wait for the next message from a neighbour."""
         group, began = self._entered, time.perf_counter()
         assert self._page is not None, "it comes with the group"
-        with self._page.within(Activity.SEND):  # if the neighbour hangs, this rank is seen waiting for it
+        with self._page.within(Activity.SEND):  # lets hang detection blame the neighbour
             form = decode(Form, group.exchange({}, {rank: ()})[rank].header)
             self.waited += time.perf_counter() - began
             if form == READ:
@@ -124,12 +123,12 @@ class Pipe:
         self._came[form.what].append(taken)
 
     def _room(self, size: int) -> Floats:
-        needed = 1 << (-(-size // 4) - 1).bit_length()  # few sizes, so that buffers are used again
+        needed = 1 << (-(-size // 4) - 1).bit_length()  # powers of two improve buffer reuse
         fitting = [index for index, buffer in enumerate(self._free) if len(buffer) >= needed]
         return self._free.pop(fitting[0]) if fitting else self._zeros(needed)
 
 
 def _aligned(kind: str, shape: tuple[int, ...]) -> Array:
-    """Return memory as aligned as MindSpore's: kernels may round otherwise at other addresses."""
+    """Allocate an array with MindSpore's alignment, since kernel rounding can depend on alignment."""
     size = int(np.prod(shape, dtype=np.int64)) * np.dtype(kind).itemsize
     return aligned_bytes(size, np.empty).view(kind).reshape(shape)

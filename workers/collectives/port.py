@@ -1,18 +1,13 @@
-"""What must a connection between the ranks of one generation offer, by whatever means?
-
-Only to exchange buffers, look for lost peers, abort and close: the reduce is built on top (tree.py). It must not know
-trees or steps.
-"""
+"""The transport-independent process group interface on which the collectives are built."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 
 class Parcel(NamedTuple):
-    """One message to one peer: a header, and raw buffers.
+    """An outgoing message: a header and raw buffers.
 
-    A peer may read the buffers in this rank's memory. So they must not change until each peer has sent a message after
-    its last read.
+    Peers may read the buffers in place, so they must not change until each peer has sent a message after its last read.
     """
 
     header: bytes
@@ -20,10 +15,10 @@ class Parcel(NamedTuple):
 
 
 class Arrival(NamedTuple):
-    """One message from a peer: its header and its buffers.
+    """A received message.
 
-    The buffers are either those that were given to receive it, or views of the peer's own memory. What was read in a
-    peer's memory is valid only if `Group.confirm` does not raise after the last read.
+    The buffers are either the caller's receive buffers or views of the peer's shared memory. Data read from a view is
+    valid only if `Group.confirm` succeeds after the last read.
     """
 
     header: bytes
@@ -31,9 +26,9 @@ class Arrival(NamedTuple):
 
 
 class Group(Protocol):
-    """The members of one generation, each connected to its peers (numerics/grid.py).
+    """The process group of one generation. A rank that leaves cannot rejoin it.
 
-    A rank that left a group never enters it again.
+    workers/numerics/grid.py defines which members are connected.
     """
 
     @property
@@ -43,12 +38,12 @@ class Group(Protocol):
 
     @property
     def size(self) -> int:
-        """How many members the generation has."""
+        """The world size."""
         ...
 
     @property
     def waiting(self) -> float:
-        """Seconds spent waiting for peers since the group was formed: nothing could be sent or received."""
+        """Total seconds spent blocked on peers."""
         ...
 
     @property
@@ -59,23 +54,23 @@ class Group(Protocol):
     def exchange(
         self, outgoing: Mapping[int, Parcel], incoming: Mapping[int, Sequence[memoryview]], work: Iterable[None] = ()
     ) -> dict[int, Arrival]:
-        """Send a parcel to each peer, and receive one from each into `incoming[peer]`, unless it can be read in place.
+        """Send `outgoing` and receive into `incoming`, except where the data can be read in place.
 
-        While it waits for peers, it advances the iterator `work`; what is left of that afterwards is up to the caller.
-        PeerLost as soon as a peer's connection ends, StepAborted when the group is aborted.
+        Advances `work` while waiting; the caller must run the remainder. Raises PeerLost if a connection closes, and
+        StepAborted if the group is aborted.
         """
         ...
 
     def post(self, peer: int, parcel: Parcel) -> None:
-        """Send a parcel to one peer without waiting until it is taken."""
+        """Send a message asynchronously."""
         ...
 
     def confirm(self) -> None:
-        """Raise PeerLost if a peer has left the generation while its buffers were read in its memory."""
+        """Raise PeerLost if a peer left the generation while its shared memory was being read."""
         ...
 
     def look(self) -> None:
-        """Raise what an exchange would raise now, without waiting."""
+        """Check for a lost peer or an abort without blocking, and raise as `exchange` would."""
         ...
 
     def abort(self, why: str) -> None:
@@ -83,5 +78,5 @@ class Group(Protocol):
         ...
 
     def close(self) -> None:
-        """Close every connection. Peers notice at once, and what they still read in this rank's memory is invalid."""
+        """Close all connections, which peers detect immediately, and invalidate this rank's shared buffers."""
         ...

@@ -1,4 +1,4 @@
-"""What must a reduce offer to a rank that trains, whoever is connected with whom?"""
+"""The gradient all-reduce interface and the selection of its algorithm."""
 
 from collections.abc import Mapping
 from typing import Protocol
@@ -15,7 +15,7 @@ from workers.wire.protocol import Plan
 
 
 class Reduce(Protocol):
-    """How the members of one generation hear each other, and add their shards' values along the canonical tree."""
+    """Header all-gather and deterministic gradient all-reduce for one generation."""
 
     @property
     def exchanging(self) -> float:
@@ -28,20 +28,20 @@ class Reduce(Protocol):
         ...
 
     def talk(self, header: Header) -> tuple[Header, ...]:
-        """Exchange headers only; return those of all members in rank order."""
+        """All-gather the headers and return them in rank order."""
         ...
 
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
-        """Exchange headers, and begin to exchange `mine`, the sums of this rank's subtrees."""
+        """All-gather the headers and start the reduce-scatter of `mine`, this rank's partial sums."""
         ...
 
     def finish(self, totals: Totals, result: Floats) -> None:
-        """Add this rank's slice in tree order into `result`, and collect the other ranks' slices there."""
+        """Reduce this rank's slice and all-gather the slices into `result`."""
         ...
 
 
 def reducing(plan: Plan, group: Group, place: Place, layout: FlatLayout, shared: Floats, lent: Lent) -> Reduce:
-    """Return the reduce of a generation; `shared` is as TreeReduce wants it."""
+    """Create the all-reduce that suits the plan. See TreeReduce for `shared`."""
     if plan.smaller is not None:
         return MixedReduce(group, layout, plan, shared, lent)
     if plan.is_grid:

@@ -1,8 +1,7 @@
-"""How do the ranks of one replica add what the parts of a cell give, in the middle of a compiled graph?
+"""Tensor-parallel all-reduce, called from inside a compiled graph.
 
-`Row.add` is called by MindSpore. An exception there would leave the process unable to run
-any graph again. So a lost peer is only noted, the rest of the graph computes with zeros, and `raise_trouble` does so
-afterwards: the step is dropped then, as any other. It must not know cells.
+MindSpore calls `Row.add`, where an exception would leave the process unable to run any graph. Errors are therefore
+deferred: the graph finishes with zeros, `raise_trouble` raises the error, and the step is discarded.
 """
 
 import time
@@ -27,10 +26,9 @@ Array = NDArray[Any]
 
 
 class Row:
-    """The ranks that share the parts of the same cells. Before the first generation the others' parts give zero.
+    """The ranks that hold partitions of the same cells. Remote partitions count as zero until `enter` is called.
 
-    `zeros`: makes memory that the peers may read. `speeds`: how fast each rank is beside the others, unless all are
-    alike: a faster one holds more parts.
+    `zeros` allocates shared memory. `speeds` gives relative rank speeds, if unequal: faster ranks hold more partitions.
     """
 
     def __init__(
@@ -45,48 +43,48 @@ class Row:
         self.zeros = zeros
         self._speeds = speeds
         self._held = list[tuple[int, int]]()
-        """Of each cell that was asked for, how many parts this rank holds, and how many there are."""
+        """(local, total) partition counts of each registered cell."""
         self.sums = count()
-        """Numbers for the sums of a network, the same on all ranks, since all build it alike."""
+        """Ids for the network's all-reduces. They match across ranks because all ranks build in the same order."""
         self._group: Group | None = None
         self._page: ActivityPage | None = None
         self._peers: Mapping[int, int] = {}
-        """The rank in the generation of each other place in the row."""
+        """The global rank of each peer, by tensor-parallel rank."""
         self._trouble: Exception | None = None
         self._lent = [zeros(0), zeros(0)]
-        """What peers read, in turns: a slower one may still read what the exchange before lent."""
+        """Double-buffered shared memory: a slower peer may still be reading the previous exchange."""
         self._inbox: dict[int, Floats] = {}
         self.seconds = 0.0
-        """How long this rank has added with the others, and waited for them."""
+        """Seconds spent in tensor-parallel all-reduces, including waits."""
 
     def parts(self, parts: int) -> tuple[int, int]:
-        """Return which parts [begin, end) of a cell with so many this rank holds."""
+        """Register a cell with `parts` partitions and return this rank's range [begin, end)."""
         begin, end = _dealt(parts, self.ranks, self._speeds)[self.place]
         self._held.append((end - begin, parts))
         return begin, end
 
     @property
     def load(self) -> float:
-        """The share of all parts that this rank holds."""
+        """The fraction of partitions on this rank."""
         return mean(mine / parts for mine, parts in self._held) if self._held else 1 / self.ranks
 
     @property
     def most(self) -> int:
-        """So many ranks can share the parts of all cells; 1 if there are no parts."""
+        """The maximum tensor-parallel degree that all cells support, or 1 if none is partitioned."""
         return min((parts for _, parts in self._held), default=1)
 
     def _subtrees(self, parts: int, place: int) -> tuple[Subtree, ...]:
-        """Return the subtrees of parts that a rank of the row holds."""
+        """Return the summation subtrees of the partitions on one tensor-parallel rank."""
         return cover(parts, *_dealt(parts, self.ranks, self._speeds)[place])
 
     def enter(self, group: Group, ranks: Sequence[int], page: ActivityPage) -> None:
-        """Take part in a generation, in which these ranks are the row."""
+        """Attach to a generation in which `ranks` form this group."""
         self._group, self._page, self._trouble = group, page, None
         self._peers = {place: rank for place, rank in enumerate(ranks) if place != self.place}
 
     @contextmanager
     def alone(self) -> Iterator[None]:
-        """Within, the others' parts give zero."""
+        """Disable communication within the context. Remote partitions count as zero."""
         group, self._group = self._group, None
         try:
             yield
@@ -94,20 +92,20 @@ class Row:
             self._group = group
 
     def raise_trouble(self) -> None:
-        """Raise what happened while a graph ran."""
+        """Raise the error deferred during graph execution, if any."""
         if self._trouble is not None:
             trouble, self._trouble = self._trouble, None
             raise trouble
 
     def add(self, number: int, parts: int, *sums: Array) -> Array:
-        """Return sum `number` over all `parts`, given those of this rank's subtrees. It never raises."""
+        """Run all-reduce `number` over `parts` partitions, given this rank's partial sums. Never raises."""
         mine = dict(zip(self._subtrees(parts, self.place), sums, strict=True))
         if self._group is None or self._page is None:
             return _total([*mine.values()])
         if self._trouble is None:
             began = time.perf_counter()
             try:
-                with self._page.within(Activity.SEND):  # if a peer hangs, this rank is seen waiting for it
+                with self._page.within(Activity.SEND):  # lets hang detection blame the peer
                     return self._exchange(self._group, number, parts, mine)
             except Exception as error:  # noqa: BLE001 - see above
                 self._trouble = error
@@ -131,7 +129,7 @@ class Row:
         return total
 
     def _lend(self, sums: Sequence[Array]) -> list[memoryview]:
-        """Copy the sums to where peers may read them."""
+        """Copy the partial sums to shared memory."""
         self._lent.reverse()
         self._lent[0] = _grown(self._lent[0], len(sums), sums[0].nbytes, self.zeros)
         lent = _cut(self._lent[0], len(sums), sums[0].nbytes)
@@ -140,7 +138,7 @@ class Row:
         return lent
 
     def _places(self, rank: int, count: int, size: int) -> list[memoryview]:
-        """Return the buffers that receive a peer's sums, if these are not read in the peer's memory."""
+        """Return the receive buffers for a peer's partial sums. Unused with shared memory."""
         known = self._inbox.get(rank, np.empty(0, np.float32))
         self._inbox[rank] = _grown(known, count, size, lambda floats: np.empty(floats, np.float32))
         return _cut(self._inbox[rank], count, size)
@@ -148,14 +146,14 @@ class Row:
 
 @lru_cache(maxsize=1024)
 def _dealt(parts: int, ranks: int, speeds: tuple[int, ...]) -> tuple[tuple[int, int], ...]:
-    """Return which parts each rank of a row holds. Each sum asks for it anew."""
+    """Return each rank's range of partitions. Cached because every all-reduce needs it."""
     if not speeds:
         return deal(parts, ranks)
     return tuple(pairwise(accumulate(deal_by(parts, [1 / speed for speed in speeds]), initial=0)))
 
 
 def _grown(buffer: Floats, count: int, size: int, make: Callable[[int], Floats]) -> Floats:
-    """Return a buffer for `count` arrays of `size` bytes: the given one if it is large enough, else one to spare."""
+    """Return `buffer` if it fits `count` arrays of `size` bytes, or else a larger one."""
     needed = count * _stride(size)
     return buffer if len(buffer) >= needed else make(1 << (needed - 1).bit_length())
 
@@ -166,7 +164,7 @@ def _cut(buffer: Floats, count: int, size: int) -> list[memoryview]:
 
 
 def _stride(size: int) -> int:
-    """Return how many floats take so many bytes, up to the next 64-byte border."""
+    """Return the number of floats in `size` bytes, padded to a multiple of 64 bytes."""
     return -(-size // 64) * LINE
 
 

@@ -1,7 +1,6 @@
-"""How do ranks get the weights that others have updated, where the optimizer's states are spread over them?
+"""All-gather of updated weights for optimizer state sharding (ZeRO-1).
 
-Each updates its share and sends it to the others. They take it straight into their weights: should a rank be lost
-meanwhile, they take all anew before they train again. It must not know optimizers.
+Weights are received in place. If a rank is lost midway, all weights are transferred again before training resumes.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,7 +15,7 @@ from workers.collectives.port import Group, Parcel
 def share_updates(
     group: Group, ranks: Sequence[int], weights: Mapping[str, NDArray[Any]], dealt: Sequence[Sequence[str]]
 ) -> None:
-    """Exchange the weights among `ranks`, of which each has updated those that are dealt to it."""
+    """All-gather weights among `ranks`. `dealt` lists the weights that each rank has updated."""
 
     def buffers(place: int) -> list[memoryview]:
         return [raw(weights[name]) for name in dealt[place]]

@@ -1,7 +1,4 @@
-"""How fast is the way between two nodes, as ranks use it?
-
-One process on each node exchanges with the other, by the code by which ranks do. It must not know who wants to know.
-"""
+"""Measurement of link latency and bandwidth between two nodes, using the same transport as training."""
 
 import time
 from contextlib import closing
@@ -18,16 +15,16 @@ from workers.wire.costs import Link
 from workers.wire.protocol import Layout, Plan
 
 FORM_LIMIT = timedelta(seconds=30)
-"""The other one was told at the same time."""
+"""Rendezvous timeout. Both sides receive the request at the same time."""
 SERIES = 3
-"""The fastest of them counts: the first one fills the connection's window, and ranks may train meanwhile."""
+"""Repetitions, of which the fastest counts: the first warms up the TCP window, and training may interfere."""
 TURNS, LOADS = 20, 4
-"""So many exchanges of nothing, and of something, are a series."""
+"""Exchanges per repetition for latency and for bandwidth."""
 LOAD_BYTES = 4 << 20
 
 
 def pair_of(plan: Plan) -> Plan | None:
-    """Return the plan of its first member and one on another node alone; None if all are on one node."""
+    """Return a plan of the first member and a member on another node, or None if there is only one node."""
     nodes = [member.address.rpartition(":")[0] for member in plan.members]
     other = next((rank for rank, node in enumerate(nodes) if node != nodes[0]), None)
     if other is None:
@@ -37,10 +34,7 @@ def pair_of(plan: Plan) -> Plan | None:
 
 
 def time_link(pair: Plan, host: int, listener: Listener) -> Link | None:
-    """Be the member on this host of a plan of two, and measure the way to the other one, which must do the same.
-
-    None if that is not there, or lost meanwhile.
-    """
+    """Measure the link between the two members of `pair`. Both must call this. Return None if the peer is lost."""
     rank = next(member.rank for member in pair.members if member.host == host)
     try:
         with closing(form(pair, rank, Listener(listener.socket), FORM_LIMIT)) as group:
@@ -52,7 +46,7 @@ def time_link(pair: Plan, host: int, listener: Listener) -> Link | None:
 
 
 def _seconds(group: HostGroup, other: int, times: int, size: int) -> float:
-    """Return what an exchange of so many bytes each way takes, in a row of them: a single one may lie in a buffer."""
+    """Return the mean seconds per exchange of `size` bytes each way. Socket buffers could absorb a single exchange."""
     sent, taken = memoryview(bytes(size)), memoryview(bytearray(size))
     began = time.perf_counter()
     for _ in range(times):

@@ -1,8 +1,8 @@
-"""How are the shards' values added along the canonical tree by the ranks of a group?
+"""Deterministic all-reduce, implemented as a reduce-scatter followed by an all-gather.
 
-The flat vector is cut into one slice per rank. Each rank receives for its slice the sums of all ranks' largest
-subtrees, adds them in the order of the tree, and sends the result to the others. All operations are element-wise, so
-the bits do not depend on where the vector is cut. It must not know what the values mean.
+The flat buffer is split into one slice per rank. Each rank receives all partial sums for its slice, adds them in the
+fixed tree order of workers/numerics/reduction.py, and sends the result to its peers. All operations are element-wise,
+so the result does not depend on the slice boundaries.
 """
 
 import time
@@ -20,9 +20,9 @@ from workers.wire.headers import Header
 from workers.wire.protocol import decode, encode
 
 CHUNK = 1 << 16
-"""So many floats are added at a time, so that partial sums stay in the second-level cache."""
+"""Floats summed at a time, chosen to keep partial sums in the L2 cache."""
 PIECE = 1 << 19
-"""Between nodes a slice is sent in pieces of about so many floats: smaller ones cost more turns than they save."""
+"""Approximate floats per pipelined message between nodes. Smaller pieces add more latency than they hide."""
 
 Load = Mapping[int, tuple[Sequence[memoryview], Sequence[memoryview]]]
 """By peer: the buffers to send to it, and those to receive into."""
@@ -30,14 +30,14 @@ Load = Mapping[int, tuple[Sequence[memoryview], Sequence[memoryview]]]
 
 @dataclass(frozen=True, slots=True)
 class Totals:
-    """What a member knows after the first exchange of a step."""
+    """The state of an all-reduce after its first exchange."""
 
     headers: tuple[Header, ...]
-    """Of all members, in rank order."""
+    """All members' headers, in rank order."""
     weight: float
-    """The sum of all shards' weights, by which gradients are divided."""
+    """The total loss weight of all micro-batches, by which gradients are divided."""
     samples: float
-    """The number of all shards' samples."""
+    """The number of samples in the global batch."""
     shards: int
     mine: Mapping[Subtree, Floats]
     """The sums of this rank's subtrees."""
@@ -46,16 +46,16 @@ class Totals:
 
 
 class TreeReduce:
-    """The reduce of one generation. Its buffers are allocated once and last as long as the group.
+    """All-reduce for one fully connected generation, with buffers allocated once.
 
-    Between nodes a slice travels in pieces: while one piece is added, the sums of the next and the result of the one
-    before are on their way. Within a node nothing travels, and a slice is one piece.
+    Between nodes, each slice is pipelined in pieces to overlap summation with communication. Within a node, a slice is
+    a single piece that is read from shared memory.
 
-    `shared`: memory in which peers read the result of this rank's slice, at least half as large as the layout. It is
-    not the memory that the optimizer's graph gets, since users' code may write there while a slower peer still reads.
+    `shared` is the buffer from which peers read this rank's result, at least half the size of the layout. It is
+    separate from the optimizer's input, which user code may overwrite while a slower peer is still reading.
 
-    `column`: the ranks that hold the same values, with the shards of each in `ranges`; by default all. Only they add
-    them, but every member hears the headers of all.
+    `column` is the data-parallel group (default: all ranks), and `ranges` gives each of its ranks' micro-batches.
+    Headers are all-gathered across the whole generation.
     """
 
     def __init__(
@@ -86,12 +86,12 @@ class TreeReduce:
         """Seconds spent adding along the tree."""
 
     def talk(self, header: Header) -> tuple[Header, ...]:
-        """Exchange headers only; return those of all members in rank order."""
+        """All-gather the headers and return them in rank order."""
         silent = dict.fromkeys((*self._peers, *self._others), ((), ()))
         return self._ordered(header, self._exchange(encode(header), silent))
 
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
-        """Exchange headers, and the first piece of `mine`, the sums of this rank's subtrees."""
+        """All-gather the headers and exchange the first piece of `mine`, this rank's partial sums."""
         load = {**self._load(0, shards, mine), **dict.fromkeys(self._others, ((), ()))}
         came = self._exchange(encode(header), load)
         return totals_of(self._ordered(header, came), shards, mine, self._sums(shards, came, 0))
@@ -101,7 +101,7 @@ class TreeReduce:
         return self._sums(shards, self._exchange(b"", self._load(0, shards, mine)), 0)
 
     def finish(self, totals: Totals, result: Floats) -> None:
-        """Add this rank's slice in tree order into `result`, and collect the other ranks' slices there."""
+        """Reduce this rank's slice and all-gather the slices into `result`."""
         theirs = totals.theirs
         for turn in range(1, self._pieces + 2):
             load = self._load(turn, totals.shards, totals.mine, result)
@@ -114,14 +114,14 @@ class TreeReduce:
                     settle(Arrival(b"", arrival.buffers[-1:]), load[peer][1][-1:])
                     cut = self._cuts[peer][turn - 2]
                     self._packing.open(peer, result[cut], cut.start)
-            # Confirm what was read in peers' memory before anything computed from it is sent on or applied.
+            # Validate shared-memory reads before sending or applying anything derived from them.
             self._group.confirm()
             self.exchanging += time.perf_counter() - began
 
     def _load(self, turn: int, shards: int, mine: Mapping[Subtree, Floats], result: Floats | None = None) -> Load:
-        """Return what is exchanged in a turn: the sums for that piece, and the result of the piece two turns before."""
+        """Return one round's buffers: the partial sums of piece `turn` and the result of piece `turn - 2`."""
         if self._pieces == turn == 1:
-            return {}  # the only piece is added before anything travels back
+            return {}  # a single piece must be reduced before any result can be sent
         load: dict[int, tuple[list[memoryview], list[memoryview]]] = {peer: ([], []) for peer in self._peers}
         own, results = self._cuts[self._group.rank], dict[int, memoryview]()
         if result is not None and turn >= 2:
@@ -142,7 +142,7 @@ class TreeReduce:
         return load
 
     def _exchange(self, header: bytes, load: Load, work: Iterable[None] = ()) -> dict[int, Arrival]:
-        """Exchange a load, if there is one, and do all of the work, as far as possible while waiting."""
+        """Exchange `load`, if any, and complete `work`, overlapping the two."""
         began, added = time.perf_counter(), self.adding
         rest, came = iter(work), dict[int, Arrival]()
         if load:
@@ -154,7 +154,7 @@ class TreeReduce:
         return came
 
     def _sums(self, shards: int, came: Mapping[int, Arrival], piece: int) -> dict[Subtree, Floats]:
-        """Return the peers' sums out of what was received."""
+        """Extract the peers' partial sums from their messages."""
         begin, found = self._cuts[self._group.rank][piece].start, dict[Subtree, Floats]()
         for peer in self._peers:
             for node, buffer in zip(cover(shards, *self._ranges[peer]), came[peer].buffers, strict=False):
@@ -186,14 +186,14 @@ class TreeReduce:
                 yield section.kind, begin, min(begin + CHUNK, last)
 
     def _place(self, peer: int, node: Subtree, piece: int) -> Floats:
-        """Return the memory that receives a piece of a peer's sum, if that is not read in the peer's memory."""
+        """Return the receive buffer for a piece of a peer's partial sum. Unused with shared memory."""
         if (peer, node) not in self._inbox:
             own = self._cuts[self._group.rank]
             self._inbox[peer, node] = np.zeros(own[-1].stop - own[0].start, dtype=np.float32)
         return self._inbox[peer, node][self._within(piece)]
 
     def _within(self, piece: int) -> slice:
-        """Return where a piece lies in a vector that holds only this rank's slice."""
+        """Return a piece's range relative to this rank's slice."""
         own = self._cuts[self._group.rank]
         return slice(own[piece].start - own[0].start, own[piece].stop - own[0].start)
 
@@ -205,7 +205,7 @@ class TreeReduce:
 def totals_of(
     headers: tuple[Header, ...], shards: int, mine: Mapping[Subtree, Floats], theirs: Mapping[Subtree, Floats]
 ) -> Totals:
-    """Return what a member knows, given the headers of all and the sums for its slice."""
+    """Build the all-reduce state from all headers and the partial sums of this rank's slice."""
     records = in_order(headers)
     weight = tree_sum([record.weight for record in records])
     samples = tree_sum([float(record.samples) for record in records])
@@ -213,10 +213,7 @@ def totals_of(
 
 
 def add_up(kind: Kind, node: Subtree, pieces: Mapping[Subtree, Floats], target: Floats) -> Floats:
-    """Return the sum of one subtree, which lies in `target` if it was added here.
-
-    It is added there along the tree's left edge, so that no intermediate copy is needed.
-    """
+    """Sum one subtree. If any addition is needed, the left edge accumulates in `target` to avoid a copy."""
     first = pieces[min(pieces)]
 
     def add(left: Floats, right: Floats) -> Floats:

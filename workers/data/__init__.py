@@ -1,1 +1,1 @@
-"""How a program's dataset becomes the batches of shards."""
+"""Deterministic data loading: dataset adapters, per-sample seeding and collation."""

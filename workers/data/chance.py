@@ -1,7 +1,7 @@
-"""Where do random numbers come from while a program's samples are read?
+"""Per-sample RNG seeding for reproducible data loading.
 
-From generators that are seeded by (seed, epoch, index) before each sample: those of numpy, random, MindSpore and its
-dataset operations. If a program draws from a generator of its own, this file notices it. It must not read samples.
+The global generators of NumPy, random, MindSpore and mindspore.dataset are seeded from (seed, epoch, index) before each
+sample. Generators that the program creates are monitored for use.
 """
 
 import gc
@@ -19,7 +19,7 @@ GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 
 
 def seed_sample(*place: int) -> None:
-    """Seed all global random generators by a sample's place: (seed, epoch, index)."""
+    """Seed all global generators from a sample's (seed, epoch, index)."""
     number = int.from_bytes(blake2b(repr(place).encode(), digest_size=4).digest()) >> 1
     mindspore = sys.modules.get("mindspore")
     if mindspore is not None:
@@ -30,33 +30,32 @@ def seed_sample(*place: int) -> None:
 
 
 class OwnGenerators:
-    """Watches the generators that a program made for itself, which are not seeded for each sample."""
+    """Monitors generators created by user code, which are not reseeded per sample."""
 
     def __init__(self) -> None:
         self.aside: Callable[[], AbstractContextManager[None]] = nullcontext
-        """Within this context the program's code may run a second time without side effects, to compare the results."""
+        """A context that suppresses side effects while user code is rerun for comparison."""
         self._others: list[Any] = []
         self._known: list[Any] = []
         self._reads = 0
 
     def begin(self, aside: Callable[[], AbstractContextManager[None]]) -> None:
-        """Note which generators exist before the program is imported: those are not its own."""
+        """Record the generators that exist before the program is imported, to exclude them."""
         self.aside, self._reads = aside, 0
         with tempfile.NamedTemporaryFile():  # Python makes its generator of temporary names at the first use
             self._others = _alive()
 
     def states(self) -> list[Any]:
         """Return the states of the program's generators before a batch is read."""
-        if _is_power_of_two(self._reads + 1):  # look for new ones ever more rarely: most are made by the first sample
+        if _is_power_of_two(self._reads + 1):  # rescan with exponential backoff: most exist after the first sample
             others = {id(item) for item in self._others}
             self._known = [item for item in _alive() if id(item) not in others]
         return [_state(item) for item in self._known]
 
     def is_in_doubt(self, before: list[Any]) -> bool:
-        """Say whether the batch just read must be read again, to check that it is the same.
+        """Return whether to read the last batch again to check that it is reproducible.
 
-        It must if one of the program's generators has changed. Otherwise it must ever more rarely, since a program may
-        also draw from sources that cannot be found here.
+        True if a user generator advanced, and otherwise with exponential backoff, to catch undetectable RNG sources.
         """
         self._reads += 1
         return _is_power_of_two(self._reads) or [_state(item) for item in self._known] != before
@@ -83,25 +82,25 @@ def _state(generator: Any) -> Any:
 
 
 OWN = OwnGenerators()
-"""The watch over the one program that this rank process runs."""
+"""The monitor for this process's program."""
 
 
 def rule_chance(aside: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
-    """Make all random sources of a program depend on the seeds. To be called before the program is imported.
+    """Patch RNG sources to depend on the job's seed. Call before importing the program.
 
-    `aside`: see OwnGenerators.
+    See OwnGenerators for `aside`.
     """
     OWN.begin(aside)
-    # A numpy generator made without a seed now takes one from here, and not from the operating system.
+    # Unseeded NumPy generators now take their seed from `random` instead of the operating system.
     np.random.bit_generator.randbits = random.getrandbits  # type: ignore[attr-defined]
     _draw_apart()
 
 
 def _draw_apart() -> None:
-    """Give each call of a random dataset operation of MindSpore its own random numbers.
+    """Seed each call of a MindSpore dataset transform independently.
 
-    MindSpore starts every call with the same seed, so that two flips with a chance of one half would always flip
-    together, and so would operations inside a RandomApply. A RandomOrder would start from the order that it drew last.
+    MindSpore starts every call from the same seed, which would correlate two random flips or the transforms in a
+    RandomApply. RandomOrder would also start from its previous permutation.
     """
     from mindspore.dataset import config
     from mindspore.dataset.transforms import py_transforms_util, transforms
@@ -114,8 +113,8 @@ def _draw_apart() -> None:
         if is_list and self.implementation != transforms.Implementation.PY:
             made = self._execute_py(*parts)  # calls one operation after another, each of which comes here
             return made[0] if isinstance(made, tuple) and len(made) == 1 else made
-        # Seed every operation, also one whose `random` is false: CutOut's is, though it draws. The public set_seed
-        # would seed numpy with the same number, and numpy's next number would be the one that is drawn here.
+        # Seed every transform: CutOut is random although its `random` flag is false. The public set_seed would also
+        # reseed NumPy and correlate it with this transform.
         config._config.set_seed(random.getrandbits(32))
         return plain(self, *parts)
 

@@ -1,7 +1,7 @@
-"""How does any dataset that a program gives return one sample by its index?
+"""Adapters that give every supported dataset type map-style (indexed) access.
 
-Arrays, tensors, tables and lists side by side are columns. A pipeline of mindspore.dataset is read by pipeline.py.
-Anything else must have `__len__` and `__getitem__`, and is used as it is. It must not choose samples.
+Parallel arrays, tensors, tables and lists become columns. pipeline.py handles mindspore.dataset. Any other dataset must
+implement `__len__` and `__getitem__`.
 """
 
 import sys
@@ -54,7 +54,7 @@ class Columns:
 
 
 def take(dataset: Any) -> Any:
-    """Return an object with `__len__` and `__getitem__` that gives the dataset's samples. ProgramError if none can."""
+    """Wrap a dataset for indexed access. Raise ProgramError if its type is unsupported."""
     if isinstance(dataset, Columns):
         return dataset
     pipelines = sys.modules.get("mindspore.dataset")
@@ -96,10 +96,7 @@ def _are_columns(parts: Sequence[Any]) -> bool:
 
 
 def _column(part: Any) -> Any:
-    """Return a column as an array, if it can be one.
-
-    Numbers of Python and of tables, whose types nobody chose, get the types that MindSpore's layers take.
-    """
+    """Convert a column to an array if possible. Lists and tables get the 32-bit dtypes that MindSpore expects."""
     if isinstance(part, np.ndarray):
         return part
     if hasattr(part, "asnumpy"):

@@ -1,7 +1,4 @@
-"""By which digests do ranks compare their datasets and code folders?
-
-Only the content counts, never its place in memory or on a disk. It must not need MindSpore.
-"""
+"""Content digests used to verify that all ranks have the same dataset and code. Does not require MindSpore."""
 
 import hashlib
 from collections.abc import Mapping

@@ -1,7 +1,6 @@
-"""How do the ids of a shard's samples become a batch of arrays?
+"""The data loader: reads, transforms and collates samples into micro-batches.
 
-A batch comes with the ids that were really read: the ledger is made of those, not of what was asked for. It must not
-choose samples.
+Each batch carries the ids that were actually read, from which the sample ledger is computed.
 """
 
 import math
@@ -37,7 +36,7 @@ class Fed:
 
 
 def to_aligned(array: Array) -> Array:
-    """Return the array contiguous and on a 64-byte border: with another alignment kernels may compute other bits."""
+    """Return the array contiguous and 64-byte aligned, since kernel results can depend on alignment."""
     plain = np.ascontiguousarray(array)
     if plain.ctypes.data % 64 == 0:
         return plain
@@ -47,7 +46,7 @@ def to_aligned(array: Array) -> Array:
 
 
 def _empty(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
-    """Return an uninitialised array that starts on a 64-byte border."""
+    """Allocate an uninitialized, 64-byte-aligned array."""
     return aligned_bytes(math.prod(shape) * dtype.itemsize).view(dtype).reshape(shape)
 
 
@@ -134,7 +133,7 @@ class Feed:
         return self._transform(item, np.random.Generator(np.random.Philox(key=key)))
 
     def _ordered(self, batch: Any) -> tuple[Any, ...]:
-        """Return the parts of a batch in the order in which the network takes them."""
+        """Return a batch's columns in the network's argument order."""
         if isinstance(batch, Mapping):
             return in_order(batch, *self._takes)
         return tuple(batch) if isinstance(batch, tuple | list) else (batch,)

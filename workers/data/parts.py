@@ -1,7 +1,7 @@
-"""In which order does a network get the parts of a sample, and of which types can they be?
+"""Default collation, and the mapping of sample columns to network arguments.
 
-Parts without names keep their order. A part with a name goes to the parameter of `construct` with that name, and the
-part that is left over is the label, which comes last. It must not read samples.
+Unnamed columns keep their order. Named columns are matched to the parameters of `construct`; the remaining column is
+the label and comes last.
 """
 
 import inspect
@@ -28,9 +28,9 @@ def names_taken(network: Any) -> tuple[str, ...]:
 
 
 def in_order(parts: Mapping[str, Any], takes: Sequence[str], has_label: bool) -> tuple[Any, ...]:
-    """Return named parts in the order in which the network takes them, the label last.
+    """Order named columns by the network's arguments, with the label last and unused string columns dropped.
 
-    Text that the network does not take is left out. ProgramError when it is not clear which part is the label.
+    Raises ProgramError if the label is ambiguous.
     """
     named = [name for name in takes if name in parts]
     if not named:
@@ -50,7 +50,7 @@ def _is_text(part: Any) -> bool:
 
 
 def stack(items: Sequence[Any], takes: Sequence[str], has_label: bool) -> tuple[Array, ...]:
-    """Stack the parts of items of equal shapes. This is the default `collate`."""
+    """Stack equally shaped samples column by column. This is the default `collate`."""
     if isinstance(items[0], Mapping):
         columns = in_order({name: [item[name] for item in items] for name in items[0]}, takes, has_label)
     else:
@@ -77,7 +77,7 @@ def _stacked(column: Sequence[Any], place: int) -> Array:
 
 
 def whole(numbers: Array) -> Array:
-    """Return whole numbers, whose type nobody chose, as int32, which MindSpore's losses take, if they fit."""
+    """Cast integers to int32, which MindSpore's losses expect, if they fit."""
     small = numbers.astype(np.int32)
     return small if np.array_equal(small, numbers) else numbers
 

@@ -1,7 +1,7 @@
-"""How is one sample of a mindspore.dataset pipeline read by its index?
+"""Random access to the samples of a mindspore.dataset pipeline.
 
-The pipeline's source gives the sample, and the pipeline's operations are applied to this one alone. Its shuffling,
-batching and repeating is left out, since the job does that. It must not choose samples.
+Each sample is read from the source and transformed individually. The pipeline's shuffle, batch and repeat operations
+are skipped, because Muster's sampler replaces them.
 """
 
 from collections.abc import Callable, Sequence
@@ -32,7 +32,7 @@ class Rows(Protocol):
 
     def __len__(self) -> int: ...
     def read_ahead(self, ids: Ids) -> None:
-        """Prepare to return these rows next."""
+        """Prefetch these rows."""
 
     def row(self, index: int) -> Row:
         """Return one row."""
@@ -53,7 +53,7 @@ class Pipeline:
         return row if len(row) > 1 else row[0]
 
     def read_ahead(self, ids: Ids) -> None:
-        """Prepare to return these samples next: some sources read many as fast as one."""
+        """Prefetch these samples. Some sources read a batch as fast as one sample."""
         self.rows.read_ahead(ids)
 
 
@@ -104,14 +104,14 @@ def _rows(dataset: Any) -> Rows:
 
 
 def _order(dataset: Any, length: int) -> Ids:
-    """Return the order in which take() and skip() see a part: if the pipeline would shuffle it, one fixed shuffle."""
+    """Return the sample order for take() and skip(): a fixed permutation if the input is shuffled."""
     if not dataset.is_shuffled():
         return np.arange(length)
     return np.random.Generator(np.random.Philox(key=length)).permutation(length)
 
 
 class Above:
-    """A part of a pipeline that gets its rows from one other part."""
+    """A pipeline node with one input."""
 
     def __init__(self, below: Rows) -> None:
         self.below = below
@@ -125,7 +125,7 @@ class Above:
 
 
 class Operated(Above):
-    """map()."""
+    """The node for map()."""
 
     def __init__(self, below: Rows, operations: Sequence[Callable[..., Any]], inputs: Any, outputs: Any) -> None:
         super().__init__(below)
@@ -150,7 +150,7 @@ class Operated(Above):
 
 
 class Renamed(Above):
-    """rename() and project()."""
+    """The node for rename() and project()."""
 
     def __init__(self, below: Rows, names: dict[str, str], is_all: bool = False) -> None:
         super().__init__(below)
@@ -165,7 +165,7 @@ class Renamed(Above):
 
 
 class Chosen(Above):
-    """take(), skip(), split() and samplers."""
+    """The node for take(), skip(), split() and samplers."""
 
     def __init__(self, below: Rows, ids: Ids) -> None:
         super().__init__(below)
@@ -184,7 +184,7 @@ class Chosen(Above):
 
 
 class Joined:
-    """One part after another: a + b."""
+    """The node for concat()."""
 
     def __init__(self, parts: Sequence[Rows]) -> None:
         self.parts = parts
@@ -196,7 +196,7 @@ class Joined:
     def read_ahead(self, ids: Ids) -> None:
         """See Rows."""
         whose = np.searchsorted(self.ends, ids, side="right")
-        for number in np.unique(whose):  # a pipeline cannot be asked for none
+        for number in np.unique(whose):  # a pipeline cannot prefetch an empty list
             part = self.parts[number]
             part.read_ahead(ids[whose == number] - int(self.ends[number]) + len(part))
 
@@ -207,7 +207,7 @@ class Joined:
 
 
 class Beside:
-    """zip()."""
+    """The node for zip()."""
 
     def __init__(self, parts: Sequence[Rows]) -> None:
         self.parts = parts

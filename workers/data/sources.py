@@ -1,8 +1,7 @@
-"""How does the source of a mindspore.dataset pipeline return one of its samples by index?
+"""Random access to mindspore.dataset sources.
 
-Python objects and MindRecord files have an index. For sources that read files, a pipeline keeps running and waits for
-the indices of the next samples. Sources that can only be read from the beginning are read into memory, if they fit. It
-must not know the operations that follow the source.
+Python objects and MindRecord files are indexed directly. Other file sources use a persistent iterator fed with indices.
+Sequential-only sources are loaded into memory, up to a size limit.
 """
 
 import atexit
@@ -23,15 +22,15 @@ from workers.errors import ProgramError
 Row = dict[str, Any]
 Ids = NDArray[np.int64]
 MAX_LOADED_BYTES = 1 << 30
-"""How large a source may be that each rank reads into memory."""
+"""Maximum size of a source that each rank loads into memory."""
 SAMPLES_MEASURED = 1000
-"""The size of the whole source is estimated by so many samples."""
+"""Number of samples used to estimate a source's size."""
 FIXED = (ds.SequentialSampler, ds.RandomSampler, ds.SubsetSampler, ds.SubsetRandomSampler, ds.DistributedSampler)
 """Samplers that give the same samples in every epoch, in whatever order."""
 
 
 def open_source(dataset: Any) -> tuple[Any, Ids | None]:
-    """Return a source's rows, and which of them the program's sampler chooses (None: all). ProgramError."""
+    """Return a source's rows and the indices its sampler selects (None: all). Raise ProgramError if unsupported."""
     if dataset.is_sharded():
         raise ProgramError(
             "leave num_shards and shard_id out of the dataset: the samples are dealt to the ranks anyway"
@@ -95,7 +94,7 @@ class PythonSource:
         return len(self.source)
 
     def read_ahead(self, ids: Ids) -> None:
-        """Nothing is faster for being known before."""
+        """Do nothing: this source does not benefit from prefetching."""
 
     def row(self, index: int) -> Row:
         """Return one sample by the names of its columns."""
@@ -115,7 +114,7 @@ class MindRecordSource:
         return int(self.length)
 
     def read_ahead(self, ids: Ids) -> None:
-        """Nothing is faster for being known before."""
+        """Do nothing: this source does not benefit from prefetching."""
 
     def row(self, index: int) -> Row:
         """Return one record."""
@@ -123,7 +122,7 @@ class MindRecordSource:
 
 
 class NextSamples(ds.Sampler):  # type: ignore[misc]
-    """Gives a running pipeline the indices of the samples wanted next. Each batch of indices is an epoch to it."""
+    """A sampler that feeds queued indices to a running pipeline, one batch per epoch."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -139,7 +138,7 @@ class NextSamples(ds.Sampler):  # type: ignore[misc]
         return iter([0] if self.is_over else self.waiting.get())
 
     def end(self) -> None:
-        """End the wait of the pipeline for indices, so that it can end."""
+        """Unblock the pipeline so that it can shut down."""
         self.is_over = True
         self.waiting.put([0])
 

@@ -1,1 +1,1 @@
-"""What equal bits rest on: pure functions of samples, shards and arrays."""
+"""Pure functions behind bitwise reproducibility: sampling, summation order, partitioning and schedules."""

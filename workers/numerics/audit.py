@@ -1,6 +1,6 @@
-"""What must a job's ledger be, if each sample was used exactly once an epoch?
+"""Exactly-once audit: the expected sample ledger, a hash chain of consumed sample ids.
 
-It is computed from the sampler alone, without anything that ranks, datasets or logs say. It must not read anything.
+It is computed from the sampler alone, independently of ranks, datasets and logs.
 """
 
 from functools import lru_cache
@@ -9,13 +9,13 @@ from workers.numerics.sampling import Sampling
 from workers.numerics.state import EMPTY, State, ids_digest
 
 MAX_SHARDS_AUDITED = 5_000_000
-"""A ledger of more shards is not computed: this many take some ten seconds."""
+"""Maximum number of micro-batches to audit. This many take about ten seconds."""
 STEPS_PER_CHUNK = 500
-"""The ledger is cached every so many steps: while a job trains, users ask again and again."""
+"""Cache granularity in steps. A running job is audited repeatedly."""
 
 
 def expected_ledger(sampling: Sampling, steps: int) -> str | None:
-    """Return the ledger after so many steps; None when that would take too long."""
+    """Return the expected ledger after `steps` steps, or None if it is too expensive to compute."""
     if steps * sampling.shards > MAX_SHARDS_AUDITED:
         return None
     ledger = EMPTY

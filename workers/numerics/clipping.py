@@ -1,7 +1,7 @@
-"""By which factor are gradients made smaller so that their common norm stays within a limit?
+"""Deterministic gradient clipping by global norm.
 
-Pure. Squares are summed in 64 bits for each gradient, and these sums along the tree in the order of the names: the same
-bits, whichever rank holds which gradients. It must not know ranks.
+Squares are summed in float64 per gradient, then combined in tree order by name, so the norm does not depend on which
+rank holds which gradient.
 """
 
 import math
@@ -19,11 +19,11 @@ def square_sum(gradient: Floats) -> float:
 
 
 def factor(squares: Mapping[str, float], limit: float | None, scale: float) -> np.float32:
-    """Return the factor, at most 1, for a limit of the norm. `scale`: by how much the gradients are too large."""
+    """Return the clipping coefficient (at most 1) for maximum norm `limit` and loss scale `scale`."""
     norm = math.sqrt(tree_sum([squares[name] for name in sorted(squares)])) / scale
     return np.float32(limit / norm if limit is not None and norm > limit else 1.0)
 
 
 def overflows(squares: Mapping[str, float]) -> bool:
-    """Say whether a gradient is not finite: the squares of finite ones are, in 64 bits."""
+    """Return whether any gradient is non-finite. Squares of finite gradients cannot overflow float64."""
     return not all(map(math.isfinite, squares.values()))

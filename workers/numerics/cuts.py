@@ -1,22 +1,18 @@
-"""Between which cells is a chain cut into stages?
-
-Pure: seconds in, borders out. It must not know networks.
-"""
+"""Balanced partitioning of a cell sequence into pipeline stages, by dynamic programming."""
 
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 
 Borders = tuple[tuple[int, int], ...]
 LAST = 0.7
-"""What the last stage takes for a cell, as a share of what others take: it keeps its activations and goes backward at
-once, where they compute forward twice."""
+"""Relative cost of a cell in the last stage, the only stage that does not recompute its forward pass."""
 
 
 def cut(seconds: Sequence[float], learns: Sequence[bool], speeds: Sequence[float]) -> Borders | None:
-    """Return the cells [begin, end) of each stage, so that the slowest is as fast as possible.
+    """Return the cell ranges [begin, end) that minimize the time of the slowest stage.
 
-    `seconds`: what each cell takes. `learns`: whether it has weights, of which each stage needs some. `speeds`: how
-    fast each stage's ranks are beside the others. None if there are too few cells with weights.
+    `seconds` is each cell's cost, `learns` whether it has trainable parameters, and `speeds` each stage's relative
+    speed. Every stage needs a trainable cell; returns None if there are too few.
     """
     stages = len(speeds)
     totals, known = [0.0, *accumulate(seconds)], [0, *accumulate(map(int, learns))]
@@ -27,7 +23,7 @@ def cut(seconds: Sequence[float], learns: Sequence[bool], speeds: Sequence[float
             return float("inf")
         return (totals[end] - totals[begin]) * (LAST if stage == stages - 1 else 1.0) / speeds[stage]
 
-    # best[end]: the slowest of the stages so far if they end there, and where they begin.
+    # best[end]: the bottleneck time and boundaries of the best partition of the first `end` cells.
     best: list[tuple[float, tuple[int, ...]]] = [(cost(0, end, 0), (0, end)) for end in range(cells + 1)]
     for stage in range(1, stages):
         best = [
@@ -42,7 +38,7 @@ def cut(seconds: Sequence[float], learns: Sequence[bool], speeds: Sequence[float
 
 
 def loads_of(seconds: Sequence[float], borders: Sequence[tuple[int, int]]) -> tuple[float, ...]:
-    """Return which share of the computing each stage does."""
+    """Return each stage's fraction of the total compute time."""
     costs = [sum(seconds[begin:end]) for begin, end in borders]
     costs[-1] *= LAST
     return tuple(cost / sum(costs) for cost in costs)

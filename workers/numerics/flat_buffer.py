@@ -1,7 +1,6 @@
-"""Where is each reduced value in the flat vector that ranks exchange in a step?
+"""Layout of the flat buffer that holds all gradients and module buffers for the all-reduce.
 
-Pure numpy. Every value starts on a 64-byte border, so that kernels see the same alignment on every rank. It must not
-know the tree or the network.
+Every tensor is 64-byte aligned, so kernels see the same alignment on every rank.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,8 +16,11 @@ from workers.numerics.rounding import round_off
 Floats = NDArray[np.float32]
 Bytes = NDArray[np.uint8]
 Kind = Literal["rounded", "gradient", "mean", "sum", "max"]
-"""How a value is reduced. A gradient's sum is divided by the sum of weights, a mean's by the number of samples. Rounded
-ones are gradients each of whose sums has 16 bits (rounding.py)."""
+"""The reduction of a tensor.
+
+"gradient" is divided by the total loss weight and "mean" by the sample count. "rounded" is a gradient whose partial
+sums are rounded to bfloat16 (rounding.py).
+"""
 
 KINDS: tuple[Kind, ...] = ("rounded", "gradient", "mean", "sum", "max")
 GRADIENTS: tuple[Kind, ...] = ("rounded", "gradient")
@@ -28,7 +30,7 @@ LINE = 16
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """One value: its name, kind, shape, and place in the flat vector."""
+    """One tensor's entry in the flat buffer."""
 
     name: str
     kind: Kind
@@ -37,17 +39,17 @@ class Slot:
     end: int
 
     def cut(self, flat: Floats) -> Floats:
-        """Return this value's part of `flat`."""
+        """Return this tensor's slice of `flat`."""
         return flat[self.begin : self.end]
 
     def view(self, flat: Floats) -> Floats:
-        """Return the same in its shape."""
+        """Return this tensor's slice of `flat`, reshaped."""
         return self.cut(flat).reshape(self.shape)
 
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A stretch of the flat vector whose values are all reduced in the same way."""
+    """A range of the flat buffer with one kind of reduction."""
 
     kind: Kind
     begin: int
@@ -55,14 +57,14 @@ class Section:
 
 
 def aligned_bytes(size: int, make: Callable[..., Bytes] = np.empty) -> Bytes:
-    """Return an array of `size` bytes, made by np.empty or np.zeros, that starts on a 64-byte border."""
+    """Allocate `size` bytes with 64-byte alignment, using np.empty or np.zeros."""
     raw = make(size + 64, dtype=np.uint8)
     skip = -raw.ctypes.data % 64
     return raw[skip : skip + size]
 
 
 def aligned_zeros(size: int) -> Floats:
-    """Return a zeroed vector of `size` floats in this process's own memory, on a 64-byte border."""
+    """Allocate a zeroed, 64-byte-aligned vector of `size` floats in private memory."""
     return aligned_bytes(size * 4, np.zeros).view(np.float32)
 
 
@@ -81,11 +83,11 @@ class FlatLayout:
 
     @property
     def buffers(self) -> tuple[Slot, ...]:
-        """The other slots, in order."""
+        """The slots of module buffers, in order."""
         return tuple(slot for slot in self.slots if slot.kind not in GRADIENTS)
 
     def empty(self, zeros: Callable[[int], Floats] = aligned_zeros) -> Floats:
-        """Return a new zeroed flat vector that starts on a 64-byte border."""
+        """Allocate a zeroed, 64-byte-aligned flat buffer."""
         return zeros(self.size)
 
 
@@ -104,7 +106,7 @@ def merged(kind: Kind, left: Floats, right: NDArray[Any], into: Floats | None) -
 
 
 def average(kind: Kind, total: Floats, weight: float, samples: float, into: Floats) -> None:
-    """Make of the sum over all shards what the step is to apply."""
+    """Normalize the sum over all micro-batches according to its kind, and write it to `into`."""
     match kind:
         case "rounded" | "gradient":
             np.divide(total, np.float32(weight), out=into)
@@ -117,7 +119,7 @@ def average(kind: Kind, total: Floats, weight: float, samples: float, into: Floa
 
 
 def lay_out(values: Sequence[tuple[str, Kind, tuple[int, ...]]]) -> FlatLayout:
-    """Place the (name, kind, shape) values, kind after kind, in the order given."""
+    """Build the layout for (name, kind, shape) entries, grouped by kind and otherwise in the given order."""
     slots: list[Slot] = []
     sections: list[Section] = []
     place = 0
@@ -134,7 +136,7 @@ def lay_out(values: Sequence[tuple[str, Kind, tuple[int, ...]]]) -> FlatLayout:
 
 
 def slices(size: int, ranks: int) -> tuple[tuple[int, int], ...]:
-    """Cut [0, size) into one stretch per rank, on 64-byte borders; the bits do not depend on the cuts."""
+    """Split [0, size) into one 64-byte-aligned range per rank."""
     lines = -(-size // LINE)
     borders = [min(size, (lines * rank // ranks) * LINE) for rank in range(ranks)] + [size]
     return tuple(pairwise(borders))

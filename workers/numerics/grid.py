@@ -1,7 +1,7 @@
-"""In a large generation, with whom is each rank connected?
+"""Connection topology for hierarchical all-reduce in large generations.
 
-Pure. What all must hear is passed on around a circle, in few turns (`distances`); what ranks add goes through blocks
-and lanes (`Grid`). So each of 300 ranks needs some fifty connections. It must not know what they say.
+Headers use a dissemination all-gather (`distances`), and gradients a two-dimensional `Grid`. With 300 ranks, each needs
+about 50 connections.
 """
 
 from dataclasses import dataclass
@@ -13,20 +13,20 @@ from workers.numerics.seating import place_of
 from workers.wire.protocol import Plan
 
 MAX_MESH = 32
-"""Up to so many ranks are connected each with each. More of them form a grid, in which a sum takes more turns."""
+"""Maximum size of a fully connected generation. Larger ones use a grid, which needs more rounds."""
 FANOUT = 8
-"""Passed on to seven others a turn, a word has reached eight times as many ranks after it."""
+"""Radix of the header all-gather: each rank sends to seven peers per round."""
 
 
 def is_many(ranks: int) -> bool:
-    """Say whether so many ranks form a grid."""
+    """Return whether this many ranks require hierarchical all-reduce."""
     return ranks > MAX_MESH
 
 
 def distances(ranks: int) -> tuple[tuple[int, ...], ...]:
-    """Return, turn by turn, how far those are behind a rank to whom it passes on all that it has heard by then.
+    """Return the ring offsets for each round of the dissemination all-gather.
 
-    It hears as much from those as far before it. The first rank comes after the last one. Then all have heard all.
+    A rank sends everything it has to rank + offset and receives from rank - offset, modulo `ranks`.
     """
     found, known = [], 1
     while known < ranks:
@@ -37,10 +37,10 @@ def distances(ranks: int) -> tuple[tuple[int, ...], ...]:
 
 @dataclass(frozen=True)
 class Grid:
-    """Ranks in blocks of neighbours. Each of a block adds one slice of what the block has.
+    """A two-dimensional arrangement of ranks for hierarchical all-reduce.
 
-    Those with the same slice, a lane, then add what the blocks have. A block that is longer than others has a rank more
-    than there are lanes.
+    A block is a range of consecutive ranks, each of which reduces one slice. A lane consists of the ranks with the same
+    slice in all blocks. The extra rank of a longer block belongs to no lane.
     """
 
     ranks: tuple[int, ...]
@@ -68,26 +68,23 @@ class Grid:
         return self.lanes[place] if place < len(self.lanes) else ()
 
     def beside(self, rank: int) -> frozenset[int]:
-        """Return with whom a rank is connected: its block, and its lane."""
+        """Return the other ranks in a rank's block and lane."""
         return frozenset((*self.blocks[self.block_of(rank)], *self.lane_of(rank))) - {rank}
 
     @cached_property
     def _places(self) -> dict[int, tuple[int, int]]:
-        """The number of each rank's block, and its place there."""
+        """Each rank's block index and position in the block."""
         return {rank: (number, place) for number, block in enumerate(self.blocks) for place, rank in enumerate(block)}
 
 
 @lru_cache(maxsize=16)
 def grid_of(ranks: tuple[int, ...], members: int) -> Grid:
-    """Return the grid of some of a generation's members, which hold the same; it is flat if these are few.
-
-    When a generation begins, it is asked for once for each of them.
-    """
+    """Return the grid of a data-parallel group, flat for a small subgroup. Cached: it is requested once per rank."""
     return Grid(ranks, is_flat=len(ranks) < members and not is_many(len(ranks)))
 
 
 def peers_of(plan: Plan, rank: int) -> frozenset[int]:
-    """Return with whom a member of the plan is connected: with all others, unless they are many."""
+    """Return the ranks that a member connects to: all others, unless the plan uses a grid."""
     count = len(plan.members)
     if not plan.is_grid:
         return frozenset(range(count)) - {rank}
@@ -96,6 +93,6 @@ def peers_of(plan: Plan, rank: int) -> frozenset[int]:
     found |= {(rank + way * far) % count for turn in distances(count) for far in turn for way in (1, -1)}
     for ranks in {place.column, place.twins}:
         found |= grid_of(ranks, count).beside(rank)
-    if rank < plan.layout.network:  # the first rank takes the weights of the first copy, for their hash
+    if rank < plan.layout.network:  # rank 0 gathers the first replica's weights to hash them
         found |= {0} if rank else set(range(plan.layout.network))
     return frozenset(found) - {rank}

@@ -1,24 +1,24 @@
-"""By how much is a loss multiplied, so that small gradients do not vanish in 16 bits?
+"""Dynamic loss scaling, which prevents fp16 gradient underflow.
 
-Pure: the number follows from the steps committed so far, so it is the same in every layout, and after every restart.
+The scale depends only on the committed steps, so it is unaffected by the layout and by restarts.
 """
 
 FIRST = 2.0**16
 LEAST = 1.0
-"""A loss that is not finite even so ends the job."""
+"""Minimum loss scale. A non-finite loss at this scale fails the job."""
 CALM_STEPS = 2000
-"""After so many steps without an overflow the number doubles."""
+"""Number of steps without overflow after which the scale doubles."""
 
 
 def first(asked: float | str | None, compute: str) -> float:
-    """Return the number with which a job starts as ranks are told it: 0 if it follows overflows."""
+    """Return the loss scale to send to the ranks. 0 means dynamic scaling."""
     if asked is None:
         return 0.0 if compute == "fp16" else 1.0
     return 0.0 if isinstance(asked, str) else asked
 
 
 def follow(scale: float, calm: int, *, overflows: bool) -> tuple[float, int]:
-    """Return the number for the next step, and for how many steps none has overflowed."""
+    """Return the next loss scale and the updated count of steps without overflow."""
     if overflows:
         return max(LEAST, scale / 2), 0
     return (scale * 2, 0) if calm + 1 == CALM_STEPS else (scale, calm + 1)

@@ -1,7 +1,6 @@
-"""Which loss and metrics do the shards' records of one step give together?
+"""Aggregation of micro-batch losses and metrics into step metrics.
 
-Sums along the canonical tree, in 64 bits, so that a metric is the same for any number of ranks. It must not keep or
-send them.
+Sums use float64 and the fixed tree order, so metrics do not depend on the number of ranks.
 """
 
 import math
@@ -13,12 +12,12 @@ from workers.wire.protocol import Plan
 
 
 def in_order(headers: tuple[Header, ...]) -> tuple[ShardRecord, ...]:
-    """Return the records of all shards, in the order of the shards."""
+    """Return all micro-batch records, sorted by index."""
     return tuple(sorted((record for header in headers for record in header.shards), key=lambda item: item.shard))
 
 
 def means(records: tuple[ShardRecord, ...], prefix: str = "") -> dict[str, float]:
-    """Return each metric's weighted mean, both sums along the tree; a training step also has its loss."""
+    """Return each metric's weighted mean, and the loss for a training step."""
     found: dict[str, float] = {}
     if not prefix and records:
         loss, weight = tree_sum([item.loss for item in records]), tree_sum([item.weight for item in records])
@@ -42,6 +41,6 @@ def refuse_not_finite(index: int, records: tuple[ShardRecord, ...], plan: Plan, 
 
 
 def refuse_weightless(index: int, weight: float) -> None:
-    """LossNotFinite when all weights of a step's losses are zero: there is nothing to divide the gradients by."""
+    """Raise LossNotFinite if the total loss weight, which divides the gradients, is zero."""
     if weight == 0:
         raise LossNotFinite(f"the weights of all losses in step {index + 1} are zero; return a weight above zero")

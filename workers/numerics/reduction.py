@@ -1,9 +1,8 @@
-"""In which order are the shards' values added?
+"""The fixed binary summation tree that makes gradient reduction bitwise reproducible.
 
-Pure. The sum over m shards follows one fixed binary tree: its left part has the largest power of two below m,
-recursively, without padding. Each rank holds a contiguous range of shards, and so whole subtrees of that tree. Adding
-the sums of these subtrees in tree order gives the same bits for every number of ranks. It must not know which rank
-holds what, or send anything.
+In the tree over m micro-batches, the left child covers the largest power of two below m, recursively and without
+padding. Each rank holds a contiguous range, and therefore complete subtrees. Combining their partial sums in tree order
+gives the same result for any number of ranks.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,11 +11,11 @@ from typing import TypeVar
 
 Value = TypeVar("Value")
 Subtree = tuple[int, int]
-"""A subtree, as the range [begin, end) of the shards below it."""
+"""A subtree, identified by its range [begin, end) of micro-batches."""
 
 
 def split(begin: int, end: int) -> int:
-    """Return where the children of the node [begin, end) meet."""
+    """Return the boundary between the children of node [begin, end)."""
     return begin + (1 << ((end - begin - 1).bit_length() - 1))
 
 
@@ -44,7 +43,7 @@ def combine(shards: int, parts: Mapping[Subtree, Value], add: Callable[[Value, V
 
 
 def combine_below(node: Subtree, parts: Mapping[Subtree, Value], add: Callable[[Value, Value], Value]) -> Value:
-    """Add those of the `parts` that lie in one subtree, which they cover, in tree order."""
+    """Sum the subtree `node` in tree order from the `parts` that cover it."""
     if node in parts:
         return parts[node]
     middle = split(*node)
@@ -61,10 +60,9 @@ def tree_sum(values: Sequence[float]) -> float:
 
 
 def merges_after(node: Subtree, shard: int) -> int:
-    """Return how often to merge the top two of a stack of partial sums after the value of `shard` was pushed.
+    """Return how many times to merge the top two partial sums after pushing micro-batch `shard` on the stack.
 
-    If the shards of the subtree `node` are pushed in order, and merged so, the stack ends with the subtree's sum in
-    tree order. It never holds more partial sums than about log2 of the shards.
+    Pushing all micro-batches of `node` in order yields its sum in tree order, with logarithmic stack depth.
     """
     begin, end = node
     path: list[int] = []

@@ -1,7 +1,4 @@
-"""Which sample belongs to which (epoch, step, shard)?
-
-Pure: arithmetic on a seed. It must not know datasets, ranks or devices.
-"""
+"""Deterministic sampler: maps (epoch, step, micro-batch) to sample ids, independently of the number of ranks."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -31,10 +28,9 @@ def permutation(seed: int, epoch: int, length: int) -> Ids:
 
 @dataclass(frozen=True, slots=True)
 class Sampling:
-    """The assignment of a dataset's samples to steps and shards, fixed for a job's whole life.
+    """The assignment of samples to steps and micro-batches, fixed for the lifetime of a job.
 
-    With `drop_remainder` an epoch ends before the first shard whose batch would not be full. The last samples in the
-    epoch's order are left out, which are others in each epoch.
+    `drop_remainder` drops each epoch's last incomplete micro-batch. The dropped samples differ between epochs.
     """
 
     length: int
@@ -84,12 +80,12 @@ class Sampling:
         return (step + 1) % self.steps_per_epoch == 0
 
     def occupied(self, step: int) -> int:
-        """Return how many shards have samples in this step: the first ones, since shards are filled in order."""
+        """Return the number of non-empty micro-batches in a step. They are filled in order."""
         first = (step % self.steps_per_epoch) * self.global_batch
         return min(self.shards, -(-(self.used - first) // self.shard_batch))
 
     def ids(self, step: int, shard: int) -> Ids:
-        """Return the samples of one shard in one step: a slice of the epoch's order, shorter for at most one shard."""
+        """Return the sample ids of a micro-batch. At most one micro-batch per epoch is incomplete."""
         begin = (step % self.steps_per_epoch) * self.global_batch + shard * self.shard_batch
         end = min(begin + self.shard_batch, self.used)
         return permutation(self.seed, self.epoch_of(step), self.length)[begin : max(begin, end)]
@@ -101,19 +97,19 @@ class Sampling:
 
 
 def deal(shards: int, ranks: int) -> tuple[tuple[int, int], ...]:
-    """Deal `shards` to `ranks` as contiguous ranges [begin, end), the larger ones first."""
+    """Split `shards` items evenly into one contiguous range [begin, end) per rank, larger ranges first."""
     small, extra = divmod(shards, ranks)
     borders = [rank * small + min(rank, extra) for rank in range(ranks + 1)]
     return tuple(pairwise(borders))
 
 
 def deal_by(shards: int, seconds: Sequence[float]) -> tuple[int, ...]:
-    """Return how many shards each rank computes, at least one, so that the slowest rank is done as early as possible.
+    """Return the micro-batch counts (at least one per rank) that minimize the time of the slowest rank.
 
-    `seconds`: how long one shard takes on each rank.
+    `seconds` is each rank's time per micro-batch.
     """
     counts = [1] * len(seconds)
     for _ in range(shards - len(seconds)):
-        # Give the next shard to the rank that would finish it first: no other way of dealing is faster.
+        # Greedy assignment to the rank that would finish first is optimal.
         counts[min(range(len(seconds)), key=lambda rank: (counts[rank] + 1) * seconds[rank])] += 1
     return tuple(counts)

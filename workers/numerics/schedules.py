@@ -1,7 +1,6 @@
-"""In which order does a rank compute the shards' forward and backward passes, when the network is cut into stages?
+"""Pipeline schedules: 1F1B, GPipe and interleaved 1F1B.
 
-Pure. No order changes a bit: gradients are added in the order of the shards, whatever was computed when. It must not
-know how activations travel.
+The schedule does not affect the result, because gradients are always accumulated in micro-batch order.
 """
 
 from collections.abc import Sequence
@@ -10,24 +9,23 @@ from typing import Literal
 
 Schedule = Literal["1f1b", "gpipe", "interleaved"]
 RUNS = 2
-"""With the interleaved schedule a rank holds so many runs of neighbouring cells, so that it waits less for the first
-shard and for the last."""
+"""Virtual stages per rank in the interleaved schedule, which shrinks the pipeline bubble."""
 FORWARD = 1 / 3
-"""The share of a shard's pause that stands for its forward pass."""
+"""The fraction of a micro-batch's artificial delay (`pace_ms`) spent in the forward pass."""
 
 
 @dataclass(frozen=True, slots=True)
 class Forward:
-    """Take the shard's activations from the run before, and give this run's to the next one."""
+    """The forward pass of one micro-batch through one virtual stage."""
 
     shard: int
     run: int = 0
-    """Which of the runs that this rank holds."""
+    """The index of the virtual stage on this rank."""
 
 
 @dataclass(frozen=True, slots=True)
 class Backward:
-    """Take the gradient of this run's output from the next run, and give that of its input to the one before."""
+    """The backward pass of one micro-batch through one virtual stage."""
 
     shard: int
     run: int = 0
@@ -37,16 +35,15 @@ Pass = Forward | Backward
 
 
 def runs_of(schedule: Schedule) -> int:
-    """Return how many runs of cells each rank holds."""
+    """Return the number of virtual stages per rank."""
     return RUNS if schedule == "interleaved" else 1
 
 
 def passes(schedule: Schedule, stages: int, stage: int, shards: Sequence[int]) -> tuple[Pass, ...]:
-    """Return what a rank does, in order.
+    """Return a stage's forward and backward passes in execution order.
 
-    gpipe: all forward passes, then all backward. 1f1b: as soon as gradients come, one of each in turns. A stage keeps
-    two shards for each stage behind it: with one, it would wait while an array travels there and back. interleaved:
-    likewise, with two runs a rank. The network's last run goes backward at once in all.
+    GPipe runs all forward passes first. 1F1B alternates after a warmup of two micro-batches per later stage; one would
+    not hide the transfer latency. In every schedule, the last stage runs backward immediately.
     """
     if schedule == "interleaved":
         return _interleaved(stages, stage, shards)
@@ -61,13 +58,15 @@ def passes(schedule: Schedule, stages: int, stage: int, shards: Sequence[int]) -
 
 
 def _interleaved(stages: int, stage: int, shards: Sequence[int]) -> tuple[Pass, ...]:
-    """Return the order of one rank: as many shards at a time as there are stages go through its first run, then through
-    its second. So many forward passes come first that gradients are there when they are due.
+    """Return one rank's interleaved 1F1B schedule.
+
+    Micro-batches pass through each virtual stage in groups of `stages`. The warmup is long enough for gradients to
+    arrive when they are needed.
     """
     groups = [shards[begin : begin + stages] for begin in range(0, len(shards), stages)]
     forward = [Forward(shard, run) for group in groups for run in range(RUNS) for shard in group]
     backward = [Backward(shard, run) for group in groups for run in reversed(range(RUNS)) for shard in group]
-    rest = len(shards) % stages  # a last, smaller group needs more, or ranks would wait for each other for ever
+    rest = len(shards) % stages  # an incomplete last group needs a longer warmup to avoid deadlock
     ahead = min(len(forward), 2 * (stages - 1 - stage) + (RUNS - 1) * stages + max(0, rest - 1))
     order: list[Pass] = [*forward[:ahead]]
     for index, each in enumerate(forward[ahead:]):

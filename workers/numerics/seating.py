@@ -1,7 +1,8 @@
-"""Which ranks of a generation hold the same pieces of the network, which the rest of a replica, and which compute?
+"""The device mesh: each rank's coordinates and its data-, tensor- and pipeline-parallel groups.
 
-Pure. The ranks of a generation are numbered replica by replica, and within one stage by stage. It must not know what a
-piece is.
+Ranks are numbered with the tensor-parallel rank varying fastest, then the pipeline stage, the optimizer shard and the
+replica. A replica is a group of ranks that together hold the whole training state once. A seat is a rank's index within
+its replica.
 """
 
 from dataclasses import dataclass
@@ -11,38 +12,38 @@ from workers.wire.protocol import Layout, Plan
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where one rank stands among the members of a generation."""
+    """A rank's micro-batches and communication groups in one generation."""
 
     shards: tuple[int, int]
-    """The shards [begin, end) that its replica computes."""
+    """The micro-batches [begin, end) that the rank computes."""
     column: tuple[int, ...]
-    """The ranks with the same pieces of the network: they add gradients."""
+    """The data-parallel group: ranks with the same model partition, which all-reduce gradients."""
     twins: tuple[int, ...]
-    """Those of them that also have the same part of the optimizer's states: they copy states from each other."""
+    """The ranks with the same model partition and optimizer shard, which can copy state from each other."""
     sharers: tuple[int, ...]
-    """Those of its replica that have the other parts."""
+    """The optimizer sharding (ZeRO-1) group."""
     ranges: tuple[tuple[int, int], ...]
-    """The shards of each rank of the column."""
+    """The micro-batches of each rank in the data-parallel group."""
     row: tuple[int, ...]
-    """The ranks with the other parts of the same cells."""
+    """The tensor-parallel group."""
     before: int
-    """The rank with the same place in the stage before; for the first stage in the last one, as two runs may need."""
+    """The corresponding rank in the previous stage. Wraps around for the interleaved schedule."""
     after: int
-    """Likewise in the next stage."""
+    """The corresponding rank in the next stage."""
     speaks: bool
-    """Whether it tells the peers what the replica's shards gave: one rank of each does."""
+    """Whether this rank reports the losses and metrics of its data-parallel replica."""
 
 
 def computing(ranks: int, each: int, redundancy: int) -> int:
-    """Return how many of so many ranks compute shards, in replicas of `each`: the first ones.
+    """Return the number of leading ranks that compute micro-batches, with `each` ranks per replica.
 
-    With `redundancy`, half of the replicas only repeat every update, so that each part of the state is held twice.
+    With `redundancy`, half of the replicas are hot standbys that only apply updates, so all state is held twice.
     """
     return ranks - redundancy * (ranks // each // 2) * each
 
 
 def place_of(plan: Plan, rank: int) -> Place:
-    """Return the place of a member of the plan."""
+    """Return the communication groups of a member of the plan."""
     layout, ranks = _alike(plan, rank)
     copy, in_copy = divmod(rank - ranks[0], layout.network)
     stage, part = divmod(in_copy, layout.tensor)
@@ -65,7 +66,7 @@ def place_of(plan: Plan, rank: int) -> Place:
 
 
 def copies_of(plan: Plan) -> tuple[range, ...]:
-    """Return the ranks of each copy of the network: those that compute the same shards."""
+    """Return the ranks of each data-parallel replica."""
     found, begin = list[range](), 0
     while begin < len(plan.members):
         layout, _ = _alike(plan, begin)

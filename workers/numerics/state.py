@@ -1,7 +1,6 @@
-"""What is the whole training state of a rank, and how is it read, written in place and compared?
+"""A rank's training state: tensor views, step count and sample ledger, with their digests.
 
-It consists of named views into the memory of the parameters, the step, and the ledger. Values are always written into
-the same memory: a compiled graph would go on using the old one. It must not compute steps.
+Tensors are always updated in place, because compiled graphs keep using the original memory.
 """
 
 import hashlib
@@ -26,15 +25,15 @@ class State:
     arrays: Mapping[str, Array]
     """Views into the parameters' memory, by name; to be written in place only."""
     weights: tuple[str, ...]
-    """The names of those that `weights_sha256` covers."""
+    """The names of the tensors that `weights_sha256` covers."""
     step: int = 0
     """How many steps have been applied."""
     ledger: bytes = EMPTY
     """A digest of all samples fed so far, in order."""
     epoch_ledger: bytes = EMPTY
-    """The same of the present epoch."""
+    """The ledger of the current epoch."""
     others: frozenset[str] = frozenset()
-    """The names of weights that other ranks update: this rank's copies may be behind for a moment."""
+    """Weights updated by other ranks under ZeRO-1. The local copies may be briefly stale."""
     unsharded_optimizer: frozenset[str] = frozenset()
     """The names of the optimizer's tensors without any sharding or slicing."""
     names: tuple[str, ...] = field(init=False)
@@ -59,16 +58,16 @@ class State:
         return {name: np.array(self.arrays[name], copy=True, order="C") for name in self.names}
 
     def digest(self) -> bytes:
-        """Return a digest over the step, the ledgers, and every array in name order.
+        """Return a digest of the step, the ledgers and the tensors in name order.
 
-        All members wait for it, so it is the fast XXH3, which guards against accidents but not against malice.
+        All members block on this, so it uses the fast, non-cryptographic XXH3.
         """
         total = xxhash.xxh3_128(self.step.to_bytes(8, "big") + self.ledger + self.epoch_ledger)
         for name in self.names:
             if name in self.others:
                 continue
             total.update(name.encode())
-            # As bytes, since numpy gives no buffer of types that other libraries added to it, such as bfloat16.
+            # View as bytes: NumPy's buffer protocol does not support bfloat16.
             total.update(np.ascontiguousarray(self.arrays[name]).reshape(-1).view(np.uint8).data)
         return total.digest()
 
@@ -98,7 +97,7 @@ def sha256_of(tensors: Mapping[str, Array]) -> str:
 
 
 def sha256_in_order(tensors: Iterable[tuple[str, Array]]) -> str:
-    """Return the same of tensors that come in the order of their names."""
+    """Compute `sha256_of` incrementally from tensors already sorted by name."""
     total = hashlib.sha256()
     for name, given in tensors:
         array = np.ascontiguousarray(given)

@@ -1,7 +1,7 @@
-"""Who adds which value, when replicas are cut differently?
+"""Per-tensor routing for the all-reduce with a degraded replica.
 
-Pure. Then no two ranks need hold the same values, and each value finds its own way: one of its holders adds the sums of
-all replicas, and tells the other holders. All ranks choose alike. It must not send or add.
+Replicas are then partitioned differently. For each tensor, one holder reduces all replicas' partial sums and broadcasts
+the result to the other holders. All ranks compute the same routes.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,20 +12,19 @@ from workers.errors import DivergenceError
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """How one value is added."""
+    """The ranks involved in reducing one tensor."""
 
     adder: int
     givers: tuple[int, ...]
-    """A rank of each other copy of the network, which gives the adder that copy's sums."""
+    """One rank of every other data-parallel replica, which sends that replica's partial sums."""
     holders: tuple[int, ...]
     """All ranks that need the result, the adder among them."""
 
 
 def ways_of(held: Sequence[Mapping[str, int]], copies: Sequence[range]) -> dict[str, Way]:
-    """Return the way of each value, given the values that each rank holds, with their sizes.
+    """Return load-balanced routes, given each rank's tensor sizes and the ranks of each data-parallel replica.
 
-    `copies`: the ranks that hold the network once. Each rank adds about as much as the others. DivergenceError when a
-    copy lacks a value.
+    Raises DivergenceError if a replica lacks a tensor.
     """
     sizes = {name: size for values in held for name, size in values.items()}
     load, found = [0] * len(held), dict[str, Way]()

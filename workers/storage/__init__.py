@@ -1,1 +1,1 @@
-"""How checkpoints are kept, found and verified in a folder that all nodes share."""
+"""Checkpoint storage in a directory shared by all nodes."""

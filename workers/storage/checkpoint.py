@@ -1,7 +1,7 @@
-"""How do several ranks write a training state, each a piece of it, and how is it published and read back?
+"""Asynchronous sharded checkpoint saving and loading.
 
-Training stands still only while the state is copied in memory. Each piece is a safetensors file, followed by a "done"
-file. The checkpoint counts once a manifest with all pieces is published. It must not know the trainer.
+Training blocks only while the state is copied in memory. Each rank writes one checkpoint shard (a "piece" in the
+manifest) as a safetensors file, followed by a completion marker. Publishing the manifest commits the checkpoint.
 """
 
 import hashlib
@@ -24,13 +24,13 @@ from workers.storage.verifying import read_pieces
 Array = NDArray[Any]
 Json = dict[str, Any]
 RETRY_SECONDS = 2.0
-"""After a refused write the next attempt follows this much later."""
+"""Delay before retrying a failed write."""
 POLL_SECONDS = 0.02
 
 
 @dataclass(frozen=True, slots=True)
 class Save:
-    """One rank's part in a save. Its numbers stay as they are when generations change."""
+    """One rank's save request. Writer indices are unaffected by later generations."""
 
     job: str
     step: int
@@ -39,11 +39,11 @@ class Save:
     """This rank's number among the writers; writer 0 publishes."""
     writers: int
     head: Json
-    """What the manifest says beside the pieces: sampler position, ledger, numeric class."""
+    """Manifest metadata: sampler position, ledger, numeric class."""
     weights: frozenset[str] = frozenset()
     """The tensors that must be finite: a job must not restart from weights that are NaN."""
     share: tuple[int, int] | None = None
-    """This rank's number among those that hold the same tensors, and how many these are; by default all writers."""
+    """(index, count) among the ranks that hold the same tensors. Defaults to all writers."""
     duplicates: frozenset[str] = frozenset()
     """Replicated tensors that ranks at another position in the layout write."""
     origins: Mapping[str, Json] | None = None
@@ -51,25 +51,25 @@ class Save:
 
     @property
     def folder(self) -> str:
-        """Return the prefix of this save's pieces."""
+        """The key prefix of this checkpoint's shards."""
         return save_folder(self.job, self.step, self.generation)
 
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """A verified checkpoint, or the beginning."""
+    """A verified checkpoint, or the initial state."""
 
     number: int
-    """Its lineage number; 0: the beginning, which has no tensors."""
+    """The lineage number. 0 is the initial state, which has no tensors."""
     step: int
     head: Json
     tensors: dict[str, Array]
     skipped: tuple[str, ...]
-    """Why newer checkpoints were not taken."""
+    """The reasons why newer checkpoints were skipped."""
 
 
 def assign(sizes: Mapping[str, int], writers: int) -> list[list[str]]:
-    """Deal tensors to writers: the largest first, each to the writer with the fewest bytes so far."""
+    """Assign tensors to writers, largest first, each to the least loaded writer."""
     loads = [0] * writers
     dealt: list[list[str]] = [[] for _ in range(writers)]
     for name in sorted(sizes, key=lambda name: (-sizes[name], name)):
@@ -80,7 +80,7 @@ def assign(sizes: Mapping[str, int], writers: int) -> list[list[str]]:
 
 
 def write_piece(storage: Storage, save: Save, tensors: Mapping[str, Array]) -> None:
-    """Write this writer's piece, then its done file, both durably."""
+    """Durably write this writer's checkpoint shard, then its completion marker."""
     data = pack(tensors)
     name = f"{save.folder}/piece-{save.writer}-of-{save.writers}"
     storage.put(f"{name}.safetensors", data)
@@ -92,7 +92,7 @@ def write_piece(storage: Storage, save: Save, tensors: Mapping[str, Array]) -> N
 
 
 def wait_for_pieces(storage: Storage, save: Save, is_lost: Callable[[int], bool]) -> list[Json] | None:
-    """Wait for the done files of all writers and return them; None if a writer was lost before it wrote its own."""
+    """Wait for all completion markers and return them, or None if a writer was lost before finishing."""
     pieces: list[Json] = []
     for writer in range(save.writers):
         name = f"{save.folder}/piece-{writer}-of-{save.writers}.done.json"
@@ -100,7 +100,7 @@ def wait_for_pieces(storage: Storage, save: Save, is_lost: Callable[[int], bool]
         while (data := storage.read(name)) is None:
             if was_lost:
                 return None
-            was_lost = is_lost(writer)  # if so, read once more: it may have ended right after its done file
+            was_lost = is_lost(writer)  # read once more: it may have finished just before exiting
             if not was_lost:
                 time.sleep(POLL_SECONDS)
         pieces.append(json.loads(data))
@@ -114,7 +114,7 @@ def publish_whole(storage: Storage, save: Save, pieces: list[Json]) -> int | Non
 
 
 class Saver:
-    """Writes saves in the background, one at a time."""
+    """Writes checkpoints in a background thread, one at a time."""
 
     def __init__(
         self, storage: Storage, told: Callable[[Save, int], None], warn: Callable[[str], None] = lambda why: None
@@ -126,10 +126,10 @@ class Saver:
         self._error: Exception | None = None
         self._lost: set[int] = set()
         self.waits = False
-        """Whether the save under way waits only for other writers."""
+        """Whether the current save is only waiting for other writers."""
 
     def begin(self, save: Save, state: Mapping[str, Array], look: Callable[[], None] = lambda: None) -> None:
-        """Wait for the save under way, copy this writer's tensors, and write them in the background."""
+        """Wait for the previous save, copy this writer's tensors, and write them in the background."""
         self.wait(look)
         self._lost = set()
         place, among = save.share or (save.writer, save.writers)
@@ -140,10 +140,9 @@ class Saver:
         self._thread.start()
 
     def wait(self, look: Callable[[], None] = lambda: None) -> None:
-        """Wait for the save under way, and raise what ended it, as LossNotFinite if the weights are not finite.
+        """Wait for the current save and re-raise its error, such as LossNotFinite for non-finite weights.
 
-        `look` is called meanwhile and may raise: the publisher waits for all pieces, and a lost writer never writes its
-        own.
+        `look` is polled and may raise, so that the publisher does not wait forever for a lost writer.
         """
         while self._thread is not None:
             self._thread.join(POLL_SECONDS)
@@ -156,7 +155,7 @@ class Saver:
             raise error
 
     def lose(self, writers: Collection[int]) -> None:
-        """Declare writers of the save under way lost: it ends, unless they have written their pieces already."""
+        """Mark writers as lost. The current save is abandoned unless their shards are complete."""
         self._lost |= set(writers)
 
     def _run(self, save: Save, copies: Mapping[str, Array]) -> None:
@@ -170,18 +169,18 @@ class Saver:
     def _write(self, save: Save, copies: Mapping[str, Array]) -> None:
         lost, is_refused = self._lost, False
         while (why := self._attempt(save, copies, lost)) is not None:
-            # Try until it works: a full disk may be cleared, a lost storage may come back, and the state is in memory.
+            # Retry indefinitely: the state is in memory, and a full disk or an outage may be temporary.
             if not is_refused:
                 self._warn(f"step {save.step} cannot be saved, which is tried again until it can: {why}")
             is_refused = True
             if lost:
-                break  # nobody waits for this save any more
+                break  # the save was abandoned
             time.sleep(RETRY_SECONDS)
         if is_refused:
             self._warn("")
 
     def _attempt(self, save: Save, copies: Mapping[str, Array], lost: set[int]) -> Exception | None:
-        """Write this writer's piece, and publish if it is writer 0; return why the storage refuses, or None."""
+        """Write this writer's shard and, on writer 0, publish the manifest. Return the storage error, if any."""
         try:
             write_piece(self._storage, save, copies)
             if save.writer == 0:
@@ -209,9 +208,9 @@ def _refuse_not_finite(save: Save, tensors: Mapping[str, Array]) -> None:
 
 
 def load_newest(storage: Storage, job: str, below: int) -> Loaded:
-    """Return the newest checkpoint below number `below` that counts and verifies.
+    """Load the latest valid checkpoint numbered below `below`, or the initial state if there is none.
 
-    Return the beginning if there never was a checkpoint. RestoreError if there are some, but none verifies.
+    Raises RestoreError if checkpoints exist but all fail verification.
     """
     skipped: list[str] = []
     if below <= 1:

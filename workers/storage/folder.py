@@ -1,7 +1,6 @@
-"""What does Muster ask of a storage, and how does a local or shared folder keep it?
+"""A write-once object storage interface and its file system implementation.
 
-Objects are put if absent, read, listed and deleted, and never overwritten. Standard library only, since the API and the
-controller import it, too. It must not know what the objects mean.
+Uses only the standard library, because the API and the controller also import it.
 """
 
 import contextlib
@@ -24,11 +23,11 @@ class Storage(Protocol):
     """Objects by key (relative, '/' between parts), durable once put."""
 
     def put(self, key: str, data: bytes) -> bool:
-        """Store the whole object durably, or nothing; False, without any change, if the key is taken."""
+        """Store an object atomically and durably. Return False and change nothing if the key exists."""
         ...
 
     def copy(self, source: str, target: str) -> None:
-        """Store an object under another key, too, unless that is taken. Deleting one of them leaves the other."""
+        """Copy an object unless `target` exists. The copies can be deleted independently."""
         ...
 
     def read(self, key: str) -> bytes | None:
@@ -48,7 +47,7 @@ class Storage(Protocol):
         ...
 
     def place(self, prefix: str) -> Path:
-        """Return a folder for files that are no objects: processes change them as they like."""
+        """Return a directory for ordinary mutable files."""
         ...
 
     def sweep_staging(self, prefix: str) -> None:
@@ -57,7 +56,7 @@ class Storage(Protocol):
 
 
 def _publish(staging: Path, target: Path) -> None:
-    """Give a complete file its name. FileExistsError if that is taken: an ordinary rename would replace the file."""
+    """Publish a staged file atomically. Unlike rename, raise FileExistsError if the target exists."""
     try:
         os.link(staging, target)
     except OSError as error:
@@ -153,7 +152,7 @@ class FolderStorage:
             if not isinstance(error, FileNotFoundError | NotADirectoryError):
                 raise StorageError(f"cannot list {prefix}: {error}") from error
 
-        # As text: a Path for each of a long job's thousands of files takes ten times as long.
+        # Use strings: creating a Path for each of thousands of files is ten times slower.
         found, root = list[str](), f"{self._root}/"
         for folder, _, names in os.walk(self._path(prefix), onerror=refuse):
             found += [f"{folder}/{name}".removeprefix(root) for name in names if not name.startswith(".")]
@@ -184,9 +183,9 @@ class FolderStorage:
         return path
 
     def _ask_anew(self, folder: Path) -> None:
-        """Open a folder, so that an NFS client asks the server again. FileNotFoundError when there is no such folder.
+        """Open a directory to refresh the NFS lookup cache, which can hide a new file for up to a minute.
 
-        Otherwise the client may believe for up to a minute that a new file is not there.
+        Raises FileNotFoundError if the directory does not exist.
         """
         try:
             os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY))

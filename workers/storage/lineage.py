@@ -1,8 +1,8 @@
-"""Which checkpoints of a job count, and what is the next number?
+"""Checkpoint lineage: a job's numbered log of checkpoints and seals, which fences off stale writers.
 
-A job's lineage is one sequence of numbered entries: checkpoints, and seals. Before a job starts, the controller adds a
-seal: checkpoints of earlier generations beyond the seal's step do not count. Each number is taken once, by
-put-if-absent, so that a late writer and a seal cannot both get it. Standard library only. It must not read tensors.
+Before a job starts, the controller appends a seal. It invalidates earlier generations' checkpoints beyond the seal's
+step. Numbers are claimed by put-if-absent, so a late writer and a seal cannot get the same one. Uses only the standard
+library.
 """
 
 import json
@@ -18,7 +18,7 @@ Json = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A published checkpoint. Its manifest has the pieces, the step, and the generation that began it."""
+    """A published checkpoint. The manifest lists its shards, its step and the generation that started the save."""
 
     number: int
     generation: int
@@ -28,7 +28,7 @@ class Checkpoint:
 
 @dataclass(frozen=True, slots=True)
 class Seal:
-    """The border before `generation`: of earlier generations only checkpoints up to step `ended` count."""
+    """A fence before `generation`: checkpoints of earlier generations are valid only up to step `ended`."""
 
     number: int
     generation: int
@@ -47,7 +47,7 @@ Entry = Checkpoint | Seal | Broken
 
 
 def folder(job: str) -> str:
-    """Return the prefix of all that belongs to the job."""
+    """Return the key prefix of a job."""
     return f"jobs/{job}"
 
 
@@ -57,22 +57,22 @@ def key(job: str, number: int) -> str:
 
 
 def retired_key(job: str, number: int) -> str:
-    """Return the key that marks a checkpoint as deleted on purpose, so that the missing entry is no loss."""
+    """Return the key of the tombstone that distinguishes a deleted checkpoint from a lost one."""
     return f"{folder(job)}/lineage/{number:08d}.retired.json"
 
 
 def save_folder(job: str, step: int, generation: int) -> str:
-    """Return the prefix of the pieces of one save."""
+    """Return the key prefix of one checkpoint's shards."""
     return f"{folder(job)}/saves/{step:010d}-g{generation}"
 
 
 def files_folder(job: str) -> str:
-    """Return the prefix of the folder in which a script works: its files are no objects, and change."""
+    """Return the prefix of a script's mutable working directory."""
     return f"{folder(job)}/files"
 
 
 def survey_key(job: str) -> str:
-    """Return the key of what the program's cells take (workers/wire/costs.py)."""
+    """Return the key of the job's cost profile (workers/wire/costs.py)."""
     return f"{folder(job)}/survey.json"
 
 
@@ -82,7 +82,7 @@ def result_key(job: str) -> str:
 
 
 def _numbers(storage: Storage, job: str) -> dict[int, bool]:
-    """Return the numbers taken so far, in order, and whether the entry of each exists: those of retired ones do not."""
+    """Map each claimed number, in order, to whether its entry exists. Retired entries do not."""
     found: dict[int, bool] = {}
     for name in storage.list(f"{folder(job)}/lineage"):
         number, _, kind = name.rpartition("/")[2].partition(".")
@@ -112,7 +112,7 @@ def read_lineage(storage: Storage, job: str, below: int | None = None) -> list[E
 
 
 def _newest_first(storage: Storage, job: str, numbers: Mapping[int, bool], below: int | None = None) -> Iterator[Entry]:
-    """Yield the entries, but for retired ones. These are not even read: a long job has thousands."""
+    """Yield entries, newest first. Retired ones are skipped unread, since a long job has thousands."""
     last = max(numbers, default=0) if below is None else below - 1
     for number in range(last, min(numbers, default=last + 1) - 1, -1):
         if numbers.get(number, True) and (entry := _entry(storage, job, number)) is not None:
@@ -120,9 +120,9 @@ def _newest_first(storage: Storage, job: str, numbers: Mapping[int, bool], below
 
 
 def counting(entries: list[Entry]) -> list[Entry]:
-    """Return the checkpoints that count, and the broken entries, oldest first.
+    """Return the valid checkpoints and the broken entries, oldest first.
 
-    A checkpoint counts unless the seal before a later generation ended at a lower step.
+    A checkpoint is invalid if a later generation's seal has a lower step.
     """
     ends: dict[int, int] = {}
     for entry in entries:
@@ -143,11 +143,10 @@ def counting(entries: list[Entry]) -> list[Entry]:
 
 
 def publish(storage: Storage, job: str, body: Json) -> int | None:
-    """Publish `body` under the next number and return that; None if a later generation is beyond its step already.
+    """Publish a manifest and return its number, or None if a later generation has published a later step.
 
-    A rank that was stopped for long may wake up with a complete but old save. Under the newest number a restart would
-    find it first. If the checkpoint is published already, since its first write only seemed to fail, it keeps its
-    number.
+    This keeps a stalled rank's old checkpoint from becoming the latest. The call is idempotent: a checkpoint that is
+    already published keeps its number.
     """
     data = json.dumps(body, sort_keys=True).encode()
     while True:
@@ -161,10 +160,10 @@ def publish(storage: Storage, job: str, body: Json) -> int | None:
 
 
 def _published(newest_first: Iterator[Entry], generation: int, step: int) -> int | None:
-    """Return the number of a checkpoint that is published already, 0 if it is not, None if it is too late for that.
+    """Return a checkpoint's number if it is published, 0 if it is not, or None if it is superseded.
 
-    Mostly the newest entry says it. What is below an earlier step of no later generation cannot matter: a later step
-    of a later generation would have kept that one out, and each generation publishes its steps in order.
+    The search stops at an earlier step of the same or an earlier generation, usually the newest entry. A superseding
+    checkpoint below it would have blocked that entry, and each generation publishes in step order.
     """
     answer: int | None = 0
     for item in newest_first:
@@ -225,7 +224,7 @@ def abandon(storage: Storage, job: str) -> None:
 
 
 def retire(storage: Storage, job: str, number: int) -> None:
-    """Delete a checkpoint for good: first mark it as retired, then delete its manifest, then its pieces."""
+    """Delete a checkpoint: write its tombstone, then remove the manifest, then the shards."""
     entry = _entry(storage, job, number)
     storage.put(retired_key(job, number), b"{}")
     storage.delete(key(job, number))
@@ -235,7 +234,7 @@ def retire(storage: Storage, job: str, number: int) -> None:
 
 
 def sweep_debris(storage: Storage, job: str) -> None:
-    """Remove pieces of saves that were never published. To be called only when every host of the job has ended."""
+    """Remove the shards of unpublished checkpoints. Call only after all of the job's hosts have exited."""
     storage.sweep_staging(folder(job))
     entries = read_lineage(storage, job)
     if any(isinstance(entry, Broken) for entry in entries):

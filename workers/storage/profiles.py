@@ -1,7 +1,7 @@
-"""Where are a job's profiles kept, and how do the parts of its ranks become one timeline?
+"""Storage of per-rank profiler traces and their merging into one Chrome trace.
 
-Each rank gives two parts, each a text of events separated by commas: what it was at, and MindSpore's operators. The
-whole is JSON of Chrome's trace format. Standard library only. It must not know what is recorded.
+Each rank stores two comma-separated event lists: Muster's activities and MindSpore's operators. Uses only the standard
+library.
 """
 
 from collections.abc import Iterator
@@ -10,9 +10,9 @@ from workers.storage.folder import Storage
 from workers.storage.lineage import folder
 
 MAX_KEPT = 5
-"""So many profiles of a job are kept, the newest."""
+"""Number of most recent profiles kept per job."""
 MUSTER, MINDSPORE = "muster", "mindspore"
-"""The two parts of a rank."""
+"""The two kinds of trace per rank."""
 
 
 def _folder(job: str, number: int) -> str:
@@ -20,7 +20,7 @@ def _folder(job: str, number: int) -> str:
 
 
 def put_part(storage: Storage, job: str, number: int, host: int, parts: dict[str, bytes]) -> None:
-    """Store what the rank of a host gives to a profile."""
+    """Store one rank's traces for a profile."""
     for kind, events in parts.items():
         if events:
             storage.put(f"{_folder(job, number)}/{host}.{kind}", events)
@@ -41,7 +41,7 @@ def timeline(storage: Storage, parts: list[str]) -> Iterator[bytes]:
 
 
 def drop_old(storage: Storage, job: str) -> None:
-    """Delete all profiles but the newest."""
+    """Delete all but the latest MAX_KEPT profiles."""
     names = storage.list(f"{folder(job)}/profiles")
     kept = sorted({name.split("/")[-2] for name in names})[-MAX_KEPT:]
     for name in names:

@@ -1,7 +1,4 @@
-"""How do named arrays become safetensors, and how are they read back, also those of bfloat16?
-
-The library's numpy functions can write that type but not read it. It must not know what the tensors are.
-"""
+"""Safetensors serialization with bfloat16 support. The library's NumPy API can write that dtype but not read it."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -14,7 +11,7 @@ import safetensors.numpy
 from numpy.typing import NDArray
 
 library: Any = safetensors
-"""The library has no types."""
+"""The library has no type annotations."""
 Array = NDArray[Any]
 HALF = "bfloat16"
 """The name of the type that MindSpore adds to numpy."""

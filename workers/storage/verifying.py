@@ -1,6 +1,6 @@
-"""Which checkpoints can be read back whole? Those whose pieces are all there, each with the checksum in the manifest.
+"""Checkpoint integrity verification against the sizes and checksums in the manifest.
 
-Standard library only, since the API and the controller import it, too. It must not decide which checkpoints count.
+Uses only the standard library, because the API and the controller also import it.
 """
 
 import hashlib
@@ -12,7 +12,7 @@ from workers.storage.lineage import Broken, Checkpoint, Json, counting, key, rea
 
 
 def read_pieces(storage: Storage, checkpoint: Checkpoint) -> Iterator[bytes | Broken]:
-    """Yield the verified bytes of each piece. At the first that is missing or damaged yield a Broken, and end."""
+    """Yield each shard's verified bytes. Yield Broken and stop at the first missing or corrupt shard."""
     for piece in checkpoint.manifest["pieces"]:
         try:
             data = storage.read(piece["key"])
@@ -52,13 +52,13 @@ def _why_broken(piece: Json, found: tuple[int, str] | None) -> str | None:
 
 
 def _unless_away(storage: Storage, checkpoint: Checkpoint, error: StorageError) -> str:
-    """Return why a piece cannot be read. StorageError if the whole storage is away: the checkpoint may be good then."""
+    """Describe an unreadable shard. Raise StorageError during a storage outage, as the checkpoint may be intact."""
     storage.read(key(checkpoint.manifest["job"], checkpoint.number))
     return f"cannot be read: {error}"
 
 
 def find(storage: Storage, job: str, step: int | None) -> Checkpoint | None:
-    """Return the newest checkpoint that counts and verifies, or the one of a step; None when there is none."""
+    """Return the latest valid, verified checkpoint, optionally of a given step, or None."""
     for entry in reversed(counting(read_lineage(storage, job))):
         if isinstance(entry, Checkpoint) and step in (None, entry.step) and why_broken(storage, entry) is None:
             return entry
