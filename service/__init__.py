@@ -1,1 +1,1 @@
-"""The control plane: decides and acts."""
+"""The control plane: job reconciliation, scheduling, persistence and process supervision."""

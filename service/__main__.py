@@ -1,6 +1,6 @@
-"""Which process of the service shall this one be?
+"""Entry point of the service processes.
 
-Called as `python -m service supervisor|controller|api|tracker|doctor --home FOLDER`.
+Usage: `python -m service supervisor|controller|api|tracker|doctor --home FOLDER`.
 """
 
 import argparse
@@ -12,7 +12,7 @@ from service.telemetry import log_to_stderr
 
 
 def main() -> int:
-    """Process entry of all of them."""
+    """Run the selected component and return its exit code."""
     parser = argparse.ArgumentParser(prog="python -m service", description=__doc__)
     parser.add_argument("part", choices=("supervisor", "controller", "api", "tracker", "doctor"))
     parser.add_argument("--home", type=Path, required=True)
@@ -21,7 +21,7 @@ def main() -> int:
     chosen = parser.parse_args()
     settings = load_settings(chosen.home)
     log_to_stderr(chosen.part)
-    # Each part imports only what it needs: the API never loads Ray, the supervisor neither Ray nor SQL.
+    # Import lazily: the API never loads Ray, and the supervisor loads neither Ray nor SQL.
     match chosen.part:
         case "supervisor":
             from service.install.supervisor import ONE_MACHINE, Supervisor

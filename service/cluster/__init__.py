@@ -1,1 +1,1 @@
-"""The cluster: the only room that imports ray."""
+"""The cluster interface and its Ray implementation. No other package imports Ray."""

@@ -1,9 +1,7 @@
-"""What does Ray run on the nodes for Muster?
+"""Ray actors and tasks that run on the nodes: rank hosts and orphan cleanup.
 
-The host of each rank, and short tasks that look for what a host left behind. It must not know the cluster as a whole.
-
-While Muster is upgraded, controller and nodes are of different releases. Ray hands a node what the controller pickled,
-which refers to other code by module and name: so it must refer to this module's names alone, which every release has.
+During an upgrade, the controller and the nodes run different releases. Pickled code refers to other code by module and
+name, so it may use only the names in this module, which every release provides.
 """
 
 import signal
@@ -26,16 +24,16 @@ def clear_host(mark: str, folder: str) -> bool:
 
 @ray.remote(num_cpus=0, max_retries=0)  # type: ignore[untyped-decorator]
 def has_processes(mark: str) -> bool:
-    """Say whether a process of a host's tree still runs on this node."""
+    """Return whether any process of a host's tree is still running on this node."""
     from service.cluster import actors
 
     return bool(actors.marked(mark))
 
 
 class RankHostActor:
-    """A RankHost in a process of its own. It passes SIGTERM on to its rank, which then leaves in order.
+    """Actor wrapper for RankHost. It forwards SIGTERM to the rank, which then exits gracefully.
 
-    Ray pickles the types in the signatures, too.
+    Ray also pickles the types in the method signatures.
     """
 
     def __init__(self, work: bytes, node: str, folder: str, earlier: tuple[int, ...]) -> None:

@@ -1,14 +1,14 @@
-"""Why did an actor die, in one line instead of Ray's many? Text in, text out: it must not ask Ray."""
+"""One-line summaries of Ray's actor death messages."""
 
 import re
 
 FIELD = re.compile(r"(class_name|actor_id|pid|name|namespace|ip): ")
-"""How lines begin that only say which actor it was."""
+"""Prefixes of lines that only identify the actor."""
 FULL = re.compile(r"Memory usage (\d+)B exceeded threshold of .* of (\d+)B limit")
 
 
 def why_dead(text: str) -> str:
-    """Return the reason out of Ray's text on an actor's death, whose first line only says that it died."""
+    """Extract the cause from an actor death message, skipping its generic first line."""
     if full := FULL.search(text):
         used, total = (int(part) / 1e9 for part in full.groups())
         return f"{used:.1f} of {total:.1f} GB were in use"

@@ -1,7 +1,4 @@
-"""What does each node of the cluster see: the storage, the time, its devices?
-
-It runs one short task on each node, for `muster doctor`. It must not touch hosts.
-"""
+"""Per-node checks for `muster doctor`: storage access, clock skew and devices."""
 
 import os
 import time
@@ -19,7 +16,7 @@ from workers.wire.forks import VISIBLE
 
 LOOK_TIMEOUT_SECONDS = 30.0
 DEVICES = {"NPU": (NPUS, VISIBLE), "GPU": ("nvidia[0-9]*", "CUDA_VISIBLE_DEVICES")}
-"""Ray's names of kinds of devices, the names of their files, and the variable that keeps others from a process."""
+"""Device file pattern and visibility environment variable, by Ray resource name."""
 
 Sight = tuple[bytes | None, float, dict[str, int]]
 """The object that a node read, its time, and its devices."""
@@ -27,17 +24,17 @@ Sight = tuple[bytes | None, float, dict[str, int]]
 
 @dataclass(frozen=True, slots=True)
 class NodeSeen:
-    """What one node sees."""
+    """Inspection results for one node."""
 
     name: str
     found: bytes | None = None
-    """The object that it was asked to read from the storage."""
+    """Contents of the test object as read from storage."""
     ahead: float = 0.0
-    """By how many seconds its clock is ahead of this machine's."""
+    """Clock skew relative to this machine in seconds; positive if the node is ahead."""
     devices: Mapping[str, int] | None = None
-    """How many devices of each kind it has."""
+    """Number of detected devices, by kind."""
     counted: Mapping[str, int] | None = None
-    """How many Ray counts there."""
+    """Number of devices registered with Ray, by kind."""
     missing: str = ""
     """Why the node did not answer; empty if it did."""
 
@@ -49,7 +46,7 @@ def _look(storage: str, key: str) -> Sight:
 
 
 def inspect(address: str, storage: str, key: str) -> list[NodeSeen]:
-    """Let every live node read an object of the storage. ClusterAway when Ray does not answer."""
+    """Read a storage object from every live node. Raises ClusterAway if Ray is unreachable."""
     try:
         ray.init(address=address, log_to_driver=False, logging_level="ERROR")
     except (RayError, ConnectionError, RuntimeError) as error:
@@ -65,7 +62,7 @@ def _seen(node: Mapping[str, object], storage: str, key: str) -> NodeSeen:
     assert isinstance(resources, Mapping)
     place = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
     try:
-        # The first call waits until a worker process has started: its time would look like a wrong clock.
+        # Warm up first: worker startup time would look like clock skew.
         ray.get(_look.options(scheduling_strategy=place).remote(storage, key), timeout=LOOK_TIMEOUT_SECONDS)
         asked = time.time()
         found, there, devices = ray.get(

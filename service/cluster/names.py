@@ -1,7 +1,4 @@
-"""What is the name of a host's actor in Ray?
-
-It follows from the host's row, so that a new controller finds every host of the one before. It must not ask Ray.
-"""
+"""Deterministic Ray actor names, which let a new controller find its predecessor's hosts."""
 
 import re
 from dataclasses import dataclass

@@ -1,6 +1,6 @@
-"""How does a node of Ray start with only the processes that Muster needs?
+"""A `ray start` wrapper that launches only the processes Muster needs.
 
-`python -m service.cluster.node ARGUMENTS` takes the arguments of `ray start`. It must not know the installation.
+`python -m service.cluster.node ARGUMENTS` accepts the arguments of `ray start`.
 """
 
 import sys
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from ray._private.node import Node
 
 UNUSED = "ray.serve.scripts", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli"
-"""Commands that `ray` adds if it can import them, which takes longer than all else that `ray start` loads."""
+"""Optional `ray` subcommands, whose imports dominate the startup time of `ray start`."""
 
 
 def _nothing(*_: object, **__: object) -> None:
@@ -17,19 +17,19 @@ def _nothing(*_: object, **__: object) -> None:
 
 
 def start_nothing_else() -> None:
-    """Leave out processes of a head node that Muster does not need; `ray start` has no option for that.
+    """Disable the dashboard and the Ray Client server, for which `ray start` has no option.
 
-    At each start the dashboard's process asks the metadata services of three clouds and sends data to Ray's makers,
-    even with usage statistics off. The Ray Client server takes a fixed port, and all of Ray ends if that is taken.
+    At startup the dashboard queries the metadata services of three clouds and sends data to Ray's developers, even with
+    usage statistics disabled. The Ray Client server binds a fixed port, and Ray exits if that port is in use.
     """
     Node.start_api_server = _nothing
     Node.start_ray_client_server = _nothing
 
 
 def start(arguments: Sequence[str]) -> None:
-    """Run `ray start` with these arguments, and without those processes."""
+    """Run `ray start` without the dashboard and the Ray Client server."""
     start_nothing_else()
-    for name in UNUSED:  # what is None here cannot be imported
+    for name in UNUSED:  # a None entry blocks the import
         sys.modules[name] = None  # type: ignore[assignment]
     from ray.scripts.scripts import main
 

@@ -1,7 +1,4 @@
-"""What was last observed of each host, and which jobs have news?
-
-Listener threads write this table, and the controller's loop reads it. It must not call hosts.
-"""
+"""Cache of host observations, written by listener threads and read by the reconcile loop."""
 
 import threading
 from collections import defaultdict
@@ -12,12 +9,12 @@ from service.control.state.observation import Dead, HostSeen
 
 
 class Observations:
-    """The last observation of every host; safe for many threads."""
+    """Thread-safe table of the last observation of every host."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
         self._seen = defaultdict[str, dict[int, HostSeen]](dict)
-        """By job and number: the loop asks for one job after another, of which there may be a thousand."""
+        """Indexed by job, then host number, because the loop queries each of up to a thousand jobs separately."""
         self._news: set[str] = set()
 
     def see(self, name: HostName, sight: HostSeen, is_news: bool = True) -> None:
@@ -51,7 +48,7 @@ class Observations:
                 self._seen[job] = {number: seen[number] for number in left}
 
     def wait(self, limit: timedelta) -> frozenset[str]:
-        """Wait for news, at most `limit`; return the jobs that have some, and clear the list."""
+        """Wait up to `limit` for updates, then return and clear the set of updated jobs."""
         with self._changed:
             self._changed.wait_for(lambda: bool(self._news), timeout=limit.total_seconds())
             news, self._news = frozenset(self._news), set()

@@ -1,7 +1,7 @@
-"""What does the reconciler ask of a cluster?
+"""The cluster interface used by the reconciler.
 
-Only `drain` and `strike` wait for a host, for seconds at most; all others answer from what was observed last, or only
-begin their work. Ray and the fake of the tests pass the same contract tests.
+Only `drain` and `strike` block on a host, for a few seconds at most. Other methods return cached observations or start
+asynchronous work. The Ray implementation and the test fake pass the same contract tests.
 """
 
 from collections.abc import Mapping
@@ -24,7 +24,7 @@ class Order:
     node: str
     resources: Resources
     earlier: tuple[int, ...]
-    """Earlier hosts of the job, whose left-over processes on the node are ended first."""
+    """Earlier hosts of the job, whose orphaned processes on the node are killed first."""
 
     @property
     def name(self) -> HostName:
@@ -33,10 +33,10 @@ class Order:
 
 
 class Cluster(Protocol):
-    """Named hosts on nodes."""
+    """A cluster that runs named hosts on nodes."""
 
     def capacity(self) -> Capacity:
-        """Return the nodes as last seen. ClusterAway when nothing has been heard for a while."""
+        """Return the last observed nodes. Raises ClusterAway if the observation is stale."""
         ...
 
     def observe(self, job: str) -> Mapping[int, HostSeen]:
@@ -44,7 +44,7 @@ class Cluster(Protocol):
         ...
 
     def names(self) -> tuple[HostName, ...]:
-        """Return every host that exists now. ClusterAway when Ray does not answer."""
+        """List all existing hosts. Raises ClusterAway if Ray is unreachable."""
         ...
 
     def launch(self, order: Order) -> None:
@@ -52,7 +52,10 @@ class Cluster(Protocol):
         ...
 
     def end(self, name: HostName, node: str) -> None:
-        """Begin to end a host with its process tree; done once it is observed as Dead, and swept or its node lost."""
+        """Start terminating a host and its process tree.
+
+        Termination is complete once the host is observed as Dead, with `is_swept` or `node_lost` set.
+        """
         ...
 
     def tell(self, name: HostName, command: Command) -> None:
@@ -60,7 +63,7 @@ class Cluster(Protocol):
         ...
 
     def strike(self, name: HostName, fault: str) -> str:
-        """Carry out a fire drill's fault on a host's rank or node; return why that is not possible, or ""."""
+        """Inject a fault into a host's rank or node. Return an error message, or "" on success."""
         ...
 
     def drain(self, name: HostName, after: int) -> Batch | None:
@@ -68,7 +71,7 @@ class Cluster(Protocol):
         ...
 
     def wait(self, limit: timedelta) -> frozenset[str]:
-        """Sleep until a host has news, at most `limit`; return the jobs with news since the last call."""
+        """Wait up to `limit` for a host update. Return the jobs updated since the last call."""
         ...
 
     def forget(self, job: str) -> None:
@@ -76,5 +79,5 @@ class Cluster(Protocol):
         ...
 
     def close(self) -> None:
-        """Disconnect from the cluster; its hosts go on."""
+        """Disconnect from the cluster. Hosts keep running."""
         ...

@@ -1,1 +1,1 @@
-"""Pure decisions: no I/O, clock, Ray or SQL."""
+"""The decision core: pure functions without I/O, clock, Ray or SQL."""

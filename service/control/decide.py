@@ -1,7 +1,7 @@
-"""What is the next state of one job, and why?
+"""The job state machine: one pure reconciliation step.
 
-Pure: committed rows, an offer of room, what was seen, and the time in; new rows and their reason out. It must not act:
-effects are derived from the rows once they are committed.
+Maps committed rows, a capacity offer, observations and the time to new rows and events. Side effects are derived from
+the rows after they are committed (see effects.py).
 """
 
 from collections.abc import Callable
@@ -43,7 +43,7 @@ from workers.wire.reports import RankReport
 
 
 def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: Callable[[], str]) -> Decision:
-    """Decide one job's turn. `secret` draws the link secret of a new generation."""
+    """Compute a job's next state. `secret` generates the shared secret of a new generation."""
     draft = Draft(snapshot.job, snapshot.generation, snapshot.hosts, seen, now, snapshot, [], next=snapshot.next)
     begin_by_now(draft)
     if is_refusal_over(draft.job):
@@ -74,7 +74,7 @@ def _waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     elif job.desired_paused:
         draft.explain("WAITING", paused_at(job.step))
     elif (whole := job.in_whole_layout()) is not job:
-        draft.job = whole  # the room for it is counted in the next turn, which follows at once
+        draft.job = whole  # capacity is recomputed in the next iteration, which follows immediately
     elif job.not_before is not None and job.backs_off(draft.now):
         draft.look_at(job.not_before)
     else:
@@ -93,9 +93,9 @@ def _waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
 def _plan(draft: Draft, nodes: tuple[str, ...], secret: str) -> None:
     job, number = draft.job, draft.next_number
     if is_many(len(nodes)) and not job.spec.redundancy:
-        nodes = tuple(sorted(nodes))  # neighbours add theirs first (numerics/grid.py): best without a network
+        nodes = tuple(sorted(nodes))  # hierarchical all-reduce starts with neighbors: keep them on one node
     if job.spec.goal == "plan":
-        nodes = tuple(dict.fromkeys(nodes))  # on a node that has one already, another has nothing to measure
+        nodes = tuple(dict.fromkeys(nodes))  # profiling needs only one rank per node
     hosts = draft.launch(number, places_for(nodes, (), job.spec.layout.ranks))
     why = Reason.of("first_start") if draft.generation is None else draft.generation.ending
     draft.generation = Generation(
@@ -117,7 +117,7 @@ def _plan(draft: Draft, nodes: tuple[str, ...], secret: str) -> None:
 def _launching(draft: Draft) -> None:
     if finish_or_cancel(draft):
         return
-    # First of all: while no controller ran, the ranks may have trained, and some may have died since.
+    # Check this first: while the controller was down, the ranks may have trained and some may have died since.
     said = entered(draft.live, draft.seen)
     if said and (len(said) == len(draft.live.hosts) or _has_lost(draft)):
         _go_live(draft, said)
@@ -142,15 +142,18 @@ def _launching(draft: Draft) -> None:
 
 
 def _has_lost(draft: Draft) -> bool:
-    """Say whether a member is lost: its host says so, or its peers do."""
+    """Return whether a member's host or peers report it as lost."""
     return bool(find_causes(draft.live, draft.live.hosts, draft.seen)) or symptoms(draft.live, draft.seen) is not None
 
 
 def _address(draft: Draft, reports: list[RankReport]) -> None:
-    """Commit the ranks' addresses once all are ready and the lineage is sealed; refuse a rank of another class."""
+    """Commit the ranks' addresses once all are ready and the lineage is sealed.
+
+    Ranks of a different numeric class are rejected.
+    """
     if draft.live.seal is None or not all(report.state == "ready" for report in reports):
         return
-    # Ranks with other pieces of a replica have parts of the probe by other names.
+    # Ranks with different partitions report different probe keys.
     probe = draft.job.probe or {name: value for report in reversed(reports) for name, value in report.probe.items()}
     numeric_class = draft.job.numeric_class or reports[0].numeric_class
     before = replace(draft.job, probe=probe, numeric_class=numeric_class)
@@ -165,7 +168,7 @@ def _address(draft: Draft, reports: list[RankReport]) -> None:
 
 
 def _refusal(job: Job, reports: list[RankReport]) -> Reason | None:
-    """Return why ranks that would compute other bits are refused, and what to do when all would; None without any."""
+    """Return why numerically incompatible ranks are rejected, with a remedy if all are; None if all match."""
     refused = {rank: text for rank, report in enumerate(reports) if (text := differs(job, report)) is not None}
     if not refused:
         return None
@@ -185,14 +188,14 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
         return
     restored = reports[0].restored
     assert restored is not None, "a rank that trains has said what it restored"
-    for note in reports[0].notes if draft.snapshot.before is None else ():  # of the program: once a job
+    for note in reports[0].notes if draft.snapshot.before is None else ():  # report program notes once per job
         draft.say("NOTE", Reason.heard(note))
     for skipped in restored.skipped:
         draft.say("CHECKPOINT_SKIPPED", Reason.heard(skipped))
     from_step, job = restored.step, draft.job
     before = draft.snapshot.before
     if before is not None and before.ended_step is not None and before.ended_step < from_step:
-        # It committed steps that no controller saw, as while Muster was stopped; its checkpoint tells how many.
+        # The checkpoint reveals steps that the previous generation committed while no controller was running.
         draft.closed.append(replace(before, ended_step=from_step))
     seconds = {name: max(report.seconds.get(name, 0.0) for report in reports)
                for name in ("import", "build", "probe", "load")}  # fmt: skip
@@ -231,7 +234,7 @@ def _running(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
 
 
 def _progress(draft: Draft, reports: list[RankReport]) -> None:
-    """Take over how far the ranks have come; the step that is shown never goes back."""
+    """Copy the ranks' progress to the job. The reported step never decreases."""
     mine = [report for report in reports if report.generation == draft.live.number]
     if not mine:
         return
@@ -239,7 +242,7 @@ def _progress(draft: Draft, reports: list[RankReport]) -> None:
     job = draft.job
     if newest.step < job.step:
         return
-    # NaN becomes None here as in the database: NaN is not equal to itself, so each turn would write the row anew.
+    # Map NaN to None, as the database does. NaN != NaN would otherwise rewrite the row in every iteration.
     metrics = {name: value if isfinite(value) else None for name, value in newest.metrics.items()}
     draft.job = replace(
         job, step=newest.step, epoch=newest.epoch, samples=newest.samples, metrics=metrics or job.metrics,
@@ -248,14 +251,14 @@ def _progress(draft: Draft, reports: list[RankReport]) -> None:
 
 
 def _tell_trouble(draft: Draft, reports: list[RankReport]) -> None:
-    """Tell the user what keeps ranks from their work, and when that is over."""
+    """Emit an event when the ranks become blocked, and when they recover."""
     refused = next((report.trouble for report in reports if report.trouble), "")
     said = Reason.heard(refused) if refused else standstill(draft.live, draft.seen)
     if said and draft.job.trouble != said:
         draft.say("TROUBLE", said)
     elif draft.job.trouble and not said:
         draft.say("TROUBLE_OVER", Reason.of("trouble_over"))
-        if draft.live.is_closing:  # the save gets its whole time limit again, from now on
+        if draft.live.is_closing:  # restart the save timeout
             draft.generation = replace(draft.live, symptom_at=draft.now)
     draft.job = replace(draft.job, trouble=said)
 

@@ -1,7 +1,6 @@
-"""What must be done, given the committed rows and the observations?
+"""Derivation of idempotent side effects from committed rows and observations.
 
-Pure and idempotent: the same rows and observations give the same effects, and an effect performed twice does no harm.
-This module must neither decide nor perform.
+The same inputs always yield the same effects, and applying an effect twice is harmless. The reconciler applies them.
 """
 
 from dataclasses import dataclass
@@ -29,7 +28,7 @@ from workers.wire.protocol import (
 )
 
 MAX_EARLIER_HOSTS = 64
-"""A host sweeps up after at most this many hosts before it."""
+"""Maximum number of earlier hosts whose orphaned processes a new host cleans up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,19 +39,19 @@ class LaunchHost:
     number: int
     node: str
     earlier: tuple[int, ...]
-    """Earlier hosts of the job, whose left-over processes on the node are ended first."""
+    """Earlier hosts of the job, whose orphaned processes on the node are killed first."""
     is_newcomer: bool = False
     peer: str = ""
-    """The address of a rank that trains already, which a newcomer must be able to reach."""
+    """Address of a training rank, for the joining rank's connectivity check."""
     seat: int = 0
-    """Which pieces of a replica its rank holds."""
+    """Rank index within the replica."""
     layout: Layout | None = None
     """The layout for which the rank is built; None: the job's."""
 
 
 @dataclass(frozen=True, slots=True)
 class EndHost:
-    """End a doomed host with its whole process tree; if it is dead already, end what it left behind."""
+    """Terminate a host and its process tree, or kill its orphaned processes if it is already dead."""
 
     job: str
     number: int
@@ -61,7 +60,7 @@ class EndHost:
 
 @dataclass(frozen=True, slots=True)
 class Tell:
-    """Pass a command to a host's rank."""
+    """Send a command to a host's rank."""
 
     job: str
     number: int
@@ -70,7 +69,7 @@ class Tell:
 
 @dataclass(frozen=True, slots=True)
 class SealLineage:
-    """Seal the lineage before a generation: checkpoints of earlier ones beyond the seal's step do not count then."""
+    """Fence the checkpoint lineage, which invalidates checkpoints of earlier generations beyond the sealed step."""
 
     job: str
     generation: int
@@ -81,9 +80,9 @@ Effect = LaunchHost | EndHost | Tell | SealLineage
 
 
 def required_effects(snapshot: Snapshot, seen: Seen, term: int) -> tuple[Effect, ...]:
-    """Return what the rows ask for and the observations do not show yet."""
+    """Return the effects that move the observed state toward the committed state."""
     job, generation = snapshot.job, snapshot.generation
-    # Commands first: ranks stand still until they have their plan, and ending a host can take a while.
+    # Commands come first: ranks stall until they receive their plan, and terminating a host can be slow.
     effects = [] if generation is None else _commands(snapshot, generation, seen, term)
     settled = _settled(snapshot)
     for host in snapshot.hosts:
@@ -109,7 +108,7 @@ def _told(layout: Json) -> Layout:
 
 
 def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> list[Effect]:
-    """Have hosts prepare the ranks that their rows name, and no others."""
+    """Return the commands that start or stop standby ranks to match the host rows."""
     job, told = snapshot.job, list[Effect]()
     for host in snapshot.hosts:
         match seen.host(host.number):
@@ -120,9 +119,9 @@ def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
                 continue
         ahead = _layout_ahead(host) if host.state is HostState.WANTED else None
         wanted = None if ahead is None else (ahead, host.next_seat or 0)
-        # A standby that is a member is about to take its host's place.
+        # A standby that is already a member is about to replace its host's current rank.
         if found != wanted and not is_member:
-            # Hosts may have heard of plans that were never entered, and refuse what is older.
+            # Hosts reject commands older than the latest plan they received, even if that plan never went live.
             command = Prepare(snapshot.last, term, *(wanted or (None, 0)))
             told.append(Tell(job.id, host.number, command))
     return told
@@ -149,7 +148,7 @@ def _commands(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
 
 
 def _peer(generation: Generation, seen: Seen) -> str:
-    """Return the address of a live member, which a newcomer must be able to reach."""
+    """Return the address of a live member, for a joining rank's connectivity check."""
     for number, address in zip(generation.hosts, generation.addresses, strict=False):
         if running(seen, number) is not None:
             return address
@@ -157,9 +156,9 @@ def _peer(generation: Generation, seen: Seen) -> str:
 
 
 def _wanted_save(snapshot: Snapshot, generation: Generation) -> int:
-    """Return the step from which on a checkpoint is wanted, -1 for none.
+    """Return the minimum step of the required checkpoint, or -1 if none is required.
 
-    A user may ask for one, and one is wanted when all ranks were told to leave.
+    A checkpoint is required on user request, and when every rank has an eviction deadline.
     """
     members = [host for host in snapshot.hosts if host.number in generation.hosts]
     heard = [host.leaves_from for host in members if host.leaves_by is not None and host.leaves_from is not None]
@@ -168,19 +167,19 @@ def _wanted_save(snapshot: Snapshot, generation: Generation) -> int:
 
 
 def _newest_save(generation: Generation, seen: Seen) -> int:
-    """Return the newest step of which a member reports that its checkpoint is published."""
+    """Return the latest published checkpoint step that any member reports."""
     reports = [here.report for number in generation.hosts if isinstance(here := seen.host(number), Reporting)]
     return max((report.rank.saved_step for report in reports), default=-1)
 
 
 def _settled(snapshot: Snapshot) -> frozenset[int]:
-    """Return the hosts that were ready once: if one of them is missing, it is lost and must not be launched again."""
+    """Return the hosts that have been ready before. If one is missing, it is lost and must not be relaunched."""
     known = [each for each in (snapshot.generation, snapshot.next) if each is not None and each.addresses]
     return frozenset(number for each in known for number in (*each.hosts, *each.leaving))
 
 
 def _earlier(host: Host, hosts: tuple[Host, ...]) -> tuple[int, ...]:
-    """Return the earlier hosts whose processes may be left on this host's node; it ends them before its rank starts."""
+    """Return the earlier hosts whose orphaned processes this host must kill before it starts its rank."""
     alive = {other.number for other in hosts if other.state is HostState.WANTED}
     first = max(1, host.number - MAX_EARLIER_HOSTS)
     return tuple(number for number in range(first, host.number) if number not in alive)
@@ -189,7 +188,7 @@ def _earlier(host: Host, hosts: tuple[Host, ...]) -> tuple[int, ...]:
 def work_of(
     job: Job, number: int, storage: str, is_newcomer: bool = False, seat: int = 0, layout: Layout | None = None
 ) -> Work:
-    """Return the work for the rank of host `number`; the cluster adds the address on which it listens."""
+    """Build the rank configuration for host `number`. The cluster adds the listen address."""
     spec = job.spec
     cadence = Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds)
     return Work(
@@ -209,7 +208,7 @@ def _has_legacy_numerics(job: Job) -> bool:
 
 
 def _npu_of(job: Job) -> float:
-    """Return on which part of an NPU each rank trains. Releases that knew none took the field, and trained on CPUs."""
+    """Return the NPU fraction per rank. Jobs started by a release that accepted but ignored the field stay on CPUs."""
     began_on_cpu = str(job.numeric_class.get("device", "")).startswith("CPU ")
     return 0.0 if began_on_cpu else job.spec.resources.npu
 
@@ -248,7 +247,7 @@ def plan_of(snapshot: Snapshot, generation: Generation, term: int) -> Plan:
 
 
 def _givers(snapshot: Snapshot, before: Generation, after: Generation) -> tuple[Member, ...]:
-    """Return the members of the generation before that are still there, as whole replicas."""
+    """Return the remaining members of the previous generation that send the state, as full replicas."""
     counted_on = (*after.hosts, *after.leaving)
     there = {member.host: member for member in _members(snapshot, before) if member.host in counted_on}
     seats = {host.number: host.seat for host in snapshot.hosts}

@@ -1,7 +1,4 @@
-"""What must be done next for a profile that is asked for?
-
-Pure: the committed rows and the last reports of hosts in, a command or the profile's end out. It must not record.
-"""
+"""State machine of an on-demand profiling request."""
 
 from dataclasses import dataclass
 from datetime import datetime
@@ -18,7 +15,7 @@ MAX_STEPS = 100
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """A timeline of a job's next steps."""
+    """A request to trace a job's next steps."""
 
     id: int
     job: str
@@ -26,12 +23,12 @@ class Profile:
     created: datetime
     ended: datetime | None = None
     said: Reason = NOTHING
-    """Why it has not all of its steps; empty if it has."""
+    """Why the trace is incomplete; empty if it is complete."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Have one rank record, which tells the others."""
+    """Send the profiling command to one rank, which forwards it to the others."""
 
     host: int
     command: ProfileCommand
@@ -39,15 +36,15 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Over:
-    """Nothing more comes. `said`: why it has not all of its steps."""
+    """Profiling has ended. `said` explains an incomplete trace."""
 
     said: Reason = NOTHING
 
 
 def next_of(profile: Profile, snapshot: Snapshot, seen: Seen, term: int) -> Ask | Over | None:
-    """Return what is next; None: wait."""
+    """Return the next action for a profiling request, or None to wait."""
     job, generation = snapshot.job, snapshot.generation
-    if job.phase in (Phase.LAUNCHING, Phase.DRAINING):  # in the latter its ranks may still give what they have
+    if job.phase in (Phase.LAUNCHING, Phase.DRAINING):  # draining ranks may still deliver their traces
         return None
     if generation is None or job.phase is Phase.WAITING:
         return Over(Reason.of("profile_stopped"))

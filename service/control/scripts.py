@@ -1,8 +1,7 @@
-"""What follows for a job that runs an unmodified script, while its ranks run?
+"""Restart-based fault tolerance and rescaling for unmodified training scripts.
 
-Pure. Nobody can join or leave such a generation: with the first lost rank all end, and another number of ranks, a pause
-or a rank that must leave ends it in order. All ranks save and stop, and the job starts anew. This module must not plan
-that start: decide.py does.
+Membership is fixed within a script's generation, so one lost rank ends all ranks. On a rescale, pause or eviction, all
+ranks save and stop. decide.py then restarts the job.
 """
 
 from collections.abc import Callable, Iterator
@@ -25,7 +24,7 @@ from workers.messages.reason import Reason, in_ranks
 
 
 def go_on(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
-    """End a script's generation if a rank is lost, hangs or must leave, or if the job is to have others."""
+    """End a script's generation on a failure, hang, eviction, pause or rescale."""
     bury(draft)
     if mark_leavers(draft):
         return
@@ -45,14 +44,14 @@ def go_on(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
 
 
 def _take_start(draft: Draft) -> None:
-    """Note from which step a script has gone on that keeps its own checkpoints: its first step shows it."""
+    """Record the resume step of a script that manages its own checkpoints, which its first step reveals."""
     report = last_word(draft.seen, draft.live.hosts[0])
     if report is not None and report.generation == draft.live.number and report.entered != draft.live.from_step:
         draft.generation = replace(draft.live, from_step=report.entered)
 
 
 def _deadlocked(draft: Draft) -> dict[int, Cause]:
-    """Return why no rank gets on, once that has lasted for `limits.step`: each may wait for the others."""
+    """Report a deadlock once all ranks have stalled for `limits.step` seconds."""
     members, now = draft.live.hosts, draft.now
     stuck = {number: here.report.stuck for number in members
              if isinstance(here := draft.seen.host(number), Reporting)
@@ -69,7 +68,7 @@ def _deadlocked(draft: Draft) -> dict[int, Cause]:
 
 
 def _end_late(draft: Draft) -> None:
-    """End ranks that were told to save and stop, and have not: the steps since the newest checkpoint are made again."""
+    """Terminate ranks that do not save and stop in time. Steps since the latest checkpoint are replayed."""
     assert draft.next is not None, "they were told by a plan"
     due = draft.next.planned_at + timedelta(seconds=draft.job.spec.limits.stop)
     if draft.now < due:
@@ -92,5 +91,5 @@ def _reasons(draft: Draft, offer: Offer) -> Iterator[Reason]:
     if missing < 0:
         yield Reason.of("less", ranks=in_ranks(-missing))
     elif 0 < missing <= len(offer.nodes) and (job.desired_ranks is not None or is_ripe(draft, live.live_at)):
-        # Room that comes and goes would cost a start each time; what an operator asks for is done at once.
+        # Wait for stable capacity, since each rescale costs a restart. Operator requests apply immediately.
         yield Reason.of("more", ranks=in_ranks(missing))

@@ -1,8 +1,4 @@
-"""When does a fire drill strike next, and did the job keep Muster's promise?
-
-A drill strikes a running job with real faults. Pure: earlier strikes and generations in, the next strike and the
-outcome of each one out. This module must not carry out a strike.
-"""
+"""Fault injection drills: scheduling faults for a running job and evaluating its recovery."""
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -17,65 +13,65 @@ from service.control.state.replicas import is_whole
 Fault = Literal["kill", "stop", "drain", "node", "partition", "controller"]
 FAULTS: tuple[Fault, ...] = get_args(Fault)
 OF_NODES = frozenset({"node", "partition"})
-"""Faults of a whole node: struck only while other ranks of the job are on other nodes."""
+"""Node-level faults, injected only if the job also has ranks on other nodes."""
 REST_BETWEEN_STRIKES = timedelta(seconds=2)
-"""The job trains undisturbed for this time between two strikes."""
+"""Undisturbed training time between two faults."""
 MAX_WAIT_FOR_RANKS = timedelta(seconds=60)
-"""A strike waits this long for all ranks to be there again."""
+"""Maximum wait for the job to regain all its ranks before the next fault."""
 MAX_WAIT_FOR_OUTCOME = timedelta(seconds=300)
 
 
 @dataclass(frozen=True, slots=True)
 class Strike:
-    """One fault, done to one host or to the controller."""
+    """A fault injected into a host or the controller."""
 
     number: int
     fault: str
     host: int
     generation: int
     term: int
-    """The term of the controller that struck."""
+    """Lease term of the controller that injected the fault."""
     at: datetime
     said: str = ""
-    """Why the fault could not be done; empty if it was."""
+    """Why the fault was skipped; empty if it was injected."""
     noticed: datetime | None = None
-    """Of a killed controller: when the next one took over."""
+    """For a controller fault, when the next controller took over."""
 
 
 @dataclass(frozen=True, slots=True)
 class Drill:
-    """Faults that a running job must live through, one after another."""
+    """A sequence of faults to inject into a running job."""
 
     id: int
     job: str
     faults: tuple[str, ...]
     seed: int
-    """It chooses the host that each fault strikes."""
+    """Seed for choosing the target host of each fault."""
     twin: str | None = None
-    """An undisturbed run of the same job, whose weights must be the same."""
+    """A fault-free baseline run of the same job, whose weights must match."""
     strikes: tuple[Strike, ...] = ()
     ended: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class StrikeOutcome:
-    """What came of a strike."""
+    """Recovery measurements for an injected fault."""
 
     fault: str
     host: int
     at: datetime
     found: float | None
-    """Seconds until the controller found it."""
+    """Detection time in seconds."""
     back: float | None
-    """Seconds until the job trained again."""
+    """Recovery time in seconds."""
     redone: int
-    """Committed steps that had to be repeated: the promise is that there are none."""
+    """Number of committed steps that were replayed. The drill passes only if it is 0."""
     said: str
-    """Why the fault could not be done; empty if it was."""
+    """Why the fault was skipped; empty if it was injected."""
 
 
 def is_over(strike: Strike, snapshot: Snapshot, term: int, now: datetime) -> bool:
-    """Say whether the job has recovered from a strike, or the strike was not done or is too long ago."""
+    """Return whether the job has recovered from the fault, or the fault was skipped or has timed out."""
     if strike.said or now >= strike.at + MAX_WAIT_FOR_OUTCOME:
         return True
     if snapshot.job.phase is not Phase.RUNNING or snapshot.next is not None:
@@ -86,7 +82,7 @@ def is_over(strike: Strike, snapshot: Snapshot, term: int, now: datetime) -> boo
 
 
 def next_strike(drill: Drill, snapshot: Snapshot, term: int, now: datetime, chance: float) -> Strike | None:
-    """Return the next strike, or None while the job is not ready for it. `chance`, from 0 up to 1, chooses the host."""
+    """Return the next fault, or None while the job is not ready. `chance`, in [0, 1), selects the target host."""
     live, number = snapshot.generation, len(drill.strikes)
     if live is None or live.state is not GenerationState.LIVE or number == len(drill.faults):
         return None
@@ -105,7 +101,7 @@ def next_strike(drill: Drill, snapshot: Snapshot, term: int, now: datetime, chan
 
 
 def _why_not(fault: str, victim: int, members: Sequence[Host], each: int) -> str:
-    """Return why a fault would destroy the last copy of the state, which the promise does not cover; or ""."""
+    """Return why the fault would destroy the last copy of the state and must be skipped, or ""."""
     if fault in ("drain", "controller"):
         return ""
     if len(members) == 1:
@@ -120,7 +116,7 @@ def _why_not(fault: str, victim: int, members: Sequence[Host], each: int) -> str
 
 
 def is_kept(found: Iterable[StrikeOutcome], phase: Phase, proofs: Collection[bool | None]) -> bool | None:
-    """Say whether the job kept the promise; None while a proof is open, or when nothing was struck."""
+    """Return whether the drill passed; None while a check is pending or if no fault was injected."""
     struck = [outcome for outcome in found if not outcome.said]
     if not struck or None in proofs:
         return None
@@ -129,7 +125,7 @@ def is_kept(found: Iterable[StrikeOutcome], phase: Phase, proofs: Collection[boo
 
 
 def outcomes(drill: Drill, generations: Iterable[Generation]) -> tuple[StrikeOutcome, ...]:
-    """Return what came of each strike."""
+    """Return the outcome of each injected fault."""
     known = tuple(generations)
     return tuple(_outcome(strike, known) for strike in drill.strikes)
 

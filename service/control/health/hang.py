@@ -1,7 +1,7 @@
-"""Which ranks hang, and which only wait for something that all of them wait for?
+"""Hang detection: distinguishing a hung rank from a stall that affects all ranks.
 
-Pure: the hosts' evidence in, the hanging ranks out. A rank is given up for what its own host sees of it. If the host
-itself is silent, the rank is given up only when its peers wait for it. This module must not know processes.
+The verdict rests on evidence from the rank's own host. If the host is unresponsive, the rank counts as hung only while
+its peers wait for it.
 """
 
 from collections.abc import Container, Iterable, Sequence
@@ -20,13 +20,12 @@ WORDS = {
 
 
 def hanging(generation: Generation, members: Iterable[int], seen: Seen, holders: Container[int]) -> dict[int, Stuck]:
-    """Return, by host, what is wrong with the members that hang. `holders`: hosts whose ranks hold the state.
+    """Return the evidence for each hung member, by host. `holders` are the hosts whose ranks hold the state.
 
-    - A rank counts as hung only while a peer waits for it, and not if most ranks stand still: all may wait for the same
-      slow disk.
-    - A rank stopped by a signal counts as hung even if no peer waits for it.
-    - A certain finding counts even if most ranks stand still.
-    - The ranks that hold the state are never all given up together; a single one only if the finding is certain.
+    - A rank is hung only while a peer waits for it, and not if most ranks stall: they may share a slow disk.
+    - A rank stopped by a signal is hung even if no peer waits for it.
+    - Conclusive evidence counts even if most ranks stall.
+    - State holders are never all declared hung together, and a sole holder only on conclusive evidence.
     """
     members = tuple(members)
     blamed = _blamed(generation, members, seen)
@@ -40,7 +39,7 @@ def hanging(generation: Generation, members: Iterable[int], seen: Seen, holders:
 
 def _blamed(generation: Generation, members: Sequence[int], seen: Seen) -> dict[int, Stuck]:
     found, waits, silent = _evidence(generation, members, seen)
-    # A host's silence counts only if all other members wait: otherwise they may wait for one that still works.
+    # Blame an unresponsive host only if all other members wait. Otherwise they may be waiting for a busy rank.
     if waits and len(waits) + len(silent) == len(members):
         return {number: Stuck("silent", waits[0].phase, waits[0].step, waits[0].seconds) for number in silent}
     are_few = 2 * len(found) <= len(members)
@@ -50,7 +49,7 @@ def _blamed(generation: Generation, members: Sequence[int], seen: Seen) -> dict[
 
 
 def standstill(generation: Generation, seen: Seen) -> Reason:
-    """Return what most members stand still in, though none can be blamed; empty when they get on."""
+    """Describe a stall of most members that no single rank explains; empty while training makes progress."""
     found, _, _ = _evidence(generation, generation.hosts, seen)
     if 2 * len(found) <= len(generation.hosts):
         return NOTHING
@@ -63,7 +62,7 @@ def standstill(generation: Generation, seen: Seen) -> Reason:
 def _evidence(
     generation: Generation, members: Iterable[int], seen: Seen
 ) -> tuple[dict[int, Stuck], list[Stuck], list[int]]:
-    """Return the members that stand still, the evidence of those that wait for peers, and those with silent hosts."""
+    """Return the stalled members, the evidence of members that wait for peers, and the unresponsive hosts."""
     found: dict[int, Stuck] = {}
     waits: list[Stuck] = []
     silent = []
@@ -74,10 +73,10 @@ def _evidence(
         if not isinstance(sight, Reporting) or sight.report.exit is not None:
             continue
         stuck = sight.report.stuck
-        if sight.is_silent:  # its last report is old; if it waited for peers then, they do not wait for it
+        if sight.is_silent:  # stale report: a rank that was waiting for its peers is not the one they wait for
             silent += [number] if stuck is None or stuck.how != "waiting" else []
         elif stuck is None or (stuck.how != "stopped" and sight.report.rank.generation != generation.number):
-            continue  # it gets on, or has not entered this generation yet, and the evidence is of the one before
+            continue  # making progress, or the evidence is from the previous generation
         elif stuck.how == "waiting":
             waits.append(stuck)
         else:
@@ -86,7 +85,7 @@ def _evidence(
 
 
 def in_words(rank: int, stuck: Stuck) -> Reason:
-    """Return what is wrong with a rank. The same trouble at the same place gives the same words: texts are compared."""
+    """Describe a hang. Identical hangs must yield equal reasons, because the retry policy compares them."""
     if stuck.how in ("stopped", "silent"):
         return Reason.of("hangs", rank=rank, how=WORDS[stuck.how])
     return Reason.of("hangs_in", rank=rank, phase=stuck.phase, step=stuck.step, how=WORDS[stuck.how])

@@ -1,8 +1,7 @@
-"""Which nodes take new ranks, which are to be left, and which are not to be trusted?
+"""Node health: cordoning, draining and automatic quarantine.
 
-Pure: operators' and Ray's notices, hosts' measurements and the fates of ranks in; reasons out. A node is judged by
-comparison with the others, and by jobs that live on other nodes: a job that fails everywhere blames no node. This
-module must not move ranks.
+A node is judged relative to the other nodes, and only by jobs that run successfully elsewhere. A job that fails
+everywhere counts against no node.
 """
 
 from collections.abc import Iterable, Mapping
@@ -21,34 +20,34 @@ QUARANTINE: Final = "quarantine"
 CordonKind = Literal["cordon", "drain", "quarantine"]
 WORDS: Mapping[str, str] = {CORDON: "cordoned", DRAIN: "draining", QUARANTINE: "quarantined"}
 QUARANTINE_FOR = timedelta(hours=1)
-"""After that time the node takes ranks again, and is judged by new measurements."""
+"""After this time the node accepts ranks again and is evaluated on new measurements."""
 MIN_JOBS_HARMED = 3
-"""A node is quarantined when this many jobs lost a rank on it within an hour but live on other nodes."""
+"""Quarantine threshold: the number of jobs that lost a rank on the node within an hour but run on other nodes."""
 UNREACHABLE: Final = "UNREACHABLE"
-"""The fault of a host that cannot be ended, though Ray does not call its node dead."""
+"""Fault of a host that cannot be terminated although Ray considers its node alive."""
 BLAMES = frozenset({"RANK_CRASH", "MEMORY", "HANG", "STARTUP"})
 """Kinds of failure that may be the node's fault."""
 SLOW_FROM = {"compute": (4.0, 0.0), "memory": (4.0, 0.0), "disk": (20.0, 2.0), "storage": (20.0, 2.0)}
-"""A measurement is too slow above (so many times the other nodes' median, and this many seconds)."""
+"""Slow-node thresholds, both of which must be exceeded: (multiple of the other nodes' median, seconds)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cordon:
-    """Why a node takes no new ranks."""
+    """A mark that makes a node unschedulable."""
 
     node: str
-    """Its id, which changes when the node comes back."""
+    """Node id, which changes when the node restarts."""
     name: str
-    """Its name, which stays."""
+    """Node name, which is stable across restarts."""
     kind: CordonKind
     why: Reason
     by: datetime | None = None
-    """Of a drain: when all ranks must have left. Of a quarantine: when it ends."""
+    """Eviction deadline of a drain, or expiry of a quarantine."""
 
 
 @dataclass(frozen=True, slots=True)
 class HostFate:
-    """A host that was on a node: its job, and the kind of failure by which it was lost, "" if it was not."""
+    """A host's job and node, and its failure kind ("" if it did not fail)."""
 
     job: str
     node: str
@@ -56,7 +55,7 @@ class HostFate:
 
 
 def standing(nodes: Iterable[Node], cordons: Iterable[Cordon], now: datetime) -> tuple[Node, ...]:
-    """Return the nodes with their cordons applied; a cordon still holds for a node that came back under its name."""
+    """Apply cordons to the nodes. A cordon also applies to a node that restarted under the same name."""
     nodes, cordons = tuple(nodes), tuple(cordons)
     there = {node.id for node in nodes if node.is_alive}
     return tuple(_stands(node, [item for item in cordons if _is_meant(item, node, there)], now) for node in nodes)
@@ -68,7 +67,7 @@ def _is_meant(item: Cordon, node: Node, there: set[str]) -> bool:
 
 def _stands(node: Node, cordons: Iterable[Cordon], now: datetime) -> Node:
     for item in cordons:
-        # A quarantine that would last longer than an hour was begun before the clock was set back.
+        # An expiry more than QUARANTINE_FOR away means that the clock was set back.
         if item.kind == QUARANTINE and item.by is not None and not now < item.by <= now + QUARANTINE_FOR:
             continue
         node = replace(node, closed=_because(WORDS[item.kind], item.why))
@@ -85,7 +84,7 @@ def _because(what: str, why: str) -> Reason:
 
 
 def find_unfit(healths: Mapping[str, Health]) -> dict[str, Reason]:
-    """Return the nodes that compute wrong results, or far slower than the others, with what was measured there."""
+    """Return the nodes that compute wrong results or are far slower than the others, with their measurements."""
     found = {node: Reason(health.wrong) for node, health in healths.items() if health.wrong}
     for part, (times, least) in SLOW_FROM.items():
         for node, health in healths.items():
@@ -98,7 +97,7 @@ def find_unfit(healths: Mapping[str, Health]) -> dict[str, Reason]:
 
 
 def find_deadly(fates: Iterable[HostFate]) -> dict[str, Reason]:
-    """Return the nodes that do not answer, or cost several jobs a rank that lived on other nodes."""
+    """Return the nodes that are unreachable, or on which several otherwise healthy jobs lost a rank."""
     fates = tuple(fates)
     away = {item.node: Reason.of("unreachable_node") for item in fates if item.fault == UNREACHABLE}
     lost = {(item.job, item.node) for item in fates if item.fault in BLAMES}

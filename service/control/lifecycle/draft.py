@@ -1,7 +1,4 @@
-"""What does a decision about one job look like, finished and in the making?
-
-Pure values. It must not know when to decide what.
-"""
+"""The result of a reconciliation step (`Decision`) and its mutable builder (`Draft`)."""
 
 from collections.abc import KeysView, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -17,27 +14,27 @@ from workers.messages.reason import Reason, kinds_in
 from workers.wire.reports import RankReport
 
 ROOM = "free"
-"""The kind of reason (reason.py) that says how much room nodes have."""
+"""Code of the message that lists free capacity."""
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The rows to commit, and the events that tell why."""
+    """The rows to commit and the events that explain them."""
 
     job: Job
     generation: Generation | None
     hosts: tuple[Host, ...]
     events: tuple[Event, ...] = ()
     look_again: datetime | None = None
-    """When to decide again even if nothing has changed by then."""
+    """When to reconcile again even if nothing has changed."""
     next: Generation | None = None
     closed: tuple[Generation, ...] = ()
-    """Generations that end with this decision, and are neither the job's current nor its next one any more."""
+    """Generations that this decision ends, other than the job's current and next one."""
 
 
 @dataclass(slots=True)
 class Draft:
-    """A decision in the making."""
+    """Mutable builder for a `Decision`."""
 
     job: Job
     generation: Generation | None
@@ -50,33 +47,33 @@ class Draft:
     next: Generation | None = None
     closed: list[Generation] = field(default_factory=list)
     _wanted: tuple[tuple[Host, ...], KeysView[int]] = ((), {}.keys())
-    """The hosts for which `wanted` was asked last, and its answer."""
+    """Cache for `wanted`: the hosts of the last call, and the result."""
 
     def say(self, kind: str, text: Reason) -> None:
         """Add an event."""
         self.events.append(Event(kind, text))
 
     def move(self, phase: Phase, reason: Reason, **changes: Any) -> None:
-        """Change the phase and say why. ForbiddenMove when MOVES does not allow the change."""
+        """Change the job's phase and emit an event. Raises ForbiddenMove if MOVES does not allow the transition."""
         if phase not in MOVES[self.job.phase]:
             raise ForbiddenMove(f"job {self.job.id} cannot go from {self.job.phase} to {phase} ({reason})")
         self.job = replace(self.job, phase=phase, reason=reason, **changes)
         self.say(phase.value, reason)
 
     def explain(self, kind: str, reason: Reason) -> None:
-        """Give the reason for where the job stands, with an event if it is another one than before.
+        """Set the job's status reason, and emit an event if it changed.
 
-        That other jobs take or free some room is no event: a job may wait for days.
+        A change in free capacity alone emits no event, because a job may be queued for days.
         """
         is_news = reason != self.job.reason
         if is_news and ROOM in (kinds := kinds_in(reason)):
             is_news = kinds != kinds_in(self.job.reason)
-        self.job = replace(self.job, reason=reason)  # also the same text: an earlier release stored no parts
+        self.job = replace(self.job, reason=reason)  # even if equal: earlier releases stored no message arguments
         if is_news:
             self.say(kind, reason)
 
     def look_at(self, when: datetime) -> None:
-        """Have the job decided again at that time, or earlier if something else asks for it."""
+        """Requeue the job no later than `when`."""
         self.look_again = when if self.look_again is None else min(self.look_again, when)
 
     @property
@@ -92,9 +89,9 @@ class Draft:
             self.next = None
 
     def launch(self, generation: int, places: Sequence[tuple[str, int]], ahead: Json | None = None) -> list[Host]:
-        """Want one more host in each place, a node and a seat; return them.
+        """Add and return one new host per (node, seat).
 
-        `ahead`: the layout to come for which they are built, if they have no place in the present one.
+        If `ahead` is given, the hosts are built for that upcoming layout and have no rank in the current one.
         """
         hosts = []
         for number, (node, seat) in enumerate(places, self.job.next_host):
@@ -107,33 +104,33 @@ class Draft:
         return hosts
 
     def doom(self, *numbers: int) -> None:
-        """End these hosts: they are never wanted again."""
+        """Mark hosts for termination. This is irreversible."""
         self.hosts = tuple(
             replace(host, state=HostState.DOOMED) if host.number in numbers and host.state is HostState.WANTED else host
             for host in self.hosts
         )
 
     def mark(self, number: int, notice: Notice) -> None:
-        """Note that a host is to leave as soon as the job can do without it."""
+        """Mark a host for eviction as soon as the job can continue without it."""
         self.hosts = tuple(
             replace(host, leaves=notice.why, leaves_by=notice.by, leaves_from=self.job.step)
             if host.number == number else host for host in self.hosts
         )  # fmt: skip
 
     def blame(self, causes: Mapping[int, Cause]) -> None:
-        """Store by which kind of failure each host was lost: nodes are judged by that (nodes.py)."""
+        """Record the failure kind of each lost host, as input to node quarantine (health/nodes.py)."""
         self.hosts = tuple(
             replace(host, fault=host.fault or causes[host.number].kind, lost_at=self.now)
             if host.number in causes else host for host in self.hosts
         )  # fmt: skip
 
     def asked(self) -> frozenset[int]:
-        """Return the wanted hosts that must leave."""
+        """Return the wanted hosts that are marked for eviction."""
         return frozenset(host.number for host in self.hosts if host.leaves and host.state is HostState.WANTED)
 
     def wanted(self) -> KeysView[int]:
         """Return the numbers of the wanted hosts, in their order."""
-        if self._wanted[0] is not self.hosts:  # asked for once a host, of which there may be hundreds
+        if self._wanted[0] is not self.hosts:  # cached: called once per host, and there may be hundreds
             wanted = dict.fromkeys(host.number for host in self.hosts if host.state is HostState.WANTED)
             self._wanted = self.hosts, wanted.keys()
         return self._wanted[1]
@@ -146,7 +143,7 @@ class Draft:
 
     @property
     def reached(self) -> int:
-        """The newest step that this generation has committed: below the job's step while it repeats earlier ones."""
+        """The latest step committed by this generation, which is below the job's step during a replay."""
         if self.job.replaying_from is None:
             return self.job.step
         steps = [here.report.rank.step for number in self.live.hosts

@@ -1,8 +1,4 @@
-"""How does a generation end, and which phase follows for its job?
-
-Pure. A generation ends by the job's end record, by a cancel, by a failure whose cause is known, or by one of which only
-symptoms are. This module must not plan the next generation.
-"""
+"""Generation shutdown on completion, cancellation or failure, and the job phase that follows."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
@@ -20,13 +16,13 @@ from workers.messages.reason import Reason, in_ranks
 
 MAX_WAIT_FOR_CAUSE = timedelta(seconds=1)
 MAX_EVIDENCE_CHARACTERS = 8000
-"""Characters told of a lost rank's stack and last output."""
+"""Maximum length of a lost rank's stack trace and last output in an event."""
 PAUSED = "PAUSED"
-"""The outcome of a generation whose job its user paused: neither a failure nor a standstill."""
+"""Outcome of a generation paused by the user, which counts neither as a failure nor as a stall."""
 
 
 def finish_or_cancel(draft: Draft) -> bool:
-    """End the generation if its job has finished or was cancelled; say whether it ends."""
+    """End the generation if the job has finished or was cancelled. Return whether it is ending."""
     finished = [report.rank.result for number in draft.live.hosts
                 if isinstance(here := draft.seen.host(number), Reporting)
                 and (report := here.report).rank.result is not None]  # fmt: skip
@@ -35,7 +31,7 @@ def finish_or_cancel(draft: Draft) -> bool:
     elif draft.job.desired_run == "cancel":
         drain(draft, Phase.CANCELLED, "CANCELLED", Reason.of("cancelled"))
     elif finished:
-        # A rank reports its result after the end record is durable: the next turn reads that from the storage.
+        # A rank reports its result only after the end record is durable, so the next iteration will find the record.
         draft.look_at(draft.now)
     else:
         return False
@@ -43,7 +39,7 @@ def finish_or_cancel(draft: Draft) -> bool:
 
 
 def end_start(draft: Draft) -> bool:
-    """End a generation whose start failed; say whether it did, or may have."""
+    """End a generation whose startup failed. Return whether a failure is known or suspected."""
     causes = find_causes(draft.live, draft.live.hosts, draft.seen)
     if causes:
         draft.blame(causes)
@@ -56,9 +52,9 @@ def end_start(draft: Draft) -> bool:
 
 
 def _finish(draft: Draft, result: Mapping[str, Any]) -> None:
-    """End the generation, since the end record is there.
+    """End the generation of a completed job.
 
-    Ranks that have not reported their end yet have a second to hand their last records to their hosts.
+    Ranks that have not reported completion get a grace period to flush their last records to their hosts.
     """
     late = [number for number in draft.live.hosts
             if isinstance(here := draft.seen.host(number), Reporting)
@@ -75,14 +71,14 @@ def _finish(draft: Draft, result: Mapping[str, Any]) -> None:
 
 
 def _grace(draft: Draft) -> datetime:
-    """Return until when to wait for what hosts have not reported yet: a second from the first turn that missed it."""
+    """Return the deadline for outstanding host reports, starting the grace period if necessary."""
     since = draft.live.symptom_at or draft.now
     draft.generation = replace(draft.live, symptom_at=since)
     return since + MAX_WAIT_FOR_CAUSE
 
 
 def _await_cause(draft: Draft, text: Reason) -> None:
-    """Wait a second for the lost rank's host to report what happened: only the peers' symptoms are known so far."""
+    """Wait briefly for the lost rank's host to report the root cause, and fail with the peers' symptoms otherwise."""
     due = _grace(draft)
     if draft.now >= due:
         fail(draft, Cause("RANK_CRASH", Reason.of("no_cause", symptoms=text), -1))
@@ -101,7 +97,7 @@ def say_evidence(draft: Draft, causes: Iterable[Cause]) -> None:
 
 
 def fail(draft: Draft, cause: Cause) -> None:
-    """End the generation by a failure; the job tries again if its budget allows that."""
+    """Fail the generation. The job restarts if its retry budget allows."""
     before = draft.snapshot.before
     is_starting = draft.job.phase is Phase.LAUNCHING
     if cause.is_final and is_starting and draft.job.whole is not None:
@@ -127,7 +123,10 @@ def fail(draft: Draft, cause: Cause) -> None:
 
 
 def _give_up_cut(draft: Draft, cause: Cause) -> None:
-    """Wait for more room, or start with fewer ranks still: the program cannot be cut for these."""
+    """Reject a degraded layout that the program does not support.
+
+    The job then waits for capacity, or starts with even fewer ranks.
+    """
     reason = Reason.of("cut_refused", ranks=in_ranks(draft.job.spec.layout.ranks), why=cause.text)
     draft.say("LAYOUT", reason)
     refused = draft.job.spec.layout.model_dump(mode="json")
@@ -136,7 +135,7 @@ def _give_up_cut(draft: Draft, cause: Cause) -> None:
 
 
 def _go_back(draft: Draft, layout: Layout, cause: Cause) -> None:
-    """Start again in the layout in which the job has trained: in the one that was asked for it cannot."""
+    """Restart in the previous layout, because the requested one failed to start."""
     reason = Reason.of("layout_refused", why=cause.text)
     draft.say("LAYOUT", reason)
     refused = draft.job.spec.layout.model_dump(mode="json")
@@ -176,7 +175,7 @@ def leave_drained(draft: Draft) -> None:
 
 
 def bury(draft: Draft) -> None:
-    """Note which doomed hosts are gone, so that their room is free."""
+    """Mark terminated hosts as GONE, which releases their capacity."""
     draft.hosts = tuple(_buried(draft, host) if host.state is HostState.DOOMED else host for host in draft.hosts)
 
 
@@ -191,12 +190,12 @@ def _buried(draft: Draft, host: Host) -> Host:
 
 
 def _given_up(draft: Draft, host: Host) -> Host:
-    """Count a host as gone that could not be ended for `limits.lost_node`.
+    """Mark a host as GONE once termination has failed for `limits.lost_node` seconds.
 
-    Should its rank live on, the seal before the job's next generation keeps that one's checkpoints out.
+    If its rank is still alive, the next generation's lineage seal fences off its checkpoints.
     """
     words = {"host": str(host.number), "seconds": f"{draft.job.spec.limits.lost_node:g}"}
-    if host.fault != UNREACHABLE:  # which also closes the node: the job would start there again
+    if host.fault != UNREACHABLE:  # also quarantines the node, so that the job does not restart there
         draft.say("TROUBLE", Reason.of("node_away", **words))
         host = replace(host, fault=UNREACHABLE, lost_at=draft.now)
     due = (host.lost_at or draft.now) + timedelta(seconds=draft.job.spec.limits.lost_node)

@@ -1,8 +1,4 @@
-"""Which share of a job's time went into new steps (its goodput), and what took the rest?
-
-Pure: stored generations in; goodput, faults and rescales, seconds of standstill, repeated steps and speed out. This
-module must not decide.
-"""
+"""Goodput accounting: stalls, replayed steps, faults, rescales and throughput from a job's generations."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -15,32 +11,32 @@ from service.control.state.job import Generation, GenerationSpeed
 from workers.messages.reason import kinds_in
 
 STALL = ("detect", "decide", "form", "copy")
-"""The parts of a regroup in which nobody trains, in order. The ranks that live through it measure them."""
+"""The regroup phases during which training stalls, in order, as measured by the surviving ranks."""
 JOINING = ("start", "import", "build", "probe")
-"""The parts of a newcomer's start, during which the others train on."""
+"""The startup phases of a joining rank, during which the other ranks keep training."""
 TOLD_TO_GO = frozenset({"leaves", "only_rank_leaves", "no_successor", "places_go"})
-"""Kinds of reason (reason.py) of generations that end because a rank's place is taken away."""
+"""Message codes of generations that end because of an eviction."""
 MIN_STEPS_MEASURED = 5
-"""A generation with fewer steps tells no speed."""
+"""Minimum number of steps for measuring a generation's throughput."""
 
 
 @dataclass(frozen=True, slots=True)
 class Story:
-    """What a job has lived through, in figures."""
+    """Goodput and fault statistics of a job."""
 
     goodput: float | None
-    """The share of its time since the first step that went into new steps; pauses by its user are left out."""
+    """Fraction of the time since the first step that was spent on new steps, excluding user pauses."""
     stalled: float
-    """Seconds in which nobody trained."""
+    """Total stall time in seconds."""
     steps_redone: int
     faults: int = 0
-    """How often it lost ranks, or had some told to go, and trained on."""
+    """Number of rank failures and evictions from which the job recovered."""
     rescales: int = 0
-    """How often its number of ranks changed without a fault."""
+    """Number of rank count changes that no fault caused."""
 
 
 def story(generations: Iterable[Generation], until: datetime) -> Story:
-    """Sum up a job's generations, given in order, up to the moment `until`."""
+    """Summarize a job's generations, given in order, up to `until`."""
     generations = tuple(generations)
     lived = [item for item in generations if item.live_at is not None]
     if not lived or lived[0].live_at is None:
@@ -55,7 +51,7 @@ def story(generations: Iterable[Generation], until: datetime) -> Story:
         again = max(0, (before.ended_step or 0) - (after.from_step or 0))
         redone += again
         replayed += again * _seconds_a_step(after)
-    # A generation that lost members stands still until the next one trains, which may take long.
+    # A generation that lost members stalls until the next one is live, which can take a long time.
     planned = [item.planned_at for item in generations if item.number > last.number and last.outcome]
     stands_since = last.ended_at or last.parked_at or min(planned, default=None)
     if last.outcome == PAUSED and last.ended_at is not None:
@@ -69,7 +65,7 @@ def story(generations: Iterable[Generation], until: datetime) -> Story:
 
 
 def _disturbances(generations: Iterable[Generation]) -> tuple[int, int]:
-    """Return how many faults a job lived through, and how many rescales: replacing a lost rank is none."""
+    """Count recovered faults and rescales. Replacing a lost rank is not a rescale."""
     faults, rescales, size = 0, 0, 0
     met = set[str]()
     is_counted = False  # the restart after a closing generation repeats that generation's reason
@@ -88,7 +84,7 @@ def _disturbances(generations: Iterable[Generation]) -> tuple[int, int]:
 
 
 def speed(generations: Iterable[Generation], step: int, until: datetime) -> float | None:
-    """Return the steps per second of the newest generation that has made enough steps; None if none has."""
+    """Return the steps per second of the latest generation with enough steps, or None."""
     for item in reversed(tuple(generations)):
         if item.live_at is None or item.from_step is None:
             continue
@@ -100,7 +96,7 @@ def speed(generations: Iterable[Generation], step: int, until: datetime) -> floa
 
 
 def lived(generations: Iterable[Generation]) -> tuple[GenerationSpeed, ...]:
-    """Return how fast each generation trained."""
+    """Return the throughput of each generation that has trained."""
     return tuple(_lived(item) for item in generations if item.live_at is not None)
 
 

@@ -1,7 +1,7 @@
-"""In which layout would a job's ranks train fastest, where that is left to Muster (`layout: auto`)?
+"""Automatic parallelism (`layout: auto`): selection of the fastest layout for a job's ranks.
 
-Pure: what the program's cells take, and how fast steps were in the layouts that the job has had, in; the job in another
-layout out. It must not change the layout: layout_change.py does.
+Combines the program's cost profile with step times measured in earlier layouts. regroup/layout_change.py applies the
+selection.
 """
 
 from collections import Counter
@@ -21,38 +21,38 @@ from workers.messages.reason import Reason, in_ranks
 from workers.wire.costs import Survey
 
 SAFE = 0.9
-"""So much of a node's memory may be planned: the rest is for what else runs there."""
+"""Fraction of a node's memory available to ranks. The rest is reserved for other processes."""
 MEASURED, UNMEASURED, WEIGHED = "measure_begun", "measure_failed", "weighed"
-"""What a generation's row notes after how many seconds, so that it is told once."""
+"""Keys in `Generation.seconds` that record when an event was emitted, so that it is emitted only once."""
 
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """One layout for the ranks that a job has."""
+    """A candidate layout for the job's ranks."""
 
     layout: Layout
     seconds: float
-    """Of a step: as it was when the job had this layout, else as expected."""
+    """Step time: measured if the job has used this layout, otherwise predicted."""
     memory: int
-    """The bytes of the rank that takes most."""
+    """Peak memory of the largest rank, in bytes."""
     holders: int
-    """So many ranks hold each part of the state: if the only one is lost, steps are redone."""
+    """Number of ranks that hold each partition of the state. Losing a sole holder replays steps."""
 
 
 def chosen(draft: Draft, room: int) -> Job | None:
-    """Return the job in the layout in which its ranks are faster, and say so; None if it keeps its own.
+    """Return the job in a faster layout and emit an event, or return None to keep the current layout.
 
-    `room`: how many more ranks could start now.
+    `room` is the number of additional ranks that could start now.
     """
     job, layout = draft.job, draft.job.spec.layout
     if not job.may_choose_layout or job.refused_layout is not None or not is_steady(draft):
         return None
-    for host in preparing(draft):  # what is under way is not weighed again
+    for host in preparing(draft):  # do not reevaluate a change in progress
         if host.is_ahead or host.number in draft.live.whole:
             return job.in_layout(Layout.model_validate(host.next_layout))
     ranks = min(job.in_whole_layout().wanted, len(draft.live.hosts) + room)
     survey, step = _survey(draft), _step(draft)
-    # Where more or fewer whole replicas are wanted, these join or leave first.
+    # Let full replicas join or leave first.
     if survey is None or step is None or max(layout.ranks, ranks - ranks % layout.ranks) != len(draft.live.whole):
         return None
     options, most = [*_options(draft, survey, ranks, step)], _memory(draft, survey)
@@ -73,15 +73,15 @@ def chosen(draft: Draft, room: int) -> Job | None:
 
 
 def _is_worth_it(draft: Draft, ranks: int, step: float, best: Option) -> bool:
-    """Say whether steps become faster by enough, or the job is to have fewer ranks than its layout takes."""
+    """Return whether the speedup justifies the change, or the current layout needs more than `ranks` ranks."""
     is_faster = 1 - best.seconds / step >= draft.job.spec.scaling.least_gain
     return ranks < draft.job.spec.layout.ranks or (is_faster and pays(draft, step - best.seconds))
 
 
 def _step(draft: Draft) -> float | None:
-    """Return what a step takes now, in seconds; None until this generation has told.
+    """Return the current step time in seconds, or None if it is not known yet.
 
-    Later ones are weighed after a while, as other changes are: steps vary, and what was chosen is to last.
+    Generations after the first wait for the stabilization window, so that noise does not cause flapping.
     """
     began, steps = draft.live.live_at, draft.reached - (draft.live.from_step or 0)
     if began is None or steps < MIN_STEPS_MEASURED:
@@ -92,7 +92,7 @@ def _step(draft: Draft) -> float | None:
 
 
 def _survey(draft: Draft) -> Survey | None:
-    """Return what hosts have measured, once they know all that they can; say that they begin, or why they cannot."""
+    """Return the cost profile once it is complete. Emit an event when profiling starts or fails."""
     found = survey_of(draft.live, draft.seen)
     if found is None:
         _say_once(draft, MEASURED, Reason.of("measures_cells", ranks=in_ranks(len(draft.live.hosts))))
@@ -105,13 +105,13 @@ def _survey(draft: Draft) -> Survey | None:
 
 
 def _say_once(draft: Draft, what: str, why: Reason) -> None:
-    """Say something once in a job's life."""
+    """Emit an event at most once per job."""
     if not any(what in item.parts for item in draft.snapshot.lived) and _is_first(draft, what):
         draft.say("LAYOUT", why)
 
 
 def _is_first(draft: Draft, what: str) -> bool:
-    """Say whether something happens for the first time in this generation, and note after how many seconds it did."""
+    """Return whether this is the first occurrence of `what` in the generation, and record its time."""
     if what in draft.live.seconds:
         return False
     after = (draft.now - (draft.live.live_at or draft.now)).total_seconds()
@@ -120,13 +120,13 @@ def _is_first(draft: Draft, what: str) -> bool:
 
 
 def _options(draft: Draft, survey: Survey, ranks: int, step: float) -> Iterator[Option]:
-    """Yield each layout that so many ranks can have. What is expected is set right by what the present one takes."""
+    """Yield the candidate layouts for `ranks` ranks, with predictions calibrated against the current step time."""
     job, layout, now = draft.job, draft.job.spec.layout, len(draft.live.hosts)
     known = {Layout.model_validate(item.layout).even.told: item.seconds / item.steps for item in draft.snapshot.lived
              if item.layout and item.ranks == ranks and item.steps >= MIN_STEPS_MEASURED}  # fmt: skip
     if ranks == now:
         known[layout.even.told] = step
-    repeating = 1 + job.spec.redundancy  # half of the ranks compute then, and the others repeat their updates
+    repeating = 1 + job.spec.redundancy  # with redundancy, half of the ranks are hot standbys
     nodes = len({host.node for host in draft.hosts if host.number in draft.live.hosts})
     guessed = {_layout(job, each).told: each.seconds for each in _choices(survey, max(1, now // repeating), nodes)}
     off = step / guessed.get(layout.even.told, step)
@@ -142,7 +142,7 @@ def _choices(survey: Survey, ranks: int, nodes: int) -> tuple[Choice, ...]:
 
 
 def _layout(job: Job, choice: Choice) -> Layout:
-    """Return a choice as the job's layout. A replica makes do with as few ranks as the job may have."""
+    """Convert a planner choice to a layout whose replicas may degrade to the job's minimum rank count."""
     ranks, least = choice.tensor * choice.stages * choice.optimizer, job.spec.ranks.min
     changes = {"choice": "auto", "tensor": choice.tensor, "stages": choice.stages, "schedule": choice.schedule,
                "optimizer": choice.optimizer, "speeds": None, "min": least if least < ranks else None}  # fmt: skip
@@ -150,7 +150,7 @@ def _layout(job: Job, choice: Choice) -> Layout:
 
 
 def _memory(draft: Draft, survey: Survey) -> float:
-    """Return the bytes that each rank may take, by its spec, or else where most ranks share a machine."""
+    """Return the memory budget per rank in bytes, from the spec or else from the node with the most ranks."""
     if draft.job.spec.resources.memory:
         return float(draft.job.spec.resources.memory)
     nodes = Counter(host.node for host in draft.hosts if host.number in draft.live.hosts)
@@ -158,7 +158,7 @@ def _memory(draft: Draft, survey: Survey) -> float:
 
 
 def _tell_of_staying(draft: Draft, ranks: int, step: float, best: Option | None) -> None:
-    """Say why the ranks keep their layout."""
+    """Emit an event that explains why the layout is kept."""
     told = {"now": draft.job.spec.layout.in_words, "ranks": in_ranks(ranks)}
     if best is None or best.layout.even == draft.job.spec.layout.even or best.seconds >= step:
         draft.say("LAYOUT", Reason.of("no_better_layout", **told))
@@ -168,7 +168,7 @@ def _tell_of_staying(draft: Draft, ranks: int, step: float, best: Option | None)
 
 
 def _tell_of_larger(draft: Draft, wanted: Option, most: float) -> None:
-    """Say which layout ranks would have if they had more memory."""
+    """Emit an event if the preferred layout exceeds the memory budget."""
     if wanted.memory > most:
         told = {"layout": wanted.layout.in_words, "needs": _gigabytes(wanted.memory), "there": _gigabytes(most)}
         draft.say("LAYOUT", Reason.of("layout_too_large", **told))

@@ -1,7 +1,6 @@
-"""How are a job's shards dealt to its ranks, and is it worth dealing them anew?
+"""Straggler mitigation: assigning micro-batches to data-parallel replicas by measured speed.
 
-Pure: measured seconds of a shard by rank in, shares and a reason out. Which rank computes a shard never changes a bit
-of the result. It must not plan generations.
+The assignment never affects the numerical result.
 """
 
 from collections.abc import Sequence
@@ -20,32 +19,32 @@ MIN_GAIN = 0.1
 
 
 def shares_for(draft: Draft, wanted: Sequence[int]) -> tuple[int, ...]:
-    """Return the shares of the next generation's members."""
+    """Return the number of micro-batches per data-parallel replica for the next generation's members."""
     copies = _copies(draft.job.spec, wanted)
     return deal_shards(draft.job.spec, [len(copy) for copy in copies], [_seconds(draft, copy) for copy in copies])
 
 
 def shares_of(spec: JobSpec, ranks: int) -> tuple[int, ...]:
-    """Return the same of so many ranks whose speeds are not known."""
+    """Return the number of micro-batches per data-parallel replica for ranks of unknown speed."""
     copies = ranks // spec.layout.network
     return deal_shards(spec, [spec.layout.network] * copies, [0.0] * copies)
 
 
 def _copies(spec: JobSpec, hosts: Sequence[int]) -> list[Sequence[int]]:
-    """Return the hosts of each copy of the network, of which the last one may be smaller."""
+    """Group hosts by data-parallel replica. The last one may be degraded."""
     each = spec.layout.network
     return [hosts[begin : begin + each] for begin in range(0, len(hosts), each)]
 
 
 def deal_shards(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[float]) -> tuple[int, ...]:
-    """Return how many shards each copy of the network computes; empty if they are dealt to all evenly.
+    """Return the number of micro-batches per data-parallel replica; empty for an even split.
 
-    `ranks`: those of each copy. `seconds`: how long one shard takes it; 0 if that is not known.
+    `ranks` holds each replica's size, and `seconds` its time per micro-batch (0 if unknown).
     """
     busy = -(-spec.computing(sum(ranks)) // spec.layout.network)
     known = [one if spec.balance == "measured" else 0.0 for one in seconds[:busy]]
     if any(known) or min(ranks) < max(ranks):
-        # One that has not been measured yet counts as the median, given its ranks.
+        # An unmeasured replica is assumed to have the median speed, scaled by its size.
         usual = median([one * count for one, count in zip(known, ranks, strict=False) if one] or [1.0])
         shares = deal_by(spec.shard_count, [one or usual / count for one, count in zip(known, ranks, strict=False)])
     elif busy == len(ranks):
@@ -56,11 +55,11 @@ def deal_shards(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[float]) -
 
 
 def unevenness(draft: Draft) -> Reason | None:
-    """Return why the live generation's shards should be dealt anew, or None."""
+    """Return why the live generation's micro-batches should be rebalanced, or None."""
     live, job = draft.live, draft.job
     if job.spec.balance == "even" or live.live_at is None or preparing(draft):
-        return None  # ranks for another layout are nearly ready, for which shards are dealt anyway
-    # Ranks that only repeat updates come last, and have no speed.
+        return None  # a pending layout change reassigns the micro-batches anyway
+    # Hot standbys come last and have no measured speed.
     each = job.spec.layout.network
     shares = [end - begin for begin, end in live.ranges(job.spec.shard_count, each)[::each] if begin < end]
     seconds = [_seconds(draft, copy) for copy in _copies(job.spec, live.hosts)[: len(shares)]]
@@ -78,7 +77,7 @@ def unevenness(draft: Draft) -> Reason | None:
 
 
 def _seconds(draft: Draft, copy: Sequence[int]) -> float:
-    """Return how long one shard takes the slowest rank of a copy; 0 if that is not known of each."""
+    """Return the time per micro-batch of a replica's slowest rank, or 0 unless all ranks have reported."""
     reports = [report_of(draft.seen, number) for number in copy]
     found = [0.0 if report is None else report.shard_seconds for report in reports]
     return max(found) if min(found) > 0 else 0.0

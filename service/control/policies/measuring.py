@@ -1,7 +1,7 @@
-"""Which hosts of a job measure what, so that Muster can choose its layout?
+"""Scheduling of cost profiling for automatic parallelism.
 
-Pure. One host measures what the network's cells take, while its rank trains. If the ranks are on several nodes, it then
-measures the way to one of the others, with a host there. It must not choose.
+One host profiles the model's cells while its rank trains. In a multi-node job, it then measures link latency and
+bandwidth with a host on another node.
 """
 
 from collections.abc import Iterable
@@ -15,7 +15,7 @@ from workers.wire.reports import HostReport
 
 
 def measures(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> dict[int, Measure]:
-    """Return what hosts are told to measure, as long as they have not."""
+    """Return the outstanding profiling commands, by host."""
     if not snapshot.job.may_choose_layout:
         return {}
     able = _able(generation, seen)
@@ -28,13 +28,13 @@ def measures(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) 
 
 
 def survey_of(generation: Generation, seen: Seen) -> Survey | str | None:
-    """Return what the program's cells take, or why that cannot be measured; None while nobody knows."""
+    """Return the cost profile, the error if profiling failed, or None while it is pending."""
     found = [report.survey for report in _able(generation, seen).values() if report.survey is not None]
     return max(found, key=_worth, default=None)
 
 
 def unknown_way(hosts: Iterable[Host], generation: Generation, seen: Seen) -> tuple[int, ...]:
-    """Return the two hosts that have to measure the way between their nodes; none if it is known, or there is none."""
+    """Return the two hosts that must measure the inter-node link; empty if it is known or there is only one node."""
     able, nodes = _able(generation, seen), {host.number: host.node for host in hosts}
     if _worth(survey_of(generation, seen)) != 1:
         return ()
@@ -45,7 +45,7 @@ def unknown_way(hosts: Iterable[Host], generation: Generation, seen: Seen) -> tu
 
 
 def _worth(found: Survey | str | None) -> int:
-    """Order what hosts know: most is known with the way between nodes."""
+    """Rank a profile by completeness: 0 if missing or failed, 1 with cell costs, 2 with the link as well."""
     return 0 if not isinstance(found, Survey) else 1 if found.link is None else 2
 
 

@@ -1,7 +1,6 @@
-"""Should replicas be cut otherwise, since some of their ranks are slower than others?
+"""Straggler mitigation within a replica: repartitioning the model by measured rank speed.
 
-Pure: which share of the network each rank computes, and how long a shard takes it, in; the job in another layout out.
-A slow rank then holds fewer cells, or parts of cells. It must not change the layout: layout_change.py does.
+A slow rank gets fewer cells or tensor partitions. regroup/layout_change.py applies the new layout.
 """
 
 from collections.abc import Sequence
@@ -18,23 +17,23 @@ from service.control.state.observation import Reporting
 from service.control.state.phases import Phase
 
 MIN_DIFFERENCE = 0.25
-"""A rank's speed must differ by this share from what its layout says: cells and parts are no finer, mostly."""
+"""Minimum relative deviation of a rank's speed from its layout. Partitions are rarely finer than this."""
 FASTEST = 10
-"""The speed of the fastest rank in a layout; the others' are counted in its tenths."""
+"""Speed assigned to the fastest rank in a layout. Other speeds are integers on the same scale."""
 
 
 def recut(draft: Draft) -> Job | None:
-    """Return the job with its replicas cut by the measured speeds of their ranks; None if they are cut well."""
+    """Return the job repartitioned by measured rank speeds, or None to keep the current partitioning."""
     job, layout = draft.job, draft.job.spec.layout
     if job.spec.balance == "even" or layout.network == 1 or draft.live.smaller is not None or not is_steady(draft):
         return None
     if job.desired_layout is not None and Layout.model_validate(job.desired_layout).speeds is not None:
-        return None  # its operator has chosen how it is cut
-    for host in preparing(draft):  # what is under way is not weighed again
+        return None  # the operator has set the speeds explicitly
+    for host in preparing(draft):  # do not reevaluate a change in progress
         if (begun := Layout.model_validate(host.next_layout)).even == layout.even:
             return job.in_layout(begun)
     if job.refused_layout is not None and Layout.model_validate(job.refused_layout).even == layout.even:
-        return None  # another cut did not start; by now the speeds may be a little different, and it would not either
+        return None  # an earlier repartitioning failed to start, and slightly different speeds would fail too
     found = _wanted(draft, layout)
     return None if found is None else job.in_layout(found)
 
@@ -48,7 +47,7 @@ def is_steady(draft: Draft) -> bool:
 
 
 def _wanted(draft: Draft, layout: Layout) -> Layout | None:
-    """Return the layout by the speeds measured now, if that pays."""
+    """Return the layout for the measured speeds, if the gain justifies the change."""
     live = draft.live
     if not is_ripe(draft, live.live_at):
         return None
@@ -69,9 +68,9 @@ def _wanted(draft: Draft, layout: Layout) -> Layout | None:
 
 
 def _measured(draft: Draft, each: int) -> list[tuple[float, float]]:
-    """Return, for each place in a copy, its share of the computing, and the speed of the slowest rank there.
+    """Return the share of compute and the slowest rank's speed for each position in a data-parallel replica.
 
-    Empty while some rank has not told. Ranks that only repeat updates have no speed.
+    The result is empty until all ranks have reported. Hot standbys are ignored.
     """
     live, found = draft.live, list[tuple[float, float]]()
     ranges = live.ranges(draft.job.spec.shard_count, each)
@@ -87,6 +86,6 @@ def _measured(draft: Draft, each: int) -> list[tuple[float, float]]:
 
 
 def _differ(before: Sequence[float], now: Sequence[float]) -> bool:
-    """Say whether the ranks' speeds have another relation to each other than their layout says."""
+    """Return whether the measured relative speeds deviate significantly from those in the layout."""
     scale = sum(before) / sum(now)
     return any(abs(new * scale / old - 1) > MIN_DIFFERENCE for old, new in zip(before, now, strict=True))

@@ -1,7 +1,7 @@
-"""Does a job grow into free room, or give some back, when nobody pinned its number of ranks?
+"""Autoscaling: choosing the target rank count of a job whose size is not pinned.
 
-Pure: free room, measured seconds of steps, starts and standstills, and waiting jobs in; the number of ranks to aim for
-and its reason out. This module must not start or end ranks: joining.py and leaving.py do, towards the aim.
+The policy considers free capacity, waiting jobs, and measured step, startup and stall times. ranks/joining.py and
+ranks/leaving.py move the job toward the target.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,28 +24,28 @@ MIN_SAVED_PER_STALL = 4
 MIN_WEIGHING_INTERVAL = timedelta(seconds=1)
 """A growth that did not pay is not weighed again before this time, however little patience the job asks for."""
 MIN_STEPS_MEASURED = 20
-"""Steps that a generation must have made for its speed to count."""
+"""Minimum number of steps for using a generation's throughput."""
 
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """What a job's steps, changes and starts take, in seconds."""
+    """A job's measured timings, in seconds."""
 
     step: float
-    """A step, now."""
+    """Current step time."""
     shard: float
-    """One shard, on the slowest rank."""
+    """Time per micro-batch on the slowest rank."""
     stall: float
-    """The standstill that a change of ranks costs."""
+    """Stall caused by a rescale."""
     start: float
-    """Until a newcomer is ready."""
+    """Startup time of a joining rank."""
     step_by_ranks: Mapping[int, float]
-    """A step with each other number of ranks that the job has had."""
+    """Step time at each other rank count that the job has used."""
 
 
 @dataclass(frozen=True, slots=True)
 class Aim:
-    """How many ranks to aim for, by which rule, and why."""
+    """A target rank count, with the rule that chose it and the reason."""
 
     ranks: int
     rule: str
@@ -53,7 +53,7 @@ class Aim:
 
 
 def follow(draft: Draft, offer: Offer) -> None:
-    """Set the number of ranks that a growing job aims for, and say why it changes or does not."""
+    """Update the target rank count of an autoscaling job, and emit an event that explains the decision."""
     job = draft.job
     if not job.follows_capacity:
         if (job.aim, job.room_since, job.scaling) != (None, None, ""):
@@ -69,7 +69,7 @@ def follow(draft: Draft, offer: Offer) -> None:
 
 
 def _is_steady(draft: Draft, have: int) -> bool:
-    """Say whether no other change of its ranks is under way."""
+    """Return whether the job runs in its full layout, with no membership change or backoff in progress."""
     is_waiting = draft.job.backs_off(draft.now) or draft.job.in_whole_layout() is not draft.job
     is_whole = have == len(draft.live.hosts) and not newcomers(draft)
     return draft.job.phase is Phase.RUNNING and draft.next is None and is_whole and not is_waiting
@@ -102,7 +102,7 @@ def _weigh(draft: Draft, offer: Offer, have: int) -> None:
 
 
 def _aim(draft: Draft, chosen: Aim) -> None:
-    """Store the aim and say why, once per rule. A growth that does not pay is weighed again after `patience`."""
+    """Store the target and emit an event, once per rule. A rejected scale-up is reevaluated later."""
     job = draft.job
     is_change = chosen.ranks != job.target
     if is_change or chosen.rule != job.scaling:
@@ -127,7 +127,7 @@ def weigh_again(draft: Draft) -> None:
 
 
 def measure(draft: Draft) -> Measured | None:
-    """Return what steps take by the live ranks' reports, and changes by the job's history; None until all reported."""
+    """Collect step times from the live ranks and rescale costs from the history; None until all ranks report."""
     reports = [report for number in draft.live.hosts if (report := report_of(draft.seen, number)) is not None]
     mine = [report for report in reports if report.generation == draft.live.number and report.step_seconds > 0]
     if len(mine) < len(draft.live.hosts):
@@ -148,12 +148,12 @@ def stall_of(lived: Sequence[GenerationSpeed]) -> float:
 
 
 def start_of(lived: Sequence[GenerationSpeed]) -> float:
-    """Return the median seconds until a newcomer is ready."""
+    """Return the median startup time of joining ranks, in seconds."""
     return median([item.start for item in lived if item.start > 0] or [0.0])
 
 
 def step_by_ranks(draft: Draft) -> dict[int, float]:
-    """Return the seconds of a step with each other number of ranks, as they were the last time."""
+    """Return the most recent step time at each other rank count, in seconds."""
     return {
         item.ranks: item.seconds / item.steps for item in draft.snapshot.lived
         if item.steps >= MIN_STEPS_MEASURED and item.ranks != len(draft.live.hosts)
@@ -161,7 +161,7 @@ def step_by_ranks(draft: Draft) -> dict[int, float]:
 
 
 def expected(job: Job, have: int, ranks: int, measured: Measured) -> float:
-    """Return the seconds of a step with `ranks` ranks: measured, or estimated by how many shards the fullest has."""
+    """Return the step time with `ranks` ranks: measured, or estimated from the busiest rank's micro-batch count."""
     if ranks == have:
         return measured.step
     if ranks in measured.step_by_ranks:
@@ -171,12 +171,12 @@ def expected(job: Job, have: int, ranks: int, measured: Measured) -> float:
 
 
 def _fullest(job: Job, ranks: int) -> int:
-    """Return how many shards those ranks compute that have most; who only repeats updates makes no step faster."""
+    """Return the micro-batch count of the busiest rank. Hot standbys compute none."""
     return -(-job.spec.shard_count // (job.spec.computing(ranks) // job.spec.layout.network))
 
 
 def no_faster(job: Job, have: int, measured: Measured) -> Aim | None:
-    """Return the aim to give back ranks that did not help: steps are no faster than they were with fewer."""
+    """Propose a scale-down if steps are no faster than they were with fewer ranks."""
     before = {ranks: seconds for ranks, seconds in measured.step_by_ranks.items() if job.own <= ranks < have}
     if not before:
         return None
@@ -189,7 +189,10 @@ def no_faster(job: Job, have: int, measured: Measured) -> Aim | None:
 
 
 def worth(job: Job, have: int, most: int, measured: Measured) -> Aim:
-    """Weigh a growth from `have` to at most `most` ranks: aim for the fewest that come near the fastest, if it pays."""
+    """Evaluate a scale-up from `have` to at most `most` ranks.
+
+    The candidate is the smallest rank count within 2% of the best step time.
+    """
     seconds = {ranks: expected(job, have, ranks, measured) for ranks in range(have, most + 1, job.spec.layout.ranks)}
     fastest = min(seconds.values())
     ranks = min(count for count, value in seconds.items() if value <= fastest * 1.02)

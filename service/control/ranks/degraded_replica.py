@@ -1,8 +1,8 @@
-"""What do the hosts do whose replica lacks ranks, while there is no room for others?
+"""Degraded replicas: training on the survivors of a replica while there is no capacity for replacements.
 
-Pure. They train on as a smaller replica, the last one of its generation, for which each prepares another rank beside
-its own. Their seats there count from the number of a whole replica's on, so that nobody takes them for parts of one.
-Once there is room for the missing ranks, they prepare ranks for a whole replica again. It must not plan generations.
+Each survivor prepares a standby rank for a smaller replica, which comes last in its generation. Its seats are offset by
+the size of a full replica, so that they cannot be mistaken for seats of one. When capacity returns, the hosts prepare
+ranks for a full replica again.
 """
 
 from collections import Counter
@@ -20,14 +20,14 @@ from service.control.state.phases import HostState, Phase
 from workers.messages.reason import Reason, in_ranks
 
 Seats = dict[int, tuple[Json, int]]
-"""By host: the layout and the seat for which it is to prepare a rank."""
+"""Layout and seat of the standby rank to prepare, by host."""
 
 
 def prepare_leftovers(draft: Draft, offer: Offer) -> None:
-    """Have the hosts outside of whole replicas prepare the ranks for which there is room."""
+    """Assign standby ranks to the hosts outside full replicas, according to the available capacity."""
     job, layout = draft.job, draft.job.spec.layout
     is_calm = draft.next is None and job.phase is Phase.RUNNING and not job.backs_off(draft.now)
-    is_calm &= not job.spec.resources.npu  # a host prepares no rank there
+    is_calm &= not job.spec.resources.npu  # NPU hosts do not support standby ranks
     if not is_calm or layout.ranks == 1 or job.whole is not None or job.spec.redundancy or draft.live.is_grid:
         return
     _note_refusal(draft)
@@ -44,7 +44,7 @@ def prepare_leftovers(draft: Draft, offer: Offer) -> None:
 
 
 def _in_whole(others: Iterable[Host], copies: int, layout: Layout) -> Seats:
-    """Return which of the hosts must change their seats, so that they make whole replicas with those to come."""
+    """Return the seat changes needed for these hosts and the joining ones to form full replicas."""
     wish, left = layout.model_dump(mode="json"), Counter(dict.fromkeys(range(layout.ranks), copies))
     found, without = Seats(), list[Host]()
     for host in others:
@@ -52,7 +52,7 @@ def _in_whole(others: Iterable[Host], copies: int, layout: Layout) -> Seats:
             left[host.seat] -= 1
         else:
             without.append(host)
-    for host in sorted(without, key=lambda host: host.next_layout != wish):  # what is prepared is kept
+    for host in sorted(without, key=lambda host: host.next_layout != wish):  # keep existing standbys
         seat = host.next_seat if host.next_layout == wish and host.next_seat is not None else -1
         seat = seat if left[seat] > 0 else next((seat for seat in range(layout.ranks) if left[seat] > 0), -1)
         if seat >= 0:
@@ -62,7 +62,7 @@ def _in_whole(others: Iterable[Host], copies: int, layout: Layout) -> Seats:
 
 
 def _in_smaller(draft: Draft, others: list[Host]) -> Seats:
-    """Return the seats of the hosts in a smaller replica; none if they have one, or cannot make one."""
+    """Return the hosts' seats in a new degraded replica; empty if they already form one or cannot form one."""
     cut = cut_within(draft.job, len(others))
     copies = len(draft.live.whole) // draft.job.spec.layout.network
     if cut is None or copies >= draft.job.spec.shard_count:
@@ -74,7 +74,7 @@ def _in_smaller(draft: Draft, others: list[Host]) -> Seats:
 
 
 def _note_refusal(draft: Draft) -> None:
-    """Note that the program cannot be cut for so few ranks, if a host has found out."""
+    """Record a degraded layout as rejected if a standby reports that the program does not support it."""
     whole = draft.job.spec.layout.model_dump(mode="json")
     for host in preparing(draft):
         if host.next_layout != whole and (why := why_refused(draft, host)) is not None:
@@ -85,13 +85,13 @@ def _note_refusal(draft: Draft) -> None:
 
 
 def seats_by_now(draft: Draft) -> dict[int, int]:
-    """Return the seat that each host can take in a whole replica: that of its own rank, or of one that it has ready."""
+    """Return each host's seat in a full replica: that of its ready standby, or else that of its current rank."""
     whole = draft.job.spec.layout.model_dump(mode="json")
     return {host.number: (host.next_seat or 0) if prepared(draft, host, whole) else host.seat for host in draft.hosts}
 
 
 def take_seats(draft: Draft, after: Generation) -> None:
-    """Note the seats of hosts that have come into a generation by a rank that they had prepared."""
+    """Update the seats of the hosts that entered the generation with their standby ranks."""
     each, rest = draft.job.spec.layout.ranks, after.rest
     seats = {host.number: (host.next_seat or 0) + (each if host.number in rest else 0)
              for host in changing_over(draft, after)}  # fmt: skip
@@ -102,7 +102,7 @@ def take_seats(draft: Draft, after: Generation) -> None:
 
 
 def give_up_preparing(draft: Draft, why: Reason) -> None:
-    """Go on without the ranks that were prepared: they have not come into their generation."""
+    """Discard standby ranks that failed to enter their generation, and back off."""
     draft.say("JOIN_FAILED", why)
     draft.close_next("SUPERSEDED", why)
     draft.hosts = tuple(prepares(draft, host, None) for host in draft.hosts)
@@ -111,8 +111,11 @@ def give_up_preparing(draft: Draft, why: Reason) -> None:
 
 
 def rest_for(draft: Draft, members: Iterable[int], *, may_change: bool) -> tuple[tuple[int, ...], Json | None]:
-    """Return the hosts of the smaller replica beside these members, and its layout; `may_change`: also a new one."""
-    if draft.job.spec.layout.ranks == 1:  # in every turn of jobs with hundreds of ranks, too
+    """Return the hosts and layout of the degraded replica that accompanies `members`.
+
+    With `may_change`, a newly prepared degraded replica is also considered.
+    """
+    if draft.job.spec.layout.ranks == 1:  # fast path: this runs in every iteration, even with hundreds of ranks
         return (), None
     taken, live = set(members), draft.live
     free = {host.number: host for host in draft.hosts

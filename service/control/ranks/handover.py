@@ -1,8 +1,7 @@
-"""Do ranks that are to take over the state get it from those that hold it?
+"""Monitoring of state handovers from the live ranks to a planned generation.
 
-Pure. The members of a planned generation may not hold the whole state among them: they have another layout, or the only
-rank leaves that holds some part. Then the live ranks give it to them, and keep it until they train. This module must
-not plan generations.
+A handover is needed when the layout changes or the sole holder of a partition leaves. The live ranks send the state,
+and keep their copy until the new ranks are training.
 """
 
 from datetime import timedelta
@@ -18,7 +17,7 @@ from workers.wire.reports import RankReport
 
 
 def is_handover(draft: Draft) -> bool:
-    """Say whether the live ranks must give the state to the planned ones, or hosts change over to other ranks."""
+    """Return whether the planned generation needs a state handover, or promotes standby ranks."""
     after = draft.next
     if after is None:
         return False
@@ -26,13 +25,13 @@ def is_handover(draft: Draft) -> bool:
 
 
 def is_of_leftovers(draft: Draft) -> bool:
-    """Say whether only hosts of a replica that lacks ranks change over: then the others go on without them."""
+    """Return whether only hosts of an incomplete replica switch ranks, so that the others can continue alone."""
     after = draft.next
     return after is not None and after.layout == draft.live.layout and bool(changing_over(draft, after))
 
 
 def failed_handover(draft: Draft) -> Reason | None:
-    """Return why the planned ranks will not take over the state, or None."""
+    """Return why the handover has failed, or None."""
     after = draft.next
     assert after is not None, "a handover is planned"
     found = [why_gone(draft.seen.host(number)) for number in after.hosts if number not in draft.live.hosts]
@@ -46,7 +45,7 @@ def failed_handover(draft: Draft) -> Reason | None:
 
 
 def _ranks(draft: Draft) -> list[RankReport]:
-    """Return the reports of all ranks that take part, also of those that a host has beside its own."""
+    """Return the reports of all ranks in the handover, including standbys."""
     numbers = {*draft.live.hosts, *(draft.next.hosts if draft.next is not None else ())}
     sights = [draft.seen.host(number) for number in sorted(numbers)]
     reports = [sight.report for sight in sights if isinstance(sight, Reporting)]

@@ -1,7 +1,7 @@
-"""Which ranks join a job that trains already, and when?
+"""Elastic scale-up: launching and admitting ranks that join a running job.
 
-Pure. A newcomer is a rank that starts beside the ranks that train. It joins once it is ready and computes the same bits
-as they do; it is ended if it is too late, or not needed any more. This module must not plan generations.
+A joining rank starts while the others train, and is admitted once it is ready and numerically compatible. It is
+terminated if it times out or is no longer needed.
 """
 
 from collections.abc import Iterable
@@ -19,15 +19,15 @@ from service.control.state.replicas import places_for
 from workers.messages.reason import Reason, in_ranks, kind_of
 
 MISSING = "missing"
-"""The kind of reason (reason.py) of a job that trains and waits for room for more ranks."""
+"""Message code of a running job that waits for capacity for more ranks."""
 REST_AFTER_REGROUP = timedelta(seconds=1)
-"""No newcomer starts in the first second after a regroup: its start takes a core for seconds, which the others need."""
+"""Cooldown between a regroup and the next launch. A starting rank occupies a core that the others need."""
 MAX_WAIT_FOR_JOIN = timedelta(seconds=30)
-"""A ready rank takes up a plan at once: after this time it counts as stopped, or its node as away."""
+"""Timeout for a ready rank to act on a plan. After it, the rank is presumed stopped or unreachable."""
 
 
 def newcomers(draft: Draft) -> tuple[int, ...]:
-    """Return the wanted hosts that are in no generation yet, or not any more, since their replica lost a rank."""
+    """Return the wanted hosts outside any generation: new hosts, and survivors of an incomplete replica."""
     newest_plan = draft.next or draft.live
     known = {*newest_plan.hosts, *newest_plan.leaving, *draft.live.leaving}
     known |= {host.number for host in draft.hosts if host.is_ahead}  # those are built for another layout
@@ -35,19 +35,19 @@ def newcomers(draft: Draft) -> tuple[int, ...]:
 
 
 def waiting_for_partners(draft: Draft, here: Iterable[int], members: tuple[int, ...]) -> tuple[int, ...]:
-    """Return the hosts that stay although they are no members: they wait until their replica is whole again."""
+    """Return the non-members that are kept until their replica is complete again."""
     if draft.job.spec.layout.ranks == 1:
         return ()
     others = [number for number in sorted(here) if number not in members and number not in draft.asked()]
-    if set(draft.live.rest) <= set(others):  # these still train, and leave in order
+    if set(draft.live.rest) <= set(others):  # these are still training, and exit gracefully
         others = [number for number in others if number not in draft.live.rest]
     return tuple(others[: max(0, draft.job.target - len(members))])
 
 
 def ready_newcomers(draft: Draft) -> tuple[int, ...]:
-    """Return the newcomers that can join now; none while others still start, so that all join by one regroup.
+    """Return the joining hosts once all are ready, so that a single regroup admits them.
 
-    Newcomers that failed, are late, or are of another numeric class are ended.
+    Hosts that have failed, have timed out or have a different numeric class are terminated.
     """
     ready, is_waiting = [], False
     limit = timedelta(seconds=draft.job.spec.limits.start)
@@ -56,9 +56,9 @@ def ready_newcomers(draft: Draft) -> tuple[int, ...]:
     for number in newcomers(draft):
         ahead = prepared(draft, rows[number], whole)
         if ahead is None and rows[number].seat >= each:
-            continue  # it was in a smaller replica, and is no part of a whole one yet
+            continue  # it was in a degraded replica, and has no rank for a full one yet
         report, why = ahead or report_of(draft.seen, number), rows[number].leaves or why_gone(draft.seen.host(number))
-        # A parked newcomer should have joined by a plan that was never entered.
+        # A joining rank is parked if it was part of a plan that never went live.
         if not why and report is not None and report.state in ("ready", "parked"):
             why = differs(draft.job, report)
             if why is None:
@@ -74,13 +74,13 @@ def ready_newcomers(draft: Draft) -> tuple[int, ...]:
 
 
 def _waited_for_since(draft: Draft, host: Host) -> datetime | None:
-    """Return since when a newcomer is expected: one that trained in a replica that lost a rank, since that was left."""
+    """Return the start of a host's join timeout: its launch or, for a survivor, the regroup that excluded it."""
     report = report_of(draft.seen, host.number)
     return draft.live.planned_at if report is not None and report.lived > 0 else host.wanted_at
 
 
 def drop_late_newcomers(draft: Draft) -> None:
-    """End a newcomer that has its plan but does not begin to connect: the others would wait for it."""
+    """Terminate joining ranks that have their plan but do not start the rendezvous, since they block the others."""
     after = draft.next
     if after is None:
         return
@@ -96,17 +96,17 @@ def drop_late_newcomers(draft: Draft) -> None:
 
 
 def refuse(draft: Draft, number: int, why: str) -> None:
-    """End a newcomer, and let the next one wait a while."""
+    """Terminate a joining host, and back off before launching another."""
     draft.doom(number)
     draft.say("JOIN_FAILED", Reason.of("does_not_join", host=number, why=why))
-    # Every newcomer since the last one that joined was refused too: each makes the wait longer.
+    # All hosts since the last successful join were also rejected, and each one extends the backoff.
     refused = number - max(draft.live.hosts) - 1
     wait = delay(draft.job.spec, "STARTUP", draft.snapshot.past, max(0, refused))
     draft.job = replace(draft.job, not_before=draft.now + wait)
 
 
 def launch_newcomers(draft: Draft, offer: Offer) -> None:
-    """Start as many newcomers as the job aims for and the offer has room for; end those that are too many."""
+    """Launch hosts up to the target rank count and the offered capacity. Terminate surplus joining hosts."""
     newest_plan = draft.next or draft.live
     asked = draft.asked()
     staying = [number for number in newest_plan.hosts if number in draft.wanted() and number not in asked]
@@ -135,7 +135,7 @@ def launch_newcomers(draft: Draft, offer: Offer) -> None:
 
 
 def _settled_at(draft: Draft) -> datetime | None:
-    """Return when a newcomer may start: after the wait that follows a failure, and a while after a regroup."""
+    """Return the earliest launch time allowed by the failure backoff and the regroup cooldown."""
     times = [draft.job.not_before if draft.job.backs_off(draft.now) else None]
     if draft.next is not None:
         times.append(draft.next.planned_at + REST_AFTER_REGROUP)
@@ -145,14 +145,14 @@ def _settled_at(draft: Draft) -> datetime | None:
 
 
 def tell_missing(draft: Draft, missing: int, offer: Offer) -> None:
-    """Tell the user for how many ranks room is missing, if an operator asked for them or the job is parked.
+    """Report missing capacity if an operator requested the ranks or the job is parked.
 
-    A job that only has fewer ranks than its spec would like says nothing.
+    Running below the spec's preferred rank count is not reported.
     """
     job, have = draft.job, in_ranks(len(draft.live.hosts))
     is_parked = job.phase is Phase.REGROUPING and draft.next is None
     if missing > 0 and (job.desired_ranks is not None or is_parked):
         reason = Reason.of(MISSING, ranks=have, wanted=job.target, missing=missing, room=offer.text)
         draft.explain("RESCALE", reason)
-    elif kind_of(job.reason) == MISSING:  # the missing ranks came, or are not wished for any more
+    elif kind_of(job.reason) == MISSING:  # the missing ranks have joined or are no longer requested
         draft.job = replace(job, reason=Reason.of("in_training", ranks=have))

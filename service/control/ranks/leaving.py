@@ -1,8 +1,8 @@
-"""Which ranks must leave a job that trains, and when does it give back all its hosts?
+"""Graceful eviction of ranks, and checkpoint-and-release of a whole job.
 
-Pure. An operator's wish, a drained node or a rank's SIGTERM marks a host. A marked host leaves in order as soon as
-enough others are there. When no others can come, or too few ranks have waited for too long, all ranks save a checkpoint
-and give their hosts back. This module must not plan generations.
+An operator request, a node drain or SIGTERM marks a host for eviction. The host exits as soon as enough other ranks are
+available. If no replacement can start, or the job has been parked for too long, all ranks save a checkpoint and release
+their hosts.
 """
 
 from collections.abc import Sequence
@@ -20,11 +20,11 @@ from service.control.state.replicas import is_whole
 from workers.messages.reason import Reason, in_ranks
 
 SAVE_BEFORE_DEADLINE = timedelta(seconds=10)
-"""A rank that is still needed saves a checkpoint this long before its place is taken away."""
+"""Lead time before an eviction deadline at which an indispensable rank saves a checkpoint."""
 
 
 def mark_leavers(draft: Draft) -> bool:
-    """Mark the hosts that an operator asked to leave, and those whose places go away; say whether any mark is new."""
+    """Mark the hosts that have an eviction request or notice. Return whether any mark is new."""
     before = draft.hosts
     for host in draft.hosts:
         notice = _notice_to(draft, host.number) if host.number in draft.wanted() else None
@@ -40,11 +40,11 @@ def mark_leavers(draft: Draft) -> bool:
 
 
 def _notice_to(draft: Draft, number: int) -> Notice | None:
-    """Return why a host must leave, by the notice with the earliest deadline; None when it may stay."""
+    """Return the host's eviction notice with the earliest deadline, or None."""
     report = report_of(draft.seen, number)
     found = [draft.seen.notices[number]] if number in draft.seen.notices else []
     if report is not None and report.notice:
-        # A signal names no deadline: the spec's `limits.notice` does.
+        # A signal carries no deadline, so `limits.notice` supplies one.
         found.append(Notice(Reason(report.notice), draft.now + timedelta(seconds=draft.job.spec.limits.notice)))
     if number in draft.job.desired_leaving:
         found.append(Notice(Reason.of("operator_asks")))
@@ -52,12 +52,12 @@ def _notice_to(draft: Draft, number: int) -> Notice | None:
 
 
 def _is_sooner(notice: Notice, host: Host) -> bool:
-    """Say whether a notice takes a host's place away earlier than the notice before."""
+    """Return whether the notice moves the host's eviction deadline earlier."""
     return notice.by is not None and (host.leaves_by is None or notice.by < host.leaves_by)
 
 
 def dismiss_leavers(draft: Draft) -> None:
-    """End the hosts whose ranks have left in order, or have taken too long to leave."""
+    """Terminate leaving hosts whose ranks have exited gracefully or exceeded the stop timeout."""
     since = draft.live.live_at or draft.now
     deadline = since + timedelta(seconds=draft.job.spec.limits.stop)
     for number in set(draft.live.leaving) & set(draft.wanted()):
@@ -73,7 +73,7 @@ def dismiss_leavers(draft: Draft) -> None:
 def reason_to_close(
     draft: Draft, newest_plan: Generation, staying: Sequence[int], least: int, offer: Offer
 ) -> Reason | None:
-    """Return why the ranks must save and give their hosts back, or None. A closing that has begun is not taken back."""
+    """Return why the ranks must checkpoint and release their hosts, or None. Once begun, this is not cancelled."""
     if newest_plan.is_closing or draft.live.is_closing:
         return newest_plan.why if newest_plan.is_closing else draft.live.why
     if draft.job.desired_paused:
@@ -98,7 +98,7 @@ def reason_to_close(
 
 
 def _no_successor(draft: Draft, staying: Sequence[int], asked: Sequence[int], least: int) -> Reason | None:
-    """Return why hosts that must leave are needed still, where no others can come."""
+    """Return why evicted hosts are indispensable when no replacement can start, or None."""
     ranks = ", ".join(str(draft.live.hosts.index(number)) for number in asked if number in draft.live.hosts)
     each = draft.job.spec.layout.ranks
     if asked and each > 1 and not is_whole(draft.hosts, set(staying) & set(draft.live.hosts) - set(asked), each):
@@ -109,7 +109,7 @@ def _no_successor(draft: Draft, staying: Sequence[int], asked: Sequence[int], le
 
 
 def _runs_out(draft: Draft, asked: Sequence[int], count: int, least: int) -> Reason | None:
-    """Return why the state must be saved now: needed ranks are about to lose their places, and no others have come."""
+    """Return a reason to checkpoint now if indispensable ranks are close to their eviction deadline."""
     if not asked or count - len(asked) >= max(1, least):
         return None
     times = [host.leaves_by for host in draft.hosts if host.number in asked and host.leaves_by is not None]
@@ -123,7 +123,7 @@ def _runs_out(draft: Draft, asked: Sequence[int], count: int, least: int) -> Rea
 
 
 def give_back(draft: Draft) -> bool:
-    """End a closing generation once its checkpoint is published; say whether it ended."""
+    """End a closing generation once its checkpoint is published. Return whether it ended."""
     reports = [last_word(draft.seen, number) for number in draft.live.hosts]
     if not draft.live.is_closing or not any(report is not None and report.state == "stopped" for report in reports):
         return False

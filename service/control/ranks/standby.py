@@ -1,7 +1,6 @@
-"""Which rank does a host prepare beside its own, and is it ready?
+"""Status of standby ranks.
 
-Pure. A host prepares one for the layout that the job is to take, or for another place in a replica. It must not decide
-which.
+A standby is a second rank process that a host prepares for another layout or seat while its current rank trains.
 """
 
 from dataclasses import replace
@@ -17,7 +16,7 @@ from workers.wire.reports import RankReport, Standby
 
 
 def standby_of(draft: Draft, host: Host) -> Standby | None:
-    """Return the rank that a host prepares, once it has begun to."""
+    """Return the host's standby rank, once the host has started it."""
     layout, seat = Layout.model_validate(host.next_layout).told, host.next_seat or 0
     match draft.seen.host(host.number):
         case Reporting(report) if host.is_ahead:
@@ -29,7 +28,10 @@ def standby_of(draft: Draft, host: Host) -> Standby | None:
 
 
 def prepared(draft: Draft, host: Host, layout: Json | None) -> RankReport | None:
-    """Return the rank that a host has ready for a layout, or None. One that is parked should have taken over before."""
+    """Return the report of the host's standby if it is ready for `layout`.
+
+    A standby that is parked after an abandoned handover also counts as ready.
+    """
     if layout is None or host.next_layout != layout:
         return None
     standby = standby_of(draft, host)
@@ -39,19 +41,19 @@ def prepared(draft: Draft, host: Host, layout: Json | None) -> RankReport | None
 
 
 def preparing(draft: Draft) -> list[Host]:
-    """Return the hosts that have, or are to have, a rank besides their own, or ahead of the job's layout."""
+    """Return the hosts that are assigned a standby rank or were launched for an upcoming layout."""
     return [host for host in draft.hosts if host.next_layout is not None and host.state is HostState.WANTED]
 
 
 def changing_over(draft: Draft, after: Generation) -> list[Host]:
-    """Return the hosts that come into a generation by the rank that they have prepared."""
+    """Return the hosts that enter the generation with their standby ranks."""
     return [host for host in preparing(draft)
             if (host.next_layout == after.layout and host.number in after.whole)
             or (host.next_layout == after.smaller and host.number in after.rest)]  # fmt: skip
 
 
 def why_refused(draft: Draft, host: Host) -> Reason | None:
-    """Return why the program cannot have the layout for which a host prepares a rank, or None."""
+    """Return why the program does not support the standby's layout, or None."""
     standby = standby_of(draft, host)
     if standby is None or standby.rank.failure is None or standby.rank.failure.kind != "user":
         return None
@@ -59,7 +61,7 @@ def why_refused(draft: Draft, host: Host) -> Reason | None:
 
 
 def why_unready(draft: Draft, host: Host) -> Reason | None:
-    """Return why the rank that a host prepares will not be ready, or None."""
+    """Return why the host's standby will never be ready, or None."""
     if host.is_ahead:
         return host.leaves or why_gone(draft.seen.host(host.number))
     standby = standby_of(draft, host)
@@ -67,7 +69,7 @@ def why_unready(draft: Draft, host: Host) -> Reason | None:
 
 
 def prepares(draft: Draft, host: Host, layout: Json | None, seat: int | None = None) -> Host:
-    """Return the host's row with the rank that it is to prepare; None: no rank."""
+    """Return the host's row with a standby assigned, or with the assignment cleared if `layout` is None."""
     if host.is_ahead or (host.next_layout, host.next_seat) == (layout, seat):
         return host
     return replace(host, next_layout=layout, next_seat=seat, next_since=None if layout is None else draft.now)

@@ -8,7 +8,7 @@ from workers.messages.reason import Reason, in_ranks
 
 
 def why_changed(draft: Draft, members: tuple[int, ...], leaving: tuple[int, ...]) -> Reason:
-    """Return which members are lost, join and leave."""
+    """Describe a membership change: the lost, joining and leaving ranks."""
     lost = [number for number in draft.live.hosts if number not in (*members, *leaving)]
     joined = [number for number in members if number not in draft.live.hosts]
     parts = []

@@ -1,7 +1,4 @@
-"""How does a planned generation become the one that trains?
-
-Pure. It must not plan generations.
-"""
+"""Promotion of a planned generation to the live one."""
 
 from dataclasses import replace
 
@@ -16,9 +13,9 @@ from workers.messages.reason import Reason
 
 
 def enter_next(draft: Draft) -> None:
-    """Make the planned generation the live one as soon as one of its members trains in it.
+    """Promote the planned generation as soon as one of its members trains in it.
 
-    The generation before it ends at the step with which the new one began.
+    The previous generation ends at the step at which the new one started.
     """
     after = draft.next
     if after is None:
@@ -52,7 +49,7 @@ def enter_next(draft: Draft) -> None:
 
 
 def _joining(draft: Draft, after: Generation) -> dict[str, float]:
-    """Return the seconds of each part of the newcomers' start: of the slowest newcomer in that part."""
+    """Return the duration of each startup phase in seconds, as the maximum over the joining ranks."""
     wanted_at = {host.number: host.wanted_at for host in draft.hosts}
     found: dict[str, float] = {}
     for number in after.hosts:

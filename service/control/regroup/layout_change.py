@@ -1,8 +1,7 @@
-"""How does a job that trains come to another layout, while it goes on?
+"""Live resharding: changing a running job's parallelism without a restart.
 
-Pure. Beside its rank each host prepares another one, a standby, for the layout that was asked for; hosts that are
-needed besides start ahead of it. Once all are ready, they take over the state. Where that cannot be, the reason is
-returned, and the job saves and starts anew. This module must not plan other generations.
+Each host prepares a standby rank for the new layout, and any additional hosts are launched in advance. Once all are
+ready, they receive the state from the live ranks. If that is not possible, the job checkpoints and restarts.
 """
 
 from collections.abc import Callable, Container, Sequence
@@ -29,14 +28,11 @@ from workers.messages.reason import Reason, in_ranks, kind_of
 from workers.wire.reports import RankReport
 
 UNDER_WAY = ("layout_prepared", "layout_waits")
-"""The kinds of reason (reason.py) of a job that trains, and is to take another layout."""
+"""Message codes of a running job with a pending layout change."""
 
 
 def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Callable[[], str]) -> Reason | None:
-    """Bring a job that trains nearer to the layout that it is to have.
-
-    Return why it must save and start anew for that, or None.
-    """
+    """Advance a running job toward its target layout. Return why it must checkpoint and restart, or None."""
     _take_same(draft)
     aimed = _aim(draft.job, len(_there(draft)) + len(offer.nodes))
     job = aimed or chosen(draft, len(offer.nodes)) or recut(draft)
@@ -51,7 +47,7 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
         return Reason.of("layout_on_npus" if draft.job.spec.resources.npu else "layout_unknown")
     if (ended := _ended(draft)) is not None:
         host, why = ended
-        if aimed is None:  # what nobody asked for costs no step
+        if aimed is None:  # an automatic change must never cost a step
             _refuse(draft, wish, why)
             return None
         return Reason.of("standby_ended", host=host, why=why)
@@ -60,7 +56,7 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
     there = sorted(_there(draft), key=lambda host: host.is_ahead)[:most]
     there += _launch_ahead(draft, offer, there, most, wish)
     if len(there) < max(job.least, each):
-        if offer.text:  # else the room for what it lacks is counted in the next turn
+        if offer.text:  # otherwise the missing capacity is computed in the next iteration
             draft.explain("LAYOUT", Reason.of("layout_waits", missing=most - len(there), room=offer.text))
         return None
     whole = len(there) // each * each
@@ -70,7 +66,7 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
 
 
 def _take_same(draft: Draft) -> None:
-    """Note a layout that was asked for and is the same for the ranks, as when what Muster chose is to stay."""
+    """Adopt a requested layout that needs no resharding, such as one that pins the automatic choice."""
     job, now = draft.job, draft.job.spec.layout
     if not job.wishes_other_layout or job.whole is not None:
         return
@@ -82,14 +78,14 @@ def _take_same(draft: Draft) -> None:
 
 
 def _there(draft: Draft) -> list[Host]:
-    """Return the hosts that may have a rank in the layout to come, also those that wait for partners."""
+    """Return the hosts eligible for the new layout, including survivors of incomplete replicas."""
     return [host for host in draft.hosts if host.state is HostState.WANTED and not host.leaves]
 
 
 def _aim(job: Job, ranks: int) -> Job | None:
-    """Return the job in the layout that it is to have, given so many ranks; None if it has that.
+    """Return the job in its target layout given `ranks` available ranks, or None if no change is due.
 
-    What was asked for is waited for. One that is cut smaller, for lack of room, only goes on to what there is room for.
+    A requested layout waits for capacity. A degraded job only moves to a layout that fits now.
     """
     if job.in_whole_layout() is job:
         return None
@@ -105,7 +101,7 @@ def _aim(job: Job, ranks: int) -> Job | None:
 
 
 def _drop_others(draft: Draft, wish: Json | None) -> None:
-    """End what hosts prepare for another layout than this one; those outside of whole replicas: see leftovers.py."""
+    """Cancel standbys for any other layout. ranks/degraded_replica.py manages hosts outside full replicas."""
     draft.doom(*(host.number for host in draft.hosts if host.is_ahead and host.next_layout != wish))
     draft.hosts = tuple(
         host if host.next_layout in (None, wish) or (wish is None and host.number not in draft.live.whole)
@@ -114,7 +110,7 @@ def _drop_others(draft: Draft, wish: Json | None) -> None:
 
 
 def _is_refused(draft: Draft, wish: Json) -> bool:
-    """Say whether the program cannot have this layout. The job then keeps the one that it has."""
+    """Reject the layout if a standby reports that the program does not support it. Return whether it was rejected."""
     for host in preparing(draft):
         if (why := why_refused(draft, host)) is not None:
             _refuse(draft, wish, why)
@@ -123,16 +119,16 @@ def _is_refused(draft: Draft, wish: Json) -> bool:
 
 
 def _refuse(draft: Draft, wish: Json, why: Reason) -> None:
-    """Keep the layout that the job has, and do not try this one again."""
+    """Keep the current layout, and record the rejected one so that it is not retried."""
     draft.say("LAYOUT", Reason.of("layout_refused", why=why))
     draft.job = replace(draft.job, refused_layout=wish)
     _drop_others(draft, None)
 
 
 def _ended(draft: Draft) -> tuple[int, Reason] | None:
-    """Return a host that cannot prepare a rank beside its own, and why.
+    """Return a host whose standby has failed or timed out, and the reason.
 
-    One that is ahead is ended, and another one starts.
+    A failed host that was launched in advance is terminated and replaced instead.
     """
     limit = timedelta(seconds=draft.job.spec.limits.start)
     for host in preparing(draft):
@@ -149,7 +145,7 @@ def _ended(draft: Draft) -> tuple[int, Reason] | None:
 
 
 def _launch_ahead(draft: Draft, offer: Offer, there: Sequence[Host], most: int, wish: Json) -> list[Host]:
-    """Start hosts for the layout to come, as many as are missing and there is room for."""
+    """Launch the additional hosts that the new layout needs, as far as capacity allows."""
     if len(there) >= most:
         return []
     if draft.job.not_before is not None and draft.job.backs_off(draft.now):
@@ -162,13 +158,13 @@ def _launch_ahead(draft: Draft, offer: Offer, there: Sequence[Host], most: int, 
 
 
 def _deal_seats(draft: Draft, numbers: Sequence[int], wish: Json) -> None:
-    """Have each of these hosts prepare a seat of the layout, as many of them each seat; others prepare none."""
+    """Distribute the new layout's seats evenly over these hosts, and clear the standbys of all others."""
     each = Layout.model_validate(wish).ranks
     hosts = {host.number: host for host in draft.hosts if host.number in numbers}
     seats = dict[int, int]()
-    is_recut = Layout.model_validate(wish).even == draft.job.spec.layout.even  # by the speeds of ranks in their seats
+    is_recut = Layout.model_validate(wish).even == draft.job.spec.layout.even  # speeds are per seat
     for host in sorted(hosts.values(), key=lambda host: not host.is_ahead):
-        # What is prepared is kept, unless others of that seat are enough since some host was lost.
+        # Keep an existing standby, unless the loss of a host has made its seat oversubscribed.
         seat = host.seat if is_recut and host.next_seat is None else host.next_seat
         if seat is not None and [*seats.values()].count(seat) < len(numbers) // each:
             seats[host.number] = seat
@@ -184,7 +180,7 @@ def _deal_seats(draft: Draft, numbers: Sequence[int], wish: Json) -> None:
 
 
 def _hand_over(draft: Draft, job: Job, secret: Callable[[], str]) -> Reason | None:
-    """Plan the generation in the new layout once all its ranks are ready; return why one of them may not be in it."""
+    """Plan the generation in the new layout once all standbys are ready. Return any numeric mismatch."""
     hosts = sorted(preparing(draft), key=lambda host: (host.node, host.number))
     ready = {host.number: rank for host in hosts if (rank := prepared(draft, host, host.next_layout)) is not None}
     if len(ready) < len(hosts):
@@ -195,7 +191,7 @@ def _hand_over(draft: Draft, job: Job, secret: Callable[[], str]) -> Reason | No
         job = replace(job, probe=job.probe | rank.probe)
     members = whole_replicas(ready, {host.number: host.next_seat or 0 for host in hosts}, job.spec.layout.ranks)
     if not members:
-        return None  # one that had the place of another was ended: the next one starts
+        return None  # a host with a duplicate seat was terminated: wait for its replacement
     others = {*newcomers(draft), *(host.number for host in hosts if host.is_ahead)}
     draft.doom(*(others - {*members}))
     leaving = tuple(number for number in draft.live.hosts if number in draft.wanted() and number not in members)
@@ -211,9 +207,9 @@ def _hand_over(draft: Draft, job: Job, secret: Callable[[], str]) -> Reason | No
 
 
 def give_up(draft: Draft, why: Reason) -> Reason | None:
-    """Give up a planned generation whose ranks do not take over the state.
+    """Abort a failed handover.
 
-    Return why the job must save and start anew, or None if the ranks before them train on.
+    Return why the job must checkpoint and restart, or None if the current ranks continue training.
     """
     job, after, said = draft.job, draft.next, Reason.of("handover_failed", why=why)
     assert after is not None, "a handover is planned"
@@ -222,7 +218,7 @@ def give_up(draft: Draft, why: Reason) -> Reason | None:
         return None
     if after.layout is None or job.layout_in(after) == job.layout_in(draft.live) or job.in_whole_layout() is not job:
         return said
-    draft.close_next("SUPERSEDED", said)  # nobody asked for this layout, so it costs no step
+    draft.close_next("SUPERSEDED", said)  # an automatic change must never cost a step
     _refuse(draft, after.layout, why)
     return None
 
@@ -239,14 +235,14 @@ def _why(job: Job, layout: Layout) -> Reason:
 
 
 def enter_layout(draft: Draft, after: Generation) -> None:
-    """Note that the job has the layout of a generation: its hosts' new ranks train."""
+    """Switch the job and its hosts to the layout of a generation that has gone live."""
     ranks = [_trains(draft, host) for host in draft.hosts if host.number in after.hosts]
     draft.hosts = tuple(_in_next_seat(host, after.hosts) for host in draft.hosts)
     probe = {name: digest for rank in ranks if rank is not None for name, digest in rank.probe.items()}
     layout = draft.job.layout_in(after)
     is_cut = draft.job.whole is not None
     job = draft.job.in_whole_layout().cut_to(layout) if is_cut else draft.job.in_layout(layout)
-    # What Muster chose for the ranks there are must not change how many these are.
+    # A layout chosen automatically for the current ranks must not change the target rank count.
     is_kept = layout.ranks == draft.job.spec.layout.ranks or layout.choice == "auto"
     draft.job = replace(job, probe=probe, aim=draft.job.aim if is_kept else None)
 
@@ -257,7 +253,7 @@ def _in_next_seat(host: Host, members: Container[int]) -> Host:
 
 
 def _trains(draft: Draft, host: Host) -> RankReport | None:
-    """Return the report of a host's new rank, which is a standby until the host hears that it trains."""
+    """Return the report of a host's new rank, which is listed as a standby until the host sees it train."""
     match draft.seen.host(host.number):
         case Reporting(report):
             return report.rank if report.standby is None else report.standby.rank

@@ -11,10 +11,10 @@ from service.control.state.replicas import Bounds, chosen_replicas
 
 
 def chosen(draft: Draft, staying: Sequence[int], ready: Sequence[int], least: int) -> tuple[int, ...]:
-    """Return the members of the next generation, in the order of `staying`, then `ready`.
+    """Select the next generation's members, in the order of `staying`, then `ready`.
 
-    These are the members that may stay, the newcomers, and, as long as `least` needs them, hosts that must leave. At
-    least one member must train now: newcomers hold no state yet, nor do members of a plan that was never entered.
+    Evicted hosts are kept only as far as the minimum `least` requires. At least one member must be live, because
+    joining ranks and members of an abandoned plan hold no state.
     """
     asked, job, holders = draft.asked(), draft.job, draft.live.hosts
     layout = job.spec.layout

@@ -1,7 +1,4 @@
-"""Which row is the next generation, given its members?
-
-Pure. It must not decide who is in it.
-"""
+"""Planning of the next generation: member selection, addresses and the reason for the change."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -28,15 +25,15 @@ def plan(
     is_closing: bool = False,
     is_broken: bool = False,
 ) -> None:
-    """Plan a generation of these members, and of a smaller replica; hosts that are not in it any more leave in order.
+    """Plan a generation of these members plus any degraded replica. Excluded hosts exit gracefully.
 
-    `why`: the reason, where the change of members does not say it all. `is_broken`: the live ranks have lost others.
+    `why` overrides the reason derived from the membership change. `is_broken` means that the live ranks lost peers.
     """
     rest, smaller = ((), None) if is_closing else rest_for(draft, members, may_change=not is_broken)
     everybody, layout = (*members, *rest), draft.job.spec.layout.model_dump(mode="json")
     addresses = _addresses(draft, dict.fromkeys(members, layout) | dict.fromkeys(rest, smaller))
     if not all(addresses):
-        return  # a newcomer has not reported to this controller yet: plan once it has
+        return  # wait until every joining rank has reported to this controller
     leaving = _leaving(draft, everybody)
     why = why or why_changed(draft, everybody, leaving)
     draft.close_next("SUPERSEDED", why)
@@ -51,7 +48,7 @@ def plan(
 
 
 def save_by_rest(draft: Draft, secret: Callable[[], str], why: Reason) -> None:
-    """Have the smaller replica save, which alone holds the whole state; the job then starts anew in all its room."""
+    """Checkpoint from the degraded replica when it alone holds the full state. The job then restarts."""
     each, smaller = draft.job.spec.layout.ranks, Layout.model_validate(draft.live.smaller)
     draft.doom(*(number for number in draft.wanted() if number not in draft.live.rest))
     draft.hosts = tuple(
@@ -64,15 +61,15 @@ def save_by_rest(draft: Draft, secret: Callable[[], str], why: Reason) -> None:
 
 
 def _leaving(draft: Draft, members: tuple[int, ...]) -> tuple[int, ...]:
-    """Return the hosts that are in no plan any more, also those that should have left by one that was never entered."""
+    """Return the hosts that must exit, including those that an abandoned plan had already excluded."""
     here = {*(draft.next or draft.live).hosts, *draft.live.hosts} & set(draft.wanted())
     return tuple(sorted(here - set(members) - set(waiting_for_partners(draft, here, members))))
 
 
 def _addresses(draft: Draft, members: Mapping[int, Json | None]) -> tuple[str, ...]:
-    """Return the addresses of ranks, given the layout of each; its host may have one ready for that beside its own.
+    """Return the address of each member's rank or ready standby for the given layout.
 
-    A rank of the live generation keeps its address while its host is silent: its peers will tell whether it is there.
+    A live rank keeps its address while its host is unresponsive, because its peers will report if it is lost.
     """
     known, rows = dict(zip(draft.live.hosts, draft.live.addresses, strict=False)), {h.number: h for h in draft.hosts}
     ranks = [prepared(draft, rows[number], layout) or report_of(draft.seen, number)

@@ -1,8 +1,7 @@
-"""How does a job go from one generation to the next while its ranks live?
+"""In-place elastic recovery and rescaling: the transition between generations without a restart.
 
-Pure: losses, newcomers and wishes in, the next planned generation and its reason out. The surviving ranks go on at
-once, and those that replace the lost ones join later. This module must not restart a job from a checkpoint: ending.py
-does, when no rank is left that holds the state.
+Surviving ranks resume immediately, and replacements join later. If part of the state has no holder left,
+lifecycle/ending.py restarts the job from a checkpoint.
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping
@@ -34,17 +33,17 @@ from service.control.state.replicas import is_whole, whole_replicas
 from workers.messages.reason import Reason, in_ranks
 
 MAX_SILENCE = timedelta(seconds=0.3)
-"""When peers report a rank as lost, its own host has this time to report on it before the rank is left out."""
+"""Grace period for a host to report on a rank that its peers have lost, before the rank is excluded."""
 
 
 def regroup(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
-    """Plan the next generation when members are lost, newcomers are ready, or another number is wished for."""
+    """Plan the next generation when members are lost, joining ranks are ready, or the target rank count changes."""
     bury(draft)
     dismiss_leavers(draft)
     if mark_leavers(draft):
-        return  # the room for others in their places is counted in the next turn, which follows at once
+        return  # capacity for replacements is computed in the next iteration, which follows immediately
 
-    # Ranks that are to take over the state are no members yet: those before them hold it.
+    # During a handover the live ranks still hold the state, so the receivers do not count as members yet.
     newest_plan = draft.live if is_handover(draft) else draft.next or draft.live
     if not _goes_on(draft, newest_plan, secret):
         return
@@ -55,11 +54,11 @@ def regroup(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
         failed = give_up(draft, why)
     drop_late_newcomers(draft)
     staying = _staying(draft, newest_plan)
-    # Members may also have given it up although all of them live: a connection between them was cut.
+    # A broken connection also breaks the generation, even if all members are alive.
     is_broken |= staying != newest_plan.hosts or complaints(newest_plan, staying, draft.seen) is not None
     least = min(draft.job.target, draft.job.spec.least_ranks)
     closing = failed or reason_to_close(draft, newest_plan, staying, least, offer)
-    # Lost members are left out first, unless the others are parked: they may be enough in another layout.
+    # Exclude lost members first, unless the survivors are parked: they may suffice for another layout.
     if closing is None and draft.next is None and (not is_broken or draft.live.parked_at is not None):
         closing = change_layout(draft, staying, offer, secret)
     if closing is not None:
@@ -72,7 +71,7 @@ def regroup(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
 
 
 def _stand_still(draft: Draft) -> None:
-    """If the plan of this turn replaces lost members, nobody trains until it is entered."""
+    """Enter REGROUPING if this iteration planned a recovery, since training stalls until the plan is live."""
     after = draft.next
     if after is not None and after.number == draft.next_number and draft.job.phase is Phase.RUNNING:
         draft.move(Phase.REGROUPING, after.why)
@@ -81,7 +80,7 @@ def _stand_still(draft: Draft) -> None:
 def _close(
     draft: Draft, newest_plan: Generation, staying: tuple[int, ...], secret: Callable[[], str], why: Reason
 ) -> None:
-    """Have the ranks save and give their hosts back, as many of them as make whole replicas."""
+    """Plan a closing generation in which the full replicas save a checkpoint and release their hosts."""
     staying, cut = _reachable(draft, newest_plan, staying)
     each = draft.job.spec.layout.ranks
     if cut and _has_lost_a_part(draft, staying):
@@ -97,8 +96,8 @@ def _gain_or_lose(
     draft: Draft, newest_plan: Generation, staying: tuple[int, ...], offer: Offer, secret: Callable[[], str],
     *, is_broken: bool,
 ) -> None:  # fmt: skip
-    """Go on without lost members, with newcomers that are ready, and start those that are missing."""
-    # Newcomers that a plan took in which was never entered are among `staying` already.
+    """Exclude lost members, admit ready ranks and launch missing ones."""
+    # `staying` already includes the joining ranks of a plan that never went live.
     ready = tuple(number for number in ready_newcomers(draft) if number not in staying)
     if is_broken or draft.next is None:
         staying, cut = _reachable(draft, newest_plan, staying)
@@ -112,7 +111,7 @@ def _gain_or_lose(
 
 
 def _has_lost_a_part(draft: Draft, staying: tuple[int, ...]) -> bool:
-    """Say whether nobody that stays holds some part of the state."""
+    """Return whether some partition of the state has no holder among the remaining members."""
     each = draft.job.spec.layout.ranks
     return each > 1 and not is_whole(draft.hosts, set(staying) & set(draft.live.hosts), each)
 
@@ -121,7 +120,7 @@ def _change_members(
     draft: Draft, staying: tuple[int, ...], ready: tuple[int, ...], secret: Callable[[], str], cut: Reason | None,
     *, is_broken: bool,
 ) -> None:  # fmt: skip
-    """Plan the next generation if it has other members, or deals the shards otherwise."""
+    """Plan the next generation if the membership or the micro-batch assignment changes."""
     least = min(draft.job.target, draft.job.spec.least_ranks)
     next_members = chosen(draft, staying, ready, least)
     if len(next_members) < least:
@@ -133,10 +132,7 @@ def _change_members(
 
 
 def _goes_on(draft: Draft, newest_plan: Generation, secret: Callable[[], str]) -> bool:
-    """Leave out the lost members.
-
-    Return False while it is not clear yet who is lost, and when the loss ends the generation.
-    """
+    """Exclude lost members. Return False while it is unclear which are lost, or if the loss ends the generation."""
     causes = _lost(draft, newest_plan)
     if causes:
         cause = gravest(causes.values(), draft.snapshot.past)
@@ -149,7 +145,7 @@ def _goes_on(draft: Draft, newest_plan: Generation, secret: Callable[[], str]) -
                 save_by_rest(draft, secret, cause.text)
                 return False
             draft.blame(causes)
-            # A part of the state, or all, is held by nobody any more: the job starts again from its newest checkpoint.
+            # Part of the state is lost or the failure is final: restart from the latest checkpoint, or fail.
             fail(draft, cause)
             return False
         _leave_out(draft, causes, cause)
@@ -157,23 +153,23 @@ def _goes_on(draft: Draft, newest_plan: Generation, secret: Callable[[], str]) -
 
 
 def _staying(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
-    """Return the members of the newest plan that are left; if it is given up, those that it left out may be needed."""
+    """Return the surviving members of the latest plan, plus the state holders it excluded if it was abandoned."""
     staying = tuple(number for number in newest_plan.hosts if number in draft.wanted())
     is_given_up = draft.next is None and newest_plan.number > draft.live.number
     return (*staying, *_waiting(draft, newest_plan)) if is_given_up else staying
 
 
 def _waiting(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
-    """Return the hosts that a plan leaves out, since they lack partners, and whose ranks hold the state still."""
+    """Return the hosts that still hold state, but that the plan excludes because their replica is incomplete."""
     others = set(draft.live.hosts) & set(draft.wanted()) - {*newest_plan.hosts, *newest_plan.leaving}
     return tuple(number for number in sorted(others)
                  if (rank := report_of(draft.seen, number)) is not None and rank.state == "parked")  # fmt: skip
 
 
 def _lost(draft: Draft, newest_plan: Generation) -> dict[int, Cause] | None:
-    """Return, by host, why members cannot go on.
+    """Return the failure cause of each lost member, by host.
 
-    None: peers report a member as lost, and its own host still has a moment to report on it.
+    Return None during the grace period of a member that only its peers report as lost.
     """
     members = [number for number in newest_plan.hosts if number in draft.wanted()]
     causes = find_causes(newest_plan, members, draft.seen, draft.live.hosts)
@@ -183,7 +179,7 @@ def _lost(draft: Draft, newest_plan: Generation) -> dict[int, Cause] | None:
     silent = [number for number in said.silent if number in members and number not in causes] if said else []
     if said is None or not silent:
         if draft.live.symptom_at is not None and not draft.live.is_closing:
-            draft.generation = replace(draft.live, symptom_at=None)  # the next silent host gets its full time again
+            draft.generation = replace(draft.live, symptom_at=None)  # reset the grace period
         return causes
     since = draft.live.symptom_at or draft.now
     if draft.now < since + MAX_SILENCE:
@@ -193,7 +189,7 @@ def _lost(draft: Draft, newest_plan: Generation) -> dict[int, Cause] | None:
     for number in silent:
         text = Reason.of("lost_by_peers", rank=newest_plan.hosts.index(number), said=said.text)
         accusers = {who for who, of in said.cuts if of == number}
-        # When only newcomers cannot reach a rank that holds the state, the newcomers are left out instead.
+        # If only joining ranks cannot reach a state holder, exclude the joining ranks instead.
         is_theirs = number in draft.live.hosts and accusers and not accusers & set(draft.live.hosts)
         lost = accusers if is_theirs else {number, *_cut_off_with(draft, number, members)}
         causes |= {each: Cause("NODE_LOST", text, -1) for each in lost if each not in causes}
@@ -201,7 +197,7 @@ def _lost(draft: Draft, newest_plan: Generation) -> dict[int, Cause] | None:
 
 
 def _cut_off_with(draft: Draft, number: int, members: Iterable[int]) -> set[int]:
-    """Return the members on the node of a host that nobody reaches, if their hosts are silent, too."""
+    """Return all unresponsive members on the node of an unresponsive host."""
     nodes = {host.number: host.node for host in draft.hosts}
     if not _is_silent(draft.seen.host(number)):
         return set()
@@ -209,7 +205,7 @@ def _cut_off_with(draft: Draft, number: int, members: Iterable[int]) -> set[int]
 
 
 def _stuck_before(draft: Draft, after: Generation, known: Container[int]) -> dict[int, Cause]:
-    """Return why members of the live generation will never reach the agreed step after which the planned one begins."""
+    """Return the failures that keep live members from reaching the step at which the planned generation starts."""
     staying = [number for number in draft.live.hosts if number in draft.wanted() and number not in known]
     found = {number: cause for number, cause in find_causes(draft.live, staying, draft.seen).items()
              if cause.kind == "HANG"}  # fmt: skip
@@ -222,17 +218,17 @@ def _stuck_before(draft: Draft, after: Generation, known: Container[int]) -> dic
 
 
 def _is_deaf(sight: HostSeen, plan: Generation) -> bool:
-    """Say whether a host has not received a plan and does not answer."""
+    """Return whether a host is unresponsive and has not received the plan."""
     return _is_silent(sight) and not (isinstance(sight, Reporting) and sight.report.generation >= plan.number)
 
 
 def _is_silent(sight: HostSeen) -> bool:
-    """Say whether a host has left several calls without an answer."""
+    """Return whether several consecutive calls to a host went unanswered."""
     return isinstance(sight, Reporting | Starting) and sight.is_silent
 
 
 def _leave_out(draft: Draft, causes: Mapping[int, Cause], cause: Cause) -> None:
-    """End the lost members' hosts, and store the cause with the generation that it ends, planned or live."""
+    """Terminate the lost members' hosts, and record the cause in the planned or live generation that it ends."""
     draft.doom(*causes)
     draft.blame(causes)
     draft.say(cause.kind, Reason.of("counted", why=cause.text, count=budget_in_words(draft.snapshot, cause.kind)))
@@ -250,14 +246,14 @@ def _leave_out(draft: Draft, causes: Mapping[int, Cause], cause: Cause) -> None:
 def _reachable(
     draft: Draft, newest_plan: Generation, staying: tuple[int, ...]
 ) -> tuple[tuple[int, ...], Reason | None]:
-    """Leave out members so that all others can reach each other; return the others, and the links that are cut.
+    """Resolve a network partition: return a fully connected subset of the members, and the broken links.
 
-    Members of a live generation that only closed connections to each other are tried together once more.
+    Live members that only saw closed connections are retried together once.
     """
     said = complaints(newest_plan, staying, draft.seen)
     if said is None or (draft.next is None and not said.are_cut):
         return staying, None
-    # Members that hold the state come first: newcomers that reach only each other have no state to train on.
+    # State holders come first: joining ranks that reach only each other have no state to train on.
     holders = [number for number in staying if number in draft.live.hosts]
     kept = largest_connected(holders or staying, said.cuts)
     apart = {frozenset(pair) for pair in said.cuts}
@@ -275,7 +271,7 @@ def _reachable(
 
 
 def _park(draft: Draft, staying: tuple[int, ...]) -> None:
-    """Let ranks that are too few to train wait, with the state in their memory, until there is room for more."""
+    """Park ranks that are too few to train. They keep the state in memory until capacity is available."""
     draft.close_next("SUPERSEDED", Reason.of("too_few"))
     if draft.live.parked_at is None:
         draft.generation = replace(draft.live, parked_at=draft.now)

@@ -1,8 +1,7 @@
-"""Which nodes can take how many ranks of which job?
+"""FIFO capacity allocation with borrowing and reclamation.
 
-Pure. The room that no job's rows hold is offered first come, first served. What nobody needs is offered to jobs that
-may grow, and what such a job took beyond its own number of ranks is asked back when another job waits. This module must
-not decide whether a job starts or grows.
+Free capacity is offered to jobs in order. Autoscaling jobs may borrow the remainder, and borrowed ranks are reclaimed
+when another job is waiting. Each job's own decision determines whether it uses its offer.
 """
 
 from collections import Counter
@@ -21,35 +20,37 @@ from workers.messages.reason import NOTHING, Reason
 GIB = 1 << 30
 Needs = tuple[tuple[str, float], ...]
 MAX_NODES_TOLD = 5
-"""The reason of a waiting job tells the free room of this many nodes, the roomiest first."""
+"""Maximum number of nodes listed in a waiting job's status, in descending order of free capacity."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """What a job holds, and what it could use. Nodes are named once for each rank on them."""
+    """A job's current allocation and demand. Node tuples have one entry per rank."""
 
     job: str
     resources: Resources
-    """What one rank takes."""
+    """Resources per rank."""
     most: int
-    """How many new ranks it wants at most."""
+    """Maximum number of new ranks requested."""
     held: tuple[str, ...]
     """The nodes of its hosts."""
     least: int = 0
-    """How many ranks it must get to start; 0 once it has started."""
+    """Minimum number of ranks required to start; 0 once the job has started."""
     extra: int = 0
-    """By how many more ranks it may grow if nobody else needs the room."""
+    """Number of additional ranks that the job may borrow from idle capacity."""
     lent: tuple[str, ...] = ()
-    """The nodes of its ranks beyond its own number, in the order in which they are asked back."""
+    """Nodes of the borrowed ranks, in reclamation order."""
     leaving: tuple[str, ...] = ()
     """The nodes of hosts that are about to end."""
     lacks: int = 0
-    """How many ranks a parked job must get to train again."""
+    """Number of ranks that a parked job needs to resume."""
     takes_all: bool = False
-    """Whether fewer than `most` new ranks are of no use to it."""
+    """Whether the job needs all `most` ranks at once (gang scheduling)."""
     apart: int = 0
-    """With redundancy: a node with so many of its ranks gets another one only if no other node has room. So some node
-    besides holds the whole state. Likewise to plan: two nodes measure the way between them. 0: any node."""
+    """Soft anti-affinity: the preferred maximum number of ranks per node; 0 for no limit.
+
+    Redundant jobs use it to keep the full state on other nodes, and planning jobs to measure the inter-node link.
+    """
 
     @property
     def staying(self) -> Iterable[str]:
@@ -59,18 +60,18 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """The room that a job may take now."""
+    """The capacity currently offered to a job."""
 
     nodes: tuple[str, ...]
     """A node for each new rank that fits."""
     text: Reason
-    """What there is too little of."""
+    """Description of the missing capacity."""
     asked_back: int = 0
-    """How many of its ranks it must give back, so that a waiting job can start."""
+    """Number of borrowed ranks that the job must release for a waiting job."""
 
 
 def claim_of(snapshot: Snapshot, now: datetime) -> Claim:
-    """Return what a job holds, and how many ranks more it could use now."""
+    """Return a job's current allocation and demand."""
     claim, job = _claim_of(snapshot, now), snapshot.job
     is_apart = job.spec.redundancy or job.spec.goal == "plan"
     return replace(claim, apart=max(0, job.target - job.spec.layout.ranks)) if is_apart else claim
@@ -87,15 +88,15 @@ def _claim_of(snapshot: Snapshot, now: datetime) -> Claim:
     leaving = tuple(host.node for host in snapshot.hosts if host.number in gone)
     if job.phase not in TRAINS:
         return Claim(job.id, job.spec.resources, 0, held, leaving=leaving)
-    # For another layout, hosts that it needs besides start beside those that train.
+    # The additional hosts of a layout change start while the current ones are still training.
     whole = job.in_whole_layout()
     own = max(job.own, whole.own)
     lent = nodes[own:][::-1]
     is_parked = snapshot.generation is not None and snapshot.generation.parked_at is not None
     lacks = max(0, min(job.target, job.spec.least_ranks) - len(nodes)) if is_parked else 0
-    if not is_due:  # it waits after a failure; the room it needs to train again is kept for it
+    if not is_due:  # during backoff, reserve the capacity that the job needs to resume
         return Claim(job.id, job.spec.resources, lacks, held, lent=lent, leaving=leaving, lacks=lacks)
-    # Ranks that make no whole replica in the layout that Muster chose are of use only if it chooses another one.
+    # With an automatic layout, ranks beyond the last full replica are useful only after a layout change.
     firm = own - own % whole.spec.layout.ranks if job.may_choose_layout else own
     most, top = max(0, firm - len(nodes)), job.spec.most_ranks if job.follows_capacity else own
     extra = max(0, top - max(firm, len(nodes)))
@@ -109,22 +110,21 @@ def _leaves(snapshot: Snapshot, host: Host) -> bool:
 
 
 def allocate(claims: Iterable[Claim], capacity: Capacity) -> dict[str, Offer]:
-    """Offer room to the claims in their order, each node's room once.
+    """Offer disjoint capacity to the claims, in order.
 
-    A job that waits for more room keeps what is free for it, unless even the empty cluster has too little. Parked jobs
-    that could train again go first: the room they hold is of no use to anybody, and two of them could wait for each
-    other.
+    A waiting job reserves the free capacity, unless it would not fit even in an empty cluster. Parked jobs that can
+    resume go first, because their allocation is idle and two of them could deadlock.
     """
     claims = tuple(claims)
     room = room_of(capacity)
     for claim in claims:
         room.take(claim.resources, claim.held)
     texts, keepers = dict[str, Reason](), list[str]()
-    told: dict[Needs, list[str]] = {}  # what is free, in words: the same for equal needs, until room is taken
+    told: dict[Needs, list[str]] = {}  # free capacity messages, cached until capacity is taken
     hopeless = _hopeless(claims, capacity)
     placed = {claim.job: room.place_all(claim.resources, claim.lacks, claim.staying, claim.apart) for claim in claims}
     for claim in claims:
-        # Only claims that want more get words: this runs in every turn, and an offer with a new text is a new offer.
+        # Describe capacity only for claims with demand: this is a hot path, and a changed text makes a new offer.
         said = list[str]()
         if claim.most:
             needs = _needs(claim.resources)
@@ -163,7 +163,7 @@ def _hopeless(claims: Iterable[Claim], capacity: Capacity) -> dict[str, int]:
 
 
 def _place_extra(claims: Sequence[Claim], placed: dict[str, list[str]], room: Room) -> None:
-    """Share out the room that nobody needs, one rank per job and round, so that all growing jobs get alike."""
+    """Distribute idle capacity round-robin among the autoscaling jobs."""
     open_to = {claim.job: claim.extra for claim in claims if claim.extra and len(placed[claim.job]) == claim.most}
     while open_to:
         for claim in claims:
@@ -177,7 +177,7 @@ def _place_extra(claims: Sequence[Claim], placed: dict[str, list[str]], room: Ro
 
 
 def _ask_back(claims: Sequence[Claim], placed: Mapping[str, Sequence[str]], room: Room) -> Counter[str]:
-    """Return how many ranks each job must give back so that waiting and parked ones can train, the newest first."""
+    """Return the number of ranks to reclaim from each job for waiting and parked jobs, newest borrower first."""
     asked: Counter[str] = Counter()
     lenders = [claim for claim in reversed(claims) if claim.lent]
     if not lenders:
@@ -185,7 +185,7 @@ def _ask_back(claims: Sequence[Claim], placed: Mapping[str, Sequence[str]], room
     freed = room.copy()
     for claim in claims:
         freed.give_back(claim.resources, claim.leaving)
-    # By needs, the smallest number of ranks that did not fit: later claims find no more room than this one.
+    # The smallest rank count that did not fit, per resource shape. Later claims cannot find more capacity.
     refused: dict[Needs, int] = {}
     for claim in claims:
         needs, short = _needs(claim.resources), max(claim.least, claim.lacks) - len(placed[claim.job])
@@ -202,7 +202,7 @@ def _ask_back(claims: Sequence[Claim], placed: Mapping[str, Sequence[str]], room
 def _returns(
     resources: Resources, short: int, lenders: Sequence[Claim], asked: Mapping[str, int], trial: Room
 ) -> Counter[str] | None:
-    """Return how many more ranks each lender must give back so that `short` ranks fit; None if all are too few."""
+    """Return the additional ranks to reclaim per job so that `short` ranks fit, or None if that is impossible."""
     more: Counter[str] = Counter()
     short -= len(trial.place(resources, short))
     for lender in lenders:
@@ -216,12 +216,12 @@ def _returns(
 
 
 def _needs(resources: Resources) -> Needs:
-    """Return the resources of one rank as a dict's key."""
+    """Return the resources per rank as a hashable key."""
     return tuple(resources.wanted().items())
 
 
 def _in_words(claim: Claim, free: Mapping[str, Mapping[str, int]], capacity: Capacity) -> list[str]:
-    """Return what a rank needs, and what the nodes have of that."""
+    """Describe the resources per rank and the matching free capacity of the nodes."""
     wanted = claim.resources.wanted()
     names = {node.id: node.name for node in capacity.nodes}
     roomiest = sorted(free, key=lambda node: (-min((free[node].get(name, 0) for name in wanted), default=0), node))
@@ -241,7 +241,7 @@ def _in_words(claim: Claim, free: Mapping[str, Mapping[str, int]], capacity: Cap
 
 
 def amounts(resources: Mapping[str, float]) -> str:
-    """Return resources in words."""
+    """Format resource amounts for display."""
     told = {
         name: f"{amount / GIB:.3g} GiB" if name == "memory" else f"{amount:g}" for name, amount in resources.items()
     }

@@ -1,7 +1,4 @@
-"""Which jobs hold the room that another job waits for, and how can their users give it back?
-
-Pure: what other jobs hold in, words out. This module must not take room from any job.
-"""
+"""Status messages that name the jobs holding the capacity a job waits for, and the commands that release it."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -9,12 +6,12 @@ from dataclasses import dataclass
 from workers.messages.reason import Reason, in_ranks, kind_of, kinds_in
 
 MAX_JOBS_NAMED = 3
-"""How many of the jobs that hold room are named, those with most ranks first."""
+"""Maximum number of jobs named, in descending order of rank count."""
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """A job that holds room for ranks."""
+    """A job with allocated capacity."""
 
     job: str
     name: str
@@ -26,12 +23,12 @@ class Holder:
 
 
 def waits_for_room(reason: Reason) -> bool:
-    """Say whether a job waits because others hold the room. It does not if even the whole cluster is too small."""
+    """Return whether a job waits for capacity held by other jobs, rather than for a larger cluster."""
     return kind_of(reason) in ("needs", "missing") and "whole_cluster" not in kinds_in(reason)
 
 
 def held_by(reason: Reason, job: str, holders: Iterable[Holder]) -> Reason:
-    """Return a waiting job's reason with the jobs that hold the room."""
+    """Extend a waiting job's reason with the jobs that hold the capacity."""
     others = sorted((item for item in holders if item.job != job), key=lambda item: (-item.ranks, item.job))
     if not others:
         return reason

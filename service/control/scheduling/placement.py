@@ -1,7 +1,4 @@
-"""Which node takes the next rank?
-
-Pure: free room by node in, nodes out. It must not know whose turn it is.
-"""
+"""Worst-fit placement of ranks on nodes, with soft anti-affinity."""
 
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping
@@ -13,7 +10,7 @@ from service.control.state.observation import Capacity
 
 @dataclass(slots=True)
 class Room:
-    """The free room by node, in units, while it is shared out."""
+    """Free capacity per node during allocation, in fixed-point units."""
 
     free: dict[str, dict[str, int]]
 
@@ -22,9 +19,9 @@ class Room:
         return Room({node: dict(units) for node, units in self.free.items()})
 
     def place(self, resources: Resources, most: int, there: Iterable[str] = (), apart: int = 0) -> list[str]:
-        """Take room for up to `most` ranks, each on the node with the most free CPUs.
+        """Place up to `most` ranks, each on the node with the most free CPUs.
 
-        `apart`: a node with so many of the job's ranks, whose nodes are `there`, gets one only if no other has room.
+        `there` lists the nodes of the job's existing ranks. A node with `apart` or more ranks is the last resort.
         """
         wanted, placed, count = _units(resources.wanted()), list[str](), Counter(there)
         while len(placed) < most:
@@ -37,7 +34,7 @@ class Room:
         return placed
 
     def place_all(self, resources: Resources, count: int, there: Iterable[str] = (), apart: int = 0) -> list[str]:
-        """Take room for so many ranks, or none."""
+        """Place all `count` ranks, or none."""
         placed = self.place(resources, count, there, apart)
         if len(placed) < count:
             self.give_back(resources, placed)
@@ -45,11 +42,11 @@ class Room:
         return placed
 
     def take(self, resources: Resources, nodes: Iterable[str]) -> None:
-        """Take the room of one rank on each of the nodes."""
+        """Reserve the resources of one rank on each node."""
         self._change(resources, nodes, 1)
 
     def give_back(self, resources: Resources, nodes: Iterable[str]) -> None:
-        """Give back the room of one rank on each of the nodes."""
+        """Release the resources of one rank on each node."""
         self._change(resources, nodes, -1)
 
     def _change(self, resources: Resources, nodes: Iterable[str], times: int) -> None:
@@ -65,12 +62,12 @@ def room_for(resources: Resources, ranks: int, capacity: Capacity) -> int:
 
 
 def room_of(capacity: Capacity) -> Room:
-    """Return the room of the nodes on which ranks may start, as if nothing ran there."""
+    """Return the total capacity of the schedulable nodes."""
     return Room({node.id: _units(node.total) for node in capacity.nodes if node.is_alive and not node.closed})
 
 
 def _units(amounts: Mapping[str, float]) -> dict[str, int]:
-    """Return amounts in whole ten-thousandths, as Ray counts them, so that twenty tenths of a CPU are two CPUs."""
+    """Convert amounts to Ray's fixed-point units (1/10,000), so that fractional CPUs add up exactly."""
     return {name: round(amount * UNIT) for name, amount in amounts.items()}
 
 

@@ -1,6 +1,7 @@
-"""What is a job, as the controller sees it: its wishes, its generations, its hosts?
+"""Immutable job state (jobs, generations, hosts) and the job phase state machine.
 
-Frozen values. It must not decide anything.
+A replica is the smallest group of ranks that holds the full training state: tensor-parallel degree x pipeline stages x
+optimizer shards. A seat is a rank's index within its replica.
 """
 
 from dataclasses import dataclass, field, replace
@@ -23,48 +24,47 @@ class Host:
     """One RankHost: the actor that owns one rank process."""
 
     number: int
-    """Never given to another host of the job."""
+    """Unique within the job, and never reused."""
     generation: int
-    """The generation it was launched for, or beside whose ranks it was launched."""
+    """The generation that the host was launched for, or that was newest when it was launched."""
     node: str
     state: HostState = HostState.WANTED
     wanted_at: datetime | None = None
     leaves: Reason = NOTHING
-    """Why it must leave as soon as the job can do without it; empty while it may stay."""
+    """Why the host must be evicted as soon as the job can continue without it; empty otherwise."""
     leaves_by: datetime | None = None
-    """When its place will be taken away, if that is known."""
+    """Eviction deadline, if known."""
     leaves_from: int | None = None
-    """The job's step when it was told to leave."""
+    """The job's step when the eviction notice arrived."""
     seat: int = 0
-    """Which pieces of a replica its rank holds, where a replica has several ranks. Seats in a smaller one count from
-    there on (leftovers.py)."""
+    """Rank index within the replica. In a degraded replica it is offset by the size of a full replica."""
     next_layout: Json | None = None
-    """The layout that the job is to take, for which it prepares another rank."""
+    """The layout for which the host prepares a standby rank."""
     next_seat: int | None = None
-    """The seat of that rank."""
+    """The seat of the standby rank."""
     next_since: datetime | None = None
     is_ahead: bool = False
-    """Whether it was launched for that layout, and has no rank in the present one."""
+    """Whether the host was launched for `next_layout` and has no rank in the current layout."""
     fault: str = ""
-    """The kind of failure by which it was lost."""
+    """The failure kind, if the host was lost."""
     lost_at: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """A stretch of a job's training with one fixed set of ranks."""
+    """A period of training with a fixed set of ranks."""
 
     number: int
     state: GenerationState
     hosts: tuple[int, ...]
-    """The hosts' numbers, in the order of their ranks."""
+    """Host numbers in rank order."""
     why: Reason
     """Why it was planned."""
     planned_at: datetime
     secret: str = field(repr=False)
-    """With it the ranks prove to each other that they belong to this generation."""
+    """Shared secret that authenticates connections between the generation's ranks."""
     seal: int | None = None
-    """It starts from the newest checkpoint below this lineage number."""
+    """The generation restores the latest checkpoint below this lineage number."""
     addresses: tuple[str, ...] = ()
     """Where each rank listens; empty until all are ready."""
     live_at: datetime | None = None
@@ -72,48 +72,48 @@ class Generation:
     from_step: int | None = None
     ended_step: int | None = None
     is_closing: bool = False
-    """Its ranks only save a checkpoint, and then give their hosts back."""
+    """Whether the ranks only save a checkpoint and then release their hosts."""
     parked_at: datetime | None = None
-    """Since when too few ranks are left to train."""
+    """When the number of ranks fell below the minimum for training."""
     symptom_at: datetime | None = None
-    """Since when something seems wrong whose cause is not known yet."""
+    """When a failure symptom without a known cause was first observed."""
     is_in_place: bool = False
-    """Its ranks take the state from each other, not from a checkpoint."""
+    """Whether the ranks receive the state from peers instead of a checkpoint."""
     leaving: tuple[int, ...] = ()
-    """Hosts of the generation before that leave in order as this one begins."""
+    """Hosts of the previous generation that exit gracefully when this one starts."""
     shares: tuple[int, ...] = ()
-    """How many shards each copy of the network computes, which is one rank or several; empty when all compute alike."""
+    """Number of micro-batches per data-parallel replica; empty for an even split."""
     layout: Json | None = None
-    """That of its ranks; None in rows of earlier releases (`Job.layout_in`)."""
+    """Parallelism configuration; None in rows of earlier releases (see `Job.layout_in`)."""
     smaller: Json | None = None
-    """The layout of its last replica, where that has fewer ranks than the others."""
+    """Layout of the degraded replica, if any: the last replica, with fewer ranks than the others."""
     is_grid: bool = False
-    """Its ranks are not all connected with each other."""
+    """Whether the ranks use hierarchical all-reduce instead of a full mesh."""
     outcome: str = ""
-    """The kind of its end: a kind of failure, RESCALE, PAUSED, FINISHED…"""
+    """How the generation ended: a failure kind, RESCALE, PAUSED, FINISHED, etc."""
     cause: Reason = NOTHING
-    """The same in words."""
+    """The message that explains `outcome`."""
     seconds: Json = field(default_factory=dict)
-    """How long the parts of its start and of its steps took."""
+    """Duration of each startup and step phase."""
 
     def ranges(self, shards: int, each: int = 1) -> tuple[tuple[int, int], ...]:
-        """Return which shards [begin, end) each rank computes; the `each` ranks of a copy compute the same."""
+        """Return each rank's micro-batch range [begin, end). The `each` ranks of a data-parallel replica share one."""
         dealt = pairwise(accumulate(self.shares, initial=0)) if self.shares else deal(shards, len(self.hosts) // each)
         return tuple(part for part in dealt for _ in range(each))
 
     @property
     def whole(self) -> tuple[int, ...]:
-        """The hosts of whole replicas."""
+        """The hosts of the full replicas."""
         return self.hosts if self.smaller is None else self.hosts[: -Layout.model_validate(self.smaller).ranks]
 
     @property
     def rest(self) -> tuple[int, ...]:
-        """The hosts of the smaller replica."""
+        """The hosts of the degraded replica."""
         return self.hosts[len(self.whole) :]
 
     @property
     def ending(self) -> Reason:
-        """Why it ended, as the reason for which the next generation starts."""
+        """The generation's outcome, expressed as the reason for starting the next one."""
         match self.outcome:
             case "RESCALE":
                 return self.cause
@@ -125,7 +125,7 @@ class Generation:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job's row. Users write the fields `desired_…`, the controller those below them."""
+    """A job's row. Users write the `desired_*` fields, and the controller writes the fields below them."""
 
     id: str
     spec: JobSpec
@@ -133,14 +133,14 @@ class Job:
     desired_run: str = "run"
     """'run' or 'cancel'."""
     desired_ranks: int | None = None
-    """None: Muster chooses (`auto`)."""
+    """Requested number of ranks; None enables autoscaling."""
     desired_leaving: tuple[int, ...] = ()
     """Hosts that an operator asked to leave."""
     desired_paused: bool = False
     desired_save: int | None = None
-    """A checkpoint of this step or a later one is asked for."""
+    """Requests a checkpoint at this step or later."""
     desired_layout: Json | None = None
-    """The layout that an operator asked for last; None: the spec's."""
+    """The most recently requested layout; None means the layout in the spec."""
     phase: Phase = Phase.WAITING
     reason: Reason = SUBMITTED
     ending: Phase | None = None
@@ -149,82 +149,79 @@ class Job:
     next_host: int = 1
     """The number for the next host."""
     step: int = 0
-    """The highest step committed so far, also while a restart repeats earlier ones."""
+    """Highest committed step. It does not decrease while a restart replays earlier steps."""
     steps_total: int = 0
     epoch: int = 0
     samples: int = 0
     replaying_from: int | None = None
-    """The step of the checkpoint from which steps up to `step` are repeated."""
+    """The checkpoint step from which steps up to `step` are being replayed."""
     not_before: datetime | None = None
-    """After a failure: no start before this time."""
+    """End of the backoff after a failure."""
     aim: int | None = None
-    """How many ranks the scaling policy aims for; None: the spec's initial number."""
+    """The autoscaler's target rank count; None means the spec's initial count."""
     whole: JobSpec | None = None
-    """The spec in the layout to which the job returns; None unless it is cut smaller, for lack of room."""
+    """The spec with the full layout, while the job runs degraded for lack of capacity; otherwise None."""
     refused_layout: Json | None = None
-    """The layout in which it could not start, until another one is asked for."""
+    """A layout that failed to start. It is not retried until a different one is requested."""
     room_since: datetime | None = None
-    """Since when there is room for more ranks."""
+    """When capacity for more ranks became available."""
     scaling: str = ""
-    """The scaling policy's last rule that was told to the user."""
+    """The autoscaling rule that was last reported to the user."""
     trouble: str = ""
-    """What keeps its ranks from their work."""
+    """The problem that currently blocks the ranks, if any."""
     metrics: Json = field(default_factory=dict)
     probe: Json = field(default_factory=dict)
-    """The digests that each rank's probe must give: those of the first rank."""
+    """The first rank's numeric probe digests, which every other rank must reproduce."""
     numeric_class: Json = field(default_factory=dict)
-    """What the result's bits depend on: CPU, versions, program, data."""
+    """What bitwise reproducibility depends on: CPU, versions, program and data."""
     result: Json | None = None
     failure: Json | None = None
 
     @property
     def wanted(self) -> int:
-        """How many ranks it would have in a layout that suits their number."""
+        """The desired number of ranks, before rounding to full replicas."""
         return self.own if self.desired_ranks is not None or self.aim is None else self.aim
 
     @property
     def target(self) -> int:
-        """How many ranks the job aims for.
-
-        How many are wanted may not suit a layout that Muster chose, or one that the job is to leave.
-        """
+        """The target rank count, rounded down to full replicas if the layout is automatic or about to change."""
         may_not_suit = self.may_choose_layout or self.wishes_other_layout
         rest = self.wanted % self.spec.layout.ranks if may_not_suit else 0
         return max(self.spec.layout.ranks, self.wanted - rest) if rest else self.wanted
 
     @property
     def own(self) -> int:
-        """How many ranks it keeps while other jobs wait for room."""
+        """The guaranteed number of ranks, which is never reclaimed for waiting jobs."""
         return self.desired_ranks if self.desired_ranks is not None else self.spec.first_ranks
 
     def layout_in(self, generation: Generation) -> Layout:
-        """Return the layout of a generation's ranks. Before jobs could change theirs, it was not stored with each."""
+        """Return a generation's layout, falling back to the spec for rows of earlier releases."""
         return self.spec.layout if generation.layout is None else Layout.model_validate(generation.layout)
 
     @property
     def wishes_other_layout(self) -> bool:
-        """Whether it has another layout than was asked for last, and could have that."""
+        """Whether a different layout has been requested and has not been rejected."""
         if self.desired_layout in (None, self.refused_layout):
             return False
         return not Layout.model_validate(self.desired_layout).allows((self.whole or self.spec).layout)
 
     @property
     def may_choose_layout(self) -> bool:
-        """Whether its layout is left to Muster."""
+        """Whether the job uses automatic parallelism (`layout: auto`)."""
         return (self.desired_layout or {"choice": self.spec.layout.choice}).get("choice") == "auto"
 
     def in_whole_layout(self) -> "Job":
-        """Return the job as it is to be where there is room: in the layout that was asked for last."""
+        """Return the job in its most recently requested layout, without degradation."""
         if self.wishes_other_layout:
             return self.in_layout(Layout.model_validate(self.desired_layout))
         return self if self.whole is None else self.in_layout(self.whole.layout)
 
     def in_layout(self, layout: Layout) -> "Job":
-        """Return the job with another layout. Probes are compared by what a rank holds, which is something else now."""
+        """Return the job in another layout. The probe is reset, because its digests depend on the partitioning."""
         return replace(self, spec=(self.whole or self.spec).in_layout(layout), whole=None, probe={})
 
     def cut_to(self, layout: Layout) -> "Job":
-        """Return the job with the single replica for which there is room, until there is more."""
+        """Return the job degraded to a single replica with the given layout."""
         whole = self.whole or self.spec
         if layout == whole.layout:
             return self.in_layout(layout)
@@ -232,7 +229,10 @@ class Job:
         return replace(self, spec=whole.in_layout(layout).model_copy(update=few), whole=whole, probe={}, aim=None)
 
     def backs_off(self, now: datetime) -> bool:
-        """Say whether the job still waits after a failure. A time too far off is ignored: the clock was set back."""
+        """Return whether the job is in backoff.
+
+        A deadline beyond the maximum backoff means that the clock was set back, and is ignored.
+        """
         if self.not_before is None:
             return False
         most = max([Backoff().most, *(backoff.most for backoff in self.spec.backoff.values())])
@@ -240,12 +240,15 @@ class Job:
 
     @property
     def least(self) -> int:
-        """How many ranks it must have to start."""
+        """The minimum number of ranks required to start."""
         return self.desired_ranks if self.desired_ranks is not None else self.spec.least_ranks
 
     @property
     def follows_capacity(self) -> bool:
-        """Whether it may grow beyond its own ranks where there is room. With others a script trains otherwise."""
+        """Whether the job autoscales into free capacity.
+
+        Scripts never do, because their result depends on the rank count.
+        """
         return self.desired_ranks is None and not self.spec.script and self.spec.most_ranks > self.spec.first_ranks
 
 
@@ -260,21 +263,21 @@ class PastFailure:
 
 @dataclass(frozen=True, slots=True)
 class GenerationSpeed:
-    """How fast a generation trained, and what its start cost."""
+    """Throughput and startup cost of a generation."""
 
     ranks: int
     steps: int
-    """Steps it made; 0 while it lives."""
+    """Completed steps; 0 while the generation is live."""
     seconds: float
-    """Seconds in which it made them; 0 while it lives."""
+    """Training time; 0 while the generation is live."""
     stall: float
-    """Seconds in which nobody trained before it began."""
+    """Seconds for which training stalled before the generation started."""
     start: float
-    """Seconds until its newcomers were ready; 0 when it had none."""
+    """Startup time of the joining ranks in seconds; 0 if none joined."""
     layout: Json | None = None
-    """That of its ranks; None in rows of earlier releases."""
+    """Parallelism configuration; None in rows of earlier releases."""
     parts: frozenset[str] = frozenset()
-    """Of what its row has the seconds."""
+    """The keys of `Generation.seconds`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,20 +290,20 @@ class Snapshot:
     hosts: tuple[Host, ...]
     past: tuple[PastFailure, ...] = ()
     next: Generation | None = None
-    """The generation planned to follow it in place."""
+    """The generation planned to succeed the current one without a restart."""
     last: int = 0
     """The highest number given to a generation so far."""
     lived: tuple[GenerationSpeed, ...] = ()
-    """Of each generation that has trained."""
+    """Throughput of each generation that has trained."""
     is_struck: bool = False
-    """Whether a fire drill struck the current generation."""
+    """Whether a drill injected a fault into the current generation."""
     before: Generation | None = None
     """The generation that trained before the current one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One line of a job's story."""
+    """An entry in a job's event history."""
 
     kind: str
     text: Reason

@@ -1,7 +1,7 @@
-"""Which members of a generation live, and which of them can form the next one?
+"""Generation membership: liveness, connectivity and numeric compatibility of ranks.
 
-Pure: host rows and observations in, sets and reasons out. "Its peers cannot reach it" does not mean that it died: a
-member that peers report as lost is left out only if its own host is silent, too. This module must not change rows.
+An unreachable rank is not necessarily dead. A member that its peers report as lost is excluded only if its own host is
+also unresponsive.
 """
 
 from collections.abc import Iterable, Sequence
@@ -17,26 +17,26 @@ from workers.wire.reports import Exit, HostReport, RankReport
 
 TRAINS = ("training", "evaluating", "saving", "stopped", "finished")
 RULES = "rules"
-"""The part of a numeric class that holds the version of the numerics, which is not a property of the rank."""
+"""Numeric class key for the version of Muster's numerics, which is not a property of the rank."""
 INSTALLED = frozenset({"mindspore", "numpy"})
-"""The parts that say what a rank's Python has installed."""
+"""Numeric class keys for installed package versions."""
 SEAT = " of seat "
-"""Stands in the names of a probe's parts where ranks hold different pieces of the network."""
+"""Marker in probe keys when ranks hold different partitions of the model."""
 MAX_MEMBERS_SEARCHED = 12
-"""The largest connected set is searched for exactly up to this many members, and approximated above."""
+"""Maximum group size for the exact maximum-clique search; larger groups use a greedy approximation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Complaints:
-    """What parked members report about peers that they lost."""
+    """Connection failures reported by parked members."""
 
     cuts: tuple[tuple[int, int], ...]
-    """Pairs of hosts (who reports, about whom): those that could not reach each other, or all, unless `are_cut`."""
+    """(reporter, peer) host pairs: only the unreachable pairs if `are_cut`, otherwise all reported pairs."""
     silent: tuple[int, ...]
     """Hosts that peers report as lost, and that are not parked themselves."""
     text: Reason
     are_cut: bool = False
-    """Whether some member could not reach a peer at all, which says more than that the peer closed a connection."""
+    """Whether some peer was unreachable, which is stronger evidence than a closed connection."""
 
 
 def running(seen: Seen, number: int) -> HostReport | None:
@@ -55,21 +55,21 @@ def report_of(seen: Seen, number: int) -> RankReport | None:
 
 
 def forms_grid(members: Sequence[int], seen: Seen) -> bool:
-    """Say whether these members are to be connected as a grid: if they are many, and the ranks of all know how."""
+    """Return whether to use hierarchical all-reduce: the group must be large, and every rank must support it."""
     return is_many(len(members)) and all(
         isinstance(sight := seen.host(number), Reporting) and sight.report.knows_grids for number in members
     )
 
 
 def why_ended(rank: RankReport, end: Exit | None) -> Reason | None:
-    """Return why a rank that does not train yet never will, or None."""
+    """Return why a starting rank has failed or exited, or None."""
     if rank.failure is not None:
         return Reason.heard(rank.failure.summary)
     return None if end is None else Reason.of("process_ended")
 
 
 def why_gone(sight: HostSeen) -> Reason | None:
-    """Return the same of a host."""
+    """Return why a starting host or its rank has failed or exited, or None."""
     match sight:
         case Reporting(report):
             return why_ended(report.rank, report.exit)
@@ -80,9 +80,9 @@ def why_gone(sight: HostSeen) -> Reason | None:
 
 
 def entered(generation: Generation, seen: Seen) -> list[RankReport]:
-    """Return the reports of the members that have trained in a generation, also of those that lost their peers since.
+    """Return the reports of members that have trained in the generation, even if they have since lost their peers.
 
-    Ranks of an older release do not report in which generation they trained, only that they train.
+    Ranks of older releases report only that they are training, not the last generation in which they trained.
     """
     found = [report for number in generation.hosts if (report := last_word(seen, number)) is not None]
     return [report for report in found
@@ -91,7 +91,7 @@ def entered(generation: Generation, seen: Seen) -> list[RankReport]:
 
 
 def last_word(seen: Seen, number: int) -> RankReport | None:
-    """Return the rank's last report, also if it has ended in order: no controller may have looked since."""
+    """Return the rank's last report, even after a clean exit, which no controller may have observed yet."""
     match seen.host(number):
         case Reporting(report) if report.exit is not None and report.rank.state in ("stopped", "finished"):
             return report.rank
@@ -100,7 +100,7 @@ def last_word(seen: Seen, number: int) -> RankReport | None:
 
 
 def complaints(generation: Generation, members: Iterable[int], seen: Seen) -> Complaints | None:
-    """Return what the members that lost a peer in this generation report about it; None if there are none."""
+    """Collect the members' reports of lost peers in this generation; return None if there are none."""
     pairs, cuts, texts, parked = [], [], [], set()
     for number in members:
         report = report_of(seen, number)
@@ -119,7 +119,7 @@ def complaints(generation: Generation, members: Iterable[int], seen: Seen) -> Co
 
 
 def largest_connected(members: Sequence[int], cuts: Iterable[tuple[int, int]]) -> tuple[int, ...]:
-    """Return the largest set of members without a cut pair; of equally large ones that with the earliest members."""
+    """Return the largest fully connected subset of the members, preferring earlier members on ties."""
     apart = {frozenset(pair) for pair in cuts}
     if len(members) <= MAX_MEMBERS_SEARCHED:
         for size in range(len(members), 0, -1):
@@ -136,10 +136,10 @@ def largest_connected(members: Sequence[int], cuts: Iterable[tuple[int, int]]) -
 
 
 def by_new_rules(job: Job, report: RankReport) -> Job:
-    """Return a restarting job with the probe and numeric class of this rank, if a new release changed the rules.
+    """Adopt this rank's probe and numeric class if an upgrade changed the numerics version of a restarting job.
 
-    A new release may compute a program to other bits, since the one before was wrong or rounded. No rank is at fault
-    then, and none is left that computes the old bits.
+    A release that corrects a result or its rounding changes the digests. No rank is faulty in that case, and none
+    remains that could reproduce the old digests.
     """
     rules = report.numeric_class.get(RULES)
     if not job.probe or rules == job.numeric_class.get(RULES):
@@ -149,7 +149,7 @@ def by_new_rules(job: Job, report: RankReport) -> Job:
 
 
 def differs(job: Job, report: RankReport) -> Reason | None:
-    """Return in which parts a rank's numeric class or probe differs from the job's; None if its bits are the same."""
+    """Return how a rank's numeric class or probe differs from the job's, or None if they match."""
     if job.spec.layout.ranks > 1 and report.probe and not any(SEAT in name for name in report.probe):
         return Reason.of("knows_no_layouts")
     # The class first: a different class explains a different probe.
@@ -171,11 +171,11 @@ def _with_defaults(numeric_class: Json) -> Json:
 
 
 def packages(job: Job, report: RankReport) -> str:
-    """Return what a rank's Python must have for the job's bits, as pip takes it; "" if that alone would not do."""
+    """Return the pip requirements that would make a rank match the job, or "" if more than packages differ."""
     parts = _unlike(job.numeric_class, report.numeric_class)
     return " ".join(f"{part}=={job.numeric_class[part]}" for part in parts) if INSTALLED.issuperset(parts) else ""
 
 
 def _unlike(mine: Json, theirs: Json) -> list[str]:
-    """Return the parts that differ, of those that both have: an older release did not know all of them."""
+    """Return the common keys whose values differ. Older releases report fewer keys."""
     return sorted(part for part in mine.keys() & theirs.keys() - {RULES} if mine[part] != theirs[part])

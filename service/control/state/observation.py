@@ -1,8 +1,4 @@
-"""What has been observed of a job's hosts and storage?
-
-Values only: the last report of each host, and what the storage says. A host without news is not a dead host. This
-module must not observe anything itself.
-"""
+"""Immutable observations of hosts, nodes and storage. A host that has not reported is not considered dead."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -21,7 +17,7 @@ class Reporting:
     is_reachable: bool = True
     """Whether the host answered the last call."""
     is_silent: bool = False
-    """Whether it has left several calls in a row without an answer."""
+    """Whether several consecutive calls went unanswered."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,21 +25,21 @@ class Starting:
     """The actor exists but has not reported to this controller yet."""
 
     is_silent: bool = False
-    """Whether it has left several calls in a row without an answer."""
+    """Whether several consecutive calls went unanswered."""
 
 
 @dataclass(frozen=True, slots=True)
 class Dead:
-    """Ray says that the actor is gone."""
+    """Ray reports the actor as dead."""
 
     why: str
     node_lost: bool
     is_swept: bool
-    """Whether its whole process tree was seen to be gone, too."""
+    """Whether its entire process tree is confirmed to have exited."""
     is_full: bool = False
-    """Whether Ray ended it because its node had no memory left."""
+    """Whether Ray killed the actor because its node ran out of memory."""
     is_away: bool = False
-    """Whether it could not be ended, though Ray does not call its node dead."""
+    """Whether termination failed although Ray considers the node alive."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +52,7 @@ HostSeen = Reporting | Starting | Dead | Unknown
 
 @dataclass(frozen=True, slots=True)
 class SealSeen:
-    """The seal before a generation: checkpoints with a lineage number below `number` count for its start."""
+    """A lineage fence: the generation may restore only checkpoints with a lineage number below `number`."""
 
     generation: int
     number: int
@@ -64,7 +60,7 @@ class SealSeen:
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """Why a rank's place will be taken away, and when, if that is known."""
+    """An eviction notice with an optional deadline."""
 
     why: Reason
     by: datetime | None = None
@@ -72,19 +68,19 @@ class Notice:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """Everything observed of one job."""
+    """All observations for one job."""
 
     hosts: Mapping[int, HostSeen] = field(default_factory=dict)
     seal: SealSeen | None = None
     result: Mapping[str, Any] | None = None
-    """Its end record, once there is one."""
+    """The job's end record, once it exists."""
     displaced: frozenset[int] = frozenset()
-    """Its hosts on nodes that this cluster never had."""
+    """Hosts placed on nodes that were never part of this cluster."""
     notices: Mapping[int, Notice] = field(default_factory=dict)
-    """By host, for hosts on nodes that all ranks must leave."""
+    """Eviction notices by host number, for hosts on draining nodes."""
 
     def host(self, number: int) -> HostSeen:
-        """Return what was seen of a host."""
+        """Return the last observation of a host."""
         return self.hosts.get(number, Unknown())
 
 
@@ -95,12 +91,12 @@ class Node:
     id: str
     name: str
     total: Mapping[str, float]
-    """Its resources by Ray's names."""
+    """Total resources, keyed by Ray resource name."""
     is_alive: bool = True
     closed: Reason = NOTHING
-    """Why no new rank may start on it; empty while one may."""
+    """Why the node is unschedulable; empty if it accepts ranks."""
     notice: Notice | None = None
-    """Why the ranks on it must leave."""
+    """Eviction notice for all ranks on the node."""
 
 
 @dataclass(frozen=True, slots=True)

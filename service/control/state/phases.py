@@ -7,7 +7,7 @@ from enum import StrEnum
 
 
 class Phase(StrEnum):
-    """Where a job stands."""
+    """The lifecycle phase of a job."""
 
     WAITING = "WAITING"
     LAUNCHING = "LAUNCHING"
@@ -20,15 +20,15 @@ class Phase(StrEnum):
 
     @property
     def is_terminal(self) -> bool:
-        """Whether nothing follows."""
+        """Whether the job has ended."""
         return self in TERMINAL
 
 
 TERMINAL = frozenset({Phase.SUCCEEDED, Phase.FAILED, Phase.CANCELLED})
 OVER = [phase.value for phase in TERMINAL]
-"""The same as columns have them."""
+"""The terminal phases as column values."""
 TRAINS = (Phase.RUNNING, Phase.REGROUPING)
-"""In these, ranks hold the state."""
+"""Phases in which the ranks hold the training state in memory."""
 MOVES: dict[Phase, frozenset[Phase]] = {
     Phase.WAITING: frozenset({Phase.LAUNCHING, *TERMINAL}),
     Phase.LAUNCHING: frozenset({Phase.RUNNING, Phase.DRAINING}),
@@ -48,7 +48,7 @@ class GenerationState(StrEnum):
 
 
 class HostState(StrEnum):
-    """A WANTED host is launched if it is missing, a DOOMED one is ended for good, a GONE one has ended."""
+    """A WANTED host is launched if missing, a DOOMED host is being terminated, and a GONE host has exited."""
 
     WANTED = "WANTED"
     DOOMED = "DOOMED"

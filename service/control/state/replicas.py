@@ -1,7 +1,7 @@
-"""Which hosts make whole replicas, when one replica takes several ranks?
+"""Grouping of hosts into model-parallel replicas.
 
-Pure. Each host is built for a seat: certain pieces of the network. Any hosts that fill all seats are a replica,
-whichever replicas they were in before. It must not plan generations.
+Each host is built for one seat (rank index within a replica), which determines its partition of the model. Any hosts
+that cover all seats form a replica, regardless of the replicas they belonged to before.
 """
 
 from collections import Counter
@@ -12,23 +12,23 @@ from service.control.spec.sections import Layout
 from service.control.state.job import Generation, Host, Job
 
 Place = tuple[str, int]
-"""Where a host is: its node, and its seat."""
+"""A host's node and seat."""
 
 
 def whole_replicas(numbers: Iterable[int], seats: Mapping[int, int], ranks: int) -> tuple[int, ...]:
-    """Return the hosts that make whole replicas of so many ranks, replica by replica, the earlier hosts first."""
+    """Return the hosts that form full replicas of size `ranks`, in replica order, preferring earlier hosts."""
     by_seat: list[list[int]] = [[] for _ in range(ranks)]
     for number in numbers:
-        if seats[number] < ranks:  # not in a smaller replica
+        if seats[number] < ranks:  # not in a degraded replica
             by_seat[seats[number]].append(number)
     return tuple(number for replica in zip(*by_seat, strict=False) for number in replica)
 
 
 def places_for(nodes: Sequence[str], taken: Collection[Place], ranks: int) -> tuple[Place, ...]:
-    """Return where the next hosts go, one on each of the nodes, given the places of the others.
+    """Assign a seat to one new host per entry of `nodes`, given the existing placements.
 
-    Each gets the emptiest seat, and of several one that its node does not hold yet: a lost node then takes as few last
-    holders with it as possible. Hosts of one node follow each other, so that they are of one replica.
+    Each host gets the least occupied seat. Ties favor a seat that its node does not hold yet, so that a node failure
+    loses as few sole copies as possible. Hosts on one node are consecutive, so that they form one replica.
     """
     if ranks == 1:
         return tuple((node, 0) for node in nodes)
@@ -43,12 +43,15 @@ def places_for(nodes: Sequence[str], taken: Collection[Place], ranks: int) -> tu
 
 
 def is_whole(hosts: Iterable[Host], numbers: Container[int], ranks: int) -> bool:
-    """Say whether these hosts hold the whole state: each seat of a replica is taken by one of them."""
+    """Return whether the given hosts cover every seat, and therefore hold the full state."""
     return len({host.seat for host in hosts if host.number in numbers and host.seat < ranks}) == ranks
 
 
 def pieces_of(rank: int, count: int, layout: Layout, smaller: Layout | None) -> tuple[int, int]:
-    """Return which stage and part one of so many ranks holds; the last of them may make a smaller replica."""
+    """Return the pipeline stage and tensor partition of a rank.
+
+    The last of the `count` ranks may form a degraded replica.
+    """
     border = count if smaller is None else count - smaller.ranks
     if smaller is not None and rank >= border:
         rank, layout = rank - border, smaller
@@ -56,20 +59,20 @@ def pieces_of(rank: int, count: int, layout: Layout, smaller: Layout | None) -> 
 
 
 def must_be_given(job: Job, hosts: Iterable[Host], before: Generation, after: Generation) -> bool:
-    """Say whether the ranks of one generation must give the state to the next, who do not hold it among them.
+    """Return whether the next generation needs a state handover from the current ranks.
 
-    So it is if some of these have another layout, or the only rank leaves that holds some part.
+    This is the case if some of its ranks use another layout, or if the sole holder of a partition leaves.
     """
     layout, staying = job.layout_in(before), set(before.hosts) & set(after.hosts)
     if set(after.hosts) <= set(before.rest):
-        return False  # the smaller replica holds all by itself
+        return False  # the degraded replica holds the full state
     has_new_rest = bool(after.rest) and (after.rest, after.smaller) != (before.rest, before.smaller)
     return has_new_rest or job.layout_in(after) != layout or not is_whole(hosts, staying, layout.ranks)
 
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """How many members a generation may have, where a replica has `ranks` of them."""
+    """Minimum and maximum size of a generation whose replicas have `ranks` ranks each."""
 
     ranks: int
     least: int
@@ -79,15 +82,16 @@ class Bounds:
 def chosen_replicas(
     free: Sequence[int], asked: Sequence[int], holders: Container[int], seats: Mapping[int, int], bounds: Bounds
 ) -> tuple[int, ...]:
-    """Return the members of the next generation; of the hosts that must leave, `asked`, as few as possible.
+    """Select the next generation's members, keeping as few of the evicted hosts (`asked`) as possible.
 
-    None if nobody holds some part of the state. Who leaves gives its part to a newcomer that no other holder can tell.
+    The result is empty if a partition has no holder. An evicted host sends its partition to a joining rank if no other
+    holder can.
     """
     held = {seats[number] for number in (*free, *asked) if number in holders and seats[number] < bounds.ranks}
     if len(held) < bounds.ranks:
         return ()
     for count in range(len(asked) + 1):
-        # Those that hold the state come first, so that a replica of newcomers alone is never all there is.
+        # State holders come first, so that the selection never consists of joining ranks alone.
         pool = sorted((*free, *asked[:count]), key=lambda number: number not in holders)
         members = whole_replicas(pool, seats, bounds.ranks)[: bounds.most]
         if members and (len(members) >= bounds.least or count == len(asked)):
