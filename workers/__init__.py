@@ -1,1 +1,1 @@
-"""What runs on a node: the host of a rank, the rank process, and the numbers it computes."""
+"""The data plane: hosts, rank processes, collectives and checkpoints."""

@@ -1,8 +1,4 @@
-"""What does a program get for a file of its own folder?
-
-The file's path, which is a str as well, since MindSpore's readers take only that. It must not check whether the file
-exists.
-"""
+"""The path type returned by `ctx.asset`. It is also a str, because MindSpore's readers accept only strings."""
 
 from pathlib import Path
 from typing import Any

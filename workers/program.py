@@ -1,7 +1,7 @@
-"""What does user code get, and what must it return?
+"""The user-facing program API: `build(ctx)` receives a Context and returns a Program.
 
-`build(ctx)` returns `ctx.Program(...)`. The context offers nothing that depends on rank or world size: what depends on
-them breaks the promise. It must not compile or run anything.
+The context exposes neither rank nor world size, because code that depended on them would not be bitwise reproducible
+across rescaling.
 """
 
 import logging
@@ -13,19 +13,21 @@ from typing import Any, Literal
 
 import numpy as np
 
-# By relative names, which editors follow in a checkout and in the installed package.
+# Relative imports resolve in editors both in a checkout and in the installed package.
 from .asset import Asset
 from .errors import ProgramError
 
 BufferKind = Literal["mean", "sum", "max"]
 METRIC_NAME_CHARACTERS = 100
-"""How many a metric's name may have."""
+"""Maximum length of a metric name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """How a job is evaluated: `sums(outputs, *labels)`, traced with the network in evaluation mode, returns one scalar
-    sum per name, over a batch; reported is each sum divided by the number of samples.
+    """An evaluation dataset and its metrics.
+
+    `sums(outputs, *labels)` is compiled with the network in evaluation mode and returns one scalar sum over the batch
+    per name. Each reported metric is the total divided by the number of samples.
     """
 
     dataset: Any
@@ -33,7 +35,7 @@ class Evaluation:
     sums: Callable[..., Any]
 
     def __post_init__(self) -> None:
-        """Refuse a text for the names, which is what a forgotten comma makes of them."""
+        """Validate the names. A missing comma turns a one-element tuple into a string."""
         if isinstance(self.names, str):  # type: ignore[unreachable]
             raise ProgramError(
                 f"the names of an evaluation are {self.names!r}; write them as a tuple: ({self.names!r},)"
@@ -44,16 +46,19 @@ class Evaluation:
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """What trains. `optimizer` is given the trainable parameters; those it does not take stay frozen. A scalar
-    `loss(outputs, labels)` is its shard's mean; a (sum, weight) is used as given, and of a loss with other outputs
-    behind it the loss; a loss cell's own weights train with the network's. Without a loss the network returns it.
+    """The model, optimizer, loss and data of a training job.
 
-    `dataset` is columns side by side (arrays, tensors, lists, tables, or a dict of them), a mindspore.dataset, or
-    anything with `__len__` and `__getitem__`. `transform(item, rng)` sees one sample, `collate(items)` a shard's batch;
-    with `drop_remainder` no batch is smaller than the others. `on_gradients(gradients)` sees the reduced gradients
-    inside the optimizer's graph, in the order of its parameters; `clip_norm` makes them smaller where their common norm
-    is above it. `buffers` names how each non-trainable parameter that a forward pass changes is reduced (batch
-    normalisation is declared already).
+    - `optimizer(parameters)` receives the trainable parameters. Any that it omits stay frozen.
+    - `loss(outputs, labels)` returns the micro-batch mean or a (sum, weight) pair. Additional non-scalar outputs are
+      ignored. A loss cell's parameters are trained too. Without `loss`, the network must return the loss.
+    - `dataset` is a set of columns (arrays, tensors, lists, tables, or a dict of them), a mindspore.dataset, or any
+      object with `__len__` and `__getitem__`.
+    - `transform(item, rng)` processes one sample, and `collate(items)` one micro-batch.
+    - `drop_remainder` drops the last incomplete micro-batch of each epoch.
+    - `on_gradients(gradients)` transforms the all-reduced gradients inside the optimizer's graph, in parameter order.
+    - `clip_norm` clips gradients by their global norm.
+    - `buffers` gives the reduction for each non-trainable parameter that the forward pass modifies. Batch normalization
+      statistics are declared automatically.
     """
 
     network: Any
@@ -70,13 +75,13 @@ class Program:
     clip_norm: float | None = None
 
     def __post_init__(self) -> None:
-        """Refuse a limit that would stop the training."""
+        """Reject a non-positive `clip_norm`."""
         if self.clip_norm is not None and not self.clip_norm > 0:
             raise ProgramError(f"clip_norm is {self.clip_norm}; it must be above 0, or None for no clipping")
 
 
 class Context:
-    """What `build` is given: seed, params, number of steps, the code folder, a place for metrics and log lines."""
+    """The argument of `build`: job settings, assets, tensor parallelism helpers, metrics and logging."""
 
     Program = Program
     Evaluation = Evaluation
@@ -86,22 +91,23 @@ class Context:
     ) -> None:
         self.seed = seed
         self.batch = batch
-        """The samples of a step, over all ranks: shards × shard_batch."""
+        """The global batch size: shards × shard_batch."""
         self.params = dict(params)
         self._code = code
         self._steps = steps
         self.make_sum: Callable[[Sequence[Any]], Any] | None = None
-        """Makes the cell of `Sum`; only a rank can."""
+        """The factory behind `Sum`, set by the rank."""
         self.marked: list[tuple[Any, int]] = []
-        """The cells that `slice` was given, and into how many parts each is to be cut."""
+        """The cells passed to `slice`, with their partition counts."""
         self._metrics: dict[str, tuple[float, float]] = {}
         self._of_build: dict[str, tuple[float, float]] = {}
 
     @property
     def steps(self) -> int:
-        """The steps of the whole job, whatever ranks it has: a schedule of learning rates is as long as that.
+        """The job's total number of steps, for example for a learning rate schedule.
 
-        ProgramError in `build` of a job that counts epochs: how many steps one has is known with the dataset.
+        If the job specifies epochs, this depends on the dataset. It then raises ProgramError in `build` and is
+        available in the optimizer factory.
         """
         if self._steps is None:
             raise ProgramError(
@@ -115,9 +121,9 @@ class Context:
         self._steps = steps
 
     def rate(self, base: float, per_batch: int = 256, warmup: int = 0) -> list[float]:
-        """Return the learning rate of each step: `base` for every `per_batch` samples of a step.
+        """Return per-step learning rates with linear batch size scaling and `warmup` steps of linear warmup.
 
-        It rises in a line over the first `warmup` steps. It rests on committed steps alone, whatever ranks there are.
+        The peak rate is `base` × global batch size / `per_batch`. It does not depend on the number of ranks.
         """
         if per_batch < 1 or warmup < 0:
             raise ProgramError(f"ctx.rate was given per_batch {per_batch} and warmup {warmup}; the first must be 1 or "
@@ -126,17 +132,18 @@ class Context:
         return [full * min(1.0, (step + 1) / max(1, warmup)) for step in range(self.steps)]
 
     def Sum(self, parts: Sequence[Any]) -> Any:  # noqa: N802 - it makes a cell, as MindSpore's classes do
-        """Return a cell that gives each of these cells the same input, and adds what they return.
+        """Return a tensor-parallel cell that passes its input to every cell in `parts` and sums their outputs.
 
-        `layout.tensor` ranks may share the parts. The result has the same bits for any number of them.
+        The partitions are distributed over `layout.tensor` ranks. The result is bitwise identical for any degree.
         """
         assert self.make_sum is not None, "only a rank calls `build`"
         return self.make_sum(parts)
 
     def slice(self, cell: Any, parts: int) -> Any:
-        """Return a cell that somebody else wrote, whose layers will be computed in parts, as those of a `Sum`.
+        """Mark an existing cell for automatic tensor parallelism with `parts` partitions, and return it.
 
-        Cut are each `nn.Dense` and `nn.Embedding` in it of which nothing else needs the whole. They keep their weights.
+        Each `nn.Dense` and `nn.Embedding` whose full weight is not needed elsewhere is partitioned. Weight values are
+        preserved.
         """
         if parts < 1:
             raise ProgramError(f"ctx.slice cannot make {parts} parts; give 1 or more")
@@ -144,16 +151,16 @@ class Context:
         return cell
 
     def asset(self, name: str) -> Asset:
-        """Return the path of a file that came with the code; ProgramError when it leaves the code folder."""
+        """Return the path of a file in the job's code folder. Raise ProgramError if it is missing or outside."""
         path = (self._code / name).resolve()
         if not path.is_relative_to(self._code.resolve()) or not path.exists():
             raise ProgramError(f"asset {name!r} is not a file in the job's code folder")
         return Asset(path)
 
     def metric(self, name: str, value: float, weight: float = 1.0) -> None:
-        """Add a value to the named metric of the shard being computed; reported is the weighted mean over shards.
+        """Add a value to a metric of the current micro-batch. Each step reports the weighted mean.
 
-        What `build` adds belongs to the first step. ProgramError for a name that no chart can carry.
+        Values added during `build` count towards the first step. Raises ProgramError for an invalid name.
         """
         if name not in self._metrics:
             refuse_name(name)
@@ -165,13 +172,13 @@ class Context:
         logging.getLogger("program").info(text)
 
     def take_metrics(self, is_first: bool = False) -> dict[str, tuple[float, float]]:
-        """Return what `metric` gathered since the last call, and for the job's first shard also what `build` did."""
+        """Return and clear the accumulated metrics. With `is_first`, include those from `build`."""
         taken, self._metrics = self._metrics, {}
         return self._of_build | taken if is_first else taken
 
     @contextmanager
     def aside(self) -> Iterator[None]:
-        """Forget what `metric` gathers within."""
+        """Discard metrics recorded within the context."""
         kept = dict(self._metrics)
         try:
             yield
@@ -184,7 +191,7 @@ class Context:
 
 
 def refuse_name(name: str) -> None:
-    """Refuse a metric's name that is not 1 to METRIC_NAME_CHARACTERS printable characters. ProgramError."""
+    """Raise ProgramError unless a metric name has 1 to METRIC_NAME_CHARACTERS printable characters."""
     if not (0 < len(name) <= METRIC_NAME_CHARACTERS and name.isprintable()):
         raise ProgramError(
             f"{name[:60]!r} is no name for a metric: it has {len(name)} characters, and may have 1 to "

@@ -1,1 +1,1 @@
-"""What MindSpore computes for a program: the only folder that compiles and runs graphs."""
+"""Model building and execution. The only package that compiles and runs MindSpore graphs."""

@@ -1,1 +1,1 @@
-"""The actor that owns one rank process, and what it knows of its node. It never loads MindSpore."""
+"""The host: an actor that supervises one rank process and monitors its node. It never imports MindSpore."""

@@ -1,7 +1,6 @@
-"""Which devices does this machine have, and is the NPU free that a rank was given?
+"""Device discovery, and waiting for a previous process to release an NPU.
 
-What used it before may take a while to end. It must not end anything. No machine of this project has an NPU: files that
-stand for some are all that it was tried on.
+Tested only with mock device files, not on NPU hardware.
 """
 
 import contextlib
@@ -17,7 +16,7 @@ from workers.errors import UnfitNode
 
 POLL_SECONDS = 0.5
 NPUS = "davinci[0-9]*"
-"""The names of their files."""
+"""Glob for NPU device files."""
 
 
 def wait_free(visible: str, limit: timedelta = timedelta(seconds=30), files: Path = Path("/dev")) -> None:
@@ -31,16 +30,13 @@ def wait_free(visible: str, limit: timedelta = timedelta(seconds=30), files: Pat
 
 
 def count(names: str, visible: str | None, files: Path = Path("/dev")) -> int:
-    """Return how many devices have files with such names. `visible`: those that a process may see; None: all."""
+    """Count the device files that match `names`, limited to the ids in `visible` unless that is None."""
     there = len(list(files.glob(names)))
     return there if visible is None else min(there, len([number for number in visible.split(",") if number]))
 
 
 def _files_of(visible: str, files: Path) -> set[str]:
-    """Return the files of the NPUs with these numbers, which CANN gives to those that are there, from 0 on.
-
-    A container that was given davinci4 alone has NPU 0.
-    """
+    """Map logical NPU ids to device files. CANN numbers from 0, so a container's only device, davinci4, is NPU 0."""
     there = sorted(files.glob(NPUS), key=lambda file: (len(file.name), file.name))
     return {str(there[int(number)]) for number in visible.split(",") if number.isdecimal() and int(number) < len(there)}
 

@@ -1,8 +1,4 @@
-"""Which environment variables does a rank get?
-
-Those of its host that are listed here, then those of the job's spec, then those that Muster needs. It must not start
-anything.
-"""
+"""Environment variables of a rank: an allowlist from the host, overridden by the job spec, then by Muster."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -10,13 +6,13 @@ from pathlib import Path
 from workers.wire.forks import JOB_PYTHONPATH
 
 MARK = "MUSTER_HOST"
-"""The variable by which all processes of one host are found."""
+"""The marker variable that identifies all processes of one host."""
 ALLOWED = (
     "PATH", "HOME", "LANG", "LC_ALL", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE",
     "ASCEND_RT_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "ASCEND_HOME_PATH", "ASCEND_OPP_PATH", "ASCEND_TOOLKIT_HOME",
     "ASCEND_AICPU_PATH", "TOOLCHAIN_HOME", "MUSTER_ROAD",
 )  # fmt: skip
-"""What a rank inherits from its host. Everything else stays outside, the service's secrets too."""
+"""Variables inherited from the host. All others, including service secrets, are dropped."""
 QUIET = {"GLOG_v": "3"}
 """Defaults that a spec may change: MindSpore logs errors only."""
 FIXED = {
@@ -27,7 +23,7 @@ FIXED = {
 
 
 LATE = (MARK, "ASCEND_RT_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "MUSTER_ROAD")
-"""What may differ between the ranks of one fork server, since nothing reads it while MindSpore is loaded."""
+"""Variables that may differ between the ranks of one fork server, because importing MindSpore does not read them."""
 
 
 def environment(outer: Mapping[str, str], chosen: Mapping[str, str], mark: str) -> dict[str, str]:

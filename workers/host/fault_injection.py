@@ -1,8 +1,4 @@
-"""Which faults can a fire drill cause on a rank and its node?
-
-Real ones: signals, the end of the node's Ray, a cut network. Only an operator's drill asks for them. It must not choose
-the fault.
-"""
+"""Fault injection for operator-requested drills: signals, raylet termination and network partitions."""
 
 import os
 import shutil
@@ -11,7 +7,7 @@ import subprocess
 from collections.abc import Sequence
 
 CUT_SECONDS = 15
-"""A node is cut off for this long, which is longer than Ray waits for it."""
+"""Duration of a network partition. Longer than Ray's node failure timeout."""
 CUT = """
 undo() { for address; do ip route del blackhole "$address/32"; done; }
 trap 'undo "$@"' EXIT
@@ -21,9 +17,9 @@ sleep %d
 
 
 def strike(fault: str, pid: int, others: Sequence[str]) -> str:
-    """Cause a fault on a rank, or on the node of this process, which is a worker of Ray.
+    """Inject a fault into a rank or this Ray worker's node. Return an error message, or "" on success.
 
-    Return why it cannot be done, or "". `others`: the addresses of the other nodes.
+    `others` lists the addresses of the other nodes.
     """
     match fault:
         case "kill":
@@ -44,8 +40,8 @@ def strike(fault: str, pid: int, others: Sequence[str]) -> str:
 def _cut_off(others: Sequence[str]) -> str:
     if shutil.which("ip") is None:
         return "a node is cut off by `ip route`, which is not there"
-    # The script must restore the network even if everything else on the node ends meanwhile. So its environment has no
-    # mark, by which it would be killed with the host, and it is no child of this process, or Ray would end it, too.
+    # The script must survive to restore the network. It has no marker, so it is not killed with the host, and it is
+    # detached, so Ray does not kill it.
     command = ["setsid", "--fork", "sh", "-c", CUT % CUT_SECONDS, "cut", *others]
     cut = subprocess.Popen(
         command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env={"PATH": os.environ["PATH"]}

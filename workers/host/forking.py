@@ -1,8 +1,7 @@
-"""How does a host get a rank process within milliseconds?
+"""Fork server client, which starts rank processes in milliseconds.
 
-By a fork server (workers/rank/fork_server.py): a process of its node that has loaded MindSpore, which takes seconds of
-a core, and forks a rank for each host that asks. There is one for each environment, started by the first host that
-needs it. It must not know what a rank computes.
+Importing MindSpore takes seconds, so a fork server (workers/rank/fork_server.py) does it once per node and environment.
+The first host that needs a server starts it.
 """
 
 import contextlib
@@ -26,38 +25,38 @@ from workers.wire.forks import GROUP_FILE, PROGRAM, ROOM, SOCKET, Fork, Kind
 from workers.wire.protocol import encode
 
 LOCK, LOG = "lock", "log"
-"""Files in a fork server's folder: who holds the first may start it."""
+"""Files in a fork server's directory. Only the lock holder may start the server."""
 LONGEST_MARK = 200
 ATTEMPTS = 3
-"""A server may end for want of work just when somebody asks."""
+"""A request can race with the server's idle shutdown."""
 MAX_LOAD_SECONDS = 600.0
-"""A server that has not answered for so long hangs, and is ended; its ranks go on."""
+"""Response timeout, after which the server is killed. Its ranks keep running."""
 TAIL = 2000
 
 
 @dataclass(frozen=True, slots=True)
 class ForkServers:
-    """Where a node's fork servers have their folders, and how long each waits for the next host."""
+    """Configuration of a node's fork servers. `linger` is their idle timeout."""
 
     folder: Path
     linger: timedelta = timedelta(minutes=10)
     kind: Kind = PROGRAM
     python: str = sys.executable
-    """What they run in."""
+    """The interpreter that runs them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Forked:
-    """A process that a fork server made for this one. The server kills it when this one ends."""
+    """A process started by a fork server, which kills it when this process exits."""
 
     pid: int
     server: socket.socket
-    """It brings the exit code once the process has ended. All threads may look, so the code stays unread in it."""
+    """Receives the exit code. Readers only peek, so that every thread can see it."""
 
     def wait(self, limit: timedelta | None = None) -> int | None:
-        """Return the exit code, negative for a signal; None if the process still runs after `limit`.
+        """Return the exit code (negative for a signal), or None on timeout.
 
-        If somebody killed the server, nobody knows the code: it is 0 then, and the rank's report says how it ended.
+        If the fork server was killed, the code is unknown and 0 is returned. The rank's report then gives the outcome.
         """
         waiting = select.poll()
         waiting.register(self.server, select.POLLIN)
@@ -79,7 +78,7 @@ class Forked:
 
 
 def _runs(pid: int) -> bool:
-    """Say whether a process has not ended, taken leave of by its parent or not."""
+    """Return whether a process is alive and not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except OSError:
@@ -87,7 +86,7 @@ def _runs(pid: int) -> bool:
 
 
 def fork(asked: Fork, files: Sequence[int], env: Mapping[str, str], servers: ForkServers) -> Forked:
-    """Let the fork server of an environment make a process; `files`: its channel and its output. ForkFailed."""
+    """Request a process from the fork server, passing its channel and output as `files`. May raise ForkFailed."""
     early = {name: value for name, value in env.items() if name not in LATE}
     place = _place(servers, early)
     for _ in range(ATTEMPTS):
@@ -106,14 +105,14 @@ def fork(asked: Fork, files: Sequence[int], env: Mapping[str, str], servers: For
 
 
 def _place(servers: ForkServers, early: Mapping[str, str]) -> Path:
-    """Return the folder of the server that suits. Machines may share folders, but not servers."""
+    """Return the matching server's directory. The key includes the machine, since the file system may be shared."""
     machine = (socket.gethostname(), os.stat("/proc/self/ns/net").st_ino)
     named = repr((machine, servers.kind, servers.python, _loaded(servers.python), sorted(early.items()))).encode()
     return servers.folder / f"forks-{hashlib.sha256(named).hexdigest()[:12]}"
 
 
 def _loaded(python: str) -> list[tuple[str, int]]:
-    """Return when what a server loads was changed: after an upgrade the old server must not serve."""
+    """Return the modification times of the server's code, so that an upgrade selects a new server."""
     installed = Path(python).parents[1].glob("lib/python3*/site-packages/*.dist-info")  # a new one for each version
     files = [*Path(__file__).parents[1].rglob("*.py"), *installed]
     return sorted((str(file), file.stat().st_mtime_ns) for file in files)
@@ -125,7 +124,7 @@ def _connect(place: Path) -> socket.socket | None:
         folder = os.open(place, os.O_PATH)
         made = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
-            made.connect(f"/proc/self/fd/{folder}/{SOCKET}")  # the path itself may be longer than an address may
+            made.connect(f"/proc/self/fd/{folder}/{SOCKET}")  # the real path may exceed the socket address limit
             return made
         except OSError:
             made.close()
@@ -135,7 +134,7 @@ def _connect(place: Path) -> socket.socket | None:
 
 
 def _start(place: Path, early: Mapping[str, str], servers: ForkServers) -> socket.socket:
-    """Start a server, unless somebody else does at the same time, and connect to it. It answers once it has loaded."""
+    """Start a server unless another host just did, and connect to it. It responds once its imports finish."""
     place.mkdir(parents=True, exist_ok=True)
     command = [servers.python, "-m", "workers.rank.fork_server", str(servers.linger.total_seconds()),
                servers.kind.entry, servers.kind.loads]  # fmt: skip
@@ -144,7 +143,7 @@ def _start(place: Path, early: Mapping[str, str], servers: ForkServers) -> socke
         fcntl.flock(lock, fcntl.LOCK_EX)
         if (other := _connect(place)) is not None:
             return other
-        # It ends at once and leaves the server in the background: Ray kills the children of a host that ends.
+        # The server daemonizes, because Ray kills the children of a host that exits.
         subprocess.run(command, cwd=place, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False)
         if (made := _connect(place)) is None:
             raise ForkFailed(f"no fork server comes up: {(place / LOG).read_text('utf-8', 'replace')[-TAIL:].strip()}")

@@ -1,7 +1,6 @@
-"""What does a host see of its rank's process without asking it?
+"""Hang monitoring: samples a rank's process state, CPU time and activity, and captures its stack.
 
-Its state and CPU time in /proc, the activity that it announced, and, once something is wrong, its stack. It must not
-judge: hang_rules.py does.
+It needs no cooperation from the rank. The decision rules are in hang_rules.py.
 """
 
 import contextlib
@@ -21,9 +20,9 @@ TICKS_PER_SECOND = 100
 """The clock ticks of /proc, the same on every Linux."""
 STACK_TIMEOUT_SECONDS = 2.0
 MAX_STACK_CHARACTERS, MAX_OUTPUT_CHARACTERS = 6000, 1000
-"""How much is reported of its stack, and of what it wrote last."""
+"""Size limits for the reported stack and output tail."""
 IN_STEPS = ("training", "evaluating", "saving")
-"""The announced activity counts only in these states."""
+"""The rank states in which the activity page is meaningful."""
 
 
 class HangWatcher:
@@ -36,17 +35,17 @@ class HangWatcher:
         self._stuck: Stuck | None = None
 
     def look(self, report: RankReport) -> Stuck | None:
-        """Return what is wrong with the rank: the same value as long as the same is wrong."""
+        """Sample the rank and return the suspected hang, if any. The value is stable while the diagnosis is."""
         seen = _state_of(self._process.pid)
         if seen is None:
             return None
-        # Before it trains, and between two generations, no limit holds here: the controller has limits for that.
+        # The controller enforces the timeouts for startup and between generations.
         phase, step = Activity.SEND if report.state == "forming" else Activity.IDLE, report.applied
         if report.state in IN_STEPS:
             phase, step = read_activity(self._process.folder / "phase")
         state, cpu = seen
         if phase is Activity.SAVE:  # a thread writes the checkpoint
-            phase = Activity.IDLE if report.trouble else phase  # no limit holds while the storage refuses writes
+            phase = Activity.IDLE if report.trouble else phase  # no timeout during a storage outage
             state = "D" if _waits_for_disk(self._process.pid) else state
         self._standing = follow(self._standing, Look(time.monotonic(), state, cpu, phase, step))
         self._usual = report.step_seconds or self._usual
@@ -56,7 +55,7 @@ class HangWatcher:
         return self._stuck
 
     def _with_evidence(self, stuck: Stuck) -> Stuck:
-        """Add the stacks of the rank's threads, and what it wrote last."""
+        """Attach the rank's thread stacks and output tail."""
         lines = self._process.output.tail()[-MAX_OUTPUT_CHARACTERS:].strip()
         stack = _stack(self._process.pid) + (f"\nwritten last:\n{lines}" if lines else "")
         return msgspec.structs.replace(stuck, stack=stack)
@@ -75,7 +74,7 @@ def _state_of(pid: int) -> tuple[str, float] | None:
     except OSError:
         return None
     below = [found for child in children if (found := _state_of(int(child))) is not None]
-    # With the time of children that have ended: without it the sum would go down when a child ends.
+    # Include reaped children, or the total would drop when a child exits.
     ticks = sum(int(field) for field in fields[11:15])
     state = "R" if fields[0] != "T" and any(state == "R" for state, _ in below) else fields[0]
     return state, ticks / TICKS_PER_SECOND + sum(seconds for _, seconds in below)

@@ -1,7 +1,6 @@
-"""Does a rank make progress?
+"""Hang detection rules: pure functions of a rank's process samples and reported activity.
 
-Pure: what a host sees of its rank's process, and the activity that the rank announced, in; a suspicion out. A rank that
-waits for its peers is not at fault: it is evidence against them. It must neither look at a process nor kill one.
+A rank that is waiting for its peers is not at fault. Its wait is evidence against those peers.
 """
 
 from dataclasses import dataclass
@@ -10,34 +9,32 @@ from workers.wire.activity import Activity
 from workers.wire.reports import Stuck
 
 STOPPED_SECONDS = 1.0
-"""A process must be stopped by a signal for this long: a shell may stop one for a moment."""
+"""Minimum time in the stopped state, since a shell may suspend a process briefly."""
 MAX_LOOK_GAP_SECONDS = 3.0
-"""After a longer gap between two looks all begins anew: the whole node may have stood still."""
+"""A longer gap between samples resets the history, because the whole node may have stalled."""
 CERTAIN_FROM = 60.0
-"""A suspicion is certain after this many times the limit: it then counts even if most ranks stand still, or for a rank
-without peers.
-"""
+"""Multiple of the timeout after which a hang is certain, even if most ranks stall or the rank has no peers."""
 MIN_CPU_SECONDS = 0.05
-"""So much CPU time is a sign of life; threads that only watch a clock use less in minutes."""
+"""CPU time that counts as a sign of life. Timer threads use less than this in minutes."""
 MAX_USUAL_STEPS = 20.0
-"""A part of a step may take this many times as long as a usual step."""
+"""Lower bound on the activity timeouts, as a multiple of the typical step time."""
 IDLE_SHARES = {
     Activity.FETCH: 0.5, Activity.COMPUTE: 1 / 6, Activity.APPLY: 1 / 6, Activity.COMPILE: 2.0, Activity.EVALUATE: 2.0,
     Activity.SAVE: 10.0,
 }  # fmt: skip
-"""How long a rank may use no CPU time in an activity, as a share of `limits.step`: a dataset may wait for a server."""
+"""Timeouts without CPU use, as multiples of `limits.step`. A dataset may wait for a server."""
 BUSY_SHARES = {
     Activity.FETCH: 1.0, Activity.COMPUTE: 1.0, Activity.APPLY: 1.0, Activity.COMPILE: 60.0, Activity.EVALUATE: 60.0,
     Activity.SAVE: 10.0,
 }  # fmt: skip
-"""The same while it uses CPU time: an endless loop looks like a long computation, and a save waits for its thread."""
+"""Timeouts with CPU use. An infinite loop resembles a long computation, and a save waits for its thread."""
 WAITING_SHARE = 1 / 6
-"""The same while it waits for its peers: after that its wait is evidence against them."""
+"""Multiple of `limits.step` after which waiting counts as evidence against the peers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """One look at a rank."""
+    """One sample of a rank's process."""
 
     at: float
     state: str
@@ -50,20 +47,20 @@ class Look:
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """What the looks at a rank show together."""
+    """A summary of a rank's samples."""
 
     last: Look
-    """The newest look."""
+    """The latest sample."""
     entered: float
-    """Since when it has been in its activity."""
+    """The start time of the current activity."""
     lived: Look
-    """The newest look at which it showed a sign of life."""
+    """The latest sample with a sign of life."""
     stopped: float | None
-    """Since when a signal has stopped it; None: it runs."""
+    """The time at which a signal stopped the process, or None if it is running."""
 
 
 def follow(before: Standing | None, look: Look) -> Standing:
-    """Add a look to what the earlier ones show."""
+    """Update the summary with a new sample."""
     stopped = look.at if look.state == "T" else None
     if before is None or look.at - before.last.at > MAX_LOOK_GAP_SECONDS:
         return Standing(look, look.at, look, stopped)
@@ -77,9 +74,9 @@ def follow(before: Standing | None, look: Look) -> Standing:
 
 
 def suspect(standing: Standing, usual: float, patience: float) -> Stuck | None:
-    """Return what seems wrong with a rank, or None.
+    """Return the suspected hang, or None.
 
-    `usual`: the seconds of a step, 0 if that is not known yet. `patience`: the spec's `limits.step`.
+    `usual` is the typical step time in seconds, or 0 if unknown. `patience` is the spec's `limits.step`.
     """
     now, phase, step = standing.last.at, standing.last.phase, standing.last.step
 

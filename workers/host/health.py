@@ -1,8 +1,7 @@
-"""Is this node fit for a rank?
+"""Node health check before a rank starts: matmul, memory, disk, storage and peer connectivity.
 
-Before each start it measures a matrix product, memory, disk, storage and the way to a peer, within a tenth of a second.
-Computations are measured in CPU time, since other processes may run here. It refuses only what is plainly wrong: the
-controller compares nodes (control/nodes.py).
+It takes about 0.1 s and measures computation in CPU time, since the node may be shared. Only outright failures are
+rejected here. The controller finds slow nodes by comparison (service/control/health/nodes.py).
 """
 
 import os
@@ -25,11 +24,11 @@ COPIED_BYTES, WRITTEN_BYTES = 16 << 20, 1 << 20
 
 CONNECT_TIMEOUT_SECONDS = 5.0
 MIN_RUN_SECONDS, MIN_RUNS = 0.05, 8
-"""Each computation is repeated for so long, and so often, at least."""
+"""Minimum duration and repetitions of each benchmark."""
 
 
 def examine(folder: Path, storage: Storage, nonce: str, peer: str) -> Health:
-    """Measure this node. `nonce`: the text that the storage must hold; `peer`: a rank's host:port, or empty."""
+    """Check this node. `nonce` is the value expected in storage, and `peer` is a rank's host:port or empty."""
     compute, memory, is_right = _calculate()
     wrong = "" if is_right else "it computes wrong: a product of small whole numbers differs"
     away = ""
@@ -38,7 +37,7 @@ def examine(folder: Path, storage: Storage, nonce: str, peer: str) -> Health:
     written = time.perf_counter()
     try:
         wrong = wrong or _other_storage(storage, nonce)
-    except StorageError as error:  # the storage may be away for all nodes, so this one is not at fault
+    except StorageError as error:  # the outage may affect all nodes
         away = str(error)
     read = time.perf_counter()
     seconds = 0.0 if away else read - written  # the time of a failed read says nothing
@@ -55,13 +54,13 @@ def _calculate() -> tuple[float, float, bool]:
     compute, product = _fastest(lambda: np.einsum("ij,jk->ik", *floats))
     source, target = np.ones(COPIED_BYTES, np.uint8), np.zeros(COPIED_BYTES, np.uint8)
     memory, copied = _fastest(lambda: np.add(source, 0, out=target))  # in place: only the first run touches new pages
-    # Whole numbers below 2^24 are exact in float32 in any order of adding: a wrong sum means that the node is broken.
+    # Integers below 2^24 are exact in float32 in any summation order, so a mismatch indicates faulty hardware.
     is_right = int(weights @ product.astype(np.int64) @ weights) == int((weights @ left) @ (right @ weights))
     return compute, memory, is_right and bool(copied.all())
 
 
 def _fastest(work: Callable[[], Array]) -> tuple[float, Array]:
-    """Return the CPU seconds of the fastest run, as an idle core takes a while to full speed, and the last result."""
+    """Return the minimum CPU time, which excludes frequency ramp-up, and the last result."""
     least, result, until, left = float("inf"), work(), time.monotonic() + MIN_RUN_SECONDS, MIN_RUNS
     while left > 0 or time.monotonic() < until:
         began = time.thread_time()

@@ -1,8 +1,4 @@
-"""What does a host hear and see of one rank process until that ends?
-
-It keeps the rank's newest report, passes its records and lines on, and watches whether it makes progress. It must not
-start ranks or answer the control plane.
-"""
+"""Supervision of one rank process: tracks its reports, forwards its records and logs, and detects hangs."""
 
 import contextlib
 import os
@@ -24,13 +20,13 @@ from workers.wire.protocol import Work
 from workers.wire.reports import Exit, RankReport, Record, Stuck, Usage
 
 RANK_POLL_SECONDS = 0.5
-"""How often the host looks at the rank process and its output."""
+"""Polling interval for the rank's process and output."""
 MAX_WAITING_RECORDS = 20_000
-"""While more records wait for the control plane, lines of output are left out."""
+"""Outbox size above which log lines are dropped."""
 
 
 class KeptRank:
-    """A running rank, and what is known of it. `told` is called after each change: with True if it is news."""
+    """A running rank and its last known state. `told` is called on each change, with True if it is urgent."""
 
     def __init__(
         self, process: RankProcess, work: Work, outbox: Outbox, told: Callable[["KeptRank", bool], None]
@@ -40,7 +36,7 @@ class KeptRank:
         self._reading = threading.Lock()
         self._left_out = 0
         self.generation = 0
-        """That of the newest plan it was told."""
+        """The generation of the latest plan sent to the rank."""
         self.report = RankReport()
         self.exit: Exit | None = None
         """How the process ended; None while it runs."""
@@ -48,14 +44,14 @@ class KeptRank:
         self.usage: Usage | None = None
 
     def run(self) -> None:
-        """Listen to the rank until it has ended."""
+        """Supervise the rank until it exits."""
         has_ended = threading.Event()
         tender = threading.Thread(target=self._tend, args=(has_ended,), name="tender", daemon=True)
         tender.start()
         self._listen()
         ended = self.process.wait() or Exit(None, None, False, "")
         has_ended.set()
-        tender.join()  # all that the rank wrote is taken before its end is reported
+        tender.join()  # collect all output before reporting the exit
         self.process.close()
         if self.report.state in IN_STEPS:  # the last report may be many steps old
             step = read_activity(self.process.folder / "phase")[1]
@@ -64,7 +60,7 @@ class KeptRank:
         self._told(self, True)
 
     def dismiss(self) -> None:
-        """End the rank alone: others of the host stay."""
+        """Kill this rank's process group, leaving the host's other rank running."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
 
@@ -73,7 +69,7 @@ class KeptRank:
             said = unpack(frame)
             if isinstance(said, RankReport):
                 is_news = not _goes_on(self.report, said)
-                if is_news:  # take its output first: once the news is reported, this host may be ended
+                if is_news:  # collect output first: the report may cause this host to be terminated
                     self._take_lines()
                 self.report = said
                 self._told(self, is_news)
@@ -96,7 +92,7 @@ class KeptRank:
         self._take_lines(is_over=True)
 
     def _take_lines(self, *, is_over: bool = False) -> None:
-        """Take over what the rank wrote. While too many records wait here, its lines are counted and left out."""
+        """Move new log lines to the outbox, or count and drop them if it is full."""
         with self._reading:
             lines = self.process.output.take(is_over=is_over)
             if len(self._outbox) > MAX_WAITING_RECORDS:

@@ -1,7 +1,6 @@
-"""What does a host keep until the control plane has acknowledged it?
+"""A host's outbox of records, with at-least-once delivery to the control plane.
 
-Records, numbered in the order in which they came. Asking for those after a number acknowledges all up to that number.
-It must not send.
+Records have sequence numbers. Requesting the records after a number acknowledges all up to that number.
 """
 
 import threading
@@ -11,11 +10,11 @@ from itertools import islice
 from workers.wire.reports import Batch, Record
 
 MAX_BATCH_RECORDS, MAX_BATCH_CHARACTERS = 5000, 2_000_000
-"""The limits of a batch: with any text in its records it must fit into a frame."""
+"""Batch limits, chosen so that any batch fits in one frame."""
 
 
 class Outbox:
-    """The records of one host, safe for many threads."""
+    """A thread-safe queue of unacknowledged records."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

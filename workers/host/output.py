@@ -1,7 +1,6 @@
-"""What has a rank process written, and how much of it is kept?
+"""Log capture and rate limiting for a rank process.
 
-A rank writes to a file, since a full pipe would block it. Whole lines are taken out of the file as they come, and their
-blocks are given back to the disk. It must not know who reads the lines.
+The rank writes to a file, because a full pipe would block it. Consumed blocks are freed by hole punching.
 """
 
 import contextlib
@@ -12,21 +11,21 @@ from pathlib import Path
 MAX_LINE_CHARACTERS = 2000
 """A longer line is split into several."""
 MAX_BYTES_AT_ONCE = 256 << 10
-"""If more was written since the last look, only its first and last lines are kept."""
+"""Maximum output per poll. Beyond it, only the first and last lines are kept."""
 TAIL_BYTES = 4000
 PUNCH_HOLE = 0x1 | 0x2
-"""Flags of fallocate(2): free the blocks but keep the file's size, so that the process goes on writing at the end."""
+"""fallocate(2) flags that free blocks without changing the file size, so the writer's offset stays valid."""
 
 
 class Output:
-    """The output file of one rank process. `is_kept`: the file stays as it is, for users to read."""
+    """A reader of one rank's output file. With `is_kept`, consumed blocks stay on disk for users to read."""
 
     def __init__(self, path: Path, *, is_kept: bool = False) -> None:
         self._path, self._is_kept = path, is_kept
         self._taken = 0
 
     def take(self, *, is_over: bool = False) -> list[str]:
-        """Return the lines since the last call. `is_over`: nothing follows, so the last line need not have an end."""
+        """Return the new lines. With `is_over`, include an unterminated last line."""
         try:
             file = self._path.open("rb+")
         except FileNotFoundError:
@@ -51,7 +50,7 @@ class Output:
         return ""
 
     def _cut(self, file: int, size: int) -> list[str]:
-        """Skip the middle of too much output: return the first lines, and go on at the last ones."""
+        """Return the first lines of excessive output and skip ahead to the last ones."""
         head = os.pread(file, MAX_BYTES_AT_ONCE // 2, self._taken)
         head = head[: head.rfind(b"\n") + 1] or head
         last = size - MAX_BYTES_AT_ONCE // 2

@@ -1,7 +1,7 @@
-"""How is a rank process started, and killed with everything that it started?
+"""Spawning of rank processes and cleanup of their process trees.
 
-What belongs to it is found by a mark in the environment, and by its process group in the host's folder, since a child
-that was started with another environment has no mark. It must not know what the process computes.
+Descendants are identified by a marker in their environment or, if they have replaced it, by their process group and
+working directory.
 """
 
 import contextlib
@@ -54,7 +54,7 @@ class RankProcess:
     folder: Path
     output: Output
     kills: int = 0
-    """How many processes the kernel had killed for want of memory before this one began."""
+    """The cgroup's out-of-memory kill count when this process started."""
     low_priority_until: float | None = None
     """Monotonic time at which its low priority expires; None if it has the host's priority."""
 
@@ -89,7 +89,7 @@ class RankProcess:
         self.forked.wait(timedelta(seconds=5))
 
     def close(self) -> None:
-        """Hear no more of the process, which ends if it has not."""
+        """Close the connections to the process, which terminates it if it is still running."""
         self.channel.close()
         self.forked.server.close()
 
@@ -98,7 +98,7 @@ class RankProcess:
 
 
 def kills_for_memory() -> int:
-    """Return how many processes of this control group the kernel has killed for want of memory."""
+    """Return this cgroup's out-of-memory kill count."""
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers not in ("", "memory"):
@@ -138,10 +138,9 @@ def spawn(
 
 
 def may_hurry() -> bool:
-    """Say whether a process may raise its priority again after it lowered it.
+    """Return whether a lowered priority can be restored, by trying it in a throwaway thread.
 
-    Ordinary users' processes may not, nor may root's in a container. So a thread, which has a priority of its own,
-    tries.
+    Unprivileged users cannot restore it, and neither can root in a container.
     """
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(_goes_and_comes_back).result()
@@ -165,7 +164,7 @@ def marked(*marks: str, name: str = MARK, below: Path | None = None) -> list[psu
     wanted = {f"{name}={mark}".encode() for mark in marks}
     found: list[psutil.Process] = []
     if not wanted:
-        return found  # a job's first hosts have none before them: do not look at every process for nothing
+        return found  # skip the process scan for a job's first hosts
     for process in psutil.process_iter():
         with contextlib.suppress(OSError, psutil.Error):
             environ = Path(f"/proc/{process.pid}/environ").read_bytes().split(b"\0")
@@ -176,7 +175,7 @@ def marked(*marks: str, name: str = MARK, below: Path | None = None) -> list[psu
 
 
 def _is_of_rank(process: psutil.Process, below: Path) -> bool:
-    """Say whether a process works in a rank's folder and is of that rank's group, which a user's shell there is not."""
+    """Return whether a process has a rank's directory and process group. This excludes a user's shell there."""
     place = Path(os.readlink(f"/proc/{process.pid}/cwd").removesuffix(" (deleted)"))
     for folder in (place, *place.parents):
         if not folder.is_relative_to(below):
@@ -191,7 +190,7 @@ def _is_zombie(process: psutil.Process) -> bool:
 
 
 def sweep(*marks: str, name: str = MARK, below: Path | None = None, limit: timedelta = timedelta(seconds=10)) -> bool:
-    """Kill what `marked` finds until nothing is left; False if something is after `limit`."""
+    """Kill all processes that `marked` finds. Return False if any remain after the timeout."""
     deadline = time.monotonic() + limit.total_seconds()
     while left := marked(*marks, name=name, below=below):
         for process in left:

@@ -1,8 +1,8 @@
-"""What does the actor that owns one rank process do?
+"""The host actor, which starts, supervises and terminates one rank process.
 
-It starts the process, passes commands on unless a newer controller has sent others, reports what it hears of the rank,
-and ends it with everything it started. Before the job takes another layout, it starts a second rank beside the first.
-This file needs neither Ray nor MindSpore: `service/cluster/actors.py` makes an actor of this class.
+It forwards commands, rejects those of stale controllers, and reports the rank's status. Before a parallelism change it
+also starts a standby rank. `service/cluster/actors.py` wraps the class as a Ray actor, so this module imports neither
+Ray nor MindSpore.
 """
 
 import contextlib
@@ -56,7 +56,7 @@ def clear(mark: str, folder: Path) -> bool:
 
 
 class RankHost:
-    """Owns one rank, and at times a standby beside it; every method may be called from any thread."""
+    """Supervises one rank and an optional standby. All methods are thread-safe."""
 
     def __init__(self, work: bytes, node: str, folder: str, earlier: tuple[int, ...]) -> None:
         self._work = decode(Work, work)
@@ -70,7 +70,7 @@ class RankHost:
         self._rank: KeptRank | None = None
         self._standby: KeptRank | None = None
         self._former: KeptRank | None = None
-        """The rank whose place a standby has taken, until it has ended."""
+        """The rank that a standby replaced, until it exits."""
         self._is_ending = False
         self._surveying = Surveying(
             self._work, lambda: self._here(self._work), lambda found: self._change(survey=found)
@@ -91,9 +91,9 @@ class RankHost:
         threading.Thread(target=self._own, args=(earlier,), name="owner", daemon=True).start()
 
     def report(self, after: int, wait: float) -> bytes:
-        """Return the newest report as soon as its number is above `after`, or after `wait` seconds.
+        """Long-poll for a report with a sequence number above `after`, for at most `wait` seconds.
 
-        The progress of an undisturbed training is no news: it is in the report that is returned after the wait.
+        Routine training progress does not end the wait, but is included in the returned report.
         """
         with self._changed:
             self._changed.wait_for(lambda: self._report.seq > after, timeout=wait)
@@ -104,9 +104,9 @@ class RankHost:
         return encode(self._outbox.after(after))
 
     def tell(self, command: bytes) -> bytes | None:
-        """Pass a command to the rank; return a Refused if one with a higher term or generation has come before."""
+        """Forward a command to the rank. Return Refused if its term or generation is stale."""
         told = decode_command(command)
-        # One command at a time: a newer controller's must not come between the check of the term and the sending.
+        # The term check and the send must be atomic with respect to a newer controller's commands.
         with self._telling:
             seen = (self._report.term, self._report.generation)
             if told.term < seen[0] or told.generation < seen[1]:
@@ -123,7 +123,7 @@ class RankHost:
                         self._change(term=told.term, is_news=False)
                     case SaveCommand() | ProfileCommand():
                         send_frame(self._rank.process.channel, command)
-                        self._change(term=told.term, is_news=False)  # no news: it is repeated until it is done
+                        self._change(term=told.term, is_news=False)  # the command repeats until it is done
                     case Plan():
                         self._pass_on(told, command)
                         self._change(term=told.term, generation=told.generation)
@@ -137,11 +137,11 @@ class RankHost:
         return clear(self._mark, self._folder)
 
     def strike(self, fault: str, others: list[str]) -> str:
-        """Cause a fire drill's fault; return why it cannot be done, or ""."""
+        """Inject a fault for a drill. Return an error message, or "" on success."""
         return strike(fault, self._report.rank.pid, others) if self._report.rank.pid else "its rank has not started"
 
     def pass_notice(self) -> None:
-        """Tell the rank, as soon as it can hear it, that its place will be taken away. May be called at any time."""
+        """Send a preemption notice to the rank as soon as it can handle one. May be called at any time."""
         threading.Thread(target=self._notify, name="notice", daemon=True).start()
 
     def _notify(self) -> None:
@@ -160,7 +160,7 @@ class RankHost:
                 self._changed.notify_all()
 
     def _own(self, earlier: tuple[int, ...]) -> None:
-        # First end what earlier hosts left: it may still hold devices.
+        # Processes left by earlier hosts may still hold devices.
         sweep(*(mark_of(self._work.job, host) for host in earlier))
         try:
             self._refuse_unfit()
@@ -174,9 +174,9 @@ class RankHost:
         self._rank.run()
 
     def _refuse_unfit(self) -> None:
-        """Measure this node, and start no rank where it could not work. UnfitNode."""
+        """Run the node health check. Raise UnfitNode if it fails."""
         self._folder.mkdir(parents=True, exist_ok=True)
-        if self._work.npu == 1:  # of a shared one others may use their part
+        if self._work.npu == 1:  # a fractional NPU may have other users
             wait_free(os.environ.get(VISIBLE, ""))
         health = examine(self._folder, open_storage(self._work.storage), self._work.nonce, self._work.peer)
         self._change(health=health)
@@ -208,12 +208,12 @@ class RankHost:
             raise
 
     def _here(self, work: Work) -> tuple[Work, dict[str, str], str]:
-        """Return the work with its code on this node, and the environment and Python of a process that does it."""
+        """Unpack the job's code on this node. Return the localized work, the environment and the interpreter."""
         storage = open_storage(work.storage)
         variables = environment(os.environ, work.environment, self._mark)
         place = self._folder / f"code-{work.code[:12]}"
         if work.script:
-            # All its ranks work in one folder, in which they find what earlier attempts have saved.
+            # A script's ranks share one directory, which preserves files from earlier attempts.
             place = storage.place(files_folder(work.job))
             variables["OMP_NUM_THREADS"] = str(work.threads)
         code = unpack(storage, work.code, place)
@@ -221,7 +221,7 @@ class RankHost:
         return msgspec.structs.replace(work, code=str(code)), variables, python
 
     def _pass_on(self, plan: Plan, command: bytes) -> None:
-        """Pass a plan to the rank, and to the standby if that has a place in it."""
+        """Forward a plan to the rank, and to the standby if it is a member."""
         assert self._rank is not None, "a command is refused before it has started"
         with self._changed:
             ranks = [self._rank]
@@ -233,7 +233,7 @@ class RankHost:
             send_frame(rank.process.channel, command)
 
     def _prepare(self, told: Prepare) -> None:
-        """Start the standby that is asked for, or end one that is not, unless that was done."""
+        """Start, replace or stop the standby as requested. Idempotent."""
         known = self._report.standby
         if (known and (known.layout, known.seat)) == (told.layout and (told.layout, told.seat)):
             return
@@ -257,12 +257,12 @@ class RankHost:
             wanted = self._report.standby
             if wanted is not None and (wanted.layout, wanted.seat) == (work.layout, work.seat):
                 self._standby = rank
-        if self._standby is not rank:  # another was asked for meanwhile
+        if self._standby is not rank:  # superseded by a later request
             rank.dismiss()
         rank.run()
 
     def _hear(self, rank: KeptRank, is_news: bool) -> None:
-        """Report what a rank said. A standby that trains takes the place of the host's rank."""
+        """Publish a rank's status. Promote a standby once it has started training."""
         with self._changed:
             if rank is self._standby and rank.report.lived > 0:
                 self._former, self._rank, self._standby = self._rank, rank, None
@@ -274,7 +274,7 @@ class RankHost:
                 standby = Standby(rank.work.layout, rank.work.seat, rank.report, rank.exit)
                 self._change(is_news=is_news, standby=standby)
             former = self._former
-            # It may still write its piece of a checkpoint, and is parked once that is done.
+            # The replaced rank may still be writing its checkpoint shard. It parks when that is done.
             if former is not None and former.report.state in ("parked", "stopped"):
                 self._former = None
                 former.dismiss()

@@ -1,7 +1,7 @@
-"""What do the cells of a host's program take, and how fast is the way to another node? Measured while the rank trains.
+"""Background cost profiling and link measurement on a host while its rank trains.
 
-The cells are measured by another process (workers/profiling/cost_profile.py). What is found stays in the
-job's storage, so that a job measures once. This file must not load MindSpore, or choose a layout.
+Cell costs come from a subprocess (workers/profiling/cost_profile.py). Results are cached in the job's storage, so each
+job is profiled once.
 """
 
 import threading
@@ -20,17 +20,17 @@ from workers.wire.costs import Survey
 from workers.wire.protocol import Measure, Plan, Work, encode
 
 Here = tuple[Work, Mapping[str, str], str]
-"""The work with its code on this node, and the environment and Python of a process that does it."""
+"""The work with a local code path, and the environment and interpreter to run it with."""
 
 
 class Surveying:
-    """What a host measures, one thing at a time. `told` gets what cells take, or why they could not be measured."""
+    """Runs one measurement at a time. `told` receives the cost profile or an error message."""
 
     def __init__(self, work: Work, here: Callable[[], Here], told: Callable[[Survey | str], None]) -> None:
         self._work, self._here, self._told = work, here, told
         self._found: Survey | str | None = None
         self._paired: Plan | None = None
-        """With whom it has measured the way last."""
+        """The host pair of the last link measurement."""
         self._listener: Listener | None = None
         self._busy = threading.Lock()
 
@@ -41,7 +41,7 @@ class Surveying:
         return "" if self._listener is None else self._listener.address
 
     def begin(self, asked: Measure) -> None:
-        """Begin to measure what is asked for, unless that was done, or something is under way."""
+        """Start the requested measurement, unless it is complete or another is running."""
         is_done = self._found is not None if asked.pair is None else asked.pair == self._paired
         if not is_done and self._busy.acquire(blocking=False):
             threading.Thread(target=self._measure, args=(asked.pair,), name="survey", daemon=True).start()
@@ -59,7 +59,7 @@ class Surveying:
             self._told(self._found)
 
     def _cells(self) -> Survey | str:
-        """Return what a process finds of the cells, or another host has found."""
+        """Return the stored cost profile, or run the profiler."""
         try:
             work, environment, python = self._here()
             if (known := open_storage(work.storage).read(survey_key(work.job))) is not None:
@@ -72,7 +72,7 @@ class Surveying:
         return found
 
     def _measure_way(self, pair: Plan, listener: Listener) -> None:
-        """Measure the way to another node. If the other host is not there, the two will be asked again."""
+        """Measure the link to another node. The controller retries if the other host is absent."""
         if (link := time_link(pair, self._work.host, listener)) is None:
             return
         self._paired = pair
@@ -81,7 +81,7 @@ class Surveying:
             self._keep(self._found)
 
     def _keep(self, found: Survey) -> None:
-        """Store what was found in the place of what was known; where that fails, other hosts measure it again."""
+        """Replace the stored cost profile. If this fails, other hosts profile again."""
         storage, key = open_storage(self._work.storage), survey_key(self._work.job)
         with suppress(OSError, WorkerError):
             storage.delete(key)

@@ -1,7 +1,4 @@
-"""How much of its node does a rank use now?
-
-The cores and the memory of its whole process tree, for users to see; no decision depends on them. It must not judge.
-"""
+"""CPU and memory usage of a rank's process tree. For display only: no decision depends on it."""
 
 import time
 
@@ -10,11 +7,11 @@ import psutil
 from workers.wire.reports import Usage
 
 MEASURE_SECONDS = 5.0
-"""How often to measure: reading the memory of a large process takes milliseconds."""
+"""Sampling interval. Reading a large process's memory usage takes milliseconds."""
 
 
 class Meter:
-    """Measures one process tree, again and again."""
+    """Periodically samples one process tree."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
@@ -22,7 +19,7 @@ class Meter:
         self._usage: Usage | None = None
 
     def look(self) -> Usage | None:
-        """Return what the tree uses, measured every few seconds; None before the first time, and after its end."""
+        """Return the latest usage, or None before the first sample and after the process exits."""
         now = time.monotonic()
         if now - self._at < MEASURE_SECONDS:
             return self._usage
@@ -30,14 +27,14 @@ class Meter:
             spent, memory = _measured(psutil.Process(self._pid))
         except psutil.Error:
             return None
-        # When a child has ended, its seconds are missing in the sum, which may go down.
+        # The total can drop when a child exits.
         cores = max(0.0, spent - self._spent) / (now - self._at)
         self._at, self._spent, self._usage = now, spent, Usage(cores, memory)
         return self._usage
 
 
 def _measured(root: psutil.Process) -> tuple[float, int]:
-    """Return the CPU seconds and the bytes of a process tree. Of memory that n processes share each counts an nth."""
+    """Return a process tree's CPU seconds and proportional set size (PSS) in bytes."""
     seconds, memory = 0.0, 0
     for process in (root, *root.children(recursive=True)):
         times = process.cpu_times()

@@ -1,7 +1,7 @@
-"""How much longer does a rank compute a shard while others do so on the same cores?
+"""Measurement of CPU contention: the slowdown of a micro-batch when ranks share cores.
 
-Further processes build the same program, and compute the same shard over and over. They are made before MindSpore has
-any threads, so that they need not load it anew. It must not know layouts.
+Load-generating processes build the same program and repeat one micro-batch. They are forked before MindSpore starts any
+threads, so they need not import it again.
 """
 
 import multiprocessing
@@ -22,9 +22,9 @@ from workers.wire.activity import ActivityPage
 from workers.wire.protocol import Work
 
 RANKS = 1, 2, 4
-"""So many compute at once."""
+"""The numbers of concurrent ranks to measure."""
 SECONDS, ROUNDS = 3.0, 4
-"""For how long each number of them is measured, and in how many turns."""
+"""Total measurement time per rank count, and the number of rounds it is split into."""
 Points = tuple[tuple[float, float], ...]
 Others = Sequence[Connection]
 
@@ -40,7 +40,7 @@ class Contention:
 
 
 def shard_of(step: Step) -> Callable[[], object]:
-    """Return what computes a shard as a rank does."""
+    """Return a function that computes one micro-batch as in training."""
     page = ActivityPage(Path(f"phase-{os.getpid()}"))
     return lambda: step.release([*step.compute(0, (0, 1), page, lambda: None).sums.values()])
 
@@ -58,9 +58,9 @@ def measure_contention(others: Others, work: Work, run: Callable[[], object]) ->
             other.send(work)
         for other in others:
             other.recv()
-    except (EOFError, OSError):  # one has ended: there was no room for it after all
+    except (EOFError, OSError):  # a process exited, presumably out of memory
         return None
-    for _ in range(ROUNDS):  # in turns, since machines are faster at some times than at others
+    for _ in range(ROUNDS):  # interleaved, because machine speed varies over time
         for ranks, seconds in found.items():
             with _at_work(others[: ranks - 1], cores if ranks > 1 else os.sched_getaffinity(0)):
                 seconds.append(_mean(run, SECONDS / ROUNDS))
@@ -69,7 +69,7 @@ def measure_contention(others: Others, work: Work, run: Callable[[], object]) ->
 
 
 def _mean(run: Callable[[], object], seconds: float) -> float:
-    """Return the mean of some runs: a step has many shards, slow ones among them."""
+    """Return the mean duration of `run`. The mean predicts a step, which includes slow micro-batches."""
     began, runs = time.perf_counter(), 0
     while runs < 2 or time.perf_counter() < began + seconds:
         run()
@@ -79,7 +79,7 @@ def _mean(run: Callable[[], object], seconds: float) -> float:
 
 @contextmanager
 def crowd() -> Iterator[Others]:
-    """Make the other processes. Each builds the work that it is sent, and computes from one None to the next."""
+    """Start the load-generating processes. Sending Work builds a program; sending None starts or stops the load."""
     is_alone = len(os.listdir("/proc/self/task")) == 1
     context = multiprocessing.get_context("fork") if is_alone else multiprocessing.get_context("spawn")
     pipes = [context.Pipe() for _ in range(RANKS[-1] - 1)]
@@ -97,7 +97,7 @@ def crowd() -> Iterator[Others]:
 
 
 def _compute(number: int, pipes: Sequence[tuple[Connection, Connection]]) -> None:
-    """Be one of the others, until the first process has ended."""
+    """Run a load generator until the parent exits."""
     told = pipes[number][1]
     for end in (end for pair in pipes for end in pair if end is not told):
         end.close()
@@ -117,7 +117,7 @@ def _compute(number: int, pipes: Sequence[tuple[Connection, Connection]]) -> Non
 
 
 def _cores_for(work: Work) -> list[int]:
-    """Return as many cores as two ranks may use, beginning with those that share one."""
+    """Return enough logical cores for two ranks, grouping hardware threads of the same physical core."""
 
     def place(core: int) -> tuple[str, int]:
         try:
@@ -130,7 +130,7 @@ def _cores_for(work: Work) -> list[int]:
 
 @contextmanager
 def _at_work(others: Others, cores: Iterable[int]) -> Iterator[None]:
-    """Let others compute, and this process only on these cores."""
+    """Run the load generators and pin this process to `cores` within the context."""
     before = os.sched_getaffinity(0)
     _allow(cores)
     for other in others:
@@ -146,7 +146,7 @@ def _at_work(others: Others, cores: Iterable[int]) -> Iterator[None]:
 
 
 def _allow(cores: Iterable[int]) -> None:
-    """Let all threads of this process use these cores."""
+    """Set the CPU affinity of all threads of this process."""
     for name in os.listdir("/proc/self/task"):
         with suppress(ProcessLookupError):
             os.sched_setaffinity(int(name), cores)

@@ -1,9 +1,7 @@
 """Cost profile of a program on this machine, printed as JSON for `muster plan`.
 
-With `--of-work` a job's work comes on the standard input, from its host (workers/host/surveying.py).
-
-The program is built as a rank builds it: once whole, and once as one of the ranks that share the parts of its cells. It
-must not choose a layout.
+The program is built as in training, once unpartitioned and once as a tensor-parallel partition. With `--of-work`, a
+host supplies the job configuration on standard input (workers/host/surveying.py).
 """
 
 import argparse
@@ -39,7 +37,7 @@ RUNS = 7
 TIMING_SECONDS = 3.0
 """How long micro-batches are timed."""
 COPIED = 1 << 25
-"""The bytes by whose copy the way from rank to rank is measured."""
+"""Buffer size in bytes for measuring intra-node copy bandwidth."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,11 +51,11 @@ class Variant:
 
 
 def survey(work: Work, others: Others = ()) -> Survey:
-    """Build the program of `work`, and measure it. ProgramError when it does not build.
+    """Build and profile a program. Raise ProgramError if the build fails.
 
-    `others`: processes by which it can be seen how ranks slow each other, if nothing else computes here.
+    `others` are load generators for measuring CPU contention on an otherwise idle machine.
     """
-    # Without its pauses, which are counted apart: ranks that share cores sleep at the same time.
+    # Artificial delays are modelled separately, because sleeping ranks do not compete for cores.
     process, first = _memory(), msgspec.structs.replace(work, layout=Layout(), seat=0, pace_seconds=0.0)
     prepared = prepare(first, for_planning=True)
     whole, obstacle = prepared.step, prepared.sharding_obstacle
@@ -111,10 +109,10 @@ def _build_cost(variant: Variant, shard: float, update: float, contention: Conte
 
 
 def _kept(model: Model, arrays: Sequence[Array], first: int) -> int:
-    """Return the bytes that a shard takes while it is computed. `first`: by how many the first one grew the process."""
+    """Return a micro-batch's activation memory in bytes. Fall back to `first`, the RSS growth of the first run."""
     half, double = [array[: -(-len(array) // 2)] for array in arrays], [np.concatenate((item, item)) for item in arrays]
     try:
-        # Each graph takes memory of its own; what half a shard keeps finds room in what a whole one has left.
+        # A half batch reuses freed activation memory, so its growth measures the overhead of one more graph.
         graph = _grown(lambda: model.gradient(half))
         return max(0, _grown(lambda: model.gradient(double)) - graph)
     except Exception:  # noqa: BLE001 - the network takes no other batch, which MindSpore says in many ways
@@ -122,12 +120,12 @@ def _kept(model: Model, arrays: Sequence[Array], first: int) -> int:
 
 
 def _cells(step: Step, arrays: Sequence[Array], shard: float) -> tuple[tuple[CellCost, ...], float]:
-    """Return what each cell takes, and the seconds of the loss."""
+    """Return each cell's cost, and the seconds spent in the loss."""
     program = step.model.program
     if not is_chain(program.network) or program.loss is None or program.on_gradients is not None:
         return (CellCost(shard, sum(item.nbytes for item in step.model.weights), 0),), 0.0
     cells = list(chain_of(program, "layout.stages").values())
-    forms, seconds = survey_cells(cells, [arrays])  # as they train: a dropout takes time
+    forms, seconds = survey_cells(cells, [arrays])  # in training mode, since dropout takes time
     borders = forms[len(arrays[0])]
     trained = {item.name for item in step.model.weights}
     untrained = set(step.model.weight_names()) - trained
@@ -145,7 +143,7 @@ def _cells(step: Step, arrays: Sequence[Array], shard: float) -> tuple[tuple[Cel
 
 
 def _seconds(run: Callable[[], object]) -> float:
-    """Return the fastest of some runs after two that compile: what else runs here is not counted."""
+    """Return the minimum duration after two warmup runs, which excludes compilation and interference."""
     found = []
     for _ in range(2 + RUNS):
         began = time.perf_counter()
@@ -155,7 +153,7 @@ def _seconds(run: Callable[[], object]) -> float:
 
 
 def _grown(run: Callable[[], object]) -> int:
-    """Return by how many bytes the process is larger after something."""
+    """Return the RSS growth in bytes caused by `run`."""
     before = _memory()
     run()
     return _memory() - before
@@ -201,11 +199,11 @@ def main() -> int:
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     asked = parser.parse_args()
     answer = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # what the program prints is no part of the answer
+    os.dup2(2, 1)  # keep the program's output out of the JSON
     with tempfile.TemporaryDirectory(prefix="muster-survey-") as scratch:
         try:
             work = _read_job_work() if asked.of_work else _of_folder(asked.folder, asked.set, scratch)
-            os.chdir(scratch)  # MindSpore leaves files where it fails
+            os.chdir(scratch)  # MindSpore writes dump files to the working directory on failure
             with nullcontext(()) if asked.of_work else crowd() as others:
                 answer.write(msgspec.json.encode(survey(work, others)))
         except WorkerError as error:

@@ -1,1 +1,1 @@
-"""The rank process: how it talks to its host, and goes through its steps among its peers."""
+"""The rank process: startup, training loop, membership changes and communication with its host."""

@@ -1,8 +1,7 @@
-"""How do the members of a new generation come to the same state?
+"""State synchronization at the start of a generation.
 
-They compare the steps and digests of their states. Members that are behind copy the newest state, a slice from each
-peer that holds it, all at the same time. Equal steps with different digests are an error. It must not train or
-restore.
+Members compare step counts and state digests. A member that is behind copies the latest state in parallel from all
+peers that hold it, one slice from each. Different digests for the same step are an error.
 """
 
 from collections.abc import Mapping, Sequence
@@ -25,9 +24,9 @@ from workers.wire.reports import Record
 
 
 class StateExtras(msgspec.Struct, frozen=True, array_like=True):
-    """What belongs to a state besides its arrays.
+    """The training state other than tensors.
 
-    The records are among it, since the only member that has made the newest step may die before it reports them.
+    It includes the records, because the only member that completed the latest step may die before reporting them.
     """
 
     step: int
@@ -36,7 +35,7 @@ class StateExtras(msgspec.Struct, frozen=True, array_like=True):
     evaluation: dict[str, float]
     """The metrics of the last evaluation."""
     pending: tuple[tuple[int, Record], ...]
-    """Records not reported yet, each with the step that must be committed before."""
+    """Unreported records, each with the step whose commit releases it."""
     unsaved: tuple[Record, ...]
     """Records that are in no checkpoint yet."""
 
@@ -49,10 +48,10 @@ def agree(
     extras: StateExtras,
     plan: Plan,
 ) -> StateExtras | None:
-    """Bring every member to the state of the highest step. DivergenceError when states of one step differ.
+    """Synchronize all members to the highest applied step. Raise DivergenceError if their digests differ.
 
-    `headers`: those of all members, with the digests of their states; `applied` is -1 for a member without a state.
-    `extras`: those of this member's state. A member that was behind gets those of its new state back, others None.
+    `headers` holds all members' steps and digests, and `extras` belongs to this member's state. Returns the received
+    extras if this member was behind, and None otherwise.
     """
     twins = place_of(plan, group.rank).twins
     start, header = start_of(headers, twins), headers[group.rank]
@@ -72,14 +71,14 @@ def agree(
 
 
 def _give(state: State, group: Group, takers: Mapping[int, tuple[int, ...]], extras: StateExtras) -> None:
-    """Give each taker this rank's share, of those of all its sources."""
+    """Send this rank's slice of the state to each receiver. `takers` maps receivers to their senders."""
     arrays, text = [state.arrays[name] for name in state.names], encode(extras)
     shares = {taker: _shares(arrays, sources)[sources.index(group.rank)] for taker, sources in takers.items()}
     group.exchange({taker: Parcel(text, _pieces(arrays, *share)) for taker, share in shares.items()}, {})
 
 
 def _take(state: State, group: Group, sources: tuple[int, ...], *, has_state: bool) -> StateExtras:
-    # The old state is overwritten only once the new one is here as a whole: its sources may die during the copy.
+    # Receive into a copy, so that the old state survives if a sender dies midway.
     target = state.copy() if has_state else state.arrays
     arrays = [target[name] for name in state.names]
     incoming = {

@@ -1,7 +1,4 @@
-"""What does a rank's state look like in a checkpoint, and whom does the rank tell when one is published?
-
-It must not decide when a save is due: saving.py does.
-"""
+"""Assembly of a rank's checkpoint shard and manifest metadata. Scheduling is in saving.py."""
 
 from dataclasses import asdict
 
@@ -21,14 +18,14 @@ from workers.wire.protocol import Plan, Work
 
 
 class Checkpointing:
-    """Begins a rank's saves, and tells its host about them."""
+    """Starts a rank's checkpoint saves and reports them to its host."""
 
     def __init__(
         self, work: Work, sampling: Sampling, channel: HostChannel, storage: Storage, page: ActivityPage
     ) -> None:
         self._job, self._sampling, self._channel, self._page = work.job, sampling, channel, page
         self.numeric_class: dict[str, str] = {}
-        """What the state's bits depend on."""
+        """The software and hardware properties that determine bitwise results."""
         self.origins: Origins = {}
         self.duplicates: frozenset[str] = frozenset()
         """Replicated tensors that other ranks write in this generation."""
@@ -62,7 +59,7 @@ class Checkpointing:
             self.duplicates,
             origins,
         )
-        others = state.arrays if plan.is_smaller(group.rank) else state.others  # whole replicas have all that it has
+        others = state.arrays if plan.is_smaller(group.rank) else state.others  # full replicas write these
         mine = {name: array for name, array in state.arrays.items() if name not in others}
         self.saving.begin(save, mine, plan, group.look)
         self._page.enter(Activity.IDLE, state.step)

@@ -1,8 +1,7 @@
-"""How does a rank process come to be without loading MindSpore anew?
+"""The fork server, which imports MindSpore once and forks a rank process for each host request.
 
-A fork server has loaded it, and waits. For each host that asks it forks a process, which has the host's channel and
-output and becomes a rank; the host hears its exit code. When a host is gone, its rank is killed. The server must not
-compute: once it had more than one thread, it could not be forked any more.
+It reports each rank's exit code to the host, and kills a rank whose host disconnects. The server must not run MindSpore
+operations, because a multithreaded process cannot fork safely.
 """
 
 import contextlib
@@ -25,17 +24,17 @@ from workers.wire.protocol import decode
 
 PR_SET_PTRACER = 0x59616D61
 LOOK_SECONDS = 5.0
-"""How often a server without ranks looks whether it is still needed."""
+"""Polling interval for the idle shutdown."""
 MAX_REQUEST = 1 << 16
 
 
 class ForkServer:
-    """Forks ranks, and waits for their ends."""
+    """Forks and reaps rank processes."""
 
     def __init__(self, listener: socket.socket, linger: float, kind: Kind) -> None:
         self._listener, self._linger, self._kind = listener, linger, kind
         self._can_fork = len(os.listdir("/proc/self/task")) == 1
-        """Whether a fork has all that MindSpore needs: it would have none of the other threads."""
+        """Whether the server is single-threaded. A forked child would lack any other threads."""
         self._hosts: dict[int, socket.socket] = {}
         """The connection to each rank's host, by the rank's process id."""
         self._events = selectors.DefaultSelector()
@@ -47,7 +46,7 @@ class ForkServer:
         self._events.register(self._signals, selectors.EVENT_READ, self._tell_ends)
 
     def serve(self) -> None:
-        """Serve until the last rank has ended and nobody has asked for a while, or the server's folder is gone."""
+        """Serve until no rank remains and either the idle timeout expires or the socket file is removed."""
         used = time.monotonic()
         while self._hosts or (time.monotonic() < used + self._linger and Path(SOCKET).exists()):
             for key, _ in self._events.select(min(LOOK_SECONDS, self._linger)):
@@ -85,11 +84,11 @@ class ForkServer:
         os.close(channel)
         os.close(output)
         self._hosts[pid] = host
-        with contextlib.suppress(OSError):  # the host is gone, which `_hear` hears next
+        with contextlib.suppress(OSError):  # `_hear` handles the disconnect
             host.send(str(pid).encode())
 
     def _forget(self) -> None:
-        """Close what belongs to the server: its hosts must see its end, though ranks go on."""
+        """Close inherited server descriptors, so that hosts detect the server's exit while ranks keep running."""
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         for key in list(self._events.get_map().values()):
@@ -97,7 +96,7 @@ class ForkServer:
         self._events.close()
 
     def _become_rank(self, asked: Fork, channel: int, output: int) -> NoReturn:
-        """Turn this process, which was just forked, into the rank that a host asked for."""
+        """Run the requested rank in the forked child."""
         os.setpgid(0, 0)
         os.chdir(asked.folder)
         os.dup2(output, 1)
@@ -106,7 +105,7 @@ class ForkServer:
         let_read(asked.host)
         del os.environ[ROOM]
         os.environ.update(asked.late)
-        # Nobody could try yet what MindSpore does in a fork where there are NPUs.
+        # Forking after the MindSpore import is untested on NPUs, so start a fresh interpreter there.
         if not self._can_fork or asked.late.get(VISIBLE):
             os.set_inheritable(channel, True)
             os.execv(sys.executable, [sys.executable, "-m", self._kind.entry, str(channel)])
@@ -126,15 +125,15 @@ class ForkServer:
 
 
 def let_read(host: int) -> None:
-    """Let a host and its children read this process: py-spy reads the stack of a rank that hangs.
+    """Allow a host and its children to ptrace this process, so that py-spy can capture a hung rank's stack.
 
-    Ubuntu and others would allow that to the parent alone.
+    Distributions such as Ubuntu otherwise allow only ancestors to do so.
     """
     ctypes.CDLL(None).prctl(PR_SET_PTRACER, ctypes.c_ulong(host))
 
 
 def show(mark: str, host: int) -> None:
-    """Write what this process is where others read its command and its environment, which are still the server's."""
+    """Overwrite the inherited command line and environment in /proc with this rank's title and marker."""
     fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     command, command_end, environment, environment_end = (int(field) for field in fields[45:49])
     given = ctypes.string_at(environment, environment_end - environment)
@@ -142,22 +141,22 @@ def show(mark: str, host: int) -> None:
     size = given.index(b"\0", begin) - begin
     ctypes.memmove(environment + begin, mark.encode().ljust(size, b"\0"), size)
     title = f"muster-rank {mark.partition('=')[2]} host {host}".encode()
-    size = command_end - command - 1  # the last byte stays zero, or the kernel takes the environment for a part of it
+    size = command_end - command - 1  # keep the final NUL, or the kernel appends the environment
     ctypes.memmove(command, title[:size].ljust(size, b"\0"), size)
 
 
 def load(kind: Kind) -> None:
-    """Load all that a rank needs before it has its work."""
+    """Preload the modules that ranks need."""
     for name in (kind.entry, kind.loads):
         importlib.import_module(name)
     gc.collect()
-    gc.freeze()  # or the first collection in each rank would copy all of this memory
+    gc.freeze()  # avoids copy-on-write faults in each rank's first collection
 
 
 def main() -> None:
-    """Process entry: `fork_server SECONDS ENTRY LOADS`, in its folder. It goes on in the background once it listens.
+    """Run `fork_server SECONDS ENTRY LOADS` in the server's directory, and daemonize once listening.
 
-    `SECONDS`: how long it waits for the next host. The rest: see Kind.
+    SECONDS is the idle timeout. See Kind for ENTRY and LOADS.
     """
     kind = Kind(*sys.argv[2:])
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)

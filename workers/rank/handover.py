@@ -1,8 +1,7 @@
-"""How do ranks get a state of which none of those that stay holds all?
+"""In-memory resharding: transfers training state from outgoing ranks to their replacements.
 
-So it is with ranks that were built for another layout, and where the only rank leaves that holds some part. For a
-moment all of them form one group. The givers, which hold the state, say which tensors they have; each taker asks for
-those that it will hold, each from one giver. It must not train, or choose layouts.
+This is needed when the layout changes, or when the only holder of a partition leaves. Senders (`Plan.givers`) and
+receivers form a temporary group. Senders list their tensors, and a receiver requests each tensor from one sender.
 """
 
 import hmac
@@ -20,7 +19,7 @@ from workers.wire.protocol import Plan, decode, encode
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True):
-    """What a giver has."""
+    """A sender's tensor inventory and non-tensor state."""
 
     tensors: dict[str, int]
     """The bytes of each tensor."""
@@ -28,22 +27,22 @@ class Held(msgspec.Struct, frozen=True, array_like=True):
 
 
 def gives(plan: Plan, host: int, address: str) -> bool:
-    """Say whether a plan counts on this rank to give its state away: another rank of its host may be a taker."""
+    """Return whether this rank is a sender in the plan. Another rank on its host may be a receiver."""
     return any((giver.host, giver.address) == (host, address) for giver in plan.givers)
 
 
 def joint(plan: Plan) -> Plan:
-    """Return the plan of the group in which the state changes hands: the givers first, then those that take it."""
+    """Return the plan of the temporary group, with senders before receivers."""
     stays = {giver.host for giver in plan.givers if plan.counts_on(giver.host, giver.address)}
     everybody = (*plan.givers, *(member for member in plan.members if member.host not in stays))
     members = tuple(msgspec.structs.replace(member, rank=rank) for rank, member in enumerate(everybody))
-    # Of another secret, so that nobody takes a connection of one of the two groups for one of the other.
+    # A derived secret keeps this group's connections distinct from the training group's.
     secret = hmac.digest(bytes.fromhex(plan.secret), b"handover", "sha256").hex()
     return msgspec.structs.replace(plan, members=members, secret=secret, is_grid=False, smaller=None)
 
 
 def give(state: State, group: Group, takers: Sequence[int], extras: StateExtras) -> None:
-    """Give each taker the tensors that it asks for."""
+    """Send each receiver the tensors that it requests."""
     held = Held({name: array.nbytes for name, array in state.arrays.items()}, extras)
     group.exchange(dict.fromkeys(takers, Parcel(encode(held))), {})
     parcels = {}
@@ -54,9 +53,9 @@ def give(state: State, group: Group, takers: Sequence[int], extras: StateExtras)
 
 
 def take(state: State, group: Group, givers: Sequence[int], near: Collection[int]) -> StateExtras:
-    """Fill the state with what the givers have, and return what belongs to it. `near`: those on this rank's node.
+    """Receive this rank's tensors and return the non-tensor state. `near` lists the senders on this node.
 
-    DivergenceError when nobody has a tensor, or one arrives that is not what was sent.
+    Raises DivergenceError if a tensor is missing or fails its checksum.
     """
     came = group.exchange({}, dict.fromkeys(givers, ()))
     held = {giver: decode(Held, arrival.header) for giver, arrival in came.items()}
@@ -76,9 +75,9 @@ def take(state: State, group: Group, givers: Sequence[int], near: Collection[int
 def choose_givers(
     wanted: Sequence[str], held: Mapping[int, Mapping[str, int]], near: Collection[int], taker: int
 ) -> dict[int, list[str]]:
-    """Choose for each tensor a giver that has it: on the taker's node if possible, and with the fewest bytes to give.
+    """Choose a sender for each tensor, preferring the same node and then the lowest load.
 
-    DivergenceError when nobody has it.
+    Raises DivergenceError if no sender has a tensor.
     """
     asked: dict[int, list[str]] = {giver: [] for giver in held}
     load = dict.fromkeys(held, 0)
@@ -86,7 +85,7 @@ def choose_givers(
         having = [giver for giver, tensors in held.items() if name in tensors]
         if not having:
             raise DivergenceError(f"in the layout before nobody held {name}")
-        # Equally loaded ones in another order for each taker, so that not all begin with the same.
+        # Break ties differently per receiver to spread the load.
         best = min(having, key=lambda giver: (giver not in near, load[giver], (giver - taker) % len(held)))
         asked[best].append(name)
         load[best] += held[best][name]

@@ -1,7 +1,7 @@
-"""How does a rank process talk to its host?
+"""A rank's control channel to its host, over an inherited socket.
 
-Over an inherited socket: commands come in, reports and records go out. This file keeps the newest plan and the wish for
-a checkpoint, which the trainer reads between two steps. It must not train, import mindspore or know peers.
+It sends reports and records, and holds the latest plan and requests for the trainer to read between steps. It must not
+import MindSpore.
 """
 
 import select
@@ -30,9 +30,9 @@ from workers.wire.protocol import (
 from workers.wire.reports import RankReport, Record
 
 MAX_RECORDS_PER_FRAME = 5000
-"""More records than this go in several frames: there may be many after the host was stopped for long."""
+"""A backlog, as after a long host stall, is split into frames of this many records."""
 MIN_REPORT_INTERVAL_SECONDS = 0.1
-"""Reports that only bring the progress of the training are at least this far apart."""
+"""Minimum interval between reports of routine training progress."""
 
 
 class HostChannel:
@@ -46,9 +46,9 @@ class HostChannel:
         self._sending = threading.Lock()
         self._plan: Plan | None = None
         self.wanted_save = -1
-        """A checkpoint of this step or a later one is asked for; -1: none is."""
+        """The minimum step of the requested checkpoint, or -1."""
         self.wanted_profile = (0, 0)
-        """The newest profile that is asked for, and its number of steps."""
+        """The latest profile request: its number and step count."""
         self._interrupt: Callable[[Plan], None] | None = None
         self._report = RankReport()
         self._records: list[Record] = []
@@ -69,8 +69,8 @@ class HostChannel:
         return self._report
 
     def say(self, **changes: Any) -> None:
-        """Change the report and send it, unless it only brings progress and the last one was sent a moment ago."""
-        # Locked, since the threads of the saver and of a notice change the report, too.
+        """Update the report and send it. Routine progress updates are rate-limited."""
+        # The checkpoint and preemption threads also update the report.
         with self._saying:
             fresh = msgspec.structs.replace(self._report, **changes)
             goes_on = fresh.state == self._report.state == "training" and fresh.notice == self._report.notice
@@ -81,7 +81,7 @@ class HostChannel:
             self.flush()
 
     def book(self, **seconds: float) -> None:
-        """Add to the report how long parts of a start, a regroup or a step took."""
+        """Add named durations, in seconds, to the report."""
         self.say(seconds=self._report.seconds | seconds)
 
     def _is_read(self) -> bool:
@@ -95,7 +95,7 @@ class HostChannel:
     def flush(self) -> None:
         """Send the records, then the report: once the host has the report, it has the records before it."""
         with self._sending:
-            with self._saying:  # or a record that another thread adds between the two would be lost
+            with self._saying:  # a concurrently added record must not be lost
                 records, self._records = tuple(self._records), []
             self._sent_at = time.monotonic()
             try:
@@ -112,7 +112,7 @@ class HostChannel:
         self.flush()
 
     def tell_trouble(self, why: str) -> None:
-        """Report at once that the storage refuses writes, or takes them again (""). Likewise."""
+        """Immediately report a storage error, or "" for recovery. Called from the checkpoint thread."""
         self.say(trouble=why)
         self.flush()
 
@@ -128,7 +128,7 @@ class HostChannel:
             return self._plan
 
     def interrupt_by(self, interrupt: Callable[[Plan], None] | None) -> None:
-        """Call `interrupt` with each plan that comes, and at once with the newest one that has come."""
+        """Register a callback for new plans, and call it immediately with the current one."""
         with self._changed:
             self._interrupt = interrupt
             if interrupt is not None and self._plan is not None:

@@ -1,7 +1,7 @@
-"""What does a rank do whose job trains nothing, but measures what the network's cells take?
+"""The rank of a planning job (`goal: plan`), which measures a cost profile instead of training.
 
-The first rank is built as others are, so that what keeps a program from training is said here, too. One on another node
-is there to measure the way between the two. It must not choose a layout.
+The first rank builds the program as for training, so it reports the same errors. A rank on a second node takes part
+only in the link measurement.
 """
 
 import msgspec
@@ -17,13 +17,13 @@ from workers.wire.reports import Result
 
 
 def measure(work: Work, channel: HostChannel, listener: Listener) -> None:
-    """Keep what cells take in the job's storage, and end the job."""
+    """Store the cost profile and finish the job."""
     channel.say(state="ready", address=listener.address)
     plan = channel.wait_plan(0)
     pair, is_first = pair_of(plan), plan.members[0].host == work.host
     link = None if pair is None or pair.member(work.host) is None else time_link(pair, work.host, listener)
     if not is_first:
-        channel.wait_plan(plan.generation)  # there is none: its host ends it with the job
+        channel.wait_plan(plan.generation)  # blocks until the host terminates this rank
         return
     channel.say(state="building")
     storage, nothing = open_storage(work.storage), Result(0, 0, {}, "", "", 0)

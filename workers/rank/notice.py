@@ -1,7 +1,6 @@
-"""How does a rank learn that it must leave?
+"""Preemption notices by SIGTERM.
 
-By SIGTERM, which means that its place will be taken away soon. The rank reports that and trains on, until a plan lets
-it leave in order. It must not end anything.
+The rank reports the notice and keeps training until a new plan lets it leave gracefully.
 """
 
 import contextlib
@@ -12,16 +11,16 @@ import threading
 from collections.abc import Callable
 
 _before = threading.local()
-"""The signals that a thread lets wait when it does not fork."""
+"""Each thread's signal mask before a fork."""
 
 
 def on_notice(tell: Callable[[str], None]) -> Callable[[], None]:
-    """Call `tell` with the reason each time SIGTERM comes. To be called in the main thread.
+    """Call `tell` with a reason on each SIGTERM. Must be called from the main thread.
 
-    `tell` is called by a thread of its own. A signal handler would run in the main thread, only after a long kernel has
-    ended, and perhaps in the middle of the code that `tell` would run.
+    The callback runs in its own thread. A signal handler would be delayed by long kernels and could re-enter the code
+    that the callback uses.
 
-    Returns a function that waits until `tell` has been called for every signal received so far.
+    Returns a function that waits until all signals received so far have been delivered.
     """
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
@@ -49,11 +48,11 @@ def has_own_handler() -> bool:
 
 
 def _take(number: int, frame: object) -> None:
-    """Let a signal end nothing."""
+    """Do nothing. The signal is handled through the wakeup descriptor."""
 
 
 def _hold() -> None:
-    """Let SIGTERM wait while this thread forks: the child might get it before it has forgotten the rank's ways."""
+    """Block SIGTERM during a fork, until the child has reset its handler."""
     _before.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
 
@@ -62,7 +61,7 @@ def _release() -> None:
 
 
 def _forget(writing: int) -> None:
-    """Let SIGTERM end a child, as a pool of processes does with its own: that is no notice for the rank."""
+    """Restore default SIGTERM handling in a child. A pool that terminates its workers is not a preemption."""
     if (now := signal.set_wakeup_fd(-1)) != writing:
         signal.set_wakeup_fd(now)
     if signal.getsignal(signal.SIGTERM) is _take:

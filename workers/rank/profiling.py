@@ -1,7 +1,7 @@
-"""When does a rank record its steps for a profile, and when does it give what it recorded?
+"""On-demand step profiling, synchronized across ranks.
 
-One rank is asked for a profile. By the headers of a step all hear of it, and so record the same steps. While nobody
-asks, a step costs nothing more than a look at these headers. It must not change what is computed.
+One rank receives the request and announces it in its step header, so all ranks record the same steps. When no profile
+is requested, the only cost is reading the headers.
 """
 
 import logging
@@ -25,15 +25,16 @@ if TYPE_CHECKING:
     from workers.compute.engine.step import Clock
 
 MAX_EVENTS = 200_000
-"""A whole profile has at most so many runs of operators, and as many parts of steps: browsers draw no more. Each rank
-gives its share, the first ones.
+"""Maximum operator events, and activity events, in a profile. Browsers cannot render more.
+
+The limit is divided among the ranks, and each keeps its earliest events.
 """
 COUNTS = ("steps", "shards")
-"""What a clock has beside seconds."""
+"""The fields of Clock that are counts rather than seconds."""
 
 
 class Recording:
-    """What this rank records for one profile, which ends with step `until`."""
+    """One rank's events for a profile that ends at step `until`."""
 
     def __init__(self, number: int, until: int, rank: int, ranks: int) -> None:
         self.number, self.until, self.rank = number, until, rank
@@ -44,18 +45,18 @@ class Recording:
         self.operators = Operators()
 
     def mark(self, activity: Activity) -> None:
-        """Note what the rank is at from now on."""
+        """Record the start of an activity."""
         if len(self.marks) <= self._most:
             self.marks.append(Mark(self._now(), activity))
 
     def add(self, step: int, spent: "Clock") -> None:
-        """Note a step that has just ended."""
+        """Record a completed step."""
         took = {name: getattr(spent, name) for name in spent.__slots__ if name not in COUNTS}
         now = self._now()
         self.made.append(Made(step, now - spent.whole, now, took))
 
     def parts(self, host: int) -> dict[str, bytes]:
-        """Return all of it, as events of a trace."""
+        """Return the recording as Chrome trace events."""
         found = list(islice(self.operators.read(), self._most))
         is_cut = max(len(found), len(self.marks)) >= self._most
         label = f"only the first {self._most} events of each kind" if is_cut else ""
@@ -67,28 +68,28 @@ class Recording:
 
 
 class Profiling:
-    """One rank's part in the profiles of its job."""
+    """Starts, stops and stores one rank's profile recordings."""
 
     def __init__(self, work: Work, channel: HostChannel, storage: Storage, page: ActivityPage) -> None:
         self._work, self._channel, self._storage, self._page = work, channel, storage, page
         self.told = (0, 0)
-        """The newest profile that this rank knows of, and the step with which that ends: its headers say so."""
+        """The latest profile known to this rank, as (number, last step). Sent in its headers."""
         self._heard = (0, 0)
-        """The same, as far as all members know."""
+        """The latest profile known to all members."""
         self._done = 0
-        """The newest one for which it has nothing more to record."""
+        """The latest profile that this rank has started or skipped."""
         self._recording: Recording | None = None
         self._giving: threading.Thread | None = None
 
     def hear(self, headers: Iterable[Header]) -> None:
-        """Take in what all members have told each other."""
+        """Read profile requests from the members' headers."""
         self._heard = self.told = max(self.told, *(header.profile for header in headers))
 
     def after(self, step: int, spent: "Clock", plan: Plan) -> None:
-        """Go on after `step`, which this rank has just applied."""
+        """Start, extend or finish a recording after `step` was applied."""
         wanted, steps = self._channel.wanted_profile
         if wanted > self.told[0]:
-            self.told = wanted, step + 1 + steps  # all hear of it in the next step, and record those after it
+            self.told = wanted, step + 1 + steps  # the next step announces the request
         number, until = self._heard
         if self._recording is not None:
             self._recording.add(step, spent)
@@ -98,11 +99,11 @@ class Profiling:
             self._done = number
             if step < until:
                 self._begin(number, until, plan)
-            else:  # this rank came when the others had recorded all
+            else:  # this rank joined after the profiled steps
                 self._channel.say(profiled=number)
 
     def end(self) -> None:
-        """Give what was recorded, and wait until it is stored: this rank is about to end."""
+        """Finish the recording and wait until it is stored, before the rank exits."""
         self._give()
         if self._giving is not None:
             self._giving.join()
@@ -121,7 +122,7 @@ class Profiling:
         recording, self._recording, self._page.told = self._recording, None, None
         if recording is not None:
             recording.operators.end()
-            # Beside the next steps: the storage may be slow.
+            # Write in the background, since the storage may be slow.
             self._giving = threading.Thread(target=self._store, args=(recording,), name="profile", daemon=True)
             self._giving.start()
 

@@ -1,7 +1,6 @@
-"""What does a rank process do from its first line to its last?
+"""Entry point of a rank process.
 
-It reads its work, builds the program, shows by the probe that it computes the same bits as others, and trains in one
-generation after another. It must not decide who is in a generation.
+It reads its configuration, builds the program, runs the reproducibility probe, and trains in successive generations.
 """
 
 import contextlib
@@ -33,12 +32,12 @@ if TYPE_CHECKING:
     from workers.rank.session import Session
 
 GONE = re.compile(r"\s*\(?See file '[^']*' for more details[^\n]*")
-"""MindSpore's hint at a file in the rank's folder, which will be deleted before anybody reads the hint."""
+"""MindSpore's reference to a dump file, which is deleted before the user sees the message."""
 
 
 @dataclass(slots=True)
 class Stopwatch:
-    """Measures the parts of a start, and reports each at its end."""
+    """Measures and reports the duration of each startup phase."""
 
     channel: HostChannel
     since: float
@@ -52,7 +51,7 @@ class Stopwatch:
 
 def take_full_share() -> None:
     """Give all threads and child processes, such as dataset workers, the host's priority."""
-    with contextlib.suppress(PermissionError, ProcessLookupError):  # Such a rank was not started at a lower one.
+    with contextlib.suppress(PermissionError, ProcessLookupError):  # the priority was never lowered
         os.setpriority(os.PRIO_PGRP, os.getpid(), os.getpriority(os.PRIO_PROCESS, os.getppid()))
 
 
@@ -94,9 +93,9 @@ def run(channel: HostChannel, work: Work) -> None:
     prepared = prepare(work, aligned_zeros if memory is None else memory.floats)
     watch.lap("build")
     channel.say(state="compiling")
-    gc.freeze()  # MindSpore collects garbage before each compile: leave out all that was imported so far
+    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
     digests = prepared.probe(page)
-    if work.layout.ranks > 1:  # only ranks with the same pieces give the same
+    if work.layout.ranks > 1:  # digests are comparable only within one partition
         digests = {f"{name} of seat {work.seat}": digest for name, digest in digests.items()}
     watch.lap("probe")
     if work.is_newcomer:
@@ -136,7 +135,7 @@ def _failure(error: BaseException, channel: HostChannel) -> Failure:
         case WorkerError():
             kind = "muster"
         case _ if channel.report.state == "importing":
-            kind = "storage"  # none of the program's code has run: the fault is this machine's, and others may do
+            kind = "storage"  # no user code has run yet, so retry on another node
         case _:
             # Before the first step an error is the program's fault; within a step it may be the machine's.
             kind = "step" if channel.report.state in ("training", "evaluating", "saving") else "user"
@@ -149,14 +148,14 @@ def _failure(error: BaseException, channel: HostChannel) -> Failure:
 
 
 def failure_of(kind: str, summary: str, text: str, step: int) -> Failure:
-    """Return a failure with as much of its texts as is told."""
-    # Names of files may hold bytes that are no UTF-8, which no message carries.
+    """Build a Failure with a truncated summary and traceback."""
+    # File names may contain invalid UTF-8, which MessagePack strings cannot hold.
     summary, text = (each.encode("utf-8", "backslashreplace").decode() for each in (summary, text))
     return Failure(kind, summarize(summary)[:2000], text[-16000:], step)
 
 
 def main(channel_number: int) -> int:
-    """Be a rank, whose host is at the other end of an open socket; return the exit code."""
+    """Run a rank on the given host socket descriptor and return its exit code."""
     for name in ("stdout", "stderr"):
         stream = Tolerant(getattr(sys, name).detach(), "utf-8", "replace", write_through=True)
         # Also as sys.__stdout__ and __stderr__: a program that replaces sys.stdout must not thereby close the stream.
@@ -168,7 +167,7 @@ def main(channel_number: int) -> int:
     try:
         run(channel, work)
     except Exception as error:
-        traceback.print_exc()  # before the report: after that the host may be ended at once
+        traceback.print_exc()  # before the report, which may cause the host to be terminated
         sys.stderr.flush()
         channel.say(state="failed", failure=_failure(error, channel))
         return 1
@@ -177,7 +176,7 @@ def main(channel_number: int) -> int:
 
 
 def live(channel_number: int, be: Callable[[int], int] = main) -> NoReturn:
-    """Be a rank, and end the process with it."""
+    """Run a rank and exit the process."""
     code = be(channel_number)
     sys.stdout.flush()
     sys.stderr.flush()

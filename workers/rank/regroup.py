@@ -1,7 +1,7 @@
-"""When does a rank leave its generation, and from which state does the next one start?
+"""Pure decision rules for elastic membership changes on a rank.
 
-Pure: headers and plans in, verdicts out. The headers of a step decide when all leave; when the next generation forms,
-the members' headers decide from which state it starts. It must not send or wait.
+Step headers determine when all members leave a generation. The opening headers of the next generation determine the
+state from which it starts.
 """
 
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
@@ -53,11 +53,11 @@ class Left:
 
 
 Outcome = Finished | Stopped | Left
-"""How a rank left its generation in order."""
+"""The ways in which a generation ends gracefully."""
 
 
 def after_step(generation: int, headers: Sequence[Header]) -> Verdict:
-    """Decide by the headers of one step. All members see the same headers, so all decide alike."""
+    """Decide whether to continue after a step. All members see the same headers and so reach the same decision."""
     plans = {header.plan for header in headers}
     if len(plans) == 1 and min(plans) > generation:
         return LeaveFor(min(plans))
@@ -70,10 +70,9 @@ def committed(headers: Sequence[Header]) -> int:
 
 
 def ends_at_once(plan: Plan, is_formed: bool, newer: Plan) -> bool:
-    """Say whether a newer plan ends the generation of `plan` at once, even in the middle of an exchange.
+    """Return whether a newer plan aborts the generation immediately, even during an exchange.
 
-    It does while the members still connect. It also does when it leaves out one of them: that member may be lost, and
-    then the others would never reach a step after which all leave.
+    It does during the rendezvous, and when it drops a member: that member may be dead, so the step might never finish.
     """
     if newer.generation <= plan.generation:
         return False
@@ -82,9 +81,9 @@ def ends_at_once(plan: Plan, is_formed: bool, newer: Plan) -> bool:
 
 
 def followed(headers: tuple[Header, ...]) -> int | None:
-    """Return the step that some members have applied or begun, and others must apply, too; None if there is none.
+    """Return the step that some members have applied or started and the others must complete, or None.
 
-    What a rank says that was left out for some generations may be outdated: it counts only at the newest step.
+    Flags for older steps are ignored, since a rank that skipped generations may be stale.
     """
     newest = max(header.applied for header in headers)
     if any(header.is_begun and header.applied == newest for header in headers):
@@ -104,10 +103,10 @@ class Start:
 
 
 def start_of(headers: Sequence[Header], column: Sequence[int] | None = None) -> Start:
-    """Choose the state of a new generation by its members' headers, given in rank order: the highest applied step.
+    """Select the highest applied step and find its holders among `column` (default: all ranks).
 
-    Return who holds it among the ranks of `column`, which have the same pieces; by default all have. DivergenceError
-    when two of them hold that step with different digests, or none holds it.
+    The ranks of `column` must hold the same partition. Raises DivergenceError if none has that step, or if their
+    digests differ.
     """
     column = range(len(headers)) if column is None else column
     step = max(header.applied for header in headers)
@@ -125,10 +124,9 @@ def start_of(headers: Sequence[Header], column: Sequence[int] | None = None) -> 
 
 
 def copies(start: Start, peers: Callable[[int], Container[int]]) -> Iterator[Mapping[int, tuple[int, ...]]]:
-    """Yield, turn after turn, from whom each rank that is behind copies the state: all its peers that hold it by then.
+    """Yield the rounds of the state copy, each mapping a receiver to all its up-to-date peers.
 
-    There is one turn, unless a rank is connected with none of those that hold it. `peers`: with whom a rank is
-    connected.
+    `peers` gives a rank's connections. One round suffices unless a receiver is not connected to any holder.
     """
     holding, behind = start.sources, start.behind
     while behind:

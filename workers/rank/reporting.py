@@ -1,7 +1,7 @@
-"""When does a rank report what its steps gave?
+"""Reporting of metrics and progress for committed steps.
 
-Only once all members have applied a step: until then its records wait here, and a rank that copies the state takes them
-over. It must not decide when a step is over.
+A step is committed once all members have applied it. Its records are buffered until then, and are transferred with the
+state to any rank that copies it.
 """
 
 from collections.abc import Iterable
@@ -15,11 +15,11 @@ from workers.wire.headers import Header
 from workers.wire.reports import Record
 
 MAX_TELLERS = 16
-"""At most so many members report the metrics of a step, which all have: one would do, if it were sure to live."""
+"""Maximum number of ranks that report each step's metrics. The redundancy covers rank failures."""
 
 
 def tells(rank: int, size: int) -> bool:
-    """Say whether a rank reports metrics: those that do are far from each other, and so mostly on different nodes."""
+    """Return whether a rank reports metrics. Reporters are evenly spaced to spread them across nodes."""
     return rank % -(-size // MAX_TELLERS) == 0
 
 
@@ -47,7 +47,7 @@ class Reporting:
         self._pending += [item for item in pending if item[0] > after]
 
     def enter(self, after: int, rank: int, size: int) -> None:
-        """Take part in a generation, and forget the records of steps after this one, which were not applied."""
+        """Enter a generation and discard the records of steps later than `after`, which were not applied."""
         self._pending = [item for item in self._pending if item[0] <= after]
         self._tells = tells(rank, size)
 
@@ -57,7 +57,7 @@ class Reporting:
         self._saving.take_published(max(header.saved for header in headers))
         due = [record for at, record in self._pending if at <= step]
         self._channel.record(*(record for record in due if self._tells or record.kind != "metric"))
-        # Those who tell metrics may be lost before they do. Only the next step shows that all of them have gone on.
+        # Reporters may die before sending, so keep the metrics until the next step shows that they survived.
         kept = [item for item in self._pending if item[0] == step and item[1].kind == "metric" and not self._tells]
         self._pending = kept + [item for item in self._pending if item[0] > step]
         metrics = {record.name: record.value for record in due if record.kind == "metric"}

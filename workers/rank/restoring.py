@@ -1,7 +1,4 @@
-"""How does a rank come to the state that a checkpoint holds?
-
-It takes the tensors that it holds itself, whichever ranks wrote them. It must not choose the checkpoint's number.
-"""
+"""Checkpoint restore: a rank selects its own tensors by name, whichever layout wrote them."""
 
 from collections.abc import Mapping
 from typing import Never
@@ -19,7 +16,7 @@ from workers.wire.protocol import Plan
 from workers.wire.reports import Restored
 
 MACHINE = "mindspore", "numpy", "device", "instructions", "cores", "cann"
-"""The parts of a numeric class that no user chooses with the program."""
+"""The entries of a numeric class that depend on the machine rather than the program."""
 
 
 def restore(state: State, storage: Storage, plan: Plan, below: int, sampling: Sampling, origins: Origins) -> Loaded:
@@ -56,7 +53,7 @@ def _check_slicing(state: State, stored: Mapping[str, Array], origins: Origins) 
 
 
 def notes_of_class(loaded: Loaded, mine: Mapping[str, str]) -> tuple[str, ...]:
-    """Say what differs where the checkpoint's state was computed, as another job's may have been, for the user."""
+    """Return a warning if the checkpoint was computed with different hardware or library versions."""
     theirs = loaded.head.get("class", {})
     parts = [part for part in MACHINE if part in theirs and part in mine and theirs[part] != mine[part]]
     there, here = (", ".join(f"{part} {each[part]}" for part in parts) for each in (theirs, mine))
@@ -64,7 +61,7 @@ def notes_of_class(loaded: Loaded, mine: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def refuse_other_start(restored: Restored | None, mine: int, theirs: int) -> Never:
-    """Raise why this rank restored another step than its peers."""
+    """Raise an error explaining why this rank restored a different step than its peers."""
     if restored is not None and restored.skipped:  # another try, or another node, may be able to read it
         raise StorageError(f"only this rank cannot read step {theirs}: {'; '.join(restored.skipped)}")
     raise DivergenceError(f"this rank restored step {mine}, the others step {theirs}")

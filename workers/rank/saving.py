@@ -1,7 +1,6 @@
-"""When does a rank begin a checkpoint, which records go into it, and what happens to it when writers are lost?
+"""Checkpoint scheduling, and recovery from writers lost during a save.
 
-Each rank writes a piece of the checkpoint; rank 0 publishes it when all pieces are there. A save may go on over several
-generations. It must not know groups, or how pieces are written.
+Each rank writes one shard, and rank 0 publishes the manifest once all are complete. A save can span generations.
 """
 
 import time
@@ -16,30 +15,30 @@ from workers.wire.protocol import Cadence, Plan
 from workers.wire.reports import Record
 
 Look = Callable[[], None]
-"""Called again and again while a rank waits; it raises when the wait must end, as when a peer is lost."""
+"""Polled during a wait. Raises to abort it, for example when a peer is lost."""
 MAX_CARRIED_RECORDS = 10_000
-"""A checkpoint carries only the newest records: the store has the older ones by now."""
+"""Maximum records embedded in a checkpoint. Older ones have already reached the store."""
 
 
 @dataclass(frozen=True, slots=True)
 class Begun:
-    """The save that was begun last: its step, and the hosts that write it, the publisher first."""
+    """The most recently started save: its step and its writers' hosts, publisher first."""
 
     step: int
     hosts: tuple[int, ...]
 
 
 class WishedSave:
-    """Says whether a checkpoint is still to be made that was asked for."""
+    """Tracks whether a requested checkpoint is still outstanding."""
 
     def __init__(self) -> None:
         self._wanted, self._least = -1, -1
 
     def lacks(self, wanted: int, step: int, saved: int) -> bool:
-        """Say so before `step` can be saved. `wanted`: this or a later one; `saved`: the newest that is or will be.
+        """Return whether to save at `step`, given the requested minimum step and the latest saved or pending one.
 
-        Ranks that repeat earlier steps are far below the one that was seen when a checkpoint was asked for. What they
-        have now is worth saving then, once. Others may be a step behind the first one.
+        Ranks that are replaying after a restart may be far behind `wanted`; they save their current step once. A lag of
+        one step between ranks is normal and does not count as replaying.
         """
         if wanted != self._wanted:
             self._wanted, self._least = wanted, wanted if step + 1 >= wanted else step
@@ -47,14 +46,13 @@ class WishedSave:
 
 
 class Saving:
-    """One rank's part in the checkpoints of its job."""
+    """One rank's checkpoint schedule and save in progress."""
 
     def __init__(self, cadence: Cadence, saver: Saver, page: ActivityPage) -> None:
         self._cadence = cadence
         self._saver = saver
         self._page = page
-        # The records since the last save. Checkpoints carry them, so that none is lost with a host that still keeps
-        # them.
+        # Records since the last save. Checkpoints embed them, so they survive the loss of a host's outbox.
         self._unsaved: deque[Record] = deque(maxlen=MAX_CARRIED_RECORDS)
         self._in_save: tuple[Record, ...] = ()
         self._begun: Begun | None = None
@@ -62,10 +60,11 @@ class Saving:
         self._is_owed = False
         self._wished = WishedSave()
         self.published = -1
-        """The newest step that has a published checkpoint, as far as this rank knows; it tells its peers."""
+        """The latest checkpointed step known to this rank. Sent in its headers."""
         self._agreed = -1
-        """The same as far as all members know. All decisions depend on this one, so that all members decide alike:
-        otherwise one could wait for the piece of another that does not write any.
+        """The latest checkpointed step known to all members.
+
+        Decisions use this value so that they agree. Otherwise a rank could wait for a shard that is never written.
         """
 
     def keep(self, record: Record) -> None:
@@ -77,33 +76,33 @@ class Saving:
         self.published = max(self.published, step)
 
     def take_published(self, published: int) -> None:
-        """Take over the newest published step out of the headers that all members have exchanged."""
+        """Record the latest checkpointed step from the all-gathered headers."""
         self.note_published(published)
         self._agreed = max(self._agreed, published)
         if self._begun is not None and self._begun.step <= published:
             self._in_save = ()
 
     def enter(self, plan: Plan, start: int) -> None:
-        """Enter a generation that starts after step `start`; give up a save that cannot be completed: a new one is due.
+        """Enter a generation that starts after step `start`. Abandon and reschedule a save that cannot complete.
 
-        Every member has begun the saves of earlier steps. A save of step `start` may not have been begun by all.
+        All members have started the saves of earlier steps, but not necessarily that of step `start`.
         """
         begun = self._begun
         if begun is None or begun.step <= self._agreed:
             return
         counted_on = {member.host for member in plan.members} | set(plan.leaving)
         if begun.step >= start or not counted_on.issuperset(begun.hosts):
-            # Count all its writers as lost: if another one died later, nobody would decide to stop waiting for it.
+            # Mark all writers as lost, since a later failure among them would go unnoticed.
             self._saver.lose(range(len(begun.hosts)))
             self._begun, self._is_owed = None, True
 
     def is_due(self) -> bool:
-        """Say whether a save is due by time, or because one was given up. The rank of shard 0 asks for it then."""
+        """Return whether the interval has elapsed or a save was abandoned. The rank with micro-batch 0 acts on it."""
         every = self._cadence.every_seconds
         return self._is_owed or (every > 0 and time.monotonic() - self._began_at >= every)
 
     def lacks(self, wanted: int, step: int) -> bool:
-        """Say before `step` can be saved whether a checkpoint that is asked for is neither published nor under way."""
+        """Return whether a requested checkpoint is neither published nor in progress at `step`."""
         begun = self._begun.step if self._begun is not None else -1
         return self._wished.lacks(wanted, step, max(self._agreed, begun))
 
@@ -116,14 +115,14 @@ class Saving:
         return self._agreed == step or (self._begun is not None and self._begun.step == step)
 
     def records(self) -> tuple[Record, ...]:
-        """Return the records for the next save, with those in the save under way, which may never be published."""
+        """Return the records for the next save, including those of the current one, which may never be published."""
         return (*self._in_save, *self._unsaved)[-MAX_CARRIED_RECORDS:]
 
     def begin(self, save: Save, state: Mapping[str, Array], plan: Plan, look: Look = lambda: None) -> None:
         """Begin a save of the state, which carries the records kept so far. `look`: see `wait`."""
         hosts = tuple(member.host for member in plan.members)
         if self._begun is not None:
-            # A writer that left in order may have died since, which nobody here would notice: stop waiting for it.
+            # Stop waiting for writers that left gracefully: their death would go unnoticed.
             self._saver.lose([writer for writer, host in enumerate(self._begun.hosts) if host not in hosts])
         self._saver.begin(save, state, self._enter_save(save.step, look))
         self._in_save = self.records()
@@ -132,11 +131,11 @@ class Saving:
         self._began_at, self._is_owed = time.monotonic(), False
 
     def wait(self, step: int, look: Look = lambda: None) -> None:
-        """Wait until this rank has done its part of the save under way; `look` is called meanwhile and may raise."""
+        """Wait until this rank's part of the current save is done. `look` is polled and may raise."""
         self._saver.wait(self._enter_save(step, look))
 
     def _enter_save(self, step: int, look: Look) -> Look:
-        """Announce SAVE; return a `look` that announces GATHER instead while only other writers have work left."""
+        """Publish the SAVE activity. Return a poll function that switches to GATHER while waiting for others."""
         self._page.enter(Activity.SAVE, step)
 
         def announce() -> None:

@@ -1,8 +1,4 @@
-"""What does a rank keep from its build to its end, and what does it do in one generation?
-
-Whatever needs MindSpore is made here, once; the connections to peers are made for each generation. It must talk to the
-control plane through the channel only.
-"""
+"""A rank's session: builds the model once, then joins each generation with a new process group."""
 
 import os
 import time
@@ -59,7 +55,7 @@ from workers.wire.protocol import Plan, Work
 from workers.wire.reports import Result
 
 FORM_LIMIT = timedelta(minutes=30)
-"""Long, as a newcomer waits until the others have ended their step. A newer plan ends the wait."""
+"""Rendezvous timeout. It is long because a joining rank waits for the current step. A newer plan aborts the wait."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,11 +64,11 @@ class Prepared:
 
     step: Step
     state: State
-    """Its state as built."""
+    """The initial training state."""
     numeric_class: dict[str, str]
-    """What its bits depend on."""
+    """The software and hardware properties that determine bitwise results."""
     notes: list[str]
-    """What the program's author should know about how it trains."""
+    """Warnings for the program's author."""
     is_newcomer: bool
     code: Path = Path()
     sharding_obstacle: str = ""
@@ -80,13 +76,13 @@ class Prepared:
     origins: Origins = field(default_factory=dict)
 
     def probe(self, page: ActivityPage) -> dict[str, str]:
-        """Run the probe, which also compiles. ProgramError, with a remedy if one is known, when MindSpore refuses."""
+        """Compile the graphs and run the reproducibility probe. Known MindSpore errors become ProgramError."""
         try:
             network = self.step.model.program.network
             attributes = read_numeric_attributes(network)
             digests = probe(self.step, self.state, page)
             self.notes.extend(describe_python_state(attributes, read_numeric_attributes(network)))
-            # The others wait for a newcomer, and have given the same notes.
+            # A joining rank skips these checks: the running ranks have done them and are waiting.
             if not self.is_newcomer and type(self.step) is Step:
                 self.notes.extend(note for note in rehearse(self.step, self.state) if note)
         except WorkerError:
@@ -102,7 +98,7 @@ class Prepared:
 
 
 def prepare(work: Work, zeros: Callable[[int], Floats] = aligned_zeros, *, for_planning: bool = False) -> Prepared:
-    """Build the program of `work`; `zeros` makes the vectors that steps reduce. ProgramError when it does not build."""
+    """Build the program, allocating gradient buffers with `zeros`. Raise ProgramError if the build fails."""
     if work.npu and work.layout.tensor > 1:
         raise ProgramError("layout.tensor is above 1, which needs functions of Python within compiled graphs, and NPUs "
                            "run none; use layout.stages")  # fmt: skip
@@ -156,14 +152,14 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
 
 
 def _row_of(work: Work, zeros: Callable[[int], Floats]) -> Row:
-    """Return the row of ranks that share the parts of this rank's cells."""
+    """Create this rank's tensor-parallel group."""
     each, seat = work.layout.tensor, work.seat % work.layout.network
     first = seat // each * each
     return Row(each, seat - first, zeros, work.layout.speeds[first : first + each])
 
 
 def _brought(code: Path, name: str) -> str:
-    """Return the name in the program's folder of a file that the program looked for in this process's folder, or ""."""
+    """Return the relative path of a missing file if it exists in the code folder instead, or ""."""
     inner = os.path.relpath(name)
     return inner if not inner.startswith("..") and (code / inner).exists() else ""
 
@@ -189,7 +185,7 @@ class Session:
 
         PeerLost when a member is lost, StepAborted when a newer plan ends this generation.
         """
-        # Its host may have another rank, which is the member: this one may still give its state to that.
+        # The member may be this host's standby, in which case this rank may still have to send it the state.
         is_giver = gives(plan, self.work.host, listener.address)
         is_member = plan.counts_on(self.work.host, listener.address)
         if plan.givers and (is_giver or is_member):
@@ -200,12 +196,12 @@ class Session:
         return False
 
     def _train(self, plan: Plan, listener: Listener) -> bool:
-        """Come to the generation's state, and train."""
+        """Restore or synchronize the state, then train."""
         rank = next(member.rank for member in plan.members if member.host == self.work.host)
         self._trainer.restore(plan)
         if self._left_at is not None:
-            # detect: from the last applied step until this rank left its generation, with the time of the dropped step.
-            # decide: from then until it got this plan.
+            # detect: from the last applied step to leaving the generation, including the discarded step. decide: from
+            # then to receiving this plan.
             self._book(detect=self._left_at - self._trainer.moved_at, decide=time.monotonic() - self._left_at)
         with self._connected(plan, rank, listener) as group:
             outcome = self._trainer.run(plan, group)
@@ -222,7 +218,7 @@ class Session:
                 return False
 
     def _hand_over(self, plan: Plan, listener: Listener, *, is_giver: bool) -> None:
-        """Give the state to those that take it, or take it."""
+        """Send or receive the state in a temporary process group."""
         group_plan, givers = joint(plan), len(plan.givers)
         among = group_plan.members[:givers] if is_giver else group_plan.members[givers:]
         rank = next(member.rank for member in among if member.host == self.work.host)
@@ -230,7 +226,7 @@ class Session:
             (self._trainer.give if is_giver else self._trainer.take)(group_plan, group)
 
     def _stand_back(self, plan: Plan) -> None:
-        """Keep the state that others have taken over: should they fail, this rank is needed again."""
+        """Park and keep the state, in case the ranks that received it fail."""
         self._trainer.end(plan, partial(self._refuse_newer, plan))
         self._trainer.profiling.end()
         # A host that is no member of the plan is done.
@@ -239,7 +235,7 @@ class Session:
 
     @contextmanager
     def _connected(self, plan: Plan, rank: int, listener: Listener, *, is_short: bool = False) -> Iterator[Group]:
-        """Connect to the other members for a while, which a newer plan ends: at once if it `is_short`."""
+        """Open a process group for the context. With `is_short`, any newer plan aborts it immediately."""
         began, bell = time.monotonic(), Bell()
         self._channel.interrupt_by(lambda newer: _ring(bell, ends_at_once(plan, False, newer), newer))
         try:
@@ -261,7 +257,7 @@ class Session:
             raise StepAborted("a newer plan counts on this rank")
 
     def leave(self, plan: Plan) -> None:
-        """End in order: this rank is not in the plan."""
+        """Stop gracefully, because the plan does not include this rank."""
         self._trainer.end(plan)
         self._trainer.profiling.end()
         self._channel.say(state="stopped", generation=plan.generation)

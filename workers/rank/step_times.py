@@ -1,7 +1,4 @@
-"""How long do this rank's steps take now?
-
-It gives medians over the newest steps, since a few take longer, as when MindSpore compiles. It must not judge.
-"""
+"""Step time statistics. Medians over recent steps exclude outliers such as graph compilation."""
 
 import statistics
 import time
@@ -16,13 +13,13 @@ STEPS_OF_MEDIAN = 32
 MIN_STEPS_MEASURED = 4
 """With fewer steps nothing is reported."""
 STEPS_OF_SUMMARY = 500
-"""The summary at the job's end is made of this many steps, the newest."""
+"""Number of most recent steps in the final summary."""
 TOLD = "step_seconds", "shard_seconds", "reduce_seconds", "bubble_seconds"
 """The fields of a rank's report."""
 
 
 class StepWatch:
-    """Measures a step from now on; one that is dropped is not counted."""
+    """Times one step. A discarded step is not counted."""
 
     def __init__(self, clock: Clock, tree: Reduce, group: Group) -> None:
         self._clock, self._tree, self._group = clock, tree, group
@@ -30,7 +27,7 @@ class StepWatch:
         self._began = time.perf_counter()
 
     def end(self) -> Clock:
-        """Count the step, and return what it took."""
+        """Count the step and return its time breakdown."""
         clock, (exchanging, adding, waiting) = self._clock, self._among
         clock.exchange += self._tree.exchanging - exchanging
         clock.add += self._tree.adding - adding
@@ -41,7 +38,7 @@ class StepWatch:
 
 
 class StepTimes:
-    """The seconds that steps and shards take."""
+    """Sliding windows of step and micro-batch times."""
 
     def __init__(self) -> None:
         self._kept: deque[Clock] = deque(maxlen=STEPS_OF_SUMMARY)
@@ -51,12 +48,12 @@ class StepTimes:
         self._bubbles: deque[float] = deque(maxlen=STEPS_OF_MEDIAN)
 
     def begin(self) -> None:
-        """Begin a generation: drop what was measured with other members."""
+        """Reset the windows for a new generation."""
         for kept in (self._steps, self._shards, self._reduces, self._bubbles):
             kept.clear()
 
     def add(self, spent: Clock) -> None:
-        """Take in one step."""
+        """Record one step."""
         self._kept.append(spent)
         self._steps.append(spent.whole)
         self._reduces.append(spent.exchange + spent.add + spent.row)
@@ -72,7 +69,7 @@ class StepTimes:
         return dict(zip(TOLD, map(statistics.median, kept), strict=True))
 
     def summary(self, whole: Clock) -> dict[str, float]:
-        """Return what the parts of a step take. `whole` has the numbers of all steps and shards so far."""
+        """Return the median time breakdown of a step. `whole` supplies the total step and micro-batch counts."""
         found = {"step_steps": float(whole.steps), "step_shards": float(whole.shards)}
         for name in (*whole.__slots__, "over"):
             if self._kept and name not in ("steps", "shards"):

@@ -1,7 +1,7 @@
-"""How does what a rank recorded read in Chrome's trace format?
+"""Conversion of a rank's profile to the Chrome trace event format.
 
-Each rank is a process there. Its first line has its steps, and in them what it was at; below, each thread of MindSpore
-has a line with its operators. Pure. It must not record.
+Each rank appears as a process. Its first track shows steps and activities, followed by one track of operators per
+MindSpore thread.
 """
 
 from collections.abc import Iterable, Sequence
@@ -17,14 +17,14 @@ Json = dict[str, Any]
 
 
 class Mark(NamedTuple):
-    """The moment when a part of the rank's work began, in seconds since 1970."""
+    """The Unix time at which an activity started."""
 
     at: float
     activity: Activity
 
 
 class Made(NamedTuple):
-    """A step: how many were applied with it, when it began and ended, and the seconds that its parts took."""
+    """A completed step: its number, start and end times, and time breakdown in seconds."""
 
     step: int
     began: float
@@ -33,7 +33,7 @@ class Made(NamedTuple):
 
 
 def clock_events(host: int, rank: int, made: Sequence[Made], marks: Sequence[Mark], label: str = "") -> bytes:
-    """Return the events of Muster's own clock. `label`: what is to be known of the rank's part."""
+    """Return a rank's step and activity events. `label` annotates the rank in the viewer."""
     events = [_named("process_name", host, 0, name=f"rank {rank}"), _named("thread_name", host, 0, name="Muster"),
               _named("process_sort_index", host, 0, sort_index=rank)]  # fmt: skip
     if label:
@@ -72,5 +72,5 @@ def _slice(name: str, kind: str, times: tuple[float, float], place: tuple[int, i
 
 
 def _microseconds(seconds: float) -> float:
-    """Return microseconds in quarters: so much a float holds of today's times, and what lies in another stays in it."""
+    """Convert to microseconds, rounded to the 0.25 that a float resolves at Unix times, so events stay nested."""
     return round(4e6 * seconds) / 4

@@ -1,8 +1,7 @@
-"""How does a rank go through its steps within one generation?
+"""The training loop of one rank: compute, all-reduce, optimizer step, evaluation and checkpointing.
 
-It loops over steps, and after each one regroup.py decides whether the generation goes on. When a peer is lost, an
-exception ends the generation, and the state stays as after the last applied step. It must not import mindspore or
-decide memberships.
+After each step, regroup.py decides whether the generation continues. A lost peer raises an exception that ends the
+generation and leaves the state at the last applied step.
 """
 
 import time
@@ -86,7 +85,7 @@ class Trainer:
         self.step.enter(group, place, self.page)
         if plan.is_closing:
             return self._close(plan, group, tree)
-        # The generation before may have ended during the evaluation or save after this step: repeat them.
+        # The previous generation may have ended during this step's evaluation or save, so repeat them.
         self._after_step(plan, group, tree, place, is_called=False)
         while self.state.step < self.steps_total:
             match self._one_step(plan, group, tree, place):
@@ -98,15 +97,12 @@ class Trainer:
         return self._finish(plan, group, tree, place)
 
     def end(self, plan: Plan, look: Callable[[], None] = lambda: None) -> None:
-        """Finish this rank's part of the save under way before it leaves: the plan's members count on it.
-
-        `look` is called meanwhile and may raise.
-        """
+        """Finish this rank's checkpoint shard before leaving. `look` is polled and may raise."""
         self._saving.enter(plan, self.state.step + 1)
         self._saving.wait(self.state.step, look)
 
     def give(self, plan: Plan, group: Group) -> None:
-        """Give the state to the ranks of another layout: in the joint plan (handover.py) they follow the givers."""
+        """Send the state to the receivers of a resharding group (handover.py)."""
         givers, model = len(plan.givers), self.step.model
         before = msgspec.structs.replace(plan, members=plan.members[:givers], layout=plan.given_in)
         place = place_of(before, group.rank)
@@ -115,12 +111,12 @@ class Trainer:
         give(self.state, group, range(givers, group.size), self._extras())
 
     def take(self, plan: Plan, group: Group) -> None:
-        """Take the state from the givers of a joint plan."""
+        """Receive the state from the senders of a resharding group."""
         opening, model = self._opening(plan, has_twins=False), self.step.model
         tree = TreeReduce(group, model.layout, ((0, 0),), model.shared, (group.rank,))
-        # The givers come to one state first, and talk to all meanwhile.
+        # Take part in the header exchanges by which the senders first synchronize their state.
         headers = tree.talk(opening)
-        self.moved_at = time.monotonic()  # the givers have ended their last step
+        self.moved_at = time.monotonic()  # the senders have finished their last step
         if followed(headers) is not None:
             tree.talk(opening)
         tree.talk(opening)
@@ -145,14 +141,14 @@ class Trainer:
                       **self._reporting.position(self.state.step), **self._reporting.times.told())  # fmt: skip
 
     def _reconcile(self, plan: Plan, group: Group, tree: Reduce, place: Place) -> None:
-        """Come to the newest state that a member holds."""
+        """Complete any partly applied step and synchronize to the members' latest state."""
         has_twins = len(place.twins) > 1
         keys = announce_keys(self.state.arrays.keys() - self.state.others, plan.layout, group.rank)
         headers = tree.talk(msgspec.structs.replace(self._opening(plan, has_twins=has_twins), tensor_keys=keys))
         self.checkpointing.duplicates = find_duplicates(self.state.names, headers, plan.layout, group.rank)
         if followed(headers) is not None:
             if self._whole.must_follow(headers, self.state.step):
-                self._apply(plan, self._whole.records)  # others' shares of the weights come below
+                self._apply(plan, self._whole.records)  # the ZeRO-1 all-gather follows below
             headers = tree.talk(self._opening(plan, has_twins=has_twins))
         self._whole.end()
         applied = headers[group.rank].applied
@@ -165,7 +161,7 @@ class Trainer:
             self._take_over(came, applied)
 
     def _take_over(self, came: StateExtras, applied: int) -> None:
-        """Take over what belongs to another rank's state; this one had applied so many steps."""
+        """Adopt another rank's evaluation, and its records for the steps after `applied`."""
         self._evaluation = came.evaluation
         self._reporting.take_over(came.pending, applied)
         for record in came.unsaved:
@@ -173,7 +169,7 @@ class Trainer:
                 self._saving.keep(record)
 
     def _opening(self, plan: Plan, *, has_twins: bool) -> Header:
-        """Return what this rank says when a generation begins. Only twins compare digests, which take a while."""
+        """Return this rank's opening header. The costly digest is included only if a peer holds the same state."""
         applied = self.state.step if self._holds_state else -1
         digest = self.state.digest() if has_twins and self._holds_state else b""
         header = msgspec.structs.replace(self._header(plan), applied=applied, state=digest)
@@ -185,7 +181,7 @@ class Trainer:
         return StateExtras(state.step, state.ledger, state.epoch_ledger, self._evaluation, pending, unsaved)
 
     def _after_step(self, plan: Plan, group: Group, tree: Reduce, place: Place, *, is_called: bool) -> None:
-        """Evaluate and save if due after the last applied step: all members alike, so that it can be repeated."""
+        """Evaluate and save if due. All members decide identically, and the call is safe to repeat."""
         every = self.work.evaluate_every
         if every > 0 and self.state.step % every == 0 and 0 < self.state.step < self.steps_total:
             self._evaluate(plan, tree, place)
@@ -246,7 +242,7 @@ class Trainer:
         self._reporting.commit(headers, plan.generation, self.state.step)
 
     def _talk(self, plan: Plan, tree: Reduce, records: tuple[ShardRecord, ...] = ()) -> tuple[Header, ...]:
-        """Exchange headers outside a reduce. Announced as SEND: if a peer hangs, this rank is seen waiting for it."""
+        """All-gather the headers outside an all-reduce. The SEND activity lets hang detection blame a peer."""
         self.page.enter(Activity.SEND, self.state.step)
         headers = tree.talk(msgspec.structs.replace(self._header(plan), shards=records))
         self.page.enter(Activity.IDLE, self.state.step)
@@ -269,7 +265,7 @@ class Trainer:
 
     def _wait_saved(self, tree: Reduce, plan: Plan, group: Group) -> None:
         self._saving.wait(self.state.step, group.look)
-        # By this exchange no member ends before rank 0 has published the checkpoint.
+        # Barrier: no member exits before rank 0 has published the checkpoint.
         self._talk(plan, tree)
 
     def _evaluate(self, plan: Plan, tree: Reduce, place: Place) -> None:

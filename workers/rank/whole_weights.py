@@ -1,7 +1,7 @@
-"""What is the hash of weights that several ranks hold together?
+"""SHA-256 of weights that are partitioned across ranks.
 
-The bytes go through one hash in the order of the names, so the first rank takes one weight after the other from who
-holds it, and tells all members the result. It must not keep more than one weight that is not its own.
+Rank 0 streams the tensors through one hash in name order, holding one remote tensor at a time, and broadcasts the
+digest.
 """
 
 from collections.abc import Iterator
@@ -35,7 +35,7 @@ def weights_sha256(state: State, group: Group, tree: Reduce, header: Header, ran
 
 
 def _taken(state: State, group: Group, holders: list[tuple[int, Named]]) -> Iterator[tuple[str, Array]]:
-    """Yield each weight, those of others as they send them: in the same order."""
+    """Yield the weights in name order, receiving remote ones on demand."""
     for rank, (name, kind, shape) in holders:
         if rank == group.rank:
             yield name, state.arrays[name]
@@ -47,7 +47,7 @@ def _taken(state: State, group: Group, holders: list[tuple[int, Named]]) -> Iter
 
 
 def _holders(state: State, group: Group, ranks: int) -> list[tuple[int, Named]]:
-    """Return each weight in the order of the names, with the first rank that holds it; ask the others for theirs."""
+    """Return each weight in name order with its lowest holding rank, and request the remote ones."""
     others = range(1, ranks)
     came = group.exchange({}, dict.fromkeys(others, ()))
     held = {rank: decode(list[Named], arrival.header) for rank, arrival in came.items()} | {0: _named(state)}

@@ -1,7 +1,7 @@
-"""What holds on a device of this machine? `python -m workers.tools.device_check npu` says it, a finding in JSON a line.
+"""Device self-test: operator determinism, transfer bandwidth, and equal weights with one and two ranks.
 
-Whether operators repeat their bits, how fast values are copied, and whether two ranks end with the weights of one. It
-must not load MindSpore: what it starts needs the device for itself.
+`python -m workers.tools.device_check` prints one JSON finding per line. It must not import MindSpore, because its
+subprocesses need exclusive use of the device.
 """
 
 import json
@@ -46,7 +46,7 @@ def _say(name: str, is_well: bool, text: str) -> int:
 
 
 def main() -> int:
-    """Process entry: `try_device DEVICE PYTHON [OPERATOR...]`. `PYTHON`: as in a job's spec."""
+    """Run `device_check DEVICE PYTHON [OPERATOR...]`, where PYTHON is the job spec's `python`."""
     device, asked, *operators = sys.argv[1:]
     with tempfile.TemporaryDirectory(prefix="muster-device-") as scratch:
         try:

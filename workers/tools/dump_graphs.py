@@ -1,7 +1,4 @@
-"""Which graphs does MindSpore make of a program? One rank builds it here, and MindSpore's files of them are kept.
-
-It must not train, and needs no service.
-"""
+"""Dump of a program's MindSpore IR graphs, compiled by one local rank without training."""
 
 import shutil
 import tempfile
@@ -12,13 +9,13 @@ from workers.local import LocalRun, own_line
 from workers.local_spec import LocalFailed, ranks_of
 
 PASSES = {"MS_DEV_DUMP_IR_PASSES": "type_inference,validate,end_mindrt"}
-"""Of the hundred forms that each graph takes these are kept: as it was read, as it was improved, and as it runs."""
+"""The compiler passes to dump: the parsed, optimized and executable graphs."""
 
 
 def keep_graphs(fields: dict[str, Any], folder: Path, target: Path) -> int:
-    """Compile all graphs of a job's first rank, and keep their files in `target`; return how many there are.
+    """Compile the first rank's graphs, dump them to `target`, and return the number of files.
 
-    LocalFailed with the cause when it does not build; `target` has then what MindSpore wrote until there.
+    Raises LocalFailed if the build fails. `target` then holds the partial dump.
     """
     folder, target = folder.resolve(), target.resolve()
     target.mkdir(parents=True)
@@ -34,6 +31,6 @@ def keep_graphs(fields: dict[str, Any], folder: Path, target: Path) -> int:
             raise LocalFailed(told) from error
         finally:
             run.end()
-            for file in run.ranks[0].process.folder.rglob("*.ir"):  # of a graph that fails MindSpore writes more there
+            for file in run.ranks[0].process.folder.rglob("*.ir"):  # MindSpore dumps a failing graph here
                 shutil.copy(file, target)
     return sum(path.is_file() for path in target.rglob("*"))

@@ -1,7 +1,6 @@
-"""In which part of a step is a rank right now?
+"""The activity page: a memory-mapped file in which a rank publishes its current activity and step.
 
-The rank writes it to a small file that is mapped into its memory. The host (or a benchmark) can read it at any time
-without asking, also after the rank hangs or has died. It must not decide anything.
+The host can read it at any time, even if the rank hangs or has died.
 """
 
 import mmap
@@ -15,26 +14,26 @@ PAGE = struct.Struct("<BxxxxxxxQ")
 
 
 class Activity(IntEnum):
-    """The parts of a rank's work; for each of them its host has a time limit (hang_rules.py)."""
+    """The activities within a step. Their timeouts are in workers/host/hang_rules.py."""
 
     IDLE = 0
     """Between two steps, or before the first."""
     FETCH = 1
-    """Reading the samples of a shard."""
+    """Loading a micro-batch."""
     COMPUTE = 2
-    """Computing a shard's gradients."""
+    """Running the forward and backward passes."""
     SEND = 3
-    """Giving its peers sums or activations, and waiting for theirs. If a peer hangs, the rank stays in this part."""
+    """Exchanging partial sums or activations. A rank stays here if a peer hangs."""
     GATHER = 4
-    """Receiving the parts of the result that its peers added up."""
+    """All-gathering the reduced gradients."""
     APPLY = 5
     """Updating the weights."""
     EVALUATE = 6
-    """Computing an evaluation's sums."""
+    """Running an evaluation."""
     SAVE = 7
-    """Copying the state for a checkpoint, or waiting for the checkpoint before."""
+    """Copying the state for a checkpoint, or waiting for the previous checkpoint."""
     COMPILE = 8
-    """Computing a shard with new shapes, for which MindSpore compiles the graph first."""
+    """Computing a micro-batch with new shapes, which triggers graph compilation."""
 
 
 class ActivityPage:
@@ -45,17 +44,17 @@ class ActivityPage:
             file.truncate(PAGE.size)
             self._map = mmap.mmap(file.fileno(), PAGE.size)
         self.told: Callable[[Activity], None] | None = None
-        """Called with each part that begins, while somebody records them."""
+        """Called on each activity change while a profile is being recorded."""
 
     def enter(self, phase: Activity, step: int) -> None:
-        """Write that the rank is now in part `phase` of the step with index `step`."""
+        """Publish the current activity and step index."""
         PAGE.pack_into(self._map, 0, phase, step)
         if self.told is not None:
             self.told(phase)
 
     @contextmanager
     def within(self, phase: Activity) -> Iterator[None]:
-        """Write that a part of the step is interrupted by another one, and then that it goes on."""
+        """Publish a nested activity, and restore the previous one on exit."""
         before, step = PAGE.unpack_from(self._map)
         self.enter(phase, step)
         try:
@@ -65,7 +64,7 @@ class ActivityPage:
 
 
 def read_activity(path: Path) -> tuple[Activity, int]:
-    """Return the part and the step index that the rank wrote last; IDLE and 0 if there is no page yet."""
+    """Return the last published activity and step index, or (IDLE, 0) if the page does not exist."""
     try:
         code, step = PAGE.unpack(path.read_bytes()[: PAGE.size])
     except (OSError, struct.error):

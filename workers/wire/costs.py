@@ -1,80 +1,77 @@
-"""What do the cells of a program take, measured on one machine?
-
-The planner (service/planning) chooses layouts by it. It must not measure.
-"""
+"""The cost profile of a program: measured times and memory sizes for the parallelism planner (service/planning)."""
 
 import msgspec
 
 
 class CellCost(msgspec.Struct, frozen=True):
-    """One cell of the network's chain, for one shard."""
+    """The cost of one top-level cell per micro-batch."""
 
     forward: float
-    """Seconds to compute it forward."""
+    """Forward pass time in seconds."""
     weights: int
     """The bytes of its trainable parameters."""
     gives: int
-    """The bytes of what it gives to the next cell."""
+    """Output size in bytes."""
     frozen: int = 0
     """The bytes of its other parameters. A pipeline stage needs parameters of either kind."""
 
 
 class Cost(msgspec.Struct, frozen=True):
-    """What a rank takes that holds all cells."""
+    """The cost of running all cells on one rank."""
 
     cells: tuple[CellCost, ...]
-    """A network that cannot be cut counts as one."""
+    """A network that cannot be pipelined counts as one cell."""
     shard: float
-    """Seconds to compute the gradients of one shard."""
+    """Forward and backward time per micro-batch, in seconds."""
     update: float
-    """Seconds to apply them."""
+    """Optimizer step time in seconds."""
     state: int
-    """The bytes of the weights and of all that the optimizer keeps."""
+    """Size of the weights and optimizer state in bytes."""
     kept: int
-    """The bytes that one shard takes while it is computed."""
+    """Activation memory per micro-batch in bytes."""
     sums: int = 0
-    """How often it adds with other ranks for a shard, if it shares parts with some."""
+    """Tensor-parallel all-reduces per micro-batch."""
     loss: float = 0.0
-    """The seconds of `shard` that only the last cell's rank needs, for the loss."""
+    """Seconds of `shard` spent in the loss, which only the last stage computes."""
     crowd: tuple[tuple[float, float], ...] = ()
-    """For some numbers of ranks a core how many times as long each takes as alone, in their order."""
+    """CPU contention, as sorted pairs of ranks per core and slowdown factor."""
 
 
 class Link(msgspec.Struct, frozen=True):
-    """The way between two nodes, as ranks use it."""
+    """The measured link between two nodes."""
 
     turn: float
-    """Seconds until each of two ranks has what the other one sent, however little that is."""
+    """Latency of an empty bidirectional exchange, in seconds."""
     speed: float
-    """So many bytes a second go each way, while both ways are used."""
+    """Bandwidth per direction under bidirectional load, in bytes per second."""
 
 
 class Survey(msgspec.Struct, frozen=True):
-    """What a program takes."""
+    """A program's cost profile."""
 
     whole: Cost
     parts: int
-    """So many ranks may share the parts of its cells."""
+    """The maximum tensor-parallel degree."""
     part: Cost | None
-    """What each of these then takes; None if there is one."""
+    """The cost per rank at that degree, or None if the degree is 1."""
     process: int
-    """The bytes of a process that has loaded MindSpore, and built nothing."""
+    """Baseline memory in bytes of a process that has only imported MindSpore."""
     copied: float
-    """So many bytes go from one rank to another of the same node in a second."""
+    """Intra-node bandwidth in bytes per second."""
     shards: int
-    """The job's number of shards."""
+    """Micro-batches per step."""
     cores: int = 0
-    """All ranks share so many; 0: each has as many as it needs."""
+    """The number of cores that all ranks share. 0 means no contention."""
     pause: float = 0.0
-    """For so many seconds a rank sleeps for a shard in the place of an accelerator's computing."""
+    """Seconds of sleep per micro-batch that simulate accelerator time."""
     memory: int = 0
-    """The bytes that the machine has; 0 if that is not known."""
+    """The machine's memory in bytes, or 0 if unknown."""
     has_half_gradients: bool = False
-    """Whether sums of gradients take half of their bytes from node to node."""
+    """Whether gradients are sent between nodes as bfloat16."""
     has_half_activations: bool = False
-    """Whether what cells give takes half of its bytes from stage to stage."""
+    """Whether activations are sent between stages as float16."""
     link: Link | None = None
-    """The way between two nodes of the job; None if it was not measured, as where one node had all ranks."""
+    """The inter-node link, or None if it was not measured, as in a single-node job."""
     sharding_obstacle: str = ""
     """Why the program supports data parallelism only, if so."""
     tensor_obstacle: str = ""

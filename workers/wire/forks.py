@@ -1,31 +1,28 @@
-"""What do a host and its node's fork server agree on?
-
-The server's folder, and what a host asks for. It must not start anything.
-"""
+"""The protocol between a host and its node's fork server: file names, environment variables and the request."""
 
 import msgspec
 
 SOCKET = "socket"
-"""The file in a fork server's folder at which it listens."""
+"""The listening socket in a fork server's directory."""
 GROUP_FILE = "group"
 """The file in the folder of a server, or of a rank, that names its process group."""
 ROOM = "MUSTER_ROOM"
-"""A variable of the server, as long as any mark: each rank writes its own mark over it, for others to see."""
+"""A padding variable in the server's environment. Each rank overwrites it to make its marker visible in /proc."""
 
 
 JOB_PYTHONPATH = "MUSTER_JOB_PYTHONPATH"
 """Carries the spec's PYTHONPATH to the rank, which resolves its relative entries."""
 VISIBLE = "ASCEND_RT_VISIBLE_DEVICES"
-"""The variable by which Ray says which NPUs a process may use, and by which CANN shows it no others."""
+"""Set by Ray to the NPUs assigned to a process. CANN hides all others."""
 
 
 class Kind(msgspec.Struct, frozen=True):
-    """What a server's ranks do."""
+    """The kind of rank that a fork server starts."""
 
     entry: str
-    """The module whose `live` is a rank."""
+    """The module whose `live` function is the rank's entry point."""
     loads: str
-    """The module with all that such a rank needs before it has its work."""
+    """The module to preload before forking."""
 
 
 PROGRAM = Kind("workers.rank.rank_main", "workers.rank.session")
@@ -33,14 +30,14 @@ SCRIPT = Kind("workers.script.rank", "workers.script.rank")
 
 
 class Fork(msgspec.Struct, frozen=True):
-    """What a host asks for: a rank process with the host's channel and output, which are sent beside it."""
+    """A request for a rank process. The channel and output file descriptors are sent as ancillary data."""
 
     mark: str
-    """The entry in the environment by which the rank's processes are found."""
+    """The environment entry that identifies the rank's processes."""
     folder: str
-    """Where the rank works."""
+    """The rank's working directory."""
     late: dict[str, str]
-    """Variables that this rank has in its environment, and others of the same server have not."""
+    """Per-rank environment variables, set after the fork."""
     niceness: int
     host: int
-    """The process that asks, and may read the rank's stack."""
+    """The host's process id. The host is allowed to read the rank's stack."""

@@ -1,7 +1,4 @@
-"""How do a rank and its host separate messages on their socket?
-
-Each frame is a length and as many bytes. It must not know what is done with the messages.
-"""
+"""Length-prefixed message framing on the socket between a rank and its host."""
 
 import socket
 import struct

@@ -1,32 +1,29 @@
-"""What do ranks tell each other in each step, and when a generation begins?
-
-It must not act.
-"""
+"""The control headers that ranks all-gather in every step and at the start of a generation."""
 
 import msgspec
 
 
 class ShardRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What one shard gave in one step."""
+    """The results of one micro-batch."""
 
     shard: int
     samples: int
     loss: float
     """The sum of its losses."""
     weight: float
-    """What it counts for: gradients are divided by the sum of all shards' weights."""
+    """The loss weight. Gradients are divided by the sum over all micro-batches."""
     ids: bytes
-    """The digest of the samples that it was really fed."""
+    """The digest of the sample ids that were actually loaded."""
     metrics: dict[str, tuple[float, float]]
     """A sum and its weight, by metric."""
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a rank tells all members of its generation."""
+    """A rank's status, sent to all members of its generation."""
 
     step: int
     applied: int
-    """Steps that its state has applied; -1 while it holds no state."""
+    """The number of steps applied, or -1 if the rank has no state."""
     plan: int
     """The generation of the newest plan it has."""
     save: bool
@@ -35,16 +32,16 @@ class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The digest of its state, when a generation begins."""
     shards: tuple[ShardRecord, ...]
     saved: int = -1
-    """The newest step that has a published checkpoint, as far as it knows."""
+    """The latest checkpointed step known to the rank."""
     is_summed: bool = False
-    """Whether it has the sums of the step after `applied`, which it may still apply."""
+    """Whether the rank holds reduced gradients for the step after `applied`."""
     is_begun: bool = False
-    """Whether it has begun to apply them, so that all must."""
+    """Whether the rank has started that optimizer step, so that all ranks must complete it."""
     squares: dict[str, float] = {}
-    """The sum of squares of each of its gradients, where ranks that hold others must know it (clipping.py)."""
+    """The squared norm of each local gradient, for global norm clipping (workers/numerics/clipping.py)."""
     squares_of: int = -1
     """The step of these gradients."""
     profile: tuple[int, int] = (0, 0)
-    """The newest profile that it knows of, and the step with which that ends."""
+    """The latest known profile request: its number and last step."""
     tensor_keys: bytes = b""
     """The tensors that it can checkpoint, when a generation begins (workers/rank/deduplication.py)."""

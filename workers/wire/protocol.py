@@ -1,7 +1,7 @@
-"""What does the control plane tell hosts and ranks, and in which form do all messages travel?
+"""Commands from the control plane to hosts and ranks, and the message encoding.
 
-What they answer is in reports.py, what ranks tell each other in headers.py. All of it is MessagePack by msgspec: typed,
-bounded, without pickle. Hosts may be older than their controller, so fields keep their names. It must not act.
+Messages are typed, size-limited MessagePack, never pickle. Hosts may run an older release than the controller, so field
+names must not change. Replies are in reports.py, and messages between ranks in headers.py.
 """
 
 from typing import Any, Literal, TypeVar
@@ -9,59 +9,59 @@ from typing import Any, Literal, TypeVar
 import msgspec
 
 MAX_FRAME = 16 << 20
-"""The size of the largest control message, in bytes. Tensors travel between ranks only, in another way."""
+"""Maximum size of a control message in bytes. Tensors use workers/collectives instead."""
 
 Json = dict[str, Any]
 
 
 class Layout(msgspec.Struct, frozen=True):
-    """Over how many ranks one replica of the network is spread."""
+    """The parallelism configuration of one replica."""
 
     tensor: int = 1
-    """So many ranks share the parts of each `ctx.Sum`."""
+    """Tensor-parallel degree: the number of ranks that each `ctx.Sum` is split across."""
     stages: int = 1
-    """The network's chain of cells is cut into so many runs, each on ranks of its own."""
+    """Pipeline-parallel degree: the number of stages."""
     schedule: Literal["1f1b", "gpipe", "interleaved"] = "1f1b"
-    """In which order stages compute (workers/numerics/schedules.py)."""
+    """The pipeline schedule (workers/numerics/schedules.py)."""
     optimizer: int = 1
-    """The optimizer's states are spread over so many copies of the network."""
+    """Optimizer state sharding (ZeRO-1) degree."""
     speeds: tuple[int, ...] = ()
-    """How fast each rank of a copy is beside the others, stage by stage: a faster one holds more. Empty: all alike."""
+    """Relative speeds of the model-parallel ranks, in stage order. Faster ranks get more work. Empty means equal."""
 
     @property
     def network(self) -> int:
-        """The number of ranks that hold the network once, and compute the same shards."""
+        """The model-parallel size: the number of ranks in one data-parallel replica."""
         return self.tensor * self.stages
 
     @property
     def ranks(self) -> int:
-        """The number of ranks that hold the whole state: a replica."""
+        """The replica size: the number of ranks that together hold the weights and all optimizer state."""
         return self.network * self.optimizer
 
 
 SPEEDS = r"[1-9][0-9]{0,3}(-[1-9][0-9]{0,3})*"
-"""How specs write `Layout.speeds`: 2-1."""
+"""The job spec's syntax for `Layout.speeds`, such as 2-1."""
 
 
 def speeds_in(text: str | None) -> tuple[int, ...]:
-    """Return what a spec says of `Layout.speeds`."""
+    """Parse `layout.speeds` of a job spec."""
     return tuple(map(int, text.split("-"))) if text else ()
 
 
 class Precision(msgspec.Struct, frozen=True):
-    """In which numbers a network computes; its weights and their updates have 32 bits."""
+    """Mixed precision settings. Master weights and optimizer updates are float32."""
 
     compute: Literal["fp32", "fp16"] = "fp32"
     loss_scale: float | str | None = None
-    """By which the loss is multiplied, and its gradients are divided, as the spec says (numerics/loss_scale.py)."""
+    """The spec's loss scale (workers/numerics/loss_scale.py)."""
     activations: Literal["fp32", "fp16"] = "fp32"
-    """What passes between the cells of a chain."""
+    """The precision of activations between top-level cells."""
     gradients: Literal["fp32", "bf16"] = "fp32"
-    """Each sum of gradients, of a shard or of several."""
+    """The precision of gradients and their partial sums."""
 
 
 class Member(msgspec.Struct, frozen=True):
-    """One rank of a generation: its host, the address where it listens, the shards [begin, end) that it computes."""
+    """One rank of a generation, with its host, listening address and micro-batches [begin, end)."""
 
     rank: int
     host: int
@@ -84,38 +84,38 @@ class Plan(msgspec.Struct, frozen=True, tag="plan"):
     term: int
     members: tuple[Member, ...]
     secret: str
-    """With it the members prove to each other that they belong to this generation."""
+    """The key with which members authenticate each other."""
     restore: Restore | None
-    """The checkpoint from which they start; None: from the state that some of them hold."""
+    """The checkpoint to restore, or None to continue from the members' in-memory state."""
     leaving: tuple[int, ...] = ()
-    """Hosts of the generation before that leave in order: the others wait until they have."""
+    """Hosts of the previous generation that leave gracefully. The others wait for them."""
     is_closing: bool = False
     """The members agree on one state, save it, and end."""
     layout: Layout = Layout()
     givers: tuple[Member, ...] = ()
-    """Ranks of another layout, which give their state to the members before these train."""
+    """Ranks that send their state to the members before training starts (workers/rank/handover.py)."""
     given_in: Layout = Layout()
-    """The layout of the givers."""
+    """The layout of the sending ranks."""
     is_grid: bool = False
-    """Each member is connected with some of the others only (workers/numerics/grid.py)."""
+    """Whether to use hierarchical all-reduce with sparse connections (workers/numerics/grid.py)."""
     smaller: Layout | None = None
-    """The layout of the last replica, where that has fewer ranks than the others."""
+    """The layout of the last replica if it is degraded, that is, has fewer ranks than the others."""
 
     def member(self, host: int) -> Member | None:
         """Return the member on host number `host`, or None."""
         return next((member for member in self.members if member.host == host), None)
 
     def is_smaller(self, rank: int) -> bool:
-        """Say whether a member belongs to the smaller replica."""
+        """Return whether a member belongs to the degraded replica."""
         return self.smaller is not None and rank >= len(self.members) - self.smaller.ranks
 
     def counts_on(self, host: int, address: str) -> bool:
-        """Say whether the rank that listens there is the member on a host, which may have two ranks."""
+        """Return whether the rank at `address` is a member. A host may run both a rank and a standby."""
         member = self.member(host)
         return member is not None and member.address == address
 
     def needs(self, host: int) -> bool:
-        """Say whether a host's rank has something to do in this generation."""
+        """Return whether a host is a member or a state sender in this generation."""
         return any(each.host == host for each in (*self.members, *self.givers))
 
 
@@ -128,22 +128,22 @@ class SaveCommand(msgspec.Struct, frozen=True, tag="save"):
 
 
 class Prepare(msgspec.Struct, frozen=True, tag="prepare"):
-    """Start a standby beside the host's rank: another rank, built for the layout that the job is to take."""
+    """Start a standby: a second rank on the host, built for the job's next layout."""
 
     generation: int
     term: int
     layout: Layout | None
-    """None: no standby is needed any more."""
+    """None stops the standby."""
     seat: int = 0
 
 
 class Measure(msgspec.Struct, frozen=True, tag="measure"):
-    """Measure what the program's cells take, unless that was done."""
+    """Measure the program's cost profile, unless it is already known."""
 
     generation: int
     term: int
     pair: Plan | None = None
-    """Instead, two hosts on different nodes measure the way between these: the members of this plan."""
+    """If set, measure the link between this plan's two hosts instead."""
 
 
 class ProfileCommand(msgspec.Struct, frozen=True, tag="profile"):
@@ -152,7 +152,7 @@ class ProfileCommand(msgspec.Struct, frozen=True, tag="profile"):
     generation: int
     term: int
     number: int
-    """The profile's: the highest one counts."""
+    """The profile number. A higher number supersedes lower ones."""
     steps: int
 
 
@@ -167,7 +167,7 @@ class Cadence(msgspec.Struct, frozen=True):
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):
-    """What a rank process must know before it has a plan."""
+    """The job configuration that a rank receives at startup."""
 
     job: str
     host: int
@@ -175,9 +175,9 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The bundle's digest; the host puts the path of the unpacked folder in its place."""
     entry: str
     script: tuple[str, ...] = ()
-    """Instead of an entry: a script of the code and its arguments."""
+    """A script and its arguments, as an alternative to `entry`."""
     resume: Literal["auto", "muster", "script"] = "auto"
-    """Who resumes a script after a restart (workers/script/resuming.py)."""
+    """Whether Muster or the script restores state after a restart (workers/script/resuming.py)."""
     params: Json
     seed: int
     shards: int
@@ -192,25 +192,25 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     listen: str
     environment: dict[str, str]
     patience: float = 60.0
-    """Seconds that a part of a step may take before the host suspects that the rank hangs."""
+    """The base timeout for hang detection, in seconds (`limits.step`)."""
     is_newcomer: bool = False
-    """The rank starts beside others that train; until it is ready, it runs at a lower priority."""
+    """Whether the rank joins a running job. It then starts at a lower CPU priority."""
     nonce: str = ""
-    """A text that the controller finds in the storage: a node that finds another one sees another storage."""
+    """A value from the controller's storage, used to verify that the node mounts the same storage."""
     peer: str = ""
-    """The address of a rank that trains, which a newcomer must reach."""
+    """The address of a running rank, which a joining rank must be able to reach."""
     layout: Layout = Layout()
     seat: int = 0
-    """Which pieces of a replica this rank holds: stage by stage, and within one part by part."""
+    """The rank's index within its replica (workers/numerics/seating.py)."""
     precision: Precision = Precision()
     recompute: str | list[str] = "none"
-    """The cells that keep no activations (workers/compute/loading/recomputing.py)."""
+    """The cells that use activation recomputation (workers/compute/loading/recomputing.py)."""
     python: str = ""
-    """In which Python the rank runs (workers/host/interpreters.py); empty: in Muster's."""
+    """The rank's Python environment (workers/host/interpreters.py). Empty selects Muster's own."""
     goal: Literal["train", "plan"] = "train"
-    """With plan the rank only measures what the program's cells take."""
+    """With "plan", the rank only measures the cost profile."""
     npu: float = 0.0
-    """The part of an NPU on which it trains; 0: it trains on the CPU."""
+    """The fraction of an NPU assigned to the rank. 0 selects the CPU."""
     legacy_numerics: bool = True
     """The job began under a release with unpinned thread pools, and keeps that release's numerics to its end."""
 
@@ -227,7 +227,7 @@ def encode(message: Any) -> bytes:
 
 
 def decode(kind: type[Message], data: bytes | bytearray | memoryview) -> Message:
-    """Decode a message of type `kind`. msgspec.ValidationError when the bytes are none."""
+    """Decode a message of type `kind`. Raise msgspec.ValidationError if it is oversized or of another type."""
     if len(data) > MAX_FRAME:
         raise msgspec.ValidationError(f"a message of {len(data)} bytes is above the bound of {MAX_FRAME}")
     return msgspec.msgpack.decode(data, type=kind)

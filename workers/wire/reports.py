@@ -1,6 +1,6 @@
-"""What do ranks and their hosts report to the control plane?
+"""Status reports from ranks and hosts to the control plane.
 
-Hosts may be older than their controller, so fields keep their names, and new ones have defaults. It must not act.
+Hosts may run an older release than the controller, so field names must not change and new fields need defaults.
 """
 
 import msgspec
@@ -12,15 +12,15 @@ Counts = dict[str, float]
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """Why a rank cannot go on."""
+    """A rank's fatal error."""
 
     kind: str
-    """One of
+    """The failure class.
 
-    - 'user': the program's fault, never tried again;
-    - 'step': an exception within a step;
-    - 'storage': a disk that is full or away, or a machine on which nothing starts; tried again;
-    - 'muster': Muster's own fault, never tried again.
+    - 'user': an error in the program; never retried.
+    - 'step': an exception during a step.
+    - 'storage': full or unavailable storage, or a node that cannot start ranks; retried.
+    - 'muster': an internal error; never retried.
     """
     summary: str
     traceback: str
@@ -47,7 +47,7 @@ class Restored(msgspec.Struct, frozen=True):
 
 
 class Result(msgspec.Struct, frozen=True):
-    """What a finished job left. The end record in the storage says the same."""
+    """The result of a finished job, also stored as its end record."""
 
     steps: int
     samples: int
@@ -83,41 +83,39 @@ class RankReport(msgspec.Struct, frozen=True):
     saved: int = 0
     """The newest lineage number this rank published."""
     saved_step: int = -1
-    """The newest step that has a published checkpoint, as far as this rank knows, whichever rank published it."""
+    """The latest checkpointed step known to this rank, whichever rank published it."""
     step_seconds: float = 0.0
-    """The median of this generation's last steps; 0 until there are some."""
+    """Median recent step time in this generation, or 0 until enough steps have run."""
     shard_seconds: float = 0.0
-    """What one shard takes this rank, likewise."""
+    """Median time per micro-batch."""
     reduce_seconds: float = 0.0
-    """What adding with other ranks takes of a step, likewise, with waiting for the slowest of them."""
+    """Median all-reduce time per step, including the wait for the slowest rank."""
     bubble_seconds: float = 0.0
-    """What waiting for the stages beside its own takes of a step, likewise."""
+    """Median pipeline bubble per step."""
     notice: str = ""
-    """Why this rank was told to leave; empty if it was not."""
+    """The reason for a preemption notice, or empty."""
     trouble: str = ""
-    """What keeps this healthy rank from its work, as a storage that refuses writes."""
+    """An external problem that blocks this healthy rank, such as unwritable storage."""
     lost: Lost | None = None
     failure: Failure | None = None
     result: Result | None = None
     load: float = 0.0
-    """The share of its copy of the network that it computes, by what cells took at the start; 0 if it did not say."""
+    """This rank's fraction of its data-parallel replica's compute, estimated at startup. 0 if not reported."""
     profiled: int = 0
-    """The newest profile of which it has given its part."""
+    """The latest profile that this rank has finished."""
     notes: tuple[str, ...] = ()
-    """What the program's author should know: things that train otherwise than they may think."""
+    """Warnings for the program's author about possibly unexpected training behaviour."""
 
 
 class Record(msgspec.Struct, frozen=True, tag="record"):
-    """Something that the store keeps for good.
+    """An entry for the persistent store. The meaning of `name` and `value` depends on `kind`.
 
-    What `name` and `value` hold depends on `kind`:
-
-    - 'metric': the metric's name and value;
-    - 'reading': the same, of a script: a step that is made again may give another value;
-    - 'epoch': the digest of the epoch's ledger, and the epoch;
-    - 'checkpoint': nothing, and its lineage number;
-    - 'resume', 'rerun': the text of an event about how a script continues after a restart;
-    - 'line': a line of output, and its time in seconds since 1970.
+    - 'metric': the metric's name and value.
+    - 'reading': a script's metric, whose value may change when a step is repeated.
+    - 'epoch': the epoch's ledger digest and number.
+    - 'checkpoint': no name, and the lineage number.
+    - 'resume', 'rerun': the text of an event about how a script continues after a restart.
+    - 'line': a log line and its Unix time.
     """
 
     kind: str
@@ -137,17 +135,17 @@ class Exit(msgspec.Struct, frozen=True):
 
 
 class Stuck(msgspec.Struct, frozen=True):
-    """What seems wrong with a rank that makes no progress."""
+    """A suspected hang."""
 
     how: str
     """'stopped' by a signal, 'idle' (it uses no CPU time), 'busy' (it does), 'waiting' for its peers, or 'silent' (its
     host cannot be reached).
     """
     phase: str
-    """The part of a step in which it is (activity.py)."""
+    """The current activity (activity.py)."""
     step: int
     seconds: float
-    """For how long."""
+    """The duration of the condition."""
     is_certain: bool = False
     """Whether it has lasted so long that no slow disk explains it."""
     stack: str = ""
@@ -155,27 +153,27 @@ class Stuck(msgspec.Struct, frozen=True):
 
 
 class Health(msgspec.Struct, frozen=True):
-    """What a host measured of its node before it started a rank: the seconds of four short tests."""
+    """The result of a node health check, with four benchmark times in seconds."""
 
     compute: float
     memory: float
     disk: float
     storage: float
     wrong: str = ""
-    """Why no rank may run there; empty if one may."""
+    """The reason why the node is unusable, or empty."""
     apart: str = ""
-    """Why a rank there could not work with those that train already, which may be the others' fault."""
+    """A connectivity or storage problem, which may not be this node's fault."""
 
 
 class Usage(msgspec.Struct, frozen=True):
-    """What a rank's whole process tree uses now: cores, and bytes of memory."""
+    """Current usage of a rank's process tree: CPU in cores and memory in bytes."""
 
     cpu: float
     memory: int
 
 
 class Standby(msgspec.Struct, frozen=True):
-    """A rank beside a host's own, built for the layout that the job is to take."""
+    """The status of a second rank on a host, built for the job's next layout."""
 
     layout: Layout
     seat: int
@@ -188,18 +186,18 @@ class HostReport(msgspec.Struct, frozen=True):
 
     host: int
     seq: int
-    """Counts the reports with news."""
+    """Incremented on every change other than routine progress."""
     node: str
     term: int
-    """The highest term of a controller that gave it a command."""
+    """The highest controller term seen."""
     generation: int
-    """That of the newest plan it passed on."""
+    """The generation of the latest forwarded plan."""
     rank: RankReport
     """The rank's own last report."""
     exit: Exit | None
     """How the rank process ended; None while it runs."""
     pending: int
-    """How many records wait to be taken over."""
+    """The number of unacknowledged records."""
     stuck: Stuck | None = None
     health: Health | None = None
     usage: Usage | None = None
@@ -208,23 +206,23 @@ class HostReport(msgspec.Struct, frozen=True):
     can_prepare: bool = False
     """Whether the host can start a standby: those of older releases cannot."""
     knows_grids: bool = False
-    """Whether its rank can be in a generation whose members are not all connected; likewise."""
+    """Whether the host's release supports hierarchical all-reduce."""
     survey: Survey | str | None = None
-    """What the program's cells take, or why they could not be measured; None until somebody asked for it."""
+    """The cost profile or an error message. None until requested."""
     can_profile: bool = False
-    """Whether its rank can record steps; likewise."""
+    """Whether the host's release supports step profiling."""
     listens: str = ""
-    """Where a host on another node reaches it, to measure the way between them; empty: it cannot."""
+    """The address for link measurements, or empty if unsupported."""
 
 
 class Batch(msgspec.Struct, frozen=True):
     """Records of a host. Asking for those after `last` acknowledges them."""
 
     last: int
-    """The number of the last one."""
+    """The sequence number of the last record."""
     records: tuple[Record, ...]
     is_all: bool = True
-    """Whether no more records wait."""
+    """Whether the batch includes all pending records."""
 
 
 class Refused(msgspec.Struct, frozen=True, tag="refused"):

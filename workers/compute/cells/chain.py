@@ -1,7 +1,4 @@
-"""Between which cells may a network be cut?
-
-Its cells run one after the other, with one tensor between any two. It must not cut.
-"""
+"""Sequential networks (chains), which pass one tensor from cell to cell and can be split into pipeline stages."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -13,7 +10,7 @@ from workers.program import Program
 
 
 class Run(nn.Cell):  # type: ignore[misc]
-    """Neighbouring cells of a network, one after the other, by the names that they have in it."""
+    """A sequence of consecutive cells that keep their names from the original network."""
 
     def __init__(self, cells: Mapping[str, nn.Cell]) -> None:
         super().__init__()
@@ -22,7 +19,7 @@ class Run(nn.Cell):  # type: ignore[misc]
         self.cells_in_order = list(cells.values())
 
     def construct(self, x: Tensor) -> Any:
-        """Return what the last cell gives."""
+        """Apply the cells in order."""
         for cell in self.cells_in_order:
             x = cell(x)
         return x
@@ -37,9 +34,9 @@ def is_chain(network: nn.Cell) -> bool:
 
 
 def chain_of(program: Program, wish: str) -> dict[str, nn.Cell]:
-    """Return the cells of the network between which it may be cut, by name. ProgramError if it is no chain.
+    """Return a sequential network's cells by name. Raise ProgramError if the program cannot be split.
 
-    `wish`: the field of the spec that asks for it.
+    `wish` names the spec field that requires the split, for the error message.
     """
     if not is_chain(program.network):
         raise ProgramError(f"{wish} needs an nn.SequentialCell, which can be cut between its cells, and the network is "

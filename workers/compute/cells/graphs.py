@@ -1,7 +1,6 @@
-"""Which graphs does MindSpore compile for a program?
+"""The three compiled graphs of a program: forward and backward pass, optimizer step, and evaluation.
 
-Three: a shard's (loss sum, weight, gradients), the optimizer's update, and an evaluation's sums. What a loss returns is
-checked while it is compiled, so that nothing else is taken for a loss or a weight. It must not run the graphs.
+The loss's return value is validated at compile time.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,9 +19,9 @@ def _is_number(value: Any) -> bool:
 
 
 def _weigh(value: Any, count: int, who: str) -> tuple[Tensor, Tensor]:
-    """Return (sum, weight) of what a loss or a network returned. TypeError, while it is compiled, for anything else.
+    """Normalize a loss's return value to (sum, weight). Raise TypeError at compile time if it is invalid.
 
-    The check costs no step any time. MindSpore puts its own text around the error, in which advice.py finds it again.
+    MindSpore wraps the message, and workers/compute/loading/error_hints.py extracts it again.
     """
     samples = ops.cast(count, ms.float32)
     if isinstance(value, (tuple, list)):  # noqa: UP038 - MindSpore compiles no union
@@ -34,7 +33,7 @@ def _weigh(value: Any, count: int, who: str) -> tuple[Tensor, Tensor]:
             if _is_number(other):
                 raise TypeError(f"Muster: {who} returns {len(value)} values, and not only the first is one number. "
                                 "Return one loss, the mean over the batch, or (sum, weight)")  # fmt: skip
-        value = value[0]  # models may return more than their loss, as logits, which is not needed here
+        value = value[0]  # ignore additional outputs such as logits
     if isinstance(value, dict):
         raise TypeError(f"Muster: {who} returns a dict; wanted is one number, the mean loss over the batch")
     if not isinstance(value, Tensor):
@@ -46,7 +45,7 @@ def _weigh(value: Any, count: int, who: str) -> tuple[Tensor, Tensor]:
 
 
 def shard_sum(program: Program, scale: float, moving: LossScale | None = None) -> Callable[..., tuple[Tensor, Tensor]]:
-    """Return the function that gives a shard's (loss sum, weight), the sum times both scales."""
+    """Return a function that computes a micro-batch's (loss sum, weight), with both loss scales applied."""
     network, loss = outputs_of(program.network), program.loss
     who = f"the network {type(program.network).__name__}, which must return the loss as there is no loss=,"
     if loss is not None:
@@ -67,10 +66,9 @@ def shard_sum(program: Program, scale: float, moving: LossScale | None = None) -
 
 
 class Gradient(nn.Cell):  # type: ignore[misc]
-    """The shard's graph. A closure holds the network, so that its parameters keep their names.
+    """The forward and backward graph. A closure holds the network so that its parameters keep their names.
 
-    `scale`: the optimizer's loss_scale, by which it divides gradients; the loss is multiplied by it. `moving`: another
-    one, which follows overflows.
+    The loss is multiplied by `scale`, the optimizer's static `loss_scale`, and by the dynamic loss scale `moving`.
     """
 
     def __init__(
@@ -85,9 +83,9 @@ class Gradient(nn.Cell):  # type: ignore[misc]
 
 
 def open_inputs(network: nn.Cell, batch: Sequence[Tensor]) -> tuple[Tensor, ...]:
-    """Return the inputs with the open shapes that `network.set_inputs` declared; () if it was not called.
+    """Return the dynamic-shape inputs declared by `network.set_inputs`, or () if there are none.
 
-    One graph then serves all lengths. The label, which is no input of the network, may have any shape.
+    One graph then serves all sequence lengths. The label is not a network input and is made fully dynamic.
     """
     given = network.get_inputs()
     if not given:
@@ -113,7 +111,7 @@ def _updater(program: Program, optimizer: nn.Optimizer, scale: float) -> Callabl
     is_plain = set(types) == {ms.float32}
 
     def changed(gradients: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-        """Apply the user's on_gradients to the gradients of the loss itself, not of the scaled loss."""
+        """Apply the user's on_gradients to unscaled gradients."""
         if on_gradients is None:
             return gradients
         if scale == 1.0:

@@ -1,6 +1,6 @@
-"""How is the loss multiplied by a number that follows overflows, and is part of the training state?
+"""The cell that applies the loss scale and holds it as training state.
 
-Which one comes next is decided in workers/numerics/loss_scale.py, once a step is reduced. It must not see gradients.
+The update rule is in workers/numerics/loss_scale.py.
 """
 
 import mindspore as ms
@@ -9,21 +9,21 @@ from mindspore import Parameter, Tensor, nn
 from workers.numerics.loss_scale import FIRST
 
 MOVING = "precision/loss_scale"
-"""Its name in the training state."""
+"""The loss scale's key in the training state."""
 
 
 class LossScale(nn.Cell):  # type: ignore[misc]
-    """Multiplies a loss. `asked`: the first number; 0: one that follows overflows.
+    """Scales a loss by `asked`, or dynamically if that is 0.
 
-    `state`: the number, and for how many steps none has overflowed.
+    `state` holds the scale and the number of steps since the last overflow.
     """
 
     def __init__(self, asked: float) -> None:
         super().__init__(auto_prefix=False)
         self.follows = asked == 0
-        """Whether overflows change the number."""
+        """Whether the scale is dynamic."""
         self.state = Parameter(Tensor([asked or FIRST, 0.0], ms.float32), name="loss_scale", requires_grad=False)
 
     def construct(self, loss: Tensor) -> Tensor:
-        """Return the loss times the number."""
+        """Return the scaled loss."""
         return loss * self.state[0]

@@ -1,7 +1,6 @@
-"""Which cells are in training mode while a network trains?
+"""Switching between training and evaluation mode.
 
-All except those that `build` put into evaluation mode, as a frozen backbone whose normalisation must not change. It
-must not know what the modes change.
+Cells that `build` left in evaluation mode, such as a frozen backbone, stay in it during training.
 """
 
 from dataclasses import dataclass
@@ -28,16 +27,16 @@ class Modes:
         self.network.set_train(False)
 
     def note(self) -> str:
-        """Return what a user should know about the modes, or ""."""
+        """Return a warning that lists the cells kept in evaluation mode, or ""."""
         tops = sorted(path for path in self.resting if not path or path.rpartition(".")[0] not in self.resting)
         named = ", ".join(path or "the network" for path in tops[:8])
         return f"{named}: in evaluation mode while the rest trains, as build left it" if tops else ""
 
 
 def chosen(network: nn.Cell) -> Modes:
-    """Return the modes that `build` chose.
+    """Capture the modes that `build` set.
 
-    If no cell with weights would be left in training mode, `build` only evaluated the network: then all of it trains.
+    If no trainable cell is in training mode, `build` is assumed to have merely run an evaluation, and all cells train.
     """
     cells = dict(network.cells_and_names())
     resting = frozenset(path for path, cell in cells.items() if cell.get_flags().get("training") is False)

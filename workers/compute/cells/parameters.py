@@ -1,7 +1,4 @@
-"""Which parameters does a program have: those that are trained, and those that forward passes change?
-
-It must not change their values.
-"""
+"""Discovery of a program's trainable parameters and buffers."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -16,7 +13,7 @@ from workers.program import Program
 
 @dataclass(frozen=True, slots=True)
 class Buffer:
-    """A parameter that is not trained, but changed by forward passes, and how the shards' values of it are reduced."""
+    """A non-trainable parameter that the forward pass modifies, and its reduction across micro-batches."""
 
     parameter: Parameter
     kind: Kind
@@ -49,7 +46,7 @@ def to_train(cells: Sequence[nn.Cell], program: Program) -> list[Parameter]:
 
 
 def buffers(cells: Sequence[nn.Cell], program: Program) -> Iterator[Buffer]:
-    """Yield what forward passes change: batch normalisations' averages, and what the program names."""
+    """Yield the batch normalization statistics and the buffers that the program declares."""
     known = {item.name: item for part in cells for item in part.get_parameters()}
     for name in program.buffers:
         if name not in known:
@@ -57,7 +54,7 @@ def buffers(cells: Sequence[nn.Cell], program: Program) -> Iterator[Buffer]:
     declared = dict(program.buffers)
     for _, cell in (pair for part in cells for pair in part.cells_and_names()):
         if not cell.training or getattr(cell, "use_batch_statistics", None) is False:
-            continue  # it is frozen: to reduce its values could change them by rounding
+            continue  # reducing frozen statistics could change them by rounding
         for kept in ("moving_mean", "moving_variance"):
             if isinstance(getattr(cell, kept, None), Parameter):
                 declared.setdefault(getattr(cell, kept).name, "mean")

@@ -1,7 +1,7 @@
-"""How does a network compute in 16 bits, while its weights and their updates keep 32?
+"""Automatic mixed precision with float32 master weights.
 
-MindSpore chooses for each operator: products in 16 bits; norms, softmax and other sums over many numbers in 32. It must
-not scale losses (scaling.py).
+MindSpore runs matmuls in float16, and normalization, softmax and other large reductions in float32. Loss scaling is in
+loss_scale.py.
 """
 
 from collections.abc import Callable
@@ -17,14 +17,14 @@ from workers.wire.protocol import Precision
 
 
 class Border(nn.Cell):  # type: ignore[misc]
-    """A cell of a chain that gives 32 bits: the next one must get the same wherever the chain is cut."""
+    """Casts a top-level cell's output to float32, so that results do not depend on the stage boundaries."""
 
     def __init__(self, cell: nn.Cell, *, is_halved: bool) -> None:
         super().__init__(auto_prefix=False)
         self.cell, self.is_halved = cell, is_halved
 
     def construct(self, x: Tensor) -> Any:
-        """Return what the cell gives, rounded to 16 bits where these shall travel, and so its gradient."""
+        """Run the cell. With activation compression, round its output and gradient to float16."""
         x = self.cell(x)
         if self.is_halved:
             x = ops.mixed_precision_cast(ms.float16, x)
@@ -37,7 +37,7 @@ class Border(nn.Cell):  # type: ignore[misc]
 
 
 def with_borders(program: Program, precision: Precision) -> Program:
-    """Return the program with numbers between the cells of its chain that do not depend on where it is cut."""
+    """Wrap the top-level cells so that rounding is the same for every pipeline partition."""
     is_halved = precision.activations == "fp16"
     if not is_halved and (precision.compute == "fp32" or not is_chain(program.network) or program.loss is None):
         return program
@@ -50,13 +50,13 @@ def with_borders(program: Program, precision: Precision) -> Program:
 
 
 def lower(network: nn.Cell, precision: Precision) -> None:
-    """Let the network compute as the precision says."""
+    """Enable automatic mixed precision if it is configured."""
     if precision.compute == "fp16":
         amp.auto_mixed_precision(network, "auto", ms.float16)
 
 
 def outputs_of(network: nn.Cell) -> Callable[..., Any]:
-    """Return a function that gives the network's outputs, in 32 bits whatever it computes in."""
+    """Return a function that runs the network and casts mixed precision outputs to float32."""
     if not hasattr(network, "amp_strategy"):
         return network  # type: ignore[no-any-return]
 

@@ -1,8 +1,6 @@
-"""Does a device give the same bits each time, and how fast are values copied there and back?
+"""Device checks for operator determinism and host-device bandwidth.
 
-`python -m workers.compute.checks.determinism npu` prints each finding as JSON;
-`muster doctor --device` shows them. It must not
-train.
+`python -m workers.compute.checks.determinism npu` prints each finding as JSON for `muster doctor --device`.
 """
 
 import hashlib
@@ -28,20 +26,20 @@ from workers.errors import ProgramError
 
 UPDATES = 20
 COPIED = 64 << 20
-"""The bytes of the parameter by which copying is measured."""
+"""Parameter size in bytes for the bandwidth test."""
 RUNS = 5
 DRAWN = "fb6e1617bfd7b843b9c4857af7aedcd2224807793f2a55a45fd0abdccd8a81d2"
-"""The hash of the first random numbers that dropouts draw, on any device that multiplies whole numbers as CPUs do."""
+"""The hash of the first dropout RNG values on any device whose integer multiplication matches the CPU's."""
 ABSENT = "Unsupported op [", "operator needs to be supplemented with an adapter"
-"""What MindSpore says when a device has no kernel for an operator: CPUs, and NPUs."""
+"""MindSpore's messages for a missing kernel on CPU and NPU."""
 NOT_HERE = "not on this device: MindSpore has no kernel for it here"
 Digests = tuple[str, str]
 Finding = tuple[str, bool | None, str]
-"""What was looked at, whether it is well (None: it is not there), and what was seen."""
+"""A check's name, whether it passed (None: not applicable), and details."""
 
 
 def digest(outputs: Any) -> str:
-    """Return the hash of what a graph gave."""
+    """Hash a graph's outputs."""
     total = hashlib.sha256()
     for output in outputs if isinstance(outputs, tuple) else (outputs,):
         total.update(output.asnumpy().tobytes())
@@ -49,14 +47,14 @@ def digest(outputs: Any) -> str:
 
 
 def inputs(case: Case) -> list[Tensor]:
-    """Return the operator's inputs, made anew: some write into theirs."""
+    """Create fresh inputs, since some operators modify theirs."""
     seed = int.from_bytes(hashlib.sha256(case.name.encode()).digest()[:4], "big")
     draw = np.random.default_rng(seed)
     return [Tensor(draw.standard_normal(shape).astype(np.float32)) for shape in case.shapes]
 
 
 def summed(case: Case) -> Callable[..., Any]:
-    """Return a function that gives one number, which each element of the operator's output changes by another share."""
+    """Return a scalar function that weights each element of the operator's output differently."""
     function = case.function
 
     def total(*given: Any) -> Any:
@@ -92,7 +90,7 @@ class Backward(nn.Cell):  # type: ignore[misc]
 
 
 def operated(case: Case, calls: int) -> list[Digests]:
-    """Return the hashes of an operator's output and gradients, in so many calls."""
+    """Run an operator `calls` times and return the hashes of its outputs and gradients."""
     forward = Forward(case.function).set_train()
     backward = Backward(summed(case), len(case.shapes)).set_train()
     return [(digest(forward(*inputs(case))), digest(backward(*inputs(case)))) for _ in range(calls)]
@@ -111,7 +109,7 @@ def updated(make: Callable[[list[Parameter]], nn.Optimizer]) -> str:
 
 
 def first_line(error: BaseException) -> str:
-    """Return the first line of an error that says something."""
+    """Return the first line of an error that contains a letter."""
     lines = [line.strip() for line in str(error).splitlines() if any(letter.isalpha() for letter in line)]
     return (lines or [type(error).__name__])[0][:160]
 
@@ -154,7 +152,7 @@ def _copied() -> str:
 
 
 def _arithmetic() -> Iterator[Finding]:
-    """Yield whether whole numbers wrap around and large ones become infinite, as on CPUs: no error would tell."""
+    """Check that integer wraparound and float overflow match the CPU. A mismatch would otherwise be silent."""
     if digest(HashUniform(0)((4096,))) == DRAWN:
         yield "dropout", True, "drops what it drops on CPUs"
     else:
@@ -177,7 +175,7 @@ def _say(name: str, is_well: bool | None, text: str) -> None:
 
 
 def main() -> int:
-    """Process entry: `repeating DEVICE [OPERATOR...]`."""
+    """Run `determinism DEVICE [OPERATOR...]`."""
     device, *names = sys.argv[1:]
     try:
         found = choose_device(1, is_npu=device == "npu")

@@ -1,6 +1,6 @@
-"""Does a program's loss return a mean over the batch, or a (sum, weight), as Muster takes it to do?
+"""Startup check that the loss is a batch mean or a (sum, weight) pair.
 
-It tries that out: it computes shards with changed weights or other samples, and restores the state. It must not train.
+It runs micro-batches with perturbed weights or different batch sizes, then restores the state.
 """
 
 import numpy as np
@@ -20,7 +20,7 @@ SUM = (
 
 
 def rehearse(step: Step, state: State) -> tuple[str, ...]:
-    """Return what a program's author should know of its loss. ProgramError for two losses given as (sum, weight)."""
+    """Return warnings about the loss. Raise ProgramError if a supposed (sum, weight) is really two losses."""
     before = state.copy()
     ids = step.sampling.ids(0, 0)
     try:
@@ -68,9 +68,9 @@ def _note_of_lengths(step: Step) -> str:
 
 
 def _refuse_two_losses(weight: float, then: float) -> None:
-    """ProgramError if the "weight" changes with the network's weights: it is a second loss then.
+    """Raise ProgramError if the loss weight depends on the parameters, which suggests a second loss.
 
-    A weight that is a whole number both times counts something, and may change.
+    An integer weight is taken to be a count and may change.
     """
     if then != weight and not (weight.is_integer() and then.is_integer()):
         raise ProgramError(

@@ -1,4 +1,4 @@
-"""Which operators and optimizers are checked for equal bits? Each case: inputs' shapes and a function of them."""
+"""The operators and optimizers that the determinism check covers."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ Shape = tuple[int, ...]
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One operator: float inputs that get gradients, and what is computed of them."""
+    """An operator under test and the shapes of its differentiable inputs."""
 
     name: str
     shapes: tuple[Shape, ...]
@@ -25,7 +25,7 @@ def _codes(count: int, most: int) -> Tensor:
 
 
 def _cell(make: Callable[[], nn.Cell]) -> Callable[..., Any]:
-    """A cell with weights drawn anew for each case, so that no case depends on another."""
+    """Build a cell from a fixed seed, so that cases are independent."""
     ms.set_seed(11)
     np.random.seed(11)
     cell = make().set_train()
@@ -60,7 +60,7 @@ def _tensor_scatter(x: Tensor, update: Tensor) -> Tensor:
     return ops.index_add(x, PICKED, update, 0)
 
 
-# Each a function of its own: MindSpore cannot parse a lambda that shares its line.
+# Named functions, because MindSpore cannot parse a lambda that shares its line.
 
 
 def _transposed_batch_matmul(x: Tensor, y: Tensor) -> Tensor:
@@ -176,7 +176,7 @@ def _sort(x: Tensor) -> Tensor:
 
 
 def elementwise() -> list[Case]:
-    """Functions of each element."""
+    """Return the element-wise cases."""
     plain: dict[str, Callable[[Tensor], Tensor]] = {
         "relu": ops.relu, "gelu": ops.gelu, "silu": ops.silu, "sigmoid": ops.sigmoid, "tanh": ops.tanh, "exp": ops.exp,
         "erf": ops.erf, "sin": ops.sin, "square": ops.square, "abs": ops.abs, "leaky_relu": ops.leaky_relu,
@@ -186,7 +186,7 @@ def elementwise() -> list[Case]:
 
 
 def reductions() -> list[Case]:
-    """Sums and their kin, where an order of adding could show."""
+    """Return the reduction cases, which are sensitive to summation order."""
     return [
         Case("sum over all", (ROWS,), _sum_over_all),
         Case("sum over rows", (ROWS,), _sum_over_rows),
@@ -202,7 +202,7 @@ def reductions() -> list[Case]:
 
 
 def products() -> list[Case]:
-    """Products of matrices, and attention."""
+    """Return the matmul and attention cases."""
     heads: Shape = (3, 3, 67, 33)
     return [
         Case("matmul", (ROWS, (301, 199)), ops.matmul),
@@ -257,7 +257,7 @@ def losses() -> list[Case]:
 
 
 def movements() -> list[Case]:
-    """Operators that move values about; gradients of gathers are sums."""
+    """Return the indexing and data movement cases. The gradient of a gather is a sum."""
     table: Shape = (127, 65)
     return [
         Case("Embedding", (table,), _embedding),

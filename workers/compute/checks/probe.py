@@ -1,7 +1,7 @@
-"""Does this rank compute the same bits as the job's first rank, and on what do they depend?
+"""The reproducibility probe, which verifies that a rank computes the same results as the job's first rank.
 
-The probe computes step 0 of shard 0 on the state as built, applies it, and undoes it. By that all graphs are compiled,
-too. The numeric class names what the bits depend on. It must not train.
+It computes and applies the first micro-batch and then rolls the state back, which also compiles all graphs. The numeric
+class lists the software, hardware, code and data that determine bitwise results.
 """
 
 import hashlib
@@ -23,18 +23,18 @@ from workers.numerics.state import Array, State, sha256_of
 from workers.wire.activity import ActivityPage
 
 RULES = "3"
-"""To be raised when a release computes other bits for a program, since the old ones were wrong or rounded."""
+"""The numerics version. Increment it when a release changes a program's results."""
 
 
 def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
-    """Compute and apply step 0, shard 0; return digests of initial weights, ids, gradient and result; undo it."""
+    """Run and roll back the first micro-batch. Return digests of initial weights, sample ids, gradient and result."""
     model = step.model
     before = state.copy()
     initial = state.weights_sha256()
     try_out(model, step.sampling.shard_batch)
     step.drop_metrics()
     _refuse_changed_by_evaluation(model, before)
-    # The first run compiles, and may move the parameters' memory. The two runs after it must give equal bits.
+    # The first run compiles and may relocate parameters. The next two must be bitwise identical.
     _one_shard(step, page)
     model.refuse_shared_draws()
     refuse_undeclared(_changed(model, before))
@@ -48,13 +48,13 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
             "source of its own, or keeps a state that is not a parameter; draw from the rng of transform(item, rng), "
             "or from numpy.random or random, which are seeded for each sample"
         )
-    if model.moving is not None:  # after an overflow nothing is applied, and so nothing compiled
+    if model.moving is not None:  # an overflow would skip the update and its compilation
         np.nan_to_num(model.reduced, copy=False, posinf=0.0, neginf=0.0)
     given = model.reduced.copy()
-    step.apply()  # the first run is no measure (see Step)
+    step.apply()  # warmup run (see Step)
     model.road.bind()
     state.write(before)
-    model.reduced[:] = given  # which on_gradients may have written over
+    model.reduced[:] = given  # on_gradients may have overwritten it
     step.apply()
     _refuse_detached(model)
     model.refuse_hidden()
@@ -66,7 +66,7 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
         raise ProgramError("the same gradients applied twice to the same state gave two results: on_gradients or the "
                            "optimizer draws random numbers, or keeps a state that is not a parameter")  # fmt: skip
     state.write(before)
-    # The probe is no training: time and shards are counted from here.
+    # Exclude the probe from the step statistics.
     step.clock = Clock()
     step.is_probed = True
     ids = hashlib.sha256(step.sampling.ids(0, 0).tobytes()).hexdigest()
@@ -116,7 +116,7 @@ def _refuse_detached(model: Model) -> None:
 
 
 def numeric_class(code: Path, feed: Feed, sampling: Sampling, threads: int) -> dict[str, str]:
-    """Return what the bits of this job depend on, part by part."""
+    """Return the properties that determine this job's bitwise results."""
     fingerprint = getattr(feed.dataset, "fingerprint", None)
     return {
         **numeric_cpu(),
