@@ -1,36 +1,36 @@
-"""Which contracts of the control plane can break?"""
+"""The control plane's exception hierarchy."""
 
 
 class ServiceError(Exception):
-    """The root of what the control plane raises."""
+    """Base class of control plane errors."""
 
 
 class NotFound(ServiceError):
-    """There is no such thing."""
+    """The resource does not exist."""
 
 
 class Conflict(ServiceError):
-    """The wish contradicts the state the thing is in."""
+    """The request conflicts with the resource's current state."""
 
 
 class Fenced(ServiceError):
-    """Another writer changed the row: what was decided is void, and is decided anew."""
+    """Optimistic concurrency conflict: another writer changed the row, so the decision must be recomputed."""
 
 
 class Deposed(ServiceError):
-    """A newer term holds the lease: this controller must end."""
+    """A newer term holds the lease, so this controller must exit."""
 
 
 class ForbiddenMove(ServiceError):
-    """A decision would take a job to a phase that none may reach from where it is."""
+    """A decision attempted an invalid phase transition."""
 
 
 class ClusterAway(ServiceError):
-    """Ray does not answer; nothing is known, which is not the same as nothing being there."""
+    """Ray is unreachable. The cluster's state is unknown, and must not be treated as empty."""
 
 
 class StoreAway(ServiceError):
-    """The database does not answer, or is locked: nothing was written, and it can be tried again."""
+    """The database is unreachable or locked. Nothing was written, and the operation can be retried."""
 
 
 class Unsupported(ServiceError):

@@ -1,6 +1,7 @@
-"""What never goes through a proxy? What is on this machine: a proxy elsewhere cannot reach it, and must not see tokens.
+"""HTTP proxy bypass for local addresses.
 
-Most libraries take a proxy from the environment for loopback too, unless NO_PROXY names it. It must not open anything.
+A remote proxy cannot reach this machine's services and must not see their tokens. Most libraries proxy even loopback
+requests unless NO_PROXY lists the address.
 """
 
 import ipaddress
@@ -13,7 +14,7 @@ DIRECT = ("localhost", "127.0.0.1", "::1")
 
 
 def is_here(url: str) -> bool:
-    """Say whether a URL's host is this machine, by a loopback name or by an address of its own."""
+    """Return whether a URL's host is a loopback name or an address of this machine."""
     host = urlsplit(url).hostname or ""
     try:
         address = ipaddress.ip_address(host)
@@ -24,9 +25,9 @@ def is_here(url: str) -> bool:
 
 
 def past_proxies(outer: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables with which libraries reach loopback directly, and the rest as `outer` says."""
+    """Return the NO_PROXY variables of the environment `outer`, extended with the loopback addresses."""
     known = outer.get("no_proxy") or outer.get("NO_PROXY") or ""
     names = [name.strip() for name in known.split(",") if name.strip()]
-    # "*" means everything only where it stands alone.
+    # "*" is a wildcard only when it is the sole entry.
     text = "*" if names == ["*"] else ",".join(dict.fromkeys([*names, *DIRECT]))
     return {"no_proxy": text, "NO_PROXY": text}

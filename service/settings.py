@@ -1,6 +1,6 @@
-"""Where does this installation keep its things, and how is it reached?
+"""Installation settings: paths, addresses and tokens.
 
-One folder holds everything; where parts run on several machines, they share it. It must not start anything.
+Everything is kept in one home directory, which all machines of a multi-node installation share.
 """
 
 import hashlib
@@ -13,22 +13,22 @@ from pathlib import Path
 from pydantic import BaseModel, ConfigDict
 
 ROOT = Path(__file__).resolve().parent.parent
-"""Where our packages are: on the import path of every process we start."""
+"""Package root, added to the import path of every child process."""
 ROLES = ("reader", "user", "operator")
 LOOPBACK = "127.0.0.1"
 EVERYWHERE = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104 - compared with, not bound to
-"""Addresses that stand for all of this machine's, and the one of them that reaches itself."""
+"""Wildcard addresses and their loopback equivalents."""
 LONGEST = 43
-"""Bytes that a path may have below which Ray makes its sockets: the kernel takes 107 of them with what Ray adds."""
+"""Maximum length in bytes of Ray's session directory, so that its Unix socket paths stay within 107 bytes."""
 
 
 def service_mark(home: Path) -> str:
-    """Return what tells this installation's processes from those of others."""
+    """Return the tag that identifies this installation's processes."""
     return hashlib.sha256(str(home.resolve()).encode()).hexdigest()[:12]
 
 
 class Settings(BaseModel):
-    """What `muster up` or `muster configure` fixed; kept in `settings.json` of the home folder."""
+    """The configuration written to `settings.json` by `muster up` or `muster configure`."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -37,20 +37,20 @@ class Settings(BaseModel):
     listen: str = LOOPBACK
     """The address on which the API listens."""
     names: tuple[str, ...] = ()
-    """Further names by which the API is called, as they stand in a URL; any other is refused."""
+    """Additional allowed host names of the API, in URL form. Requests for other names are rejected."""
     ray_address: str = ""
     cpus: float | None = None
     database: str = ""
-    """SQLAlchemy's address of a PostgreSQL database; without one, two SQLite files in the home folder."""
+    """SQLAlchemy URL of a PostgreSQL database. If empty, two SQLite files in the home directory are used."""
     resources: dict[str, float] = {}
     local: Path | None = None
-    """A folder on each node's own disk, for what its ranks write; by default the home folder."""
+    """Node-local directory for the ranks' scratch files; defaults to the home directory."""
     mlflow: str = ""
-    """An MLflow server, for jobs that want their curves there."""
+    """URL of the MLflow server for metrics export."""
 
     @property
     def is_one_machine(self) -> bool:
-        """Whether Ray is on loopback, where nobody else reaches it."""
+        """Whether Ray listens only on loopback."""
         return self.ray_place[0] == LOOPBACK
 
     @property
@@ -68,17 +68,17 @@ class Settings(BaseModel):
 
     @property
     def database_url(self) -> str:
-        """SQLAlchemy's address of the main database."""
+        """SQLAlchemy URL of the main database."""
         return self.database or f"sqlite:///{self.home / 'muster.db'}"
 
     @property
     def metrics_url(self) -> str:
-        """SQLAlchemy's address of the bulk database."""
+        """SQLAlchemy URL of the metrics and logs database."""
         return self.database or f"sqlite:///{self.home / 'metrics.db'}"
 
     @property
     def storage(self) -> Path:
-        """Bundles, checkpoints, end records."""
+        """Directory of bundles, checkpoints and end records."""
         return self.home / "storage"
 
     @property
@@ -88,7 +88,7 @@ class Settings(BaseModel):
 
     @property
     def ray_folder(self) -> Path:
-        """Where Ray keeps its session: in the temporary folder, or where it may write that has a shorter path."""
+        """Ray's session directory: in the first writable temporary directory with a short enough path."""
         usual, name = tempfile.gettempdir(), f"muster-ray-{service_mark(self.home)}"
         places = [
             Path(place, name) for place in (usual, "/tmp", os.environ.get("XDG_RUNTIME_DIR"), "/var/tmp") if place
@@ -98,17 +98,17 @@ class Settings(BaseModel):
 
     @property
     def logs(self) -> Path:
-        """What the services write."""
+        """Directory of the service logs."""
         return self.home / "logs"
 
     @property
     def beat(self) -> Path:
-        """Touched by a controller that leads in each of its turns, for its supervisor to see."""
+        """Heartbeat file, which the leading controller touches in every iteration."""
         return self.logs / "controller.beat"
 
     @property
     def tensorboard(self) -> Path:
-        """Event files of jobs that want some, a folder each."""
+        """Directory of TensorBoard event files, with one subdirectory per job."""
         return self.home / "tensorboard"
 
     @property
@@ -118,7 +118,7 @@ class Settings(BaseModel):
 
     @property
     def url(self) -> str:
-        """Where the API answers on this machine."""
+        """The API's URL on this machine."""
         return f"http://{in_url(self.near)}:{self.api_port}"
 
     def save(self) -> None:
@@ -128,12 +128,12 @@ class Settings(BaseModel):
 
 
 def in_url(address: str) -> str:
-    """Return an address as it stands in a URL and in Host headers: one of IPv6 in brackets."""
+    """Format an address for a URL or Host header, with brackets for IPv6."""
     return f"[{address}]" if ":" in address else address
 
 
 def write_private(path: Path, text: str) -> None:
-    """Write a file for its owner alone, whole or not at all."""
+    """Write a file atomically with mode 0600."""
     made = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     handle = os.open(made, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
@@ -145,12 +145,12 @@ def write_private(path: Path, text: str) -> None:
 
 
 def load_settings(home: Path) -> Settings:
-    """Read settings.json of a home folder. FileNotFoundError when nothing is up there."""
+    """Read settings.json. Raises FileNotFoundError if the home directory is not initialized."""
     return Settings.model_validate(json.loads((home / "settings.json").read_text()))
 
 
 def read_token(home: Path, role: str) -> str:
-    """Return the token of a role. ValueError when the file is empty: it would let everybody in."""
+    """Return a role's token. Raises ValueError if it is empty, which would disable authentication."""
     token = (home / f"{role}.token").read_text().strip()
     if not token:
         raise ValueError(f"{home / role}.token is empty; remove it, and `muster up` makes a new one")

@@ -1,4 +1,4 @@
-"""How do service processes log? One JSON line an event, to standard error."""
+"""Structured logging for service processes, with one JSON line per event."""
 
 import structlog
 
@@ -10,7 +10,7 @@ def log_to_stderr(part: str) -> None:
             structlog.contextvars.merge_contextvars,
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
-            # Without the frames' values: they hold the secrets of links and the params of users.
+            # Omit local variables, which can contain connection secrets and user parameters.
             structlog.processors.ExceptionRenderer(
                 structlog.tracebacks.ExceptionDictTransformer(show_locals=False, max_frames=20)
             ),

@@ -1,7 +1,7 @@
-"""How are hosts kept as detached, named Ray actors?
+"""Cluster implementation on detached, named Ray actors.
 
-For each host a thread listens for its reports; hosts are ended in the background. Hosts are called by keywords: of one
-that another release started Ray cannot load the class, and then takes no others. It must not decide, and knows no SQL.
+One thread per host long-polls for reports, and hosts are terminated in the background. Actor calls use keyword
+arguments only: Ray cannot load the class of an actor from another release, and then rejects positional arguments.
 """
 
 import contextlib
@@ -39,14 +39,14 @@ from workers.wire.protocol import Command, decode, encode
 from workers.wire.reports import Batch, HostReport, Refused
 
 REPORT_WAIT_SECONDS = 0.5
-"""A call for a report waits this long for news. Without news its answer brings the progress of the training."""
+"""Long-poll duration of a report call. If nothing changes, the response carries only the training progress."""
 UNREACHABLE_SECONDS = 2.5
-"""A host that has not answered this long after that counts as unreachable, which does not mean dead."""
+"""Additional wait after the long poll before a host counts as unreachable (not necessarily dead)."""
 MISSED_CALLS_OF_SILENCE = 3
-"""After this many calls in a row without an answer a host is silent: if the peers wait for its rank, it is given up."""
+"""Consecutive missed calls before a host counts as unresponsive. Its rank is excluded if peers wait for it."""
 CALL_TIMEOUT_SECONDS = 10.0
 DRAIN_TIMEOUT_SECONDS = 3.0
-"""Short, as the controller's loop waits for a drain; records that do not come in time stay with their host."""
+"""Short, because draining blocks the reconcile loop. Records that arrive too late stay on their host."""
 NODES_POLL_SECONDS = 1.0
 NODES_STALE_SECONDS = 10.0
 
@@ -54,12 +54,12 @@ log = structlog.get_logger()
 
 
 def connect(address: str) -> None:
-    """Make this process a driver of the Ray at `address`, of which a node must run on this machine."""
+    """Connect to Ray as a driver. A node of the cluster must run on this machine."""
     ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
 
 
 class RayCluster:
-    """The Cluster on the Ray to which this process is connected. Only the controller with the lease may use one."""
+    """The `Cluster` backed by the connected Ray cluster. Only the lease holder may use it."""
 
     def __init__(self, scratch: Path) -> None:
         self._scratch = scratch
@@ -69,7 +69,7 @@ class RayCluster:
         self._telling: set[tuple[HostName, Command]] = set()
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
-        # Apart, and many: to end a host of a node that neither dies nor answers takes a minute, again and again.
+        # Separate, large pools: each attempt to terminate a host on an unresponsive node blocks for a minute.
         self._tells, self._ends = (ThreadPoolExecutor(most, name) for most, name in ((16, "tell"), (64, "end")))
         self._heard = 0.0
         self._threads: list[threading.Thread] = []
@@ -123,7 +123,7 @@ class RayCluster:
         """See Cluster.tell."""
         with self._lock:
             if (name, command) in self._telling:
-                return  # the host is slow to answer: the same command again would only take another thread
+                return  # already in flight: a duplicate would only occupy another thread
             self._telling.add((name, command))
         self._tells.submit(self._tell, name, command)
 
@@ -177,11 +177,11 @@ class RayCluster:
 
     def _watch(self) -> None:
         while not self._is_closed.wait(NODES_POLL_SECONDS):
-            with contextlib.suppress(Exception):  # `capacity` tells how old the last look is
+            with contextlib.suppress(Exception):  # `capacity` detects stale data
                 self._watch_once()
 
     def _watch_once(self) -> None:
-        """Read the nodes and the hosts' names. The calls may block for long while the head node is away."""
+        """Refresh the nodes and adopt unknown hosts. This can block for a long time while the head node is down."""
         self._nodes, self._addresses = seen_nodes()
         for name in listed():
             if name not in self._handles and (handle := found_actor(name)) is not None:
@@ -222,7 +222,7 @@ class RayCluster:
             self._handles.pop(name, None)
 
     def _see_dead(self, name: HostName, why: str, *, is_full: bool = False) -> None:
-        """Store that a host died, unless this controller ends or ended it: then more is known than that."""
+        """Record a host's death, unless this controller terminated it and therefore has a more precise status."""
         with self._lock:
             if name in self._ending or self._is_swept(name):
                 return
@@ -243,7 +243,7 @@ class RayCluster:
                 self._observations.see(name, Starting(is_silent))
 
     def _look_behind(self, name: HostName) -> None:
-        """Count a silent host as dead if its rank's process is gone, too: no report about its end will ever come."""
+        """Mark an unresponsive host as dead if its rank process is also gone, since no exit report will arrive."""
         sight = self._observations.get(name)
         if not isinstance(sight, Reporting) or sight.report.rank.pid == 0:
             return  # it may not have started its rank yet
@@ -264,7 +264,7 @@ class RayCluster:
                 self._ending.discard(name)
 
     def _ended(self, name: HostName, node: str) -> Dead:
-        """End a host: ask it to end its process tree, kill the actor, then kill from outside what may be left."""
+        """Terminate a host: ask it to stop its process tree, kill the actor, then kill any orphaned processes."""
         handle, is_swept = self._handles.get(name) or found_actor(name), False
         if handle is not None:
             if isinstance(self._observations.get(name), Reporting):

@@ -1,7 +1,4 @@
-"""What does Ray say of its nodes and of our actors?
-
-All of these calls may block while the head node is away. It must not keep or change anything.
-"""
+"""Read-only queries for Ray nodes and host actors. All of them may block while the head node is down."""
 
 from collections.abc import Mapping
 from datetime import UTC, datetime
@@ -27,7 +24,7 @@ def seen_nodes() -> tuple[tuple[Node, ...], dict[str, str]]:
 
 
 def draining() -> dict[str, Notice]:
-    """Return the nodes that will go away, as a cloud's notice or their own supervisors have told Ray."""
+    """Return eviction notices for the nodes that a cloud provider or their own supervisor is draining."""
     # Ray has no public function for this.
     told: dict[str, int] = ray._private.state.state.get_draining_nodes()
     return {
@@ -51,7 +48,7 @@ def found_actor(name: HostName) -> Any:
 
 
 def is_alive(node: str) -> bool:
-    """Say whether Ray counts a node as alive."""
+    """Return whether Ray considers a node alive."""
     return any(item["NodeID"] == node and item["Alive"] for item in ray.nodes())
 
 

@@ -1,1 +1,1 @@
-"""The controller process: one loop that observes, decides, commits and performs."""
+"""The controller process: a reconcile loop that observes, decides, commits and applies effects."""

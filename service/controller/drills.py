@@ -1,8 +1,4 @@
-"""What does the controller do for the fire drills that go on?
-
-It commits a strike, carries it out, and notes when the job has recovered. It must not choose faults: the drill's row
-names them.
-"""
+"""Execution of fault injection drills: commit each fault, inject it, and record the recovery."""
 
 import os
 import signal
@@ -32,12 +28,12 @@ class FireDrills:
         self._reading = Every(READ_EVERY)
 
     def refresh(self, now: datetime) -> None:
-        """Read the drills that go on, once in a while."""
+        """Reload the active drills periodically."""
         if self._reading.begin_if_due(now):
             self._drills = self._store.going_on()
 
     def attend(self, snapshot: Snapshot, now: datetime) -> bool:
-        """Go on with a job's drill, if it has one; say whether this struck the job."""
+        """Advance the job's drill, if any. Return whether a fault was scheduled."""
         drill = self._drills.get(snapshot.job.id)
         if drill is None or not self._settle(drill, snapshot, now):
             return False
@@ -46,13 +42,13 @@ class FireDrills:
         if strike is not None:
             self._store.strike(drill, strike, now)
             self._reading.reset()
-            del self._drills[drill.job]  # until it is read again, with this strike
+            del self._drills[drill.job]  # until it is reloaded with this fault
             if not strike.said:
                 self._do(drill, strike)
         return strike is not None
 
     def _settle(self, drill: Drill, snapshot: Snapshot, now: datetime) -> bool:
-        """Store what became known of the last strike, or the drill's end; say whether the next strike may follow."""
+        """Record the last fault's outcome or the end of the drill. Return whether the next fault may follow."""
         if not drill.strikes:
             return True
         last = drill.strikes[-1]
@@ -68,7 +64,7 @@ class FireDrills:
         return False
 
     def _do(self, drill: Drill, strike: Strike) -> None:
-        """Carry out a committed strike."""
+        """Inject a committed fault."""
         log.warning("fire drill", job=drill.job, fault=strike.fault, host=strike.host)
         if strike.fault == "controller":
             os.kill(os.getpid(), signal.SIGKILL)

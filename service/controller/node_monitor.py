@@ -1,8 +1,4 @@
-"""Which nodes take no new ranks, and which must be left?
-
-It gathers operators' cordons, hosts' measurements of their nodes, and the failures of ranks there, and quarantines
-nodes that are not fit. It must not place or move ranks: control does, by what is said here.
-"""
+"""Node health monitoring: applies cordons, and quarantines nodes based on health checks and rank failures."""
 
 from datetime import datetime, timedelta
 
@@ -29,7 +25,7 @@ log = structlog.get_logger()
 
 
 class NodeMonitor:
-    """What one controller knows of the nodes."""
+    """Tracks the cordons and health measurements of the nodes."""
 
     def __init__(self, store: CordonStore, term: int) -> None:
         self._store, self._term = store, term
@@ -40,7 +36,7 @@ class NodeMonitor:
         self._learnt: dict[str, set[int]] = {}
 
     def look(self, capacity: Capacity, now: datetime) -> Capacity:
-        """Return the nodes with their cordons applied. StoreAway."""
+        """Return the nodes with their cordons applied. Raises StoreAway if the database is unavailable."""
         if self._judging.begin_if_due(now):
             self._judge(capacity, now)
         if self._reading.begin_if_due(now):
@@ -48,7 +44,7 @@ class NodeMonitor:
         return Capacity(standing(capacity.nodes, self._cordons, now))
 
     def learn(self, job: str, seen: Seen) -> None:
-        """Take in, once for each host of a job, what it measured of its node before it started its rank."""
+        """Record, once per host, the node health check that it ran before starting its rank."""
         known = self._learnt.setdefault(job, set())
         for number, sight in seen.hosts.items():
             if isinstance(sight, Reporting) and sight.report.health is not None and number not in known:
@@ -65,11 +61,11 @@ class NodeMonitor:
             self._healths[node] = Health(**parts)
 
     def forget(self, job: str) -> None:
-        """Drop what is known of a job that has ended."""
+        """Discard the cached state of a job that has ended."""
         self._learnt.pop(job, None)
 
     def _judge(self, capacity: Capacity, now: datetime) -> None:
-        """Quarantine the nodes that are not fit, unless none would be left: then the nodes are not at fault."""
+        """Quarantine unhealthy nodes, unless none would remain, which suggests that the nodes are not the cause."""
         nodes = standing(capacity.nodes, self._store.holding(), now)
         there = {node.id: node for node in nodes if node.is_alive}
         self._healths = {node: health for node, health in self._healths.items() if node in there}
@@ -79,7 +75,7 @@ class NodeMonitor:
             cordons = [Cordon(node.id, node.name, QUARANTINE, found[node.id], now + QUARANTINE_FOR) for node in new]
             self._store.quarantine(cordons, self._term, now)
             log.warning("nodes quarantined", nodes={cordon.name: cordon.why for cordon in cordons})
-            # The measurements that led to the quarantine have been judged: after it only new ones count.
+            # Discard the measurements behind the quarantine, so that only new ones count afterwards.
             self._healths = {node: health for node, health in self._healths.items() if node not in found}
 
 

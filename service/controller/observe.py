@@ -1,7 +1,4 @@
-"""What can be observed of one job: of its hosts, of its nodes, and in the storage?
-
-It must not conclude anything from the observations, and not act.
-"""
+"""Collection of a job's observations from its hosts, its nodes and storage."""
 
 from service.cluster.port import Cluster
 from service.control.state.job import Snapshot
@@ -15,7 +12,7 @@ from workers.storage.lineage import read_result
 def observe_job(
     snapshot: Snapshot, cluster: Cluster, storage: FolderStorage, capacity: Capacity, seal: SealSeen | None
 ) -> Seen:
-    """Observe a job. StorageError when its end record cannot be read, and no rank of it trains."""
+    """Observe a job. Raises StorageError if its end record is unreadable and none of its ranks is training."""
     hosts = cluster.observe(snapshot.job.id)
     members = [hosts.get(number, Unknown()) for number in (snapshot.generation.hosts if snapshot.generation else ())]
     result = None
@@ -23,8 +20,8 @@ def observe_job(
         try:
             result = read_result(storage, snapshot.job.id)
         except StorageError:
-            # Without the storage it is not known whether the job has ended, so it is not decided now. But as long as a
-            # rank trains, the job has not ended, and must be decided.
+            # Without storage the job may have finished unnoticed, so the decision is deferred. If a rank is still
+            # training, the job has not finished and must be reconciled.
             if not any(_trains_on(sight) for sight in members):
                 raise
     nodes = {node.id: node for node in capacity.nodes}
@@ -35,7 +32,7 @@ def observe_job(
 
 
 def _may_be_over(snapshot: Snapshot, members: list[HostSeen]) -> bool:
-    """Say whether a rank may have written an end record: the storage is asked for one only then."""
+    """Return whether a rank may have written an end record. Storage is queried only in that case."""
     if snapshot.job.phase is Phase.WAITING and snapshot.job.generation > 0:
         return True
     for sight in members:

@@ -1,7 +1,4 @@
-"""What does the controller process do from its start to its end?
-
-Connect to Ray, wait for the lease, begin a term, and turn the loop until deposed. It must not decide or serve HTTP.
-"""
+"""The controller's main loop: connect to Ray, acquire the lease, and reconcile until leadership is lost."""
 
 import os
 import secrets
@@ -27,17 +24,14 @@ from workers.storage.folder import open_storage
 
 Result = TypeVar("Result")
 WISHES_POLL = timedelta(seconds=0.1)
-"""How soon the loop sees what the API wrote to the database; all other news wakes it at once."""
+"""Polling interval for the API's database writes. All other updates wake the loop immediately."""
 LEASE_POLL_SECONDS = 0.5
 
 log = structlog.get_logger()
 
 
 class BackgroundExecutor(Executor):
-    """Runs one task after another beside the loop, in daemon threads.
-
-    These end with the process, so that the next controller does not wait for them.
-    """
+    """Runs tasks one at a time in daemon threads, so that they never delay a controller failover."""
 
     def __init__(self) -> None:
         self._one = threading.Lock()
@@ -58,7 +52,7 @@ class BackgroundExecutor(Executor):
 
 
 def run_controller(settings: Settings) -> int:
-    """Lead until another controller does. Returns the process's exit code."""
+    """Run as the leader until another controller takes over. Return the exit code."""
     engine, bulk = open_databases(settings.database_url, settings.metrics_url)
     # Before the lease: a controller that waits for Ray must not keep another one from leading.
     connect(settings.ray_address)

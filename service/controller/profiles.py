@@ -1,7 +1,4 @@
-"""What does the controller do for the profiles that are asked for?
-
-It asks one rank to record, again until a part is there, and notes when all have given theirs. It must not read them.
-"""
+"""Execution of profiling requests: send the command until a trace arrives, and record completion."""
 
 from datetime import datetime, timedelta
 
@@ -25,12 +22,12 @@ class Profiles:
         self._reading = Every(READ_EVERY)
 
     def refresh(self, now: datetime) -> None:
-        """Read the profiles that are being made, once in a while."""
+        """Reload the active profiling requests periodically."""
         if self._reading.begin_if_due(now):
             self._profiles = self._store.going_on()
 
     def attend(self, snapshot: Snapshot, seen: Seen, now: datetime) -> None:
-        """Go on with a job's profile, if it has one."""
+        """Advance the job's profiling request, if any."""
         job = snapshot.job.id
         profile = self._profiles.get(job)
         match None if profile is None else next_of(profile, snapshot, seen, self._term):

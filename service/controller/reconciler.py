@@ -1,7 +1,6 @@
-"""What happens in one turn of the loop: observe, decide, commit, perform, for each job with a reason to be looked at?
+"""The reconcile loop: observe, decide, commit and apply effects for each job that is due.
 
-Commit, then act, from the committed row. Every effect is idempotent, so a crash anywhere only repeats. It must not
-decide (control does), speak SQL (store does) or Ray (cluster does).
+Effects are derived only from committed rows and are idempotent, so a crash at any point merely repeats work.
 """
 
 from collections.abc import Callable, Collection
@@ -37,18 +36,18 @@ from workers.messages.reason import Reason
 from workers.storage.lineage import seal, sweep_debris
 
 NUMBERS_EVERY = timedelta(seconds=0.5)
-"""How often a job in undisturbed training is visited, to store how far it has come."""
+"""Resync interval of a running job, for storing its progress."""
 ROUND = timedelta(seconds=0.01)
-"""How long a turn spends on jobs without news."""
+"""Time budget per iteration for periodic resyncs."""
 STARTS_EVERY = timedelta(seconds=1)
-"""How often a job that starts or drains is visited without news."""
+"""Resync interval of a launching or draining job."""
 ORPHANS_EVERY = timedelta(seconds=10)
 
 log = structlog.get_logger()
 
 
 class Reconciler:
-    """The one leader's loop body. `now` and `secret` are the only sources of time and chance."""
+    """The body of the leader's loop. `now` and `secret` are its only sources of time and randomness."""
 
     def __init__(
         self, stores: Stores, cluster: Cluster, now: Callable[[], datetime], secret: Callable[[], str],
@@ -66,11 +65,14 @@ class Reconciler:
         self._last_turn: datetime | None = None
 
     def turn(self, woken: frozenset[str]) -> None:
-        """Visit each job with news, a changed row, a changed offer or a due time. ClusterAway, Deposed, StoreAway."""
+        """Reconcile each job with a host update, a changed row, a changed offer or an expired timer.
+
+        Raises ClusterAway, Deposed or StoreAway.
+        """
         try:
             self._turn(woken)
         except StoreAway:
-            self._cache.known.clear()  # all jobs are read again, and so visited: which were due is lost
+            self._cache.known.clear()  # the set of due jobs is lost, so reload and reconcile all of them
             raise
 
     def _turn(self, woken: frozenset[str]) -> None:
@@ -82,7 +84,7 @@ class Reconciler:
         self._drills.refresh(now)
         self._profiles.refresh(now)
         due = self._share_out(capacity, now)
-        # Jobs with news of their hosts first: a rank may have died, and reading the rows of all jobs takes longer.
+        # Host updates come first: a rank may have died, and reloading all jobs takes longer.
         self._visit_all(woken, capacity, now)
         due |= self._refresh() | self._queue.take_due(now) | self._share_out(capacity, now)
         self._visit_all(due, capacity, now)
@@ -93,18 +95,18 @@ class Reconciler:
         self._retention.tidy(now)
 
     def _visit_all(self, due: Collection[str], capacity: Capacity, now: datetime) -> None:
-        """Visit these jobs, the oldest first, except those that rest after a failed visit."""
+        """Reconcile these jobs, oldest first, except those in error backoff."""
         for job in [job for job in self._cache.known if job in due and job not in self._cache.stale]:
             if not self._queue.rests(job, now):
                 self._guarded(job, capacity, now)
 
     def pause(self, most: timedelta) -> timedelta:
-        """Return how long nothing is due, at most `most`."""
-        # With a thousand jobs some round is always due, so the loop rests a moment between rounds; news ends the wait.
+        """Return the time until the next job is due, capped at `most`."""
+        # With a thousand jobs a resync is always due, so pause briefly between them. Host updates end the wait.
         return self._queue.wait(self._now(), ROUND, most)
 
     def _share_out(self, capacity: Capacity, now: datetime) -> set[str]:
-        """Offer the free room to all jobs; return those whose offer changed."""
+        """Allocate the free capacity, and return the jobs whose offer changed."""
         cache = self._cache
         shared = ([self._claim(item, now) for item in cache.known.values()] + [*cache.unread.values()], capacity)
         if shared == cache.shared:
@@ -123,7 +125,7 @@ class Reconciler:
         return known[1]
 
     def _go_round(self, visited: Collection[str], capacity: Capacity, now: datetime) -> None:
-        """Visit jobs without news, those that waited longest first, for a moment only: others may have news by then."""
+        """Resync idle jobs, longest waiting first, within a time budget that keeps the loop responsive."""
         until = self._now() + ROUND
         for job in [job for job in self._queue.due_rounds(now) if job not in visited]:
             self._visit_all((job,), capacity, now)
@@ -147,7 +149,7 @@ class Reconciler:
                 except StoreAway:
                     raise
                 except Exception as error:  # a row of another release, for example: it must not hold up other jobs
-                    # Every turn tries again, but the user is told ever more rarely.
+                    # Retry in every iteration, but report the error with exponential backoff.
                     if not self._queue.rests(job, self._now()):
                         log.exception("a job cannot be loaded", job=job)
                         self._leave_alone(job, f"it cannot be loaded: {error}", self._now())
@@ -163,14 +165,14 @@ class Reconciler:
             part.forget(job)
 
     def _guarded(self, job: str, capacity: Capacity, now: datetime) -> None:
-        """Visit a job, and keep whatever fails in it from other jobs."""
+        """Reconcile a job, isolating its errors from other jobs."""
         try:
             self._visit(job, capacity, now)
             self._queue.recover(job)
         except (Deposed, StoreAway):
             raise
         except Fenced:
-            # The API changed the row meanwhile: the next turn reads it again, and decides.
+            # The API changed the row concurrently. The next iteration reloads it and decides again.
             self._cache.stale.add(job)
             self._queue.add_now(job)
         except Exception as error:
@@ -179,7 +181,7 @@ class Reconciler:
             self._cache.stale.add(job)
 
     def _leave_alone(self, job: str, why: str, now: datetime) -> None:
-        """Visit a job ever more rarely whose visits fail, and tell its user once why they do."""
+        """Back off a job whose reconciliation failed, and report each distinct error once."""
         if self._queue.back_off(job, why, now):
             known = self._cache.known.get(job)
             generation = known.snapshot.job.generation if known is not None else 0
@@ -192,7 +194,7 @@ class Reconciler:
         self._nodes.learn(job, seen)
         decision = decide(before.snapshot, cache.offers[job], seen, now, self._secret)
         if before.snapshot.job.phase is Phase.DRAINING and decision.job.phase is not Phase.DRAINING:
-            # Every host has ended, or its node is lost: so nobody writes to the job's folder in the storage now.
+            # Every host has exited or lost its node, so nothing writes to the job's storage directory.
             self._records.take_from_checkpoints(before.snapshot, now)
             sweep_debris(self._stores.storage, job)
         after = self._stores.jobs.commit(before, decision, now)
@@ -206,7 +208,7 @@ class Reconciler:
         self._profiles.attend(after.snapshot, seen, now)
         self._queue.add_at(job, decision.look_again, _next_round(after.snapshot.job.phase, now))
         if self._drills.attend(after.snapshot, now):
-            # Read again, so that the next decision knows of the strike: its failures cost no budget.
+            # Reload, so that the next decision knows of the injected fault and spends no retry budget on it.
             cache.known[job] = self._stores.jobs.load(job)
 
     def _perform(self, effect: Effect, snapshot: Snapshot, now: datetime) -> None:
@@ -218,7 +220,7 @@ class Reconciler:
             case EndHost(job, number, node):
                 name = HostName(job, number)
                 match self._cluster.observe(job).get(number):
-                    case Reporting(_, is_reachable=True):  # any other host would keep the loop waiting
+                    case Reporting(_, is_reachable=True):  # an unreachable host would block the loop
                         self._take_last(snapshot, number, now)
                     case _:
                         pass
@@ -231,7 +233,7 @@ class Reconciler:
                 self._queue.add_now(job)
 
     def _take_last(self, snapshot: Snapshot, number: int, now: datetime) -> None:
-        """Take over a host's last records before it is ended; if they cannot be stored, it is ended all the same."""
+        """Collect a host's last records before it is terminated. A failure here does not prevent termination."""
         try:
             self._records.take(snapshot, number, now)
         except (Deposed, StoreAway):
@@ -243,7 +245,7 @@ class Reconciler:
             self._stores.jobs.add_events(job.id, job.generation, [Event("TROUBLE", text)], now)
 
     def _end_orphans(self, now: datetime) -> None:
-        """End hosts whose rows say that they are gone. The names are read before the rows."""
+        """Terminate hosts whose rows are marked GONE. Actor names must be read before the rows."""
         if not self._orphans.begin_if_due(now):
             return
         names = self._cluster.names()
@@ -255,7 +257,7 @@ class Reconciler:
 
 
 def _next_round(phase: Phase, now: datetime) -> datetime | None:
-    """Return when a job is visited even without news of it; None for never."""
+    """Return the time of a job's next periodic resync, or None."""
     match phase:
         case Phase.RUNNING | Phase.REGROUPING:
             return now + NUMBERS_EVERY
@@ -266,7 +268,7 @@ def _next_round(phase: Phase, now: datetime) -> datetime | None:
 
 
 def _only_goes_on(before: Snapshot, after: Snapshot) -> bool:
-    """Say whether only the job's progress changed, after which nothing else has to be decided."""
+    """Return whether only the job's progress changed, which needs no further decision."""
     job = after.job
     numbers = {name: getattr(job, name) for name in ("step", "epoch", "samples", "metrics", "replaying_from")}
     return replace(before, job=replace(before.job, **numbers)) == after

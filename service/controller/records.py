@@ -1,7 +1,6 @@
-"""How do the records of ranks come into the store: steps, metrics, checkpoints, lines of output?
+"""Collection of rank records (steps, metrics, checkpoints, log lines) with at-least-once delivery.
 
-Hosts keep them until the controller acknowledges them. Checkpoints carry them too, for hosts that are lost before that.
-It must not decide.
+Hosts buffer records until the controller acknowledges them. Checkpoints also embed them, in case a host is lost first.
 """
 
 from collections.abc import Callable
@@ -19,7 +18,7 @@ from workers.storage.lineage import Checkpoint, counting, read_lineage
 from workers.wire.reports import Record
 
 RECORDS_EVERY = timedelta(seconds=1)
-"""How often the records of each host are taken over."""
+"""Collection interval per host."""
 TIDY_EVERY = timedelta(minutes=10)
 KEEP_LINES_FOR = timedelta(days=30)
 MAX_LINES_PER_JOB = 500_000
@@ -27,7 +26,7 @@ MAX_LINES_PER_JOB = 500_000
 
 
 class Records:
-    """Takes records over, for one controller. `on_checkpoint` is called with each job that has a new checkpoint."""
+    """Collects host records. `on_checkpoint` is called for each job with a new checkpoint."""
 
     def __init__(self, stores: Stores, cluster: Cluster, on_checkpoint: Callable[[Snapshot], None]) -> None:
         self._stores, self._cluster, self._on_checkpoint = stores, cluster, on_checkpoint
@@ -35,31 +34,31 @@ class Records:
         self._tidying = Every(TIDY_EVERY)
 
     def forget(self, job: str) -> None:
-        """Drop what is known of a job that has ended."""
+        """Discard the cached state of a job that has ended."""
         self._taking.pop(job, None)
 
     def tidy(self, now: datetime) -> None:
-        """Drop lines of output that are too old or too many, once in a while."""
+        """Periodically delete log lines that exceed the age or count limit."""
         if self._tidying.begin_if_due(now):
             self._stores.bulk.drop_lines(now - KEEP_LINES_FOR, MAX_LINES_PER_JOB)
 
     def take_due(self, snapshot: Snapshot, seen: Seen, now: datetime) -> None:
-        """Take over the records of every host that has some, once in a while."""
+        """Periodically collect the pending records of every host."""
         if not self._taking.setdefault(snapshot.job.id, Every(RECORDS_EVERY)).begin_if_due(now):
             return
         sights = seen.hosts
         for host in snapshot.hosts:
             match sights.get(host.number):
                 case Reporting(report, is_reachable=True) if report.pending > 0:
-                    if not self.take(snapshot, host.number, now):  # that took seconds: others may be away by now, too
+                    if not self.take(snapshot, host.number, now):  # timed out: the observations may be stale by now
                         sights = self._cluster.observe(snapshot.job.id)
                 case _:
                     pass
 
     def take(self, snapshot: Snapshot, number: int, now: datetime) -> bool:
-        """Take over all records of a host; say whether it answered.
+        """Collect all records of a host, and return whether it responded.
 
-        Asking for the next batch acknowledges the one that was stored.
+        Requesting the next batch acknowledges the previous one.
         """
         job = snapshot.job.id
         last = self._stores.jobs.drained(job, number)
@@ -73,7 +72,7 @@ class Records:
         return batch is not None
 
     def take_from_checkpoints(self, snapshot: Snapshot, now: datetime) -> None:
-        """Take over the records in the job's checkpoints: those of a lost host are nowhere else."""
+        """Collect the records embedded in the job's checkpoints, which are the only copy for a lost host."""
         job = snapshot.job
         for entry in counting(read_lineage(self._stores.storage, job.id)):
             if isinstance(entry, Checkpoint):
@@ -82,7 +81,7 @@ class Records:
 
 
 def keep_carried(stores: Stores, job: Job, entry: Checkpoint, now: datetime, *more: Record) -> None:
-    """Store the records that a checkpoint carries; most of them are stored already, and stay as they are."""
+    """Store the records embedded in a checkpoint, skipping duplicates."""
     carried = msgspec.convert(entry.manifest["head"].get("records", []), tuple[Record, ...])
     events = stores.bulk.keep(job.id, (*carried, *more), now)
     stores.jobs.add_events(job.id, job.generation, events, now)

@@ -1,7 +1,6 @@
-"""When are a job's old checkpoints deleted?
+"""Checkpoint retention.
 
-Not before a newer one was read back whole, and the records that the old ones carry are stored. It must not look at a
-cluster.
+An old checkpoint is deleted only after a newer one has been verified and its own embedded records have been stored.
 """
 
 from collections.abc import Collection
@@ -25,24 +24,24 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """A check under way: which of a job's newest checkpoints can be read back whole?"""
+    """A background verification of a job's latest checkpoints."""
 
     snapshot: Snapshot
     newest: int
     """The newest checkpoint when the check began."""
     found: Future[int | None]
-    """The newest whole one."""
+    """The latest intact checkpoint."""
 
 
 class Retention:
-    """Deletes checkpoints beyond the number that a spec keeps. `background` reads states, which may be large."""
+    """Deletes checkpoints beyond `checkpoint.keep`. Verification runs on `background`, since states can be large."""
 
     def __init__(self, stores: Stores, background: Executor) -> None:
         self._stores, self._background = stores, background
         self._readings: dict[str, Reading] = {}
 
     def look(self, snapshot: Snapshot) -> None:
-        """Begin to read back the newest checkpoints in the background, if there are more than the spec keeps."""
+        """Start verifying the latest checkpoints if the job has more than `checkpoint.keep`."""
         job, keep = snapshot.job.id, snapshot.job.spec.checkpoint.keep
         stored = [number for number, _ in self._stores.bulk.checkpoints(job)]
         if len(stored) > keep and job not in self._readings:
@@ -59,11 +58,11 @@ class Retention:
                 raise
             except Exception as error:  # it must not hold up other jobs; the job's next checkpoint tries again
                 log.warning("old checkpoints stay", job=job, why=repr(error))
-            if self._stores.bulk.checkpoints(job)[-1][0] > reading.newest:  # it came during the check, and began none
+            if self._stores.bulk.checkpoints(job)[-1][0] > reading.newest:  # published during the verification
                 self.look(reading.snapshot)
 
     def _retire(self, snapshot: Snapshot, whole: int | None, now: datetime) -> None:
-        """Delete the checkpoints older than the one that is whole: first the row of each, then its files."""
+        """Delete surplus checkpoints older than the verified one: first each row, then its files."""
         job = snapshot.job
         old = self._stores.bulk.checkpoints(job.id)[: -job.spec.checkpoint.keep]
         if whole is None:
@@ -75,7 +74,7 @@ class Retention:
         for number, step in old:
             # A rank may still read the checkpoint from which the generation started.
             if number < whole and step != started_from:
-                if number in entries:  # since a host was lost, its records may be in this checkpoint alone
+                if number in entries:  # after a host failure, this may be the only copy of its records
                     keep_carried(self._stores, job, entries[number], now)
                 self._stores.bulk.forget_checkpoint(job.id, number)
                 retire(self._stores.storage, job.id, number)

@@ -1,8 +1,4 @@
-"""What do users see of ranks and nodes?
-
-It writes rows that only the API reads, when they have changed; no decision depends on them. It must not look at the
-cluster.
-"""
+"""Publication of rank and node status for the API. No decision depends on these rows."""
 
 from datetime import datetime, timedelta
 
@@ -13,10 +9,10 @@ from service.control.state.phases import TERMINAL, GenerationState, HostState
 from service.store.jobs import JobStore, RankRow
 
 NODES_EVERY = timedelta(seconds=2)
-"""How often the nodes' rows are written even if nothing changed: their time shows that a controller leads."""
+"""Interval for rewriting unchanged node rows. Their timestamp is the controller's heartbeat."""
 
 NOTHING = 0.0, 0.0, 0.0, 0
-"""Of a rank of which nothing is measured."""
+"""Measurements of a rank that has not reported."""
 
 
 class StatusWriter:
@@ -30,12 +26,12 @@ class StatusWriter:
         self._showing = Every(NODES_EVERY)
 
     def forget(self, job: str) -> None:
-        """Drop what is known of a job that has ended."""
+        """Discard the cached state of a job that has ended."""
         self._ranks.pop(job, None)
         self._usage.pop(job, None)
 
     def show_ranks(self, snapshot: Snapshot, seen: Seen) -> None:
-        """Show the ranks of the job's generation, and the newcomers that will join it."""
+        """Publish the status of the job's current and joining ranks."""
         self._usage[snapshot.job.id] = _usage(seen)
         if _is_unheard(snapshot, seen):
             return
@@ -45,7 +41,7 @@ class StatusWriter:
             self._ranks[snapshot.job.id] = rows
 
     def show_nodes(self, capacity: Capacity, now: datetime) -> None:
-        """Show the nodes, with what ranks use there: usage changes too often to be written each time it does."""
+        """Publish node status. Resource usage changes too often to trigger a write by itself."""
         if self._showing.begin_if_due(now) or capacity != self._nodes:
             usage: dict[str, dict[str, tuple[float, int]]] = {}
             for job, places in self._usage.items():
@@ -56,7 +52,7 @@ class StatusWriter:
 
 
 def _is_unheard(snapshot: Snapshot, seen: Seen) -> bool:
-    """Say whether a rank trains of which this controller has not heard yet: what the one before wrote still holds."""
+    """Return whether a live rank has not reported to this controller yet, so that the stored status must be kept."""
     generation = snapshot.generation
     if generation is None or generation.state is not GenerationState.LIVE:
         return False
@@ -92,7 +88,7 @@ def _rank_rows(snapshot: Snapshot, seen: Seen) -> list[RankRow]:
 
 
 def _at(sight: HostSeen) -> tuple[str, int, tuple[float, float, float, int]]:
-    """Return a rank's state, its process id, and the last fields of its row, which are measured."""
+    """Return a rank's state, process id and measurements."""
     match sight:
         case Reporting(report):
             rank, usage = report.rank, report.usage
@@ -108,5 +104,5 @@ def _at(sight: HostSeen) -> tuple[str, int, tuple[float, float, float, int]]:
 
 
 def _rounded(value: float) -> float:
-    """Return two digits: each small change would be written to the database."""
+    """Round to two significant digits, to avoid a database write for every small change."""
     return float(f"{value:.2g}")

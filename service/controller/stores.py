@@ -1,4 +1,4 @@
-"""Where does a controller keep things? In the two databases, and in the storage to which ranks write."""
+"""The controller's persistence handles: the two databases and the checkpoint storage."""
 
 import secrets
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ from workers.storage.folder import FolderStorage
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """The stores of one controller; what it writes is refused once another one has a newer term."""
+    """The stores of one controller. Its writes are rejected once a newer lease term exists."""
 
     jobs: JobStore
     bulk: BulkStore
@@ -28,9 +28,9 @@ class Stores:
     """The path by which ranks open the storage."""
 
     def nonce(self) -> str:
-        """Return a random text that is kept in the storage, "" while that is away.
+        """Return the random token that identifies the storage, or "" while it is unavailable.
 
-        A node that reads another text there sees another storage.
+        A node that reads a different token has a different storage mounted.
         """
         try:
             found = self.storage.read("nonce")

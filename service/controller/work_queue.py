@@ -1,8 +1,6 @@
-"""Which jobs must the controller visit now, and when is the next one due?
+"""The reconciler's work queue, with timers, periodic resyncs and exponential backoff.
 
-A job is visited at once, at a moment that a decision named, or in its round, which comes even without news. A job whose
-visits fail rests ever longer. All of this can be lost at any moment: the next visit restores it. It must not visit
-jobs.
+The queue is not persisted: reconciling a job restores its entries.
 """
 
 from collections.abc import Collection
@@ -15,7 +13,7 @@ LONGEST_REST = timedelta(seconds=60)
 
 @dataclass(frozen=True, slots=True)
 class Trouble:
-    """Why a job's visit failed, how long the job rests after it, and until when."""
+    """A reconciliation error, with the duration and end of its backoff."""
 
     why: str
     rest: timedelta
@@ -23,7 +21,7 @@ class Trouble:
 
 
 class WorkQueue:
-    """When to visit which job."""
+    """Schedules the reconciliation of jobs."""
 
     def __init__(self) -> None:
         self._now: set[str] = set()
@@ -33,15 +31,15 @@ class WorkQueue:
 
     @property
     def jobs(self) -> set[str]:
-        """The jobs that have a later visit or a failed one."""
+        """The jobs with a timer, a resync or a backoff."""
         return {*self._moments, *self._rounds, *self._troubles}
 
     def add_now(self, job: str) -> None:
-        """Visit the job in the next turn, which follows at once."""
+        """Enqueue the job for the next iteration, which then starts immediately."""
         self._now.add(job)
 
     def add_at(self, job: str, moment: datetime | None, round_: datetime | None) -> None:
-        """Visit the job at `moment`, and without news at `round_`; None for never."""
+        """Set the job's timer (`moment`) and its next resync (`round_`). None clears either."""
         for kept, when in ((self._moments, moment), (self._rounds, round_)):
             if when is None:
                 kept.pop(job, None)
@@ -49,7 +47,7 @@ class WorkQueue:
                 kept[job] = when
 
     def back_off(self, job: str, why: str, now: datetime) -> bool:
-        """Let a job rest after a failed visit, twice as long as the last time; say whether the reason is a new one."""
+        """Double the job's backoff after an error. Return whether the error is new."""
         before = self._troubles.get(job)
         rest = FIRST_REST if before is None else min(LONGEST_REST, before.rest * 2)
         self._troubles[job] = Trouble(why, rest, now + rest)
@@ -57,11 +55,11 @@ class WorkQueue:
         return before is None or before.why != why
 
     def rests(self, job: str, now: datetime) -> bool:
-        """Say whether the job still rests after a failed visit."""
+        """Return whether the job is in error backoff."""
         return job in self._troubles and self._troubles[job].until > now
 
     def recover(self, job: str) -> None:
-        """Note that a visit of the job succeeded."""
+        """Reset the job's backoff after a successful reconciliation."""
         self._troubles.pop(job, None)
 
     def take_due(self, now: datetime) -> set[str]:
@@ -70,11 +68,11 @@ class WorkQueue:
         return due | {job for job, when in self._moments.items() if when <= now}
 
     def due_rounds(self, now: datetime) -> list[str]:
-        """Return the jobs whose round is due, the longest waiting first."""
+        """Return the jobs whose resync is due, longest waiting first."""
         return [job for when, job in sorted((when, job) for job, when in self._rounds.items() if when <= now)]
 
     def wait(self, now: datetime, least_round: timedelta, most: timedelta) -> timedelta:
-        """Return how long nothing is due, at most `most`; if only a round is due, at least `least_round`."""
+        """Return the time until the next job is due, capped at `most`. Resyncs wait at least `least_round`."""
         if self._now:
             return timedelta(0)
         moments = [when - now for when in self._moments.values()]
@@ -82,11 +80,11 @@ class WorkQueue:
         return max(timedelta(0), min([most, *moments, *rounds]))
 
     def begin_anew(self, jobs: Collection[str]) -> None:
-        """Visit all jobs now: the clock was set back, and the moments kept here would come too late."""
+        """Enqueue all jobs after a backward clock jump, which invalidates the timers."""
         self._now, self._moments, self._troubles = set(jobs), {}, {}
 
     def forget(self, job: str) -> None:
-        """Drop what is known of a job that has ended."""
+        """Remove a job that has ended."""
         self._now.discard(job)
         for kept in (self._moments, self._rounds, self._troubles):
             kept.pop(job, None)

@@ -1,1 +1,1 @@
-"""What starts, watches and checks the processes of one installation."""
+"""Setup, process supervision and diagnostics for an installation."""

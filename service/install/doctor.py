@@ -1,7 +1,4 @@
-"""What could be wrong with this installation?
-
-Each check looks at one thing and says what it found and what helps. It must not change anything.
-"""
+"""Installation diagnostics for `muster doctor`. Each check reports its result and a remedy."""
 
 import json
 import secrets
@@ -28,12 +25,12 @@ from workers.storage.folder import open_storage
 LEAST_FREE = 5 << 30
 BEAT = 10.0
 MAX_CLOCK_DIFFERENCE_SECONDS = 2.0
-"""Seconds by which clocks may differ before logs and pages mislead; nothing else rests on them."""
+"""Tolerated clock skew. It affects only the timestamps in logs and the web UI."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing looked at: whether it is well, and what was seen."""
+    """The result of one check."""
 
     name: str
     is_well: bool
@@ -41,7 +38,7 @@ class Finding:
 
 
 def run_doctor(settings: Settings) -> int:
-    """Print the findings, one JSON object a line."""
+    """Print the findings as JSON Lines."""
     for finding in examine(settings):
         sys.stdout.write(json.dumps(asdict(finding)) + "\n")
     return 0
@@ -80,7 +77,7 @@ def _port(name: str, host: str, port: int | str) -> Finding:
 
 
 def _storage(settings: Settings, *, sees_nodes: bool) -> Iterator[Finding]:
-    """Put an object from here, and have every node read it."""
+    """Write a test object to storage, and read it from every node."""
     storage, key, nonce = open_storage(str(settings.storage)), f"doctor/{secrets.token_hex(8)}", secrets.token_bytes(8)
     try:
         storage.put(key, nonce)

@@ -1,7 +1,4 @@
-"""How is a home folder made ready, with its tokens and free ports?
-
-It must not start anything.
-"""
+"""Initialization of the home directory, access tokens and ports."""
 
 import contextlib
 import errno
@@ -15,16 +12,16 @@ from service.settings import LOOPBACK, ROLES, Settings, write_private
 
 
 def prepare(settings: Settings) -> Settings:
-    """Make the home folder, tokens (mode 0600) and free ports of an installation; what is there already stays.
+    """Create the home directory and tokens (mode 0600) and choose ports, keeping whatever exists.
 
-    Unsupported where its database could not be.
+    Raises Unsupported if the database location is unusable.
     """
     if not settings.database:
         refuse_network(settings.home / "muster.db")
     elif "@" in settings.database.partition("@")[2].partition("?")[0]:
         raise Unsupported("the database's address has more than one @; in a user's name or password it is written %40")
     settings.home.mkdir(parents=True, exist_ok=True, mode=0o700)
-    settings.home.chmod(0o700)  # it may have been there: its databases hold the secrets of links
+    settings.home.chmod(0o700)  # also if it already existed: the databases hold connection secrets
     for role in (*ROLES, "ray"):
         path = settings.home / f"{role}.token"
         if not path.exists() or path.stat().st_size == 0:  # a full disk may have left an empty one
@@ -40,9 +37,9 @@ def prepare(settings: Settings) -> Settings:
 
 
 def free_port() -> int:
-    """Return a port of loopback that is free, and that the kernel gives to nobody else for the next minute.
+    """Return a free loopback port that the kernel will not assign to others for a minute.
 
-    It keeps the port of the side that closes a connection first; only who names that port may listen there.
+    Closing a connection leaves the port in TIME_WAIT, so that only an explicit bind can take it.
     """
     with socket.create_server((LOOPBACK, 0)) as server:
         place = server.getsockname()
@@ -52,7 +49,7 @@ def free_port() -> int:
 
 
 def is_free(port: int, address: str = LOOPBACK) -> bool:
-    """Say whether nothing listens on a port of an address of this machine. ValueError where nothing can listen."""
+    """Return whether a local port is free. Raises ValueError if the address cannot be bound."""
     try:
         family, _, _, _, place = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
         with socket.socket(family) as probe:
@@ -66,13 +63,13 @@ def is_free(port: int, address: str = LOOPBACK) -> bool:
 
 
 def own_address(host: str) -> str | None:
-    """Return the address of this machine that a host's name stands for, loopback left out; None for another's."""
+    """Return the local non-loopback address that a host name resolves to, or None if there is none."""
     try:
         for family, _, _, _, place in socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM):
             with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
                 probe.bind(place)
                 if not ipaddress.ip_address(place[0]).is_loopback:
                     return str(place[0])
-    except OSError:  # no such name here
+    except OSError:  # the name does not resolve
         return None
     return None

@@ -1,7 +1,4 @@
-"""Why does a process of the service end, or all of it not come up? What was written last, in one line.
-
-It picks the line that a person would look for. It must not start or end anything.
-"""
+"""Crash diagnosis: extracting the most relevant error line from a service log."""
 
 import json
 import re
@@ -17,11 +14,11 @@ TELLING = re.compile(
 )
 
 HOPELESS = 3
-"""So often a part may end while all of it starts, before somebody is told."""
+"""Number of exits during startup after which a component is reported as crash-looping."""
 
 
 def trouble(supervisor_log: Path, since: int) -> str:
-    """Return what keeps a supervisor's parts from coming up, by what it logged after byte `since`; empty: nothing."""
+    """Describe a crash loop in the supervisor log after byte offset `since`; empty if there is none."""
     ends: Counter[str] = Counter()
     with supervisor_log.open("rb") as file:
         file.seek(since)
@@ -35,7 +32,7 @@ def trouble(supervisor_log: Path, since: int) -> str:
 
 
 def last_words(log: Path) -> str:
-    """Return the line of a log that says most of an end: the last error, else the last line; empty when none is."""
+    """Return a log's last error line, or else its last line; empty if there is neither."""
     try:
         with log.open("rb") as file:
             file.seek(max(0, log.stat().st_size - TAIL))
@@ -48,7 +45,7 @@ def last_words(log: Path) -> str:
 
 
 def _plain(line: str) -> str:
-    """Return what a line says: of an event of ours its words and exception, of anything else the line itself."""
+    """Return the message or exception of a structured log line. Other lines are returned as they are."""
     event = _event(line)
     if "event" not in event:
         return line.strip()
@@ -59,7 +56,7 @@ def _plain(line: str) -> str:
 
 
 def _event(line: str) -> dict[str, Any]:
-    """Return a line of our own logs as what it is, any other as an empty one."""
+    """Parse a structured log line. Other lines yield an empty dict."""
     try:
         event = json.loads(line)
     except ValueError:

@@ -1,7 +1,4 @@
-"""How is a supervisor started, found and ended?
-
-By whoever runs Muster, from a shell or a test. It must not know what a supervisor runs.
-"""
+"""Starting, locating and stopping the supervisor process."""
 
 import contextlib
 import os
@@ -54,12 +51,12 @@ def start_detached(home: Path) -> int:
 
 
 def note(home: Path, pid: int) -> None:
-    """Say which process supervises a home folder, for `pid_of`."""
+    """Write the supervisor's pid file."""
     (home / "supervisor.pid").write_text(str(pid))
 
 
 def become(home: Path, *words: str) -> NoReturn:
-    """Turn this process into a supervisor of a home folder; `words`: its options."""
+    """Replace this process with a supervisor. `words` are additional command-line arguments."""
     os.chdir(home)
     command, environment = _supervisor(home)
     os.execve(command[0], [*command, *words], environment)
@@ -71,7 +68,7 @@ def _supervisor(home: Path) -> tuple[list[str], dict[str, str]]:
 
 
 def stop(pid: int, limit: float = 40.0) -> bool:
-    """Ask a supervisor to end, and wait for it; False when it did not within `limit` seconds."""
+    """Send SIGTERM to a supervisor. Return whether it exited within `limit` seconds."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGTERM)
     return wait_until(lambda: _has_ended(pid), limit)
@@ -87,14 +84,14 @@ def _has_ended(pid: int) -> bool:
 
 
 def answers(place: tuple[str, int]) -> bool:
-    """Say whether somebody listens at a host and port."""
+    """Return whether a host and port accept TCP connections."""
     with contextlib.suppress(OSError), socket.create_connection(place, timeout=0.2):
         return True
     return False
 
 
 def wait_until(is_true: Callable[[], bool], limit: float) -> bool:
-    """Look several times a second until something is true; False after `limit` seconds."""
+    """Poll a condition. Return False if it does not hold within `limit` seconds."""
     deadline = time.monotonic() + limit
     while not is_true():
         if time.monotonic() > deadline:

@@ -1,7 +1,4 @@
-"""On what kind of file system does a folder lie, and may SQLite keep its files there?
-
-Its write-ahead log needs memory that all its users share, which no network file system gives. It must not open files.
-"""
+"""Detection of network file systems, which lack the shared memory that SQLite's write-ahead log needs."""
 
 import re
 from pathlib import Path
@@ -15,15 +12,15 @@ NETWORK = frozenset(
         "s3fs", "smb3", "smbfs", "sshfs", "wekafs",
     }
 )  # fmt: skip
-"""As /proc/self/mounts names them; those in user space have `fuse.` before it."""
+"""Type names from /proc/self/mounts, without the `fuse.` prefix."""
 MOUNTS = Path("/proc/self/mounts")
 ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
 def refuse_network(file: Path) -> None:
-    """Unsupported when an SQLite file, there or not yet, lies on a network file system."""
+    """Raise Unsupported if an SQLite file, existing or not, is on a network file system."""
     file = file.resolve()
-    file.exists()  # what is mounted on demand is mounted now
+    file.exists()  # trigger any automount
     kind = kind_of(file, MOUNTS.read_text(errors="surrogateescape"))
     if kind.removeprefix("fuse.") in NETWORK:
         raise Unsupported(
@@ -33,7 +30,7 @@ def refuse_network(file: Path) -> None:
 
 
 def kind_of(path: Path, mounts: str) -> str:
-    """Return the kind of file system that holds a path. Of two on one mount point the later one covers the earlier."""
+    """Return the file system type of a path. The last mount on a mount point hides earlier ones."""
     found, depth = "", 0
     for line in mounts.splitlines():
         _, point, kind, *_ = line.split(" ")

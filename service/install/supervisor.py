@@ -1,7 +1,6 @@
-"""What runs while `muster up` is up?
+"""Process supervision: runs Ray, the controller, the API and the tracker, and restarts them when they exit.
 
-Ray, the controller, the API and the tracker, each a process of its own, started again when it ends; or some of them,
-where others run on other machines. It must not know jobs.
+In a multi-node installation, each supervisor runs a subset of these components.
 """
 
 import contextlib
@@ -28,19 +27,19 @@ BACKOFF = (0.2, 5.0)
 ONE_MACHINE: tuple[Part, ...] = ("ray", "controller", "api", "tracker")
 RAY: frozenset[Part] = frozenset({"ray", "node"})
 LOCKS = Path("/tmp")
-"""Where supervisors lock out a second one with the same parts: the same for every shell, whatever its TMPDIR."""
+"""Directory of the locks that prevent duplicate supervisors. It must not depend on TMPDIR."""
 GRACE = 10.0
 STOPPED, HUNG = 20.0, 120.0
-"""Seconds without a turn after which a controller is ended: stopped by a signal, or for whatever else."""
+"""Controller heartbeat timeouts in seconds: when stopped by a signal, and otherwise."""
 FAREWELL = 20.0
-"""Seconds that ranks get to leave a node whose supervisor is told to end; with GRACE as long as Kubernetes waits."""
+"""Node drain timeout on shutdown, in seconds. Together with GRACE it equals Kubernetes' grace period."""
 
 log = structlog.get_logger()
 
 
 @dataclass(slots=True)
 class Service:
-    """One supervised process: how it is started, and when it may be started again."""
+    """A supervised process and its restart backoff."""
 
     name: Part
     command: list[str]
@@ -49,7 +48,7 @@ class Service:
     started: float = 0.0
     not_before: float = 0.0
     turned: float | None = None
-    """When a controller last touched its file, by that file's clock; `seen`: by ours."""
+    """Modification time of the controller's heartbeat file. `seen` is the local time when it last changed."""
     seen: float = 0.0
 
 
@@ -63,7 +62,7 @@ class Supervisor:
     is_ending: bool = False
 
     def run(self) -> int:
-        """Keep everything up until SIGTERM or SIGINT; then leave nothing behind."""
+        """Keep the components running until SIGTERM or SIGINT, then clean up."""
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._end)
         lock = os.open(LOCKS / f"muster-{self._mark}.lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
@@ -72,7 +71,7 @@ class Supervisor:
         except BlockingIOError:
             log.error("these parts run on this machine already", parts=self.parts, home=str(self.settings.home))
             return 2
-        # Whatever an earlier supervisor left when it was killed would hold ports, the lease and memory.
+        # Orphans of a killed supervisor would still hold ports, the lease and memory.
         sweep(self._mark, name=SERVICE)
         self.services = [Service(part, command_of(self.settings, part)) for part in self.parts]
         try:
@@ -87,7 +86,7 @@ class Supervisor:
 
     @property
     def _mark(self) -> str:
-        """What tells the processes of this supervisor from those of another one with other parts."""
+        """The tag that distinguishes this supervisor's processes from those of one with other components."""
         mark = service_mark(self.settings.home)
         return mark if self.parts == ONE_MACHINE else "-".join((mark, *self.parts))
 
@@ -116,12 +115,12 @@ class Supervisor:
             service.started = now
             try:
                 service.popen = _start(service, self.settings, self._mark)
-            except OSError as error:  # no memory, or too many processes: what runs goes on
+            except OSError as error:  # out of memory or processes: keep the other components running
                 log.warning("a service cannot be started", service=service.name, why=str(error))
                 service.not_before = now + BACKOFF[1]
 
     def _end_hung(self, service: Service) -> None:
-        """End a controller that led and makes no turns any more: it was stopped, or waits for something for ever."""
+        """Kill a leading controller whose heartbeat has stopped."""
         if service.name != "controller" or service.popen is None:
             return
         now, turned = time.monotonic(), _changed(self.settings.beat)
@@ -135,14 +134,14 @@ class Supervisor:
                 service.popen.kill()
 
     def _ray_is_gone(self) -> None:
-        """The controller's driver, hosts and ranks belong to the Ray node that ended: all start anew."""
+        """Kill the controller and the ranks, which depend on the Ray node that exited."""
         for service in self.services:
             if service.name == "controller" and service.popen is not None:
                 service.popen.kill()
         self._sweep_ranks()
 
     def _take_leave(self) -> None:
-        """Tell the others that this node will go, and give its ranks time to leave in order."""
+        """Drain this node, and wait for its ranks to exit gracefully."""
         if "node" not in self.parts or not self._has_ranks():
             return
         until = time.monotonic() + FAREWELL
@@ -177,13 +176,13 @@ class Supervisor:
         shutil.rmtree(self.settings.ray_folder, ignore_errors=True)
 
     def _sweep_ranks(self) -> None:
-        """Ranks end with their hosts, and these with their Ray; what they started may not have."""
+        """Kill orphaned child processes of ranks, and remove the scratch directory."""
         sweep(*marks_below(self.settings.scratch), below=self.settings.scratch)
         shutil.rmtree(self.settings.scratch, ignore_errors=True)
 
 
 def _end_session(leader: int) -> None:
-    """Kill what a service left of its session: Ray's agents name themselves over the mark in their environment."""
+    """Kill the rest of a component's session. Ray's agents overwrite their environment tag with a process title."""
     for process in psutil.process_iter():
         with contextlib.suppress(OSError, psutil.Error):
             if os.getsid(process.pid) == leader:

@@ -1,1 +1,1 @@
-"""Which layout suits a program, before it starts? Pure: costs and numbers of ranks in, layouts with reasons out."""
+"""The parallelism planner: pure cost models that rank layouts by step time and memory."""

@@ -1,7 +1,6 @@
-"""How long does a step of a transformer take on accelerators that are not here?
+"""Analytical step-time model for transformers on accelerators.
 
-Pure, by their stated speeds, and by which share of these is reached in public measurements on one node, to which it was
-fitted (benchmarks/planner.py). It must not know which layout is wanted.
+Uses datasheet peak rates, with efficiency factors fitted to public single-node measurements (benchmarks/planner.py).
 """
 
 from dataclasses import dataclass
@@ -14,47 +13,48 @@ from service.planning.spread import Cut, Recompute, Spread, held
 from service.planning.transformer import Transformer
 
 LINKS = 0.75
-"""The share of the links within a node that sums reach."""
+"""Fraction of the intra-node bandwidth that all-reduce achieves."""
 LATENCY = 15e-6
-"""Seconds that a sum takes, whatever is added."""
+"""Fixed latency of an all-reduce, in seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reached:
-    """Which share of their stated speeds devices reach."""
+    """Fitted efficiency factors, relative to the datasheet peak rates."""
 
     idle: float
-    """So many results more than wanted does a product compute, as it were: its last round of tiles is not full."""
+    """Wave quantization overhead of a matmul, as an equivalent number of extra output elements."""
     moved: float
-    """Of the memory's bandwidth."""
+    """Fraction of peak memory bandwidth."""
     floor: float
-    """The seconds that it takes to start the kernels of a layer."""
+    """Kernel launch time per layer, in seconds."""
     more: float
-    """So much longer for each further device that shares the layer."""
+    """Relative increase in launch time per additional tensor-parallel device."""
     products: float = 0.85
-    """Of the operations, in large products: more is not seen anywhere."""
+    """Fraction of peak FLOP/s in large matmuls; the highest observed value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """Devices in nodes, and the way between these."""
+    """Device type, interconnect and efficiency of a cluster."""
 
     device: Device
     far: float
-    """The bytes a second that a node gives to others."""
+    """Inter-node bandwidth per node, in bytes/s."""
     reached: Reached
 
     def product_seconds(self, operations: float, depth: float = 0.0) -> float:
-        """Return what products take. `depth`: so many numbers are multiplied for a result, in all products together."""
+        """Return the time of a set of matmuls. `depth` is the sum of their inner dimensions."""
         return (operations + 2 * self.reached.idle * depth) / (self.device.flops * self.reached.products)
 
     def moving_seconds(self, size: float) -> float:
-        """Return how long bytes take to the processor or back."""
+        """Return the time to read or write `size` bytes of device memory."""
         return size / (self.device.bandwidth * self.reached.moved)
 
     def link(self, group: int, apart: int) -> float:
-        """Return the bytes a second that a device of a group gives to others. Between two of these lie so many of other
-        groups, which do the same at once: on the way between nodes each has its share.
+        """Return the bandwidth per device, in bytes/s, of a group whose members have stride `apart`.
+
+        The interleaved groups communicate concurrently and share the inter-node link.
         """
         device = self.device
         if group * apart > device.each:
@@ -63,7 +63,7 @@ class Cluster:
 
 
 def step_seconds(model: Transformer, of: Spread, cut: Cut, cluster: Cluster) -> float:
-    """Return how long a step takes."""
+    """Return the predicted step time."""
     hop = hop_seconds(model, of, cluster) * cut.runs
     kinds = {kind: layer_seconds(model, of, kind, cluster) for kind in set(cut.recompute)}
     times = np.array([layers * kinds[kind] + hop for layers, kind in zip(cut.layers, cut.recompute, strict=True)])
@@ -72,7 +72,7 @@ def step_seconds(model: Transformer, of: Spread, cut: Cut, cluster: Cluster) -> 
 
 
 def hop_seconds(model: Transformer, of: Spread, cluster: Cluster) -> float:
-    """Return what it takes a shard from one stage to the next, and its gradient back."""
+    """Return the time to send a micro-batch's activations to the next stage and their gradients back."""
     if of.stages == 1:
         return 0.0
     size = 4 * of.samples * model.length * model.hidden / of.tensor
@@ -80,7 +80,7 @@ def hop_seconds(model: Transformer, of: Spread, cluster: Cluster) -> float:
 
 
 def update_seconds(model: Transformer, of: Spread, layers: int, cluster: Cluster) -> float:
-    """Return what the first stage, which ends last, takes to add the copies' gradients and to apply them."""
+    """Return the gradient all-reduce and optimizer time of the first stage, which finishes last."""
     weights = held(model, of, 0, layers)
     applying = 16 * weights / cluster.device.bandwidth
     if of.copies == 1:
@@ -89,21 +89,21 @@ def update_seconds(model: Transformer, of: Spread, layers: int, cluster: Cluster
 
 
 def head_seconds(model: Transformer, of: Spread, cluster: Cluster) -> float:
-    """Return what the logits of a shard take, and their gradients."""
+    """Return the forward and backward time of the output head per micro-batch."""
     logits = of.samples * model.length * model.words / of.tensor
     products = cluster.product_seconds(2 * logits * model.hidden, model.hidden)
     return 3 * (products + cluster.moving_seconds(6 * logits))
 
 
 def layer_seconds(model: Transformer, of: Spread, recompute: Recompute, cluster: Cluster) -> float:
-    """Return what a layer takes for a shard: forward, backward, which is twice the work, and what is done again."""
+    """Return a layer's time per micro-batch: forward, backward (twice the forward work) and recomputation."""
     tokens, width = of.samples * model.length, model.head * model.heads
     scores = cluster.product_seconds(4 * tokens * model.length * width / of.tensor)
     if not model.flash:
         scores += cluster.moving_seconds(10 * tokens * model.heads * model.length / of.tensor)
     depth = 2 * model.hidden + (width + model.inner) / of.tensor
     products = cluster.product_seconds(2 * tokens * model.products / of.tensor, depth)
-    # Norms and residual sums, and what is between the products that the devices share.
+    # Memory traffic of norms and residuals, and of the elementwise operators between the partitioned matmuls.
     whole = 22 * model.hidden / (of.tensor if of.sequence else 1)
     between = (12 * model.hidden + (6 if model.gated else 4) * model.inner) / of.tensor
     forward = products + scores + cluster.moving_seconds(tokens * (whole + between))
@@ -111,11 +111,11 @@ def layer_seconds(model: Transformer, of: Spread, recompute: Recompute, cluster:
     sums, passes = (6, 4) if recompute == "full" else (4, 3)
     busy = 3 * forward + again + sums * _adding_seconds(model, of, cluster)
     floor = passes / 4 * cluster.reached.floor * (1 + cluster.reached.more * (of.tensor - 1))
-    return float((busy**8 + floor**8) ** (1 / 8))  # nearly the longer one: kernels start while others compute
+    return float((busy**8 + floor**8) ** (1 / 8))  # soft maximum: kernel launches overlap with compute
 
 
 def _adding_seconds(model: Transformer, of: Spread, cluster: Cluster) -> float:
-    """Return what the devices of a layer take to add what they have of a shard."""
+    """Return the time of one tensor-parallel all-reduce."""
     if of.tensor == 1:
         return 0.0
     size = 4 * of.samples * model.length * model.hidden * (of.tensor - 1) / of.tensor

@@ -1,7 +1,4 @@
-"""What would make a job's steps faster, by what its ranks spend them on?
-
-Pure: ranks as the store shows them in, sentences out. It must not change a job.
-"""
+"""Performance advice from the ranks' step-time breakdown: stragglers, pipeline bubbles and all-reduce overhead."""
 
 from collections.abc import Mapping, Sequence
 from statistics import median
@@ -10,23 +7,23 @@ from typing import Any
 from workers.messages.reason import Reason
 
 MOST_ADDING = 1 / 6
-"""Of a step: with more, a rank computes less than five times as long as it adds with others."""
+"""All-reduce threshold as a fraction of a step: a compute-to-communication ratio of 5:1."""
 MOST_WAITING = 0.2
-"""Of a step, for the stages beside a rank's own."""
+"""Pipeline bubble threshold as a fraction of a step."""
 SHARDS_A_STAGE = 4
-"""With so many shards for each stage, filling and emptying the stages takes a fifth of a step."""
+"""Micro-batches per stage at which the pipeline bubble is about 20% of a step."""
 UNEVEN = 1.5
 
 
 def advice(ranks: Sequence[Mapping[str, Any]], balance: str) -> list[Reason]:
-    """Return what to change. `balance`: as the job's spec says."""
+    """Return recommended changes. `balance` is the job spec's field."""
     busy = [rank for rank in ranks if rank["shard_seconds"] > 0 and rank["first_shard"] < rank["end_shard"]]
     if len(busy) < 2:
         return []
     found = list[Reason]()
     times = [rank["shard_seconds"] for rank in busy]
     if max(times) > UNEVEN * min(times) and balance == "even":
-        # The others wait for it, whether in sums or for its stage: nothing else is known before that is mended.
+        # A straggler inflates the others' all-reduce and bubble times, so no other advice is reliable.
         return [Reason.of("advise_balance", rank=_slowest(busy), times=f"{max(times) / min(times):.2g}")]
     stages = 1 + max(rank["stage"] for rank in busy)
     shards = max(rank["end_shard"] - rank["first_shard"] for rank in busy)

@@ -1,7 +1,4 @@
-"""When are ranks done that wait for each other, and share cores?
-
-Pure. It must not know why a rank needs what another one gives.
-"""
+"""Discrete-event simulation of dependent tasks on ranks that share CPU cores."""
 
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
@@ -10,48 +7,48 @@ from itertools import count
 from math import inf
 
 Slowed = Callable[[int], float]
-"""How many times as long computing takes while so many ranks compute."""
+"""Slowdown factor as a function of the number of busy ranks."""
 
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """What a rank does at a stretch."""
+    """One task of a rank."""
 
     needs: Hashable
-    """What must have come before; None: nothing."""
+    """Key of the input that the task waits for, or None."""
     computing: float
     pause: float
-    """Then it sleeps for so many seconds, and needs no core."""
+    """Sleep time after the computation, in seconds. It uses no core."""
     gives: Hashable
     travel: float = 0.0
-    """What that takes to whoever needs it."""
+    """Transfer time of the output to its consumer, in seconds."""
 
 
 @dataclass(slots=True)
 class Rank:
-    """One rank, or several that do the same at the same time."""
+    """One rank, or `alike` identical ranks that run in lockstep."""
 
     alike: int
     turns: list[Turn]
-    """The next one last."""
+    """Remaining tasks, in reverse order."""
 
 
 def seconds_of(ranks: Sequence[Rank], slowed: Slowed) -> float:
-    """Return how long it takes until all turns are done."""
+    """Return the makespan of all tasks, in seconds."""
     return _Cores(slowed).run(ranks)
 
 
 class _Cores:
-    """Ranks go through their turns."""
+    """A processor-sharing simulator."""
 
     def __init__(self, slowed: Slowed) -> None:
         self._slowed = slowed
         self._now = 0.0
         self._each = 0.0
-        """For how long a rank has computed that has done nothing else, had nobody slowed it."""
+        """Virtual time: the uncontended compute seconds that a continuously busy rank has received."""
         self._busy = 0
         self._computing = list[tuple[float, int, Rank]]()
-        """When each is done, by `_each`."""
+        """Heap of running tasks, ordered by virtual finish time."""
         self._later = list[tuple[float, int, Callable[[Rank], None], Rank]]()
         self._came = dict[Hashable, float]({None: 0.0})
         self._waiting = dict[Hashable, Rank]()
@@ -76,7 +73,7 @@ class _Cores:
         return self._now
 
     def _go_on(self, rank: Rank) -> None:
-        """Begin the next turn as soon as the rank has what it needs."""
+        """Schedule the rank's next task for when its input arrives."""
         if not rank.turns:
             return
         if (needed := rank.turns[-1].needs) in self._came:

@@ -1,7 +1,4 @@
-"""What do the makers of accelerators say of them?
-
-Pure, but for the table that lies beside it. It must not know what is reached of these speeds.
-"""
+"""Accelerator datasheet values, from devices.json or a user's file."""
 
 import json
 from collections.abc import Mapping
@@ -13,22 +10,22 @@ from typing import Any, Self
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """What its maker says of an accelerator: operations a second in half precision, bytes, and bytes a second."""
+    """An accelerator's half-precision FLOP/s, memory in bytes, and memory bandwidth in bytes/s."""
 
     flops: float
     memory: float
     bandwidth: float
     near: float
-    """To the other devices of its node, in one direction."""
+    """Unidirectional intra-node bandwidth, in bytes/s."""
     each: int
-    """So many are in a node."""
+    """Devices per node."""
     mesh: bool = False
-    """Whether it has a link to each other device of its node, so that a few of them have only their share of `near`."""
+    """Whether the node is a point-to-point mesh, where a subset of the devices gets only its share of `near`."""
     source: str = ""
 
     @classmethod
     def of_fields(cls, told: object) -> Self:
-        """Read what a file tells of a device. ValueError, with a text that goes on after the file's name."""
+        """Validate a device description. Raises ValueError with a message meant to follow the file name."""
         known = {field.name: field for field in fields(cls)}
         wanted = [name for name, field in known.items() if field.default is MISSING]
         if not isinstance(told, Mapping) or not set(wanted) <= set(told) <= set(known):

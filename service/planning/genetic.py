@@ -1,7 +1,6 @@
-"""How many layers should each stage have? A genetic search: it holds the better ones of many guesses, and mixes them.
+"""Genetic search for pipeline partitions, kept for comparison with dynamic programming.
 
-Pure: its chances are numbered, so that the same question always has the same answer. It finds a good deal, not surely
-the best one.
+The seed is fixed, so the result is deterministic. It is not guaranteed to be optimal.
 """
 
 from typing import Final
@@ -15,7 +14,7 @@ ROUNDS: Final = 40
 
 
 def genetic(of: Stages) -> Deal | None:
-    """Return the best deal of the last round. The first round has the greedy one, and others like the even one."""
+    """Return the best partition found, starting from the greedy one and perturbations of the even one."""
     if (first := greedy(of)) is None:
         return None
     chance, count = np.random.default_rng(0), len(of.seconds)
@@ -25,8 +24,8 @@ def genetic(of: Stages) -> Deal | None:
     borders[0] = np.cumsum([layers for layers, _ in first])[:-1]
     for _ in range(ROUNDS):
         mothers, fathers = borders[chance.integers(0, len(borders), (2, GUESSES))]
-        # The mean of two rising rows rises too, so that each child is a deal. Then one of its stages gives a layer to
-        # another one, which moves all borders between them.
+        # Crossover averages two increasing boundary sequences, which yields another. Mutation moves one layer between
+        # two stages, which shifts all boundaries between them.
         children = (mothers + fathers + chance.integers(0, 2, (GUESSES, 1))) // 2
         begin, end = np.sort(chance.integers(0, count, (2, GUESSES, 1)), axis=0)
         children += chance.choice([-1, 1], (GUESSES, 1)) * ((begin <= places) & (places < end))
@@ -41,6 +40,6 @@ def _layers(of: Stages, borders: Floats) -> Floats:
 
 def _steps(of: Stages, times: Floats, borders: Floats) -> Floats:
     layers = _layers(of, borders)
-    within = layers.clip(0, of.layers)  # no stage can have no layer: that takes for ever
+    within = layers.clip(0, of.layers)  # an empty stage has infinite cost
     steps: Floats = pipelined(times[np.arange(len(times)), within], of.shards, of.runs) + of.after[within[:, 0]]
     return steps

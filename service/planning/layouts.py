@@ -1,6 +1,6 @@
-"""Which layouts can so many ranks have, how long does a step take in each, and does it fit?
+"""Enumeration of parallelism configurations, with step time and memory predicted from a cost profile.
 
-Pure. Ranks count as being on one node, unless the way between nodes was measured. It must not measure.
+All ranks are assumed to share one node unless the inter-node link was measured.
 """
 
 from collections import Counter
@@ -20,48 +20,48 @@ from workers.numerics.schedules import Schedule, runs_of
 from workers.wire.costs import CellCost, Cost, Survey
 
 SCHEDULES: Final[tuple[Schedule, ...]] = ("1f1b", "interleaved")
-"""The third one, gpipe, is never faster, and takes more memory."""
+"""GPipe is omitted: it is never faster, and needs more memory."""
 COPIES, GRADIENTS = 4, 4
-"""So often is each value of the state in memory while a checkpoint is written; what a step needs for each weight."""
+"""In-memory copies of the state during a checkpoint, and gradient buffers per parameter during a step."""
 
 
 Slow = tuple[float, ...]
-"""How many times as long as on the measured machine each stage of a copy takes: its slowest rank counts."""
+"""Slowdown of each stage's slowest rank in a data-parallel replica, relative to the profiled machine."""
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """One way to spread a network over ranks."""
+    """A parallelism configuration and its predicted cost."""
 
     tensor: int
     stages: int
     schedule: Schedule
     optimizer: int
     copies: int
-    """Of the network; the optimizer's states are spread over `optimizer` of them."""
+    """Data-parallel degree. Optimizer state is sharded across groups of `optimizer` replicas."""
     seconds: float
-    """Of a step."""
+    """Step time."""
     memory: int
-    """The bytes of the rank that takes most."""
+    """Peak memory of the largest rank, in bytes."""
     needs: Needs
-    """What these are for."""
+    """Breakdown of `memory`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """A network that is cut into runs of cells, and what these take."""
+    """A partition of the model into virtual stages, with its costs."""
 
     cost: Cost
     tensor: int
     schedule: Schedule
     borders: Borders
     slow: Sequence[Slow]
-    """Of each copy."""
+    """One entry per data-parallel replica."""
     ways: Ways
 
     @property
     def stages(self) -> int:
-        """Over so many rows of ranks the runs are dealt in turn."""
+        """Pipeline-parallel degree. Virtual stages are assigned round-robin."""
         return len(self.slow[0])
 
     def cells_of(self, stage: int) -> list[int]:
@@ -70,10 +70,10 @@ class Cut:
 
 
 def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int = 1) -> list[Choice]:
-    """Return every layout of so many ranks, the fastest first. No copy of the network is without a shard.
+    """Return all layouts for `ranks` ranks in which every data-parallel replica has a micro-batch, fastest first.
 
-    `speeds`: of each rank beside the others, copy by copy; the fastest are as fast as the measured machine. Cells and
-    shards are dealt by them. `nodes`: so many have the ranks, if the way between nodes was measured.
+    `speeds` are relative rank speeds in replica order, where the fastest matches the profiled machine. They determine
+    the assignment of cells and micro-batches. `nodes` applies only if the inter-node link was measured.
     """
     found = list[Choice]()
     slow, ways = [max(speeds) / speed for speed in speeds] or [1.0] * ranks, ways_of(survey, ranks, nodes)
@@ -91,13 +91,13 @@ def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int =
 
 
 def listed(found: Iterable[Choice], limit: int) -> list[dict[str, Any]]:
-    """Return layouts as answers and terminals list them, those that fit first. `limit`: a rank's bytes; 0 for any."""
+    """Serialize layouts for the API and CLI, those that fit first. `limit` is bytes per rank; 0 means unlimited."""
     each = [asdict(choice) | {"fits": not limit or choice.memory <= limit} for choice in found]
     return sorted(each, key=lambda choice: not choice["fits"])
 
 
 def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Ways) -> Iterator[Cut]:
-    """Yield the network cut for each number of ranks that may share its parts, and hold its stages."""
+    """Yield a partition for each valid tensor-parallel degree, pipeline-parallel degree and schedule."""
     for tensor in range(1, min(survey.parts, ranks) + 1):
         cost = _shared(survey, tensor)
         rows = [max(slow[begin : begin + tensor]) for begin in range(0, ranks, tensor)]
@@ -115,7 +115,7 @@ def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Ways) -> Iter
 
 
 def _computing_seconds(of: Cut, survey: Survey) -> float:
-    """Return what it takes the copies to compute all shards."""
+    """Return the forward and backward time for all micro-batches."""
     runs, by_slowness = _runs(of, survey), dict[Slow, Counter[int]]()
     for slow, shards in zip(of.slow, _shares(of, runs, survey.shards), strict=True):
         by_slowness.setdefault(slow, Counter())[shards] += 1
@@ -131,7 +131,7 @@ def _computing_seconds(of: Cut, survey: Survey) -> float:
 
 
 def _runs(of: Cut, survey: Survey) -> list[StageCost]:
-    """Return what each run of cells takes for a shard on the measured machine."""
+    """Return each virtual stage's cost per micro-batch on the profiled machine."""
     cost, cells = of.cost, of.cost.cells
     forward = sum(cell.forward for cell in cells)
     given = max(cell.gives for cell in cells)
@@ -147,7 +147,7 @@ def _runs(of: Cut, survey: Survey) -> list[StageCost]:
 
 
 def _shares(of: Cut, runs: Sequence[StageCost], shards: int) -> Sequence[int]:
-    """Return how many shards each copy computes."""
+    """Return the number of micro-batches per data-parallel replica."""
     if len(set(of.slow)) == 1:
         return [end - begin for begin, end in deal(shards, len(of.slow))]
     loads = [sum(run.backward for run in runs[stage :: of.stages]) for stage in range(of.stages)]
@@ -155,13 +155,13 @@ def _shares(of: Cut, runs: Sequence[StageCost], shards: int) -> Sequence[int]:
 
 
 def _slowed(of: Cut, survey: Survey, copies: int) -> Slowed:
-    """Return how ranks slow each other that have the cores of so many copies."""
+    """Return the CPU contention function for the cores available to `copies` replicas."""
     cores = survey.cores * copies / len(of.slow)
     return cache(lambda rows: slowness(of.cost, rows * of.tensor / cores) if cores else 1.0)
 
 
 def _ending_seconds(of: Cut, survey: Survey, optimizer: int) -> float:
-    """Return what it takes the copies to add their gradients, and to apply them."""
+    """Return the time of the gradient all-reduce and the optimizer step."""
     cost, cells, copies = of.cost, of.cost.cells, len(of.slow)
     most, weights = max(_weights(of, stage) for stage in range(of.stages)), sum(cell.weights for cell in cells)
     exchange = of.ways.exchange(of.tensor * of.stages, most)
@@ -174,7 +174,7 @@ def _weights(of: Cut, stage: int) -> int:
 
 
 def slowness(cost: Cost, each: float) -> float:
-    """Return how many times as long a rank takes while there are so many ranks a core."""
+    """Return the interpolated slowdown factor at `each` ranks per core."""
     points = cost.crowd or ((1.0, 1.0),)
     if each >= points[-1][0]:
         return points[-1][1] * each / points[-1][0]
@@ -185,7 +185,7 @@ def slowness(cost: Cost, each: float) -> float:
 
 
 def _needs(of: Cut, stage: int, optimizer: int, process: int) -> Needs:
-    """Return what a stage's rank needs. `process`: the bytes of a bare one."""
+    """Return the memory breakdown of a stage's rank. `process` is the baseline process size in bytes."""
     cost, cells = of.cost, of.cost.cells
     mine = [cells[cell] for cell in of.cells_of(stage)]
     weights, own = sum(cell.weights for cell in cells), sum(cell.weights for cell in mine)
@@ -198,7 +198,7 @@ def _needs(of: Cut, stage: int, optimizer: int, process: int) -> Needs:
 
 
 def _shared(survey: Survey, tensor: int) -> Cost:
-    """Return what a rank takes that holds its share of the parts of all cells."""
+    """Return the cost per rank at tensor-parallel degree `tensor`, interpolated from the profile."""
     if tensor == 1 or survey.part is None:
         return survey.whole
     share = (-(-survey.parts // tensor) - 1) / (survey.parts - 1)

@@ -1,24 +1,21 @@
-"""What does a rank, or a device, need its memory for?
-
-Pure data. It must not know how that is found: layouts.py does for programs, spread.py for models on accelerators.
-"""
+"""Memory breakdown of a rank (estimated by layouts.py) or an accelerator (estimated by spread.py)."""
 
 from dataclasses import astuple, dataclass
 
 
 @dataclass(frozen=True, slots=True)
 class Needs:
-    """In bytes."""
+    """Memory use by category, in bytes."""
 
     weights: int
     gradients: int
     optimizer: int
     activations: int
-    """What a shard leaves for its gradients."""
+    """Activations saved for the backward pass."""
     rest: int = 0
-    """The process itself, sums of gradients that wait for others, and copies while a checkpoint is written."""
+    """Process overhead, gradient accumulation buffers and checkpoint copies."""
 
     @property
     def total(self) -> int:
-        """All of it."""
+        """Total bytes."""
         return sum(astuple(self))

@@ -1,8 +1,4 @@
-"""What do the ranks of a generation do in a step, in the order of a schedule, and how long do they take?
-
-Pure. It goes through the passes that ranks go through (workers/numerics/schedules.py). It must not know what a stage
-computes.
-"""
+"""Pipeline schedule simulation, using the same pass order as the ranks (workers/numerics/schedules.py)."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,15 +9,15 @@ from workers.numerics.schedules import FORWARD, Backward, Schedule, passes, runs
 
 @dataclass(frozen=True, slots=True)
 class StageCost:
-    """What one stage takes for a shard, in seconds."""
+    """A stage's cost per micro-batch, in seconds."""
 
     forward: float
     backward: float
-    """With computing forward again; the last stage goes forward only then."""
+    """Includes the recomputed forward pass, which is the last stage's only forward pass."""
     pause: float = 0.0
-    """For how long its ranks sleep in the place of computing."""
+    """Sleep time that simulates compute."""
     travel: float = 0.0
-    """What an array takes from here to the next stage, or back."""
+    """Transfer time of a tensor to or from the next stage."""
 
 
 def pipeline_seconds(
@@ -30,10 +26,10 @@ def pipeline_seconds(
     copies: Mapping[int, int],
     slowed: Slowed = lambda ranks: 1.0,
 ) -> float:
-    """Return the seconds until the last stage has gone backward with the last shard.
+    """Return the time until the last backward pass completes, in seconds.
 
-    `copies`: how many copies of the network compute so many shards. `slowed`: how ranks that compute at once slow each
-    other.
+    `copies` maps a micro-batch count to the number of data-parallel replicas that have it. `slowed` models CPU
+    contention.
     """
     ranks = len(stages) // runs_of(schedule)
     all_ = [
@@ -45,13 +41,13 @@ def pipeline_seconds(
 
 
 def _turns(schedule: Schedule, stages: Sequence[StageCost], shards: int, rank: int) -> Iterator[Turn]:
-    """Yield what one rank of a copy does, in order."""
+    """Yield one rank's tasks in schedule order."""
     ranks, last = len(stages) // runs_of(schedule), len(stages) - 1
     for each in passes(schedule, ranks, rank, range(shards)):
         number, is_backward = each.run * ranks + rank, isinstance(each, Backward)
         cost, back = stages[number], stages[number - 1].travel
         before, after = ((shards, False, other, each.shard) for other in (number - 1, number))
-        if number == last:  # it goes forward and backward at once
+        if number == last:  # the last stage fuses its forward and backward passes
             if is_backward:
                 yield Turn(
                     before if last else None, cost.backward, cost.pause, (shards, True, number, each.shard), back

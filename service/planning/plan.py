@@ -1,7 +1,7 @@
-"""Which way to spread a transformer over accelerators is fastest, and which ones fit?
+"""3D parallelism search for a transformer on accelerators.
 
-Pure. Every number of devices a layer, of stages, of copies and of samples is tried: there are some hundreds; how the
-layers are best dealt to the stages is searched for each. It must not read files.
+Enumerates the few hundred combinations of tensor-, pipeline- and data-parallel degree and micro-batch size, and
+searches for the best pipeline partition of each.
 """
 
 from collections.abc import Iterator, Mapping
@@ -26,9 +26,9 @@ from service.planning.spread import RECOMPUTE, Cut, Recompute, Spread, needs, sp
 from service.planning.transformer import Transformer
 
 REACHED: Final = Reached(2.83e6, 0.59, 0.00349, 0.0249)
-"""What devices reach of their stated speeds, as `python -m benchmarks.planner` finds it."""
+"""Efficiency factors fitted by `python -m benchmarks.planner`."""
 SAFE = 0.9
-"""So much of a device's memory may be planned: the rest is its library's, or lost between blocks."""
+"""Usable fraction of device memory. The rest is reserved for the runtime and fragmentation."""
 SEARCHES: Final[Mapping[str, Search]] = {
     "dynamic": dynamic, "exhaustive": exhaustive, "greedy": greedy, "genetic": genetic,
 }  # fmt: skip
@@ -37,27 +37,27 @@ Ways = tuple[Recompute, ...]
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """One way, and what is expected of it."""
+    """A parallelism configuration and its predicted cost."""
 
     spread: Spread
     cut: Cut
     seconds: float
-    """Of a step."""
+    """Step time."""
     needs: Needs
-    """Of the device that takes most."""
+    """Memory breakdown of the most loaded device."""
     fits: bool
 
 
 def plans(
     model: Transformer, cluster: Cluster, count: int, batch: int, search: Search = dynamic, ways: Ways = RECOMPUTE
 ) -> list[Plan]:
-    """Return every way to spread the model over so many devices: first what fits, and of that the fastest."""
+    """Return all plans for `count` devices, ordered by whether they fit in memory, then by step time."""
     found = [_best(model, spread, cluster, search, ways) for spread in spreads(model, count, batch)]
     return sorted(found, key=lambda plan: (not plan.fits, plan.seconds))
 
 
 def _best(model: Transformer, of: Spread, cluster: Cluster, search: Search, ways: Ways) -> Plan:
-    """Return the fastest cut that fits; without one, the even cut that takes least memory."""
+    """Return the fastest partition that fits, or else the even partition with the lowest memory use."""
     cuts = list(_cuts(model, of, cluster, search, ways)) or [Cut.even(model, of.stages, ways[-1])]
     timed = [(step_seconds(model, of, cut, cluster), cut) for cut in cuts]
     seconds, cut = min(timed, key=lambda each: each[0])
@@ -66,7 +66,7 @@ def _best(model: Transformer, of: Spread, cluster: Cluster, search: Search, ways
 
 
 def _cuts(model: Transformer, of: Spread, cluster: Cluster, search: Search, ways: Ways) -> Iterator[Cut]:
-    """Yield the best cut for 1F1B, and the even ones for each number of runs that a stage may have."""
+    """Yield the best partition for 1F1B, and an even partition for each valid number of virtual stages."""
     if (found := search(stages_of(model, of, cluster, ways))) is not None:
         yield _cut(found, ways)
     each, rest = divmod(model.layers, of.stages)
@@ -84,7 +84,7 @@ def _cut(deal: Deal, ways: Ways, runs: int = 1) -> Cut:
 
 
 def stages_of(model: Transformer, of: Spread, cluster: Cluster, ways: Ways = RECOMPUTE, runs: int = 1) -> Stages:
-    """Return what each stage would take for a shard, with each number of layers that fits."""
+    """Tabulate each stage's time per micro-batch for every layer count that fits in memory."""
     layers = np.arange(model.layers + 1)
     seconds = np.full((of.stages, model.layers + 1, len(ways)), np.inf)
     hop = hop_seconds(model, of, cluster) * runs

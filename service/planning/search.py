@@ -1,6 +1,6 @@
-"""How many layers should each stage have, and which of them should be computed again, so that a step is shortest?
+"""Pipeline partitioning: choosing each stage's layer count and recomputation mode to minimize step time.
 
-Pure. Four searches answer it by one interface; the genetic one is in genetic.py. They must not know what a layer is.
+Dynamic programming finds the optimum. The exhaustive, greedy and genetic (genetic.py) searches exist for comparison.
 """
 
 from collections.abc import Callable, Iterator
@@ -14,44 +14,47 @@ from numpy.typing import NDArray
 
 Floats = NDArray[np.float64]
 Deal = tuple[tuple[int, int], ...]
-"""By each stage: its layers, and which of the ways to recompute them it takes."""
+"""Layer count and recomputation mode index of each stage."""
 MAX_WAYS: Final = 100_000
 
 
 @dataclass(frozen=True, slots=True)
 class Stages:
-    """What each stage would take."""
+    """Cost tables of a partitioning problem."""
 
     seconds: Floats
-    """For a shard, by stage, its layers (from none on) and the way to recompute them; more layers never take less.
-    Infinite where they do not fit, or there are none."""
+    """Time per micro-batch, indexed by stage, layer count (from 0) and recomputation mode.
+
+    It is nondecreasing in the layer count, and infinite for a stage that is empty or does not fit in memory.
+    """
     after: Floats
-    """What the first stage, which ends last, takes once after the shards, by its layers."""
+    """Update time of the first stage, which finishes last, indexed by its layer count."""
     shards: int
     runs: int = 1
 
     @property
     def layers(self) -> int:
-        """So many are to be dealt."""
+        """Total number of layers."""
         return int(self.seconds.shape[1]) - 1
 
     def deal(self, layers: tuple[int, ...]) -> Deal:
-        """Return for each stage the fastest way to recompute so many layers: no other one can make a step shorter."""
+        """Pair each stage's layer count with its fastest recomputation mode, which is always optimal."""
         return tuple((many, int(self.seconds[stage, many].argmin())) for stage, many in enumerate(layers))
 
     def step(self, deal: Deal) -> float:
-        """Return how long a step takes."""
+        """Return the step time of a partition."""
         times = np.array([self.seconds[stage, many, way] for stage, (many, way) in enumerate(deal)])
         return float(pipelined(times, self.shards, self.runs) + self.after[deal[0][0]])
 
 
 Search = Callable[[Stages], Deal | None]
-"""It returns None where nothing fits."""
+"""A search returns None if no partition fits in memory."""
 
 
 def pipelined(times: Floats, shards: int, runs: int = 1) -> Floats:
-    """Return how long shards take through stages, whose times are on the last axis, when these are never idle once the
-    first shard has reached them. With several runs a stage gets the first shard the sooner.
+    """Return the pipeline's total time, given the stage times on the last axis.
+
+    Stages are assumed never to idle after their first micro-batch. `runs` virtual stages per rank shorten the warmup.
     """
     rest = shards - 1 / runs
     step: Floats = times.sum(axis=-1) / runs + (rest * times.max(axis=-1) if rest else 0.0)
@@ -59,7 +62,7 @@ def pipelined(times: Floats, shards: int, runs: int = 1) -> Floats:
 
 
 def exhaustive(of: Stages) -> Deal | None:
-    """Try everything. ValueError when that is too much."""
+    """Evaluate every partition. Raises ValueError if there are too many."""
     count, _, ways = of.seconds.shape
     if comb(of.layers - 1, count - 1) * ways**count > MAX_WAYS:
         raise ValueError(
@@ -81,7 +84,7 @@ def _dealt(layers: int, stages: int) -> Iterator[tuple[int, ...]]:
 
 
 def greedy(of: Stages) -> Deal | None:
-    """Give one layer after another to the stage that would then be the fastest."""
+    """Assign each layer in turn to the stage with the lowest resulting time."""
     times = of.seconds.min(axis=2)
     stages = np.arange(len(times))
     layers = np.ones(len(times), dtype=int)
@@ -92,11 +95,11 @@ def greedy(of: Stages) -> Deal | None:
 
 
 def dynamic(of: Stages) -> Deal | None:
-    """Find the best: for each time that the slowest stage may take, the least sum of all, by dynamic programming."""
+    """Find the optimum by dynamic programming: minimize the total stage time for each bottleneck bound."""
     times = of.seconds.min(axis=2)
     limits = np.unique(times[np.isfinite(times)])
     low, high = 0, len(limits)
-    while low < high:  # the least limit under which all layers have a place
+    while low < high:  # binary search for the smallest feasible bound
         middle = (low + high) // 2
         most = (times <= limits[middle]).sum(axis=1)
         low, high = (low, middle) if most.all() and most.sum() >= of.layers else (middle + 1, high)
@@ -106,7 +109,7 @@ def dynamic(of: Stages) -> Deal | None:
     lower = _least_sum(times, of.after, limits[-1])[0]
     for limit in limits[low:]:
         if lower + (of.shards - 1) * limit >= least:
-            break  # and so do all larger ones
+            break  # no larger bound can improve the result
         found = of.deal(_least_sum(times, of.after, limit)[1])
         if (seconds := of.step(found)) < least:
             best, least = found, seconds
@@ -114,7 +117,7 @@ def dynamic(of: Stages) -> Deal | None:
 
 
 def _least_sum(times: Floats, after: Floats, limit: float) -> tuple[float, tuple[int, ...]]:
-    """Return the least sum of the stages' times of which none is above a limit, and each one's layers."""
+    """Return the minimum total stage time with no stage above `limit`, and the layer counts."""
     layers = times.shape[1] - 1
     sums = np.where(times[0] <= limit, times[0] + after, np.inf)
     chosen = []

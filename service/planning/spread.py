@@ -1,6 +1,6 @@
-"""How may a transformer be spread over accelerators, and what memory does each of these need?
+"""3D parallelism configurations and the per-device memory model of a transformer.
 
-Pure. It is trained as the field does: half precision, Adam, 1F1B. It must not know how fast a device is.
+Assumes mixed precision, Adam and a 1F1B schedule.
 """
 
 from collections.abc import Iterator
@@ -11,51 +11,51 @@ from service.planning.needs import Needs
 from service.planning.transformer import Transformer
 
 Recompute = Literal["none", "selective", "full"]
-"""What is computed again for the gradients: nothing, what grows with the square of a sample's length, or all."""
+"""Activation recomputation: none, only the attention scores (quadratic in sequence length), or the whole layer."""
 RECOMPUTE: Final[tuple[Recompute, ...]] = get_args(Recompute)
 SIZES: Final = (1, 2, 4, 8, 16)
-"""The samples of a shard that are tried."""
+"""Candidate micro-batch sizes."""
 WEIGHT, GRADIENT, ADAM = 2, 4, 12
-"""Bytes for each weight."""
+"""Bytes per parameter."""
 STATE = WEIGHT + GRADIENT + ADAM
 
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """How a model is spread over devices."""
+    """A 3D parallelism configuration."""
 
     tensor: int
-    """So many share each layer."""
+    """Tensor-parallel degree."""
     stages: int
     copies: int
     samples: int
-    """Of a shard: what goes through the stages at once."""
+    """Micro-batch size."""
     shards: int
-    """Of each copy, in a step."""
+    """Micro-batches per data-parallel replica and step."""
     sequence: bool = False
-    """Whether the devices of a layer also share its norms, each for some of the tokens (sequence parallelism)."""
+    """Whether sequence parallelism splits the norms across the tensor-parallel group."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """How the layers are dealt to the stages."""
+    """An assignment of layers to pipeline stages."""
 
     layers: tuple[int, ...]
-    """Of each stage."""
+    """Layer count per stage."""
     recompute: tuple[Recompute, ...]
-    """By each stage."""
+    """Recomputation mode per stage."""
     runs: int = 1
-    """More than one: each stage has so many runs of neighbouring layers (interleaved 1F1B)."""
+    """Virtual stages per rank. More than one selects interleaved 1F1B."""
 
     @classmethod
     def even(cls, model: Transformer, stages: int, recompute: Recompute, runs: int = 1) -> Self:
-        """Deal each stage as many layers as the others, or one more."""
+        """Split the layers as evenly as possible."""
         layers = tuple(model.layers * (at + 1) // stages - model.layers * at // stages for at in range(stages))
         return cls(layers, (recompute,) * stages, runs)
 
 
 def spreads(model: Transformer, count: int, batch: int) -> Iterator[Spread]:
-    """Yield how a model may be spread over so many devices, given the samples of a step."""
+    """Yield the valid configurations for `count` devices and global batch size `batch`."""
     for tensor in _dividing(count, model.groups):
         for stages in _dividing(count // tensor, count // tensor):
             copies = count // tensor // stages
@@ -65,12 +65,12 @@ def spreads(model: Transformer, count: int, batch: int) -> Iterator[Spread]:
 
 
 def _dividing(one: int, other: int) -> list[int]:
-    """Return the numbers that divide both."""
+    """Return the common divisors."""
     return [each for each in range(1, min(one, other) + 1) if one % each == other % each == 0]
 
 
 def held(model: Transformer, of: Spread, stage: int, layers: int) -> float:
-    """Return how many weights a device of a stage holds."""
+    """Return the number of parameters per device of a stage."""
     tables = (stage == 0) + (stage == of.stages - 1)
     if of.stages == 1 and model.tied:
         tables = 1
@@ -78,35 +78,35 @@ def held(model: Transformer, of: Spread, stage: int, layers: int) -> float:
 
 
 def kept(model: Transformer, of: Spread, recompute: Recompute) -> float:
-    """Return the bytes that a device keeps of a layer from a shard's way forward to its way back."""
+    """Return the bytes of activations saved per device, layer and micro-batch."""
     tokens = of.samples * model.length
     apart = of.tensor if of.sequence else 1
     if recompute == "full":
         return 2 * tokens * model.hidden / apart
-    # Both norms, what goes into both blocks, and the masks of their dropouts; then what the devices of a layer share.
+    # Replicated: both norms, both block inputs and their dropout masks. The rest is tensor-parallel.
     whole = (8 if model.gated else 10) * model.hidden
     shared = 4 * model.head * (model.heads + model.groups) + (6 if model.gated else 4) * model.inner
-    # A token's scores: their softmax, and their dropout.
+    # Attention scores per token: softmax and dropout.
     scores = 0 if model.flash or recompute == "selective" else 5 * model.heads * model.length
     return tokens * (whole / apart + (shared + scores) / of.tensor)
 
 
 def under_way(of: Spread, stage: int, runs: int = 1) -> float:
-    """Return of how many shards a stage keeps what its gradients need, when it keeps most."""
+    """Return a stage's peak number of in-flight micro-batches."""
     ahead = of.stages - stage
     return min(of.shards, ahead if runs == 1 else (2 * ahead - 1 + (runs - 1) * of.stages) / runs)
 
 
 def stage_memory(model: Transformer, of: Spread, stage: int, layers: int, recompute: Recompute, runs: int = 1) -> float:
     """Return the bytes that a device of a stage needs."""
-    again = kept(model, of, "none") - kept(model, of, recompute)  # of the layer whose gradients are computed
+    again = kept(model, of, "none") - kept(model, of, recompute)  # the layer being recomputed
     logits = 6 * of.samples * model.length * model.words / of.tensor if stage == of.stages - 1 else 0.0
     activations = under_way(of, stage, runs) * layers * kept(model, of, recompute)
     return STATE * held(model, of, stage, layers) + activations + max(again, logits)
 
 
 def needs(model: Transformer, of: Spread, cut: Cut) -> Needs:
-    """Return what the device that takes most needs its memory for."""
+    """Return the memory breakdown of the most loaded device."""
     stages = enumerate(zip(cut.layers, cut.recompute, strict=True))
     total, weights = max(
         (stage_memory(model, of, stage, layers, again, cut.runs), held(model, of, stage, layers))
@@ -116,5 +116,5 @@ def needs(model: Transformer, of: Spread, cut: Cut) -> Needs:
 
 
 def memory(model: Transformer, of: Spread, cut: Cut) -> int:
-    """Return the bytes of that device."""
+    """Return the peak memory of the most loaded device, in bytes."""
     return needs(model, of, cut).total

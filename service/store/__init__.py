@@ -1,1 +1,1 @@
-"""SQL truth: the only room that imports sqlalchemy."""
+"""SQL persistence, the source of truth. No other package imports SQLAlchemy."""

@@ -1,7 +1,6 @@
-"""How are the databases backed up and restored, while Muster runs?
+"""Online database backup, and restore.
 
-SQLite's files are copied by its own backup, which gives the state of one moment; PostgreSQL by pg_dump. Checkpoints are
-in the storage and no part of a backup. It must not stop or start anything.
+Uses SQLite's backup API or pg_dump for a consistent snapshot. Checkpoints are in storage and are not included.
 """
 
 import os
@@ -28,7 +27,7 @@ DUMP = "muster.dump"
 
 
 def back_up(settings: Settings, target: Path) -> None:
-    """Write the databases, and the settings, into one new archive for its owner alone. Unsupported without pg_dump."""
+    """Write the databases and settings to a new archive with mode 0600. Raises Unsupported if pg_dump fails."""
     with tempfile.TemporaryDirectory(prefix="muster-backup-") as name:
         folder = Path(name)
         if settings.database:
@@ -41,7 +40,7 @@ def back_up(settings: Settings, target: Path) -> None:
                 ):
                     here.backup(copy)
         shutil.copy(settings.home / "settings.json", folder)
-        # The archive is created last, so that one that exists is whole, unless the disk was full.
+        # Create the archive last, so that an existing archive is complete unless the disk filled up.
         handle = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(handle, "wb") as file_, tarfile.open(fileobj=file_, mode="w:gz") as archive:
             for path in sorted(folder.iterdir()):
@@ -49,9 +48,10 @@ def back_up(settings: Settings, target: Path) -> None:
 
 
 def restore(settings: Settings, source: Path) -> None:
-    """Put the databases of an archive in place of those there are; SQLite's files are kept in a folder before-N.
+    """Replace the databases with those in an archive.
 
-    Unsupported while a controller leads, and for an archive of the other kind of database.
+    Existing SQLite files are moved to a `before-N` directory. Raises Unsupported if a controller is active or the
+    archive is for a different database backend.
     """
     with tempfile.TemporaryDirectory(prefix="muster-restore-", dir=settings.home) as name:
         folder = Path(name)
@@ -72,9 +72,9 @@ def restore(settings: Settings, source: Path) -> None:
 
 
 def _take_out(source: Path, folder: Path, settings: Settings) -> None:
-    """Unpack the files that a restore needs, and no others that an archive may hold. Unsupported if one is missing."""
+    """Extract only the files that a restore needs. Raises Unsupported if one is missing."""
     with tarfile.open(source) as archive:
-        members = {os.path.normpath(item.name): item for item in archive}  # tar of a folder writes ./ before each
+        members = {os.path.normpath(item.name): item for item in archive}  # tar may prefix names with ./
         for name in [DUMP] if settings.database else FILES:
             member = archive.extractfile(members[name]) if name in members else None
             if member is None:
@@ -85,7 +85,7 @@ def _take_out(source: Path, folder: Path, settings: Settings) -> None:
 
 
 def _refuse_led(settings: Settings) -> None:
-    """Unsupported while a controller leads: it may run on another machine, and would go on with the old rows."""
+    """Raise Unsupported if a controller on any machine holds the lease, since it would keep using stale rows."""
     engine = open_engine(settings.database)
     with reading(engine) as connection:
         until = connection.scalar(sa.select(lease.c.until)) if sa.inspect(connection).has_table(lease.name) else None
@@ -96,9 +96,9 @@ def _refuse_led(settings: Settings) -> None:
 
 
 def _refuse_newer(settings: Settings) -> None:
-    """Unsupported if a later release has migrated the database.
+    """Raise Unsupported if a later release has migrated the database.
 
-    This release does not know which tables that one added, and would leave them in the way of its next migration.
+    Tables unknown to this release would remain, and break that release's next migration.
     """
     engine = open_engine(settings.database)
     found = any(is_newer(engine, schema) for schema in ("truth", "bulk"))
@@ -108,9 +108,9 @@ def _refuse_newer(settings: Settings) -> None:
 
 
 def _drop_newer(settings: Settings, dump: Path) -> None:
-    """Drop Muster's tables that are not in the archive, since a release after it added them: migrations add them again.
+    """Drop Muster tables that are newer than the archive, so that migrations can recreate them.
 
-    Tables of other programs stay.
+    Tables of other applications are kept.
     """
     listed = subprocess.run(["pg_restore", "--list", str(dump)], capture_output=True, text=True, check=True).stdout
     engine, there = open_engine(settings.database), sa.MetaData()
@@ -123,7 +123,7 @@ def _drop_newer(settings: Settings, dump: Path) -> None:
 
 
 def _run(*command: str, url: str) -> None:
-    """Run one of PostgreSQL's tools on a database. The environment has the password, as arguments show in `ps`."""
+    """Run a PostgreSQL client tool. The password goes in the environment, because arguments are visible in `ps`."""
     if shutil.which(command[0]) is None:
         raise Unsupported(f"{command[0]} is not there; install Debian's postgresql-client")
     place = sa.make_url(url).set(drivername="postgresql")

@@ -1,7 +1,7 @@
-"""How do the metric points, epoch ledgers and checkpoints that ranks report come into the store, each once?
+"""Idempotent ingestion of metric points, log lines, epoch ledgers and checkpoint records.
 
-Points are written to the bulk database before their acknowledgement is committed, so that a crash between the two only
-repeats them. A repeated point with another value is a divergence. It must not decide what that means.
+Points are written before their acknowledgement is committed, so a crash in between only causes a redelivery. A repeated
+point with a different value is reported as a divergence.
 """
 
 import math
@@ -28,7 +28,7 @@ INFINITE_FROM = 1e300
 
 
 class BulkStore:
-    """Takes over the records of hosts."""
+    """Stores the records that hosts report."""
 
     def __init__(self, engine: Engine, bulk: Engine, term: int) -> None:
         self._engine, self._bulk, self._term = engine, bulk, term
@@ -51,7 +51,7 @@ class BulkStore:
             return events + self._put_rows(connection, job, records, now)
 
     def _put_lines(self, job: str, host: int, last: int, records: Sequence[Record]) -> None:
-        """Store lines. Those written before a rank had a plan count to the generation for which it was started."""
+        """Store log lines. Lines written before a rank had a plan belong to the generation it was launched for."""
         with reading(self._engine) as connection:
             where = (t.hosts.c.job == job, t.hosts.c.number == host)
             first = connection.scalar(sa.select(t.hosts.c.generation).where(*where)) or 0
@@ -60,7 +60,7 @@ class BulkStore:
             put_lines(connection, job, host, last, placed)
 
     def drop_lines(self, before: datetime, most: int) -> int:
-        """Drop lines written before a moment, and of each job the oldest beyond `most`; return how many."""
+        """Delete log lines older than `before` or beyond `most` per job. Return the number deleted."""
         with writing(self._bulk) as connection:
             return drop_lines(connection, before, most)
 

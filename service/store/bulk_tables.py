@@ -1,7 +1,4 @@
-"""Which tables hold the curves and the ranks' output, in a database of their own?
-
-They may grow large, and a job's truth does not depend on them. It must not query.
-"""
+"""Schema of the metrics and logs ("bulk") database. It can grow large, and job state does not depend on it."""
 
 import sqlalchemy as sa
 from sqlalchemy import Column, Index, MetaData, Table

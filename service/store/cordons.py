@@ -1,7 +1,4 @@
-"""Which nodes take no new ranks, and why?
-
-Operators and the controller add cordons, an operator lifts them. It must not judge nodes.
-"""
+"""Persistence of node cordons, which operators and the controller add and operators lift."""
 
 from collections.abc import Iterable
 from datetime import datetime, timedelta
@@ -24,7 +21,7 @@ HOLDING = sa.select(t.cordons).where(t.cordons.c.lifted.is_(None)).order_by(t.co
 
 
 class CordonStore:
-    """The cordons, each of which says why a node takes no new ranks."""
+    """Repository of node cordons."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -38,24 +35,21 @@ class CordonStore:
             )
 
     def close(self, node: str, why: str, now: datetime, by: datetime | None = None, *, is_left: bool = False) -> None:
-        """Let no new rank start on a node. NotFound when there is no such node.
-
-        `is_left`: the ranks on it must leave, at the latest by `by`.
-        """
+        """Cordon a node or, with `is_left`, drain it by the deadline `by`. Raises NotFound for an unknown node."""
         with writing(self._engine) as connection:
             known, name = _known(connection, node)
-            # Only the newest wish counts: when it is lifted, an older one must not come back.
+            # Replace earlier requests, so that they do not take effect again when this one is lifted.
             _lift(connection, known, name, now, (CORDON, DRAIN))
             _add(connection, Cordon(known, name, DRAIN if is_left else CORDON, Reason(why), by), now)
 
     def open(self, node: str, now: datetime) -> None:
-        """Let ranks start on a node again, whatever closed it. NotFound when there is no such node."""
+        """Lift all cordons, drains and quarantines of a node. Raises NotFound for an unknown node."""
         with writing(self._engine) as connection:
             known, name = _known(connection, node)
             _lift(connection, known, name, now, (CORDON, DRAIN, QUARANTINE))
 
     def quarantine(self, cordons: Iterable[Cordon], term: int, now: datetime) -> None:
-        """Add cordons for nodes that the controller found unfit."""
+        """Quarantine nodes that the controller found unhealthy."""
         with writing(self._engine) as connection:
             check_term(connection, term)
             for cordon in cordons:
@@ -84,18 +78,18 @@ class CordonStore:
 
 
 def _counts(lost: datetime | None, lifted: datetime | None, now: datetime) -> bool:
-    """Say whether a loss is recent, and later than the last time that a cordon of its node was lifted."""
+    """Return whether a failure is recent and happened after its node was last uncordoned."""
     return lost is not None and lost > now - LOSSES_COUNT_FOR and (lifted is None or lost > lifted)
 
 
 def _known(connection: Connection, node: str) -> tuple[str, str]:
-    """Return id and name of the node with this name, or an id that begins so. NotFound, or Conflict for several."""
+    """Resolve a node name or id prefix to (id, name). Raises NotFound, or Conflict if it is ambiguous."""
     rows = connection.execute(
         sa.select(t.nodes.c.id, t.nodes.c.name, t.nodes.c.is_alive)
         .where(sa.or_(t.nodes.c.id.startswith(node, autoescape=True), t.nodes.c.name == node))
         .order_by(t.nodes.c.is_alive.desc())
     ).all()
-    alive = [row for row in rows if row.is_alive]  # a node that came back has the name of its dead entry
+    alive = [row for row in rows if row.is_alive]  # a restarted node shares the name of its dead entry
     exact = [row for row in rows if row.id == node] or (alive if len(alive) == 1 else rows)
     if not exact or not node:
         raise NotFound(f"there is no node {node!r}; `muster nodes` (GET /v1/nodes) lists them")

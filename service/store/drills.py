@@ -1,7 +1,4 @@
-"""Which fire drills are there, and what did each strike?
-
-The API begins a drill, and the controller writes its strikes. It must not carry out a strike.
-"""
+"""Persistence of fault injection drills. The API creates a drill, and the controller records its faults."""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -24,15 +21,15 @@ GOING_ON = t.drills.c.ended.is_(None) & t.drills.c.job.in_(sa.select(t.jobs.c.id
 
 
 class DrillStore:
-    """Drills and their strikes."""
+    """Repository of drills and their injected faults."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
     def begin(self, job: str, faults: Sequence[str], seed: int, twin: str | None, now: datetime) -> int:
-        """Store a new drill of a job; return its id. Conflict while another one goes on."""
+        """Create a drill and return its id. Raises Conflict if the job already has an active one."""
         with writing(self._engine) as connection:
-            # The job's row is locked, so that of two drills that begin at once one is refused.
+            # Lock the job's row to serialize concurrent requests.
             connection.execute(sa.select(t.jobs.c.id).where(t.jobs.c.id == job).with_for_update())
             if any(drill.ended is None for drill in _drills(connection, t.drills.c.job == job)):
                 raise Conflict(f"a fire drill of job {job} goes on; wait for its end")
@@ -55,7 +52,7 @@ class DrillStore:
             return _drills(connection, t.drills.c.job == job), tuple(generation_from(row) for row in rows)
 
     def strike(self, drill: Drill, strike: Strike, now: datetime) -> None:
-        """Store a strike before it is carried out."""
+        """Record a fault before it is injected."""
         row = {name: getattr(strike, name) for name in Strike.__slots__}
         with writing(self._engine) as connection:
             check_term(connection, strike.term)
@@ -66,14 +63,14 @@ class DrillStore:
             add_event(connection, drill.job, now, "DRILL", struck)
 
     def note(self, drill: Drill, number: int, term: int, **changes: object) -> None:
-        """Store what became known of a strike."""
+        """Update a fault's outcome."""
         with writing(self._engine) as connection:
             check_term(connection, term)
             where = (t.strikes.c.drill == drill.id, t.strikes.c.number == number)
             connection.execute(sa.update(t.strikes).where(*where).values(**changes))
 
     def end(self, drill: Drill, term: int, now: datetime) -> None:
-        """Store that a drill has ended."""
+        """Mark a drill as ended."""
         with writing(self._engine) as connection:
             check_term(connection, term)
             connection.execute(sa.update(t.drills).where(t.drills.c.id == drill.id).values(ended=now))
@@ -82,7 +79,7 @@ class DrillStore:
 def _drills(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Drill, ...]:
     phases = sa.select(t.drills, t.jobs.c.phase, t.jobs.c.changed).join(t.jobs, t.jobs.c.id == t.drills.c.job)
     rows = connection.execute(phases.where(where).order_by(t.drills.c.id)).all()
-    if not rows:  # as nearly always; the controller asks twice a second
+    if not rows:  # fast path: the controller polls twice a second
         return ()
     wanted = sa.select(t.strikes).where(t.strikes.c.drill.in_([row.id for row in rows])).order_by(t.strikes.c.number)
     strikes: dict[int, list[Strike]] = {}

@@ -1,8 +1,8 @@
-"""How are the databases opened, and when does a transaction begin?
+"""Database engines, transactions and schema migration.
 
-There are two schemas, which may share one database: the truth must never be lost; the bulk has metric points and lines
-of output. SQLite runs with a write-ahead log, writers begin with BEGIN IMMEDIATE, and `synchronous` is FULL for the
-truth and NORMAL for the bulk. It must not know tables.
+There are two schemas, which may share a database: "truth" holds job state and must be durable, and "bulk" holds metrics
+and logs. SQLite uses a write-ahead log and BEGIN IMMEDIATE for writers, with `synchronous` set to FULL for "truth" and
+NORMAL for "bulk".
 """
 
 import json
@@ -33,9 +33,9 @@ RETRY_SECONDS = 1.0
 VERSION_TABLES: Mapping[str, str] = {"truth": "alembic_version", "bulk": "alembic_version_bulk"}
 """The tables in which alembic keeps each schema's version."""
 MIGRATION_LOCK = 0x6D757374
-"""The key of PostgreSQL's advisory lock: of two processes that start together one migrates, and the other waits."""
+"""Key of the PostgreSQL advisory lock that serializes migrations."""
 Engines = tuple[Engine, Engine]
-"""Of the truth and of the bulk."""
+"""The engines of the "truth" and "bulk" schemas."""
 
 log = structlog.get_logger()
 
@@ -43,14 +43,14 @@ POSTGRES_OPTIONS = {
     "connect_timeout": 10, "keepalives_idle": 5, "keepalives_interval": 3, "keepalives_count": 3,
     "tcp_user_timeout": 20_000, "prepare_threshold": None,
 }  # fmt: skip
-"""By these a connection whose server lost its power is given up within 20 seconds.
+"""Connection options that detect a dead server within 20 seconds.
 
-Statements are not prepared, since a PgBouncer that pools transactions may send the next one to another session.
+Prepared statements are disabled, because they break under PgBouncer's transaction pooling.
 """
 
 
 def open_engine(url: str, durability: Durability = "FULL") -> Engine:
-    """Open a database by SQLAlchemy's address. Unsupported for an SQLite file on a network file system."""
+    """Open a database by SQLAlchemy URL. Raises Unsupported for an SQLite file on a network file system."""
     # pool_pre_ping replaces a connection that broke while it was idle.
     is_local = url.startswith("sqlite")
     engine = sa.create_engine(
@@ -75,7 +75,7 @@ def to_json(value: Any) -> str:
 
 
 def from_json(text: str | bytes) -> Any:
-    """Return a column's value, four times as fast as `json`, which alone reads the NaN of earlier releases."""
+    """Decode a JSON column with msgspec for speed, falling back to `json` for NaNs written by earlier releases."""
     try:
         return msgspec.json.decode(text)
     except msgspec.MsgspecError:
@@ -112,15 +112,15 @@ def _prepare_sqlite(engine: Engine, durability: Durability) -> None:
 
 @contextmanager
 def writing(engine: Engine) -> Iterator[Connection]:
-    """Open a writing transaction. It takes the lock at its start, so that no other writer can make it fail half-way."""
+    """Open a write transaction. It takes the lock up front, so that another writer cannot abort it midway."""
     with _answering(), engine.connect().execution_options(muster_writes=True) as connection, connection.begin():
         yield connection
 
 
 @contextmanager
 def reading(engine: Engine) -> Iterator[Connection]:
-    """Open a reading transaction, which sees the state of one moment."""
-    # SQLite's readers always do.
+    """Open a read transaction with snapshot isolation."""
+    # SQLite readers always have snapshot isolation.
     options = {} if engine.dialect.name == "sqlite" else {"isolation_level": "REPEATABLE READ"}
     with _answering(), engine.connect().execution_options(**options) as connection, connection.begin():
         yield connection
@@ -128,14 +128,14 @@ def reading(engine: Engine) -> Iterator[Connection]:
 
 @contextmanager
 def asking(engine: Engine) -> Iterator[Connection]:
-    """Open a connection for one reading statement, which needs no transaction to see the state of one moment."""
+    """Open a connection for a single read statement, which is consistent without a transaction."""
     options = {} if engine.dialect.name == "sqlite" else {"isolation_level": "AUTOCOMMIT"}
     with _answering(), engine.connect().execution_options(**options) as connection:
         yield connection
 
 
 def insert_many(connection: Connection, table: sa.Table, rows: Sequence[Mapping[str, Any]]) -> None:
-    """Insert thousands of rows with equal columns; into PostgreSQL by COPY: its driver is slow with long statements."""
+    """Bulk-insert rows with identical columns. PostgreSQL uses COPY, since its driver is slow on long statements."""
     if connection.dialect.name == "sqlite":
         connection.execute(sa.insert(table), rows)
         return
@@ -166,7 +166,7 @@ def _migrations(schema: Schema) -> Config:
 
 
 def is_newer(engine: Engine, schema: Schema) -> bool:
-    """Say whether a later release has migrated a database to a version that this one does not know."""
+    """Return whether a later release has migrated the database to an unknown version."""
     known = {script.revision for script in ScriptDirectory.from_config(_migrations(schema)).walk_revisions()}
     with reading(engine) as connection:
         there = MigrationContext.configure(
@@ -179,7 +179,7 @@ def migrate(engine: Engine, schema: Schema, revision: str = "head") -> None:
     """Migrate a database to a version of its schema, by default the newest."""
     config = _migrations(schema)
     with engine.connect().execution_options(muster_writes=True) as connection:
-        if engine.dialect.name == "postgresql":  # two processes that start together
+        if engine.dialect.name == "postgresql":  # serialize concurrent startups
             connection.exec_driver_sql(f"SELECT pg_advisory_xact_lock({MIGRATION_LOCK})")
         config.attributes.update(connection=connection, schema=schema)
         command.upgrade(config, revision)
@@ -187,7 +187,7 @@ def migrate(engine: Engine, schema: Schema, revision: str = "head") -> None:
 
 
 def open_databases(url: str, bulk_url: str) -> Engines:
-    """Open the truth and the bulk, and migrate them to their newest versions; wait while one does not answer."""
+    """Open and migrate both databases, retrying while either is unavailable."""
     engine, bulk = open_engine(url), open_engine(bulk_url, "NORMAL")
     _migrate_patiently(engine, "truth")
     _migrate_patiently(bulk, "bulk")

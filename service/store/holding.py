@@ -1,7 +1,4 @@
-"""Which jobs hold which part of the cluster?
-
-It only reads committed rows, and must not judge which job may keep its room.
-"""
+"""Queries for the capacity allocated to jobs, in total and per node."""
 
 from typing import Any
 
@@ -15,7 +12,7 @@ from service.store import tables as t
 
 
 def holders(connection: Connection) -> list[Holder]:
-    """Return the jobs that hold room, with their numbers of ranks."""
+    """Return the jobs with allocated capacity, and their rank counts."""
     open_jobs = sa.select(t.jobs.c.id).where(t.jobs.c.phase.not_in(OVER))
     held = sa.select(t.hosts.c.job, sa.func.count().label("ranks")).group_by(t.hosts.c.job)
     counted = held.where(t.hosts.c.state != HostState.GONE.value, t.hosts.c.job.in_(open_jobs)).subquery()
@@ -28,7 +25,7 @@ def holders(connection: Connection) -> list[Holder]:
 
 
 def _least(row: Any) -> int:
-    """Return the fewest ranks that a job may have: whole replicas."""
+    """Return a job's minimum rank count, rounded up to full replicas."""
     replica = Layout.model_construct(**(row.layout or {})).ranks
     return -(-int(row.spec["min"]) // replica) * replica
 

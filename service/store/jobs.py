@@ -1,7 +1,7 @@
-"""What does the controller read and commit about jobs?
+"""The controller's job repository, with lease fencing and optimistic concurrency.
 
-One decision about a job is one transaction: it checks the controller's term and the row's version, then writes rows and
-events. It must not decide; the API's reads and wishes are in queries.py and wishes.py.
+Each decision is one transaction that checks the lease term and the row version, then writes rows and events. The API
+reads through queries.py and writes through wishes.py.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -35,9 +35,9 @@ from workers.messages.reason import parts_of
 
 PLANNED = GenerationState.PLANNED
 Usage = Mapping[str, tuple[float, int]]
-"""What jobs use of a node: cores and bytes, by job."""
+"""A node's resource usage by job: (cores, bytes)."""
 
-# What the loop asks several times a second is built once: to build a statement takes longer than to carry it out.
+# Hot-path statements are built once, because building them takes longer than executing them.
 OF: sa.BindParameter[str] = sa.bindparam("of")
 VERSIONS = sa.select(t.jobs.c.id, t.jobs.c.version, t.jobs.c.desired_version).where(
     t.jobs.c.phase.in_([phase.value for phase in Phase if not phase.is_terminal])  # so that the index is used
@@ -62,12 +62,12 @@ class Versioned:
     desired_version: int
     """Counts the API's writes."""
     generations: tuple[Generation, ...] = ()
-    """All that the job has had. A long life has thousands: a commit reads only those again that it may have changed."""
+    """All of the job's generations. There can be thousands, so a commit reloads only those it may have changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class RankRow:
-    """What users see of one rank. A newcomer has neither a rank number nor shards yet."""
+    """A rank's status for the API. A joining rank has no rank number or micro-batches yet."""
 
     host: int
     rank: int | None
@@ -79,11 +79,11 @@ class RankRow:
     state: str
     shard_seconds: float = 0.0
     reduce_share: float = 0.0
-    """The share of a step in which it adds with other ranks, or waits for them in that."""
+    """Fraction of a step spent in all-reduce, including the wait for peers."""
     bubble_share: float = 0.0
-    """The share of a step in which it waits for the stages beside its own."""
+    """Fraction of a step spent in the pipeline bubble."""
     memory: int = 0
-    """The bytes that it takes."""
+    """Memory use in bytes."""
 
 
 class JobStore:
@@ -104,7 +104,7 @@ class JobStore:
             return _load(connection, job)
 
     def held(self, job: str) -> tuple[Resources, tuple[str, ...]]:
-        """Return what a rank takes, and the nodes of all hosts: of a job whose rows `load` cannot read."""
+        """Return the resources per rank and the hosts' nodes, for a job that `load` cannot parse."""
         hosts = sa.select(t.hosts.c.node).where(t.hosts.c.job == job, t.hosts.c.state != HostState.GONE.value)
         with reading(self._engine) as connection:
             spec = connection.scalar(sa.select(t.jobs.c.spec).where(t.jobs.c.id == job)) or {}
@@ -113,7 +113,7 @@ class JobStore:
         return Resources.model_construct(**known), nodes
 
     def commit(self, before: Versioned, decision: Decision, now: datetime) -> Versioned:
-        """Write a decision if it changes anything; return the new rows. Fenced if the job's row changed meanwhile."""
+        """Commit a decision if it changes anything, and return the new rows. Raises Fenced on a concurrent update."""
         old = before.snapshot
         is_same = (decision.job, decision.generation, decision.next, decision.hosts) == (
             old.job, old.generation, old.next, old.hosts,
@@ -134,7 +134,7 @@ class JobStore:
             for host in decision.hosts:
                 self._put_host(connection, job, host, known.get(host.number))
             _add_events(connection, job, decision.job.generation, decision.events, now)
-            if decision.job.phase.is_terminal:  # nobody looks at it any more
+            if decision.job.phase.is_terminal:  # the job will not be reconciled again
                 connection.execute(sa.delete(t.ranks).where(t.ranks.c.job == job))
             first = min((item.number for item in written), default=old.last + 1)
             return _load(connection, job, [item for item in before.generations if item.number < first])
@@ -178,7 +178,7 @@ class JobStore:
             _add_events(connection, job, generation, events, now)
 
     def show_ranks(self, job: str, ranks: Sequence[RankRow]) -> None:
-        """Replace what users see of a job's ranks."""
+        """Replace a job's rank status rows."""
         with writing(self._engine) as connection:
             check_term(connection, self.term)
             connection.execute(sa.delete(t.ranks).where(t.ranks.c.job == job))
@@ -192,7 +192,7 @@ class JobStore:
             return connection.scalar(DRAINED, {"of": job, "host": host}) or 0
 
     def show_nodes(self, nodes: Sequence[Node], now: datetime, usage: Mapping[str, Usage] | None = None) -> None:
-        """Replace what users see of the cluster's nodes. `usage`: what each job uses there, by node."""
+        """Replace the node status rows. `usage` holds each job's resource usage, by node."""
         with writing(self._engine) as connection:
             check_term(connection, self.term)
             connection.execute(sa.delete(t.nodes))
@@ -211,7 +211,7 @@ class JobStore:
 
 
 def _load(connection: Connection, job: str, known: Sequence[Generation] = ()) -> Versioned:
-    """Return a job's rows. `known`: its first generations, if they are known."""
+    """Load a job's rows. `known` holds leading generations that need no reload."""
     of = {"of": job}
     row = connection.execute(JOB, of).mappings().one()
     rest = connection.execute(GENERATIONS, of | {"first": known[-1].number + 1 if known else 0}).mappings()

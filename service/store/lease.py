@@ -1,8 +1,7 @@
-"""Which controller leads, and how does the store refuse the others?
+"""Leader election with leases and fencing terms.
 
-On one machine the leader holds a file lock. Where several machines share a PostgreSQL, it holds a row that expires by
-the database's clock. Each time a controller begins to lead it gets a new, higher term; every write of a controller
-checks that its term is still the newest.
+On one machine the lease is a file lock. With PostgreSQL it is a row that expires by the database's clock. Each new
+leader gets a higher term, and every controller write checks that its term is still the latest.
 """
 
 import fcntl
@@ -23,14 +22,14 @@ from service.store.utc import Utc
 
 NEWEST_TERM = sa.select(lease.c.term).with_for_update(read=True)
 LEASE_LASTS = timedelta(seconds=10)
-"""How long a controller still leads after it last renewed its lease."""
+"""Lease duration after each renewal."""
 
 
 class Lease(Protocol):
-    """What only one controller can hold at a time."""
+    """An exclusive leadership lease."""
 
     def is_held(self) -> bool:
-        """Try to take or renew the lease; say whether this process holds it."""
+        """Try to acquire or renew the lease. Return whether this process holds it."""
         ...
 
 
@@ -54,7 +53,7 @@ class FileLease:
         return True
 
     def release(self) -> None:
-        """Let the next controller lead."""
+        """Release the lease."""
         if self._file is not None:
             os.close(self._file)
             self._file = None
@@ -68,7 +67,7 @@ class ClockLease:
         self._asked = -LEASE_LASTS.total_seconds()
 
     def is_held(self) -> bool:
-        """See Lease.is_held. It asks the database only every few seconds, but always after this process was stopped."""
+        """See Lease.is_held. The lease is renewed every few seconds, and always after the process was suspended."""
         if time.monotonic() - self._asked < LEASE_LASTS.total_seconds() / 5:
             return True
         with writing(self._engine) as connection:
@@ -89,7 +88,7 @@ def clock(connection: Connection) -> datetime:
 
 
 def new_term(engine: Engine, holder: str, now: datetime) -> int:
-    """Begin to lead: return a term above all earlier ones."""
+    """Start and return a new term, higher than all earlier ones."""
     with writing(engine) as connection:
         _make_row(connection)
         term = int(connection.scalar(sa.select(lease.c.term).with_for_update()) or 0) + 1
@@ -106,9 +105,10 @@ def _make_row(connection: Connection) -> None:
 
 
 def check_term(connection: Connection, term: int) -> None:
-    """Deposed unless `term` is the newest. Every transaction of a controller begins with this.
+    """Raise Deposed unless `term` is the latest.
 
-    The row stays locked until the transaction ends, so that no newer term can begin before that.
+    Every controller transaction starts with this check. The row stays locked until the transaction ends, so no newer
+    term can start in between.
     """
     newest = connection.scalar(NEWEST_TERM)
     if newest != term:

@@ -1,7 +1,6 @@
-"""Which jobs does a list show, in which order, and where does its next page begin?
+"""Filtering, sorting and keyset pagination of job listings.
 
-Filters in, a select out. Each page ends with a cursor that names its last row, so that a new job does not shift the
-next page. It must not run the select.
+A cursor identifies the last row of a page, so new jobs do not shift later pages.
 """
 
 import base64
@@ -21,24 +20,24 @@ Sort = Literal["-created", "created", "-changed", "changed", "name", "-name"]
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """Which jobs a page shows: those that match all filters given."""
+    """Parameters of a job listing. A job must match all given filters."""
 
     phases: tuple[Phase, ...] = ()
-    """One of these."""
+    """Matches any of these phases."""
     labels: tuple[tuple[str, str], ...] = ()
-    """All of these."""
+    """Matches all of these labels."""
     name: str = ""
     text: str = ""
-    """Contained in the name, the id or the reason."""
+    """Substring of the name, id or reason."""
     sort: Sort = "-created"
     cursor: str = ""
     limit: int = 100
 
 
 def select_page(listing: Listing, columns: list[sa.ColumnElement[Any]]) -> sa.Select[Any]:
-    """Return the select of a page and one row more, which shows whether another page follows.
+    """Build the query for a page, plus one row to detect a next page.
 
-    ValueError when the cursor does not belong to this order.
+    Raises ValueError if the cursor does not match the sort order.
     """
     found = sa.select(*columns)
     if listing.phases:
@@ -68,7 +67,7 @@ def cursor_of(listing: Listing, row: Mapping[str, Any]) -> str:
 
 
 def _read(listing: Listing) -> list[Any]:
-    """Return what a cursor names, as bound values of the columns' types."""
+    """Decode a cursor into typed bind values."""
     try:
         text = listing.cursor + "=" * (-len(listing.cursor) % 4)
         sort, value, job = json.loads(base64.b64decode(text, altchars=b"-_", validate=True))

@@ -1,7 +1,4 @@
-"""How are the lines that ranks wrote kept, found again, and dropped when they are old or too many?
-
-Functions over a connection to the bulk database. It must not know who may see them.
-"""
+"""Storage, search and retention of rank logs in the bulk database."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -19,7 +16,7 @@ Rows = list[dict[str, Any]]
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """Which lines of a job are wanted."""
+    """Filter for a job's log lines."""
 
     after: int = 0
     """Only lines with a higher id."""
@@ -69,7 +66,7 @@ def find_lines(connection: Connection, job: str, wanted: Wanted) -> Rows:
 
 
 def drop_lines(connection: Connection, before: datetime, most: int) -> int:
-    """Drop lines written before a moment, and of each job the oldest beyond `most`; return how many."""
+    """Delete log lines older than `before` or beyond `most` per job. Return the number deleted."""
     dropped = connection.execute(sa.delete(lines).where(lines.c.at < before)).rowcount
     counted = sa.select(lines.c.job).group_by(lines.c.job).having(sa.func.count() > most)
     for job in connection.scalars(counted).all():

@@ -1,7 +1,6 @@
-"""How are the points of a curve found, all of them or as few as a chart needs?
+"""Metric queries with downsampling.
 
-Beside the points the store keeps a summary of each block of steps, so that a chart of a million steps reads only
-thousands of rows. It must not check what is stored.
+Points are pre-aggregated in blocks of steps, so a chart of a million steps reads only thousands of rows.
 """
 
 from collections.abc import Collection, Sequence
@@ -21,7 +20,7 @@ PARTS = ("name", "first", "last", "least", "most", "total", "valued", "count")
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """Which points of a job are wanted."""
+    """Filter for a job's metric points."""
 
     name: str | None = None
     """The metric; None: all."""
@@ -31,12 +30,12 @@ class Series:
     """Only steps up to this one."""
     limit: int | None = 10_000
     buckets: int | None = None
-    """At most this many rows per metric, each of which sums up a stretch of steps; None: the points themselves."""
+    """Maximum number of aggregated rows per metric; None returns the raw points."""
 
 
 def find_points(connection: Connection, job: str, series: Series) -> Rows:
     """Return {name, step, value, generation, at} a point, or {name, first, step, min, max, mean, count} a bucket."""
-    # The select names each metric: the table's key is (job, name, step), so steps cannot be found by the job alone.
+    # List the metrics explicitly: the key is (job, name, step), so a step range needs the name to use the index.
     names = find_names(connection, job) if series.name is None else [series.name]
     where = [*_of(points, job, names), points.c.step > series.after]
     if series.until is not None:
@@ -53,7 +52,7 @@ def find_points(connection: Connection, job: str, series: Series) -> Rows:
 
 
 def find_names(connection: Connection, job: str) -> list[str]:
-    """Return the names of the job's metrics in order. Each is one lookup in the key, however many points there are."""
+    """Return the job's metric names in order, with one index lookup per name (a loose index scan)."""
     names: list[str] = []
     while True:
         wanted = sa.select(sa.func.min(points.c.name)).where(points.c.job == job)
@@ -71,7 +70,7 @@ def last_step(connection: Connection, job: str) -> int:
 
 
 def sum_up(connection: Connection, job: str, names: Collection[str], steps: Sequence[int]) -> None:
-    """Compute the blocks of these steps again; called in the transaction that writes the points."""
+    """Recompute the block aggregates for these steps, in the transaction that writes the points."""
     low, high = min(steps) // STEPS_PER_BLOCK, max(steps) // STEPS_PER_BLOCK
     where = (blocks.c.job == job, blocks.c.name.in_(names), blocks.c.number.between(low, high))
     connection.execute(sa.delete(blocks).where(*where))
@@ -96,7 +95,7 @@ def _span(connection: Connection, where: list[sa.ColumnElement[bool]], names: Se
 
 
 def _in_buckets(job: str, names: Sequence[str], span: tuple[int, int], most: int) -> sa.Select[Any]:
-    """Return the select of at most `most` rows a metric over the steps from the first to the last of `span`."""
+    """Build a query that aggregates the inclusive step range `span` into at most `most` rows per metric."""
     first, last = span
     if last - first < most * STEPS_PER_BLOCK:
         begin, width = first, -(-(last - first + 1) // most)
@@ -104,7 +103,7 @@ def _in_buckets(job: str, names: Sequence[str], span: tuple[int, int], most: int
     else:
         low, high = first // STEPS_PER_BLOCK, last // STEPS_PER_BLOCK
         begin, width = low * STEPS_PER_BLOCK, STEPS_PER_BLOCK * -(-(high - low + 1) // most)
-        # Of the first and the last block only a part may be wanted: their points are read one by one.
+        # The first and last block may be partial, so their raw points are read.
         head, tail = (
             _single(job, names, first, begin + STEPS_PER_BLOCK - 1),
             _single(job, names, high * STEPS_PER_BLOCK, last),

@@ -1,6 +1,6 @@
-"""Which profiles were asked for, and which of them are complete?
+"""Persistence of profiling requests.
 
-The API asks for one, and the controller ends it. What ranks recorded is in the storage (workers/storage/profiles.py).
+The API creates a request, and the controller completes it. The traces are in storage (workers/storage/profiles.py).
 """
 
 from datetime import datetime
@@ -20,15 +20,18 @@ from workers.messages.reason import Reason
 
 
 class ProfileStore:
-    """Profiles of jobs."""
+    """Repository of profiling requests."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
     def begin(self, job: str, steps: int, now: datetime) -> int:
-        """Ask for a profile of a job's next steps; return its id. Conflict when it has none to record, or a profile."""
+        """Request a profile of a job's next steps, and return its id.
+
+        Raises Conflict if the job runs a script, is not training, or is already being profiled.
+        """
         with writing(self._engine) as connection:
-            # The job's row is locked, so that of two profiles that begin at once one is refused.
+            # Lock the job's row to serialize concurrent requests.
             wanted = sa.select(t.jobs.c.phase, t.jobs.c.spec["script"]).where(t.jobs.c.id == job).with_for_update()
             phase, script = connection.execute(wanted).one()
             if script:
@@ -54,7 +57,7 @@ class ProfileStore:
             return _profiles(connection, t.profiles.c.job == job)
 
     def end(self, profile: Profile, said: Reason, term: int, now: datetime) -> None:
-        """Store that a profile gets nothing more."""
+        """Mark a profile as ended."""
         with writing(self._engine) as connection:
             check_term(connection, term)
             where = t.profiles.c.id == profile.id

@@ -1,4 +1,4 @@
-"""What does the API read? Each read sees the state of one moment. It must not write."""
+"""Read-only database queries for the API, with snapshot isolation."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -51,7 +51,7 @@ class Queries:
         self._engine, self._bulk = engine, bulk
 
     def job(self, job: str) -> dict[str, Any]:
-        """Return one job with its number of ranks. NotFound when there is none."""
+        """Return a job with its rank count. Raises NotFound for an unknown job."""
         with reading(self._engine) as connection:
             row = connection.execute(sa.select(*_columns()).where(t.jobs.c.id == job)).mappings().one_or_none()
             if row is None:
@@ -60,7 +60,7 @@ class Queries:
             return _shown(told, *_lived(connection, [job]))
 
     def etag(self, job: str) -> str:
-        """Return a text that changes whenever the job does. NotFound when there is none."""
+        """Return an ETag that changes whenever the job does. Raises NotFound for an unknown job."""
         found = self.etags([job])
         if job not in found:
             raise NotFound(f"there is no job {job!r}")
@@ -73,7 +73,7 @@ class Queries:
             return {row.id: f"{row.version}.{row.desired_version}" for row in rows}
 
     def jobs(self, listing: Listing) -> tuple[Rows, str | None]:
-        """Return a page of jobs, and the cursor of the next page. ValueError for an invalid cursor."""
+        """Return a page of jobs and the next page's cursor. Raises ValueError for an invalid cursor."""
         wanted = select_page(listing, _columns())
         with reading(self._engine) as connection:
             rows = [dict(row) for row in connection.execute(wanted).mappings()]
@@ -92,7 +92,7 @@ class Queries:
         return [row | {"nodes": [nodes.get(host) for host in row["hosts"]]} for row in rows]
 
     def ranks(self, job: str) -> Rows:
-        """Return the job's live ranks in rank order, each with what it holds of its replica."""
+        """Return the job's live ranks in order, each with its pipeline stage and tensor partition."""
         rows = self._of(job, _ranks(job).where(t.ranks.c.rank.is_not(None)).order_by(t.ranks.c.rank))
         is_live = sa.and_(t.generations.c.job == t.jobs.c.id, t.generations.c.number == t.jobs.c.generation)
         wanted = sa.select(t.jobs.c.spec, t.jobs.c.layout, t.generations.c.hosts, t.generations.c.smaller)
@@ -103,7 +103,7 @@ class Queries:
         return [row | {"stage": stage, "part": part} for row, (stage, part) in zip(rows, pieces, strict=True)]
 
     def balance(self, job: str) -> str:
-        """Return how the job's shards are dealt to its ranks, by its spec."""
+        """Return the `balance` field of the job's spec."""
         [stored] = self._of(job, sa.select(t.jobs.c.spec["balance"].label("balance")).where(t.jobs.c.id == job))
         return str(stored["balance"] or "even")
 
@@ -166,7 +166,7 @@ class Queries:
         return rows
 
     def summary(self, now: datetime) -> Summary:
-        """Return a few figures about all jobs."""
+        """Return aggregate metrics over all jobs."""
         with reading(self._engine) as connection:
             return summarize(connection, now)
 
@@ -176,7 +176,7 @@ class Queries:
         return rows[0] if rows else {"term": 0, "holder": "", "taken": None}
 
     def heartbeat(self) -> datetime | None:
-        """Return when a controller last showed the cluster's nodes; None when none ever did."""
+        """Return the time of the last controller heartbeat, or None if there has been none."""
         with reading(self._engine) as connection:
             found: datetime | None = connection.scalar(sa.select(sa.func.max(t.nodes.c.seen)))
         return found
@@ -197,9 +197,9 @@ def _ranks(job: str) -> sa.Select[Any]:
 
 
 def _places(members: Mapping[int, Sequence[int]], beside: Mapping[int, int]) -> dict[tuple[int, int], int]:
-    """Return the rank of each (host, generation).
+    """Map (host, generation) to a rank.
 
-    A host that started beside a generation it was not in gets for it the first rank that it had later.
+    For the generation during which it was launched, a joining host gets the first rank that it later had.
     """
     places: dict[tuple[int, int], int] = {}
     for number, hosts in members.items():
@@ -211,9 +211,9 @@ def _places(members: Mapping[int, Sequence[int]], beside: Mapping[int, int]) -> 
 
 
 def _with_holders(connection: Connection, rows: Rows) -> Rows:
-    """Add to the reason of each job that waits for room the jobs that hold it now.
+    """Add the current capacity holders to the reason of each waiting job.
 
-    This is not stored: it changes while the waiting job's row does not.
+    They are computed on read, because they change independently of the waiting job's row.
     """
     reasons = [sentence_from(row, "reason") for row in rows]
     if not any(waits_for_room(reason) for reason in reasons):
@@ -250,16 +250,16 @@ def _shown(row: dict[str, Any], members: dict[str, int], lived: dict[str, list[G
     elif row["phase"] in TRAINS and not _is_parked(lived.get(row["id"], ())):
         per_second = speed(lived.get(row["id"], ()), row["step"], row["changed"])
     parts["steps_per_second"] = per_second
-    is_known = per_second and row["steps_total"]  # a script with a loop of its own does not say how long it is
+    is_known = per_second and row["steps_total"]  # a script with a custom loop reports no total step count
     parts["seconds_left"] = max(0, row["steps_total"] - row["step"]) / per_second if is_known else None
-    # What is shown of a job that has ended stays true; of others it is as old as a controller's last look.
+    # The status of an ended job is final. Otherwise it is as fresh as the last controller heartbeat.
     looked, changed = row.pop("looked"), row["changed"]
     is_over = looked is None or Phase(row["phase"]).is_terminal
     as_of = changed if is_over else max(looked, changed)
     row["spec"] = spec_in_layout(row)
     row["smaller_layout"] = None if row.pop("whole_layout") is None else row["layout"]
     if row.pop("refused_layout") == row["desired_layout"]:
-        row["desired_layout"] = None  # a wish that could not be: the ranks have the layout before
+        row["desired_layout"] = None  # the request was rejected, and the ranks keep their layout
     del row["layout"]
     return row | parts | {"ranks": members.get(row["id"], 0), "etag": f"{version}.{desired}", "as_of": as_of}
 

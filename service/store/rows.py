@@ -1,7 +1,7 @@
-"""How does a row become a value, and a value a row?
+"""Conversion between database rows and the job state dataclasses.
 
-Fields and columns have the same names. Only enums, tuples and the spec are converted, and a sentence takes two columns:
-its text and its parts (reason.py). It must not query.
+Fields and columns have the same names. Only enums, tuples, layouts and the spec are converted. A message uses two
+columns: one for its text, and one for its code and arguments.
 """
 
 from dataclasses import fields, replace
@@ -21,19 +21,19 @@ def _values(thing: Job | Generation | Host) -> Row:
 
 
 def columns_of(name: str, text: str) -> Row:
-    """Return the two columns of a sentence."""
+    """Serialize a message into its two columns."""
     return {name: str(text), f"{name}_parts": parts_of(text)}
 
 
 def sentence_from(row: Any, name: str) -> Reason:
-    """Return the sentence of two columns."""
+    """Deserialize a message from its two columns."""
     return Reason(row[name], row[f"{name}_parts"])
 
 
 def spec_in_layout(row: Any) -> Row:
-    """Return the spec of a row of `jobs`, with the layout that the job has where there is room.
+    """Return a job row's spec with its current full (not degraded) layout.
 
-    It keeps its number of shards, which may have followed from how many ranks the first layout takes.
+    The micro-batch count is preserved, because its default may depend on the initial layout.
     """
     spec: Row = row["spec"]
     layout = row["whole_layout"] or row["layout"]
@@ -56,7 +56,7 @@ def job_from(row: Any) -> Job:
 
 
 def row_of_job(job: Job) -> Row:
-    """Return the columns of a job that the controller writes; the API writes the rest of the spec, and the wishes."""
+    """Return the job columns that the controller owns. The API writes the spec and the desired state."""
     values = _values(job)
     for name in [name for name in values if name.startswith("desired_") or name in ("id", "spec", "created", "whole")]:
         del values[name]

@@ -1,7 +1,4 @@
-"""Which few figures sum up all jobs, for monitoring?
-
-The answer has the same size for any number of jobs. It must not know who asks.
-"""
+"""Aggregate metrics over all jobs, for monitoring. The result size does not depend on the number of jobs."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -18,14 +15,14 @@ from service.store import tables as t
 from service.store.rows import generation_from
 
 TO_WAIT = ("SUBMITTED", "RESUME", "DRAINING")
-"""Kinds of events after which a job waits for room."""
+"""Event kinds that start a job's queueing time."""
 MAX_JOBS_MEASURED = 100
-"""The mean goodput is taken over this many training jobs, the newest."""
+"""Number of most recent running jobs included in the mean goodput."""
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """Figures about all jobs."""
+    """Aggregate metrics over all jobs."""
 
     jobs: Mapping[Phase, int]
     ranks: int
@@ -33,21 +30,21 @@ class Summary:
     steps: int
     checkpoints: int
     goodput: float
-    """The mean of the jobs that train."""
+    """Mean goodput of the running jobs."""
     queue: float
-    """Seconds for which the longest waiting job has waited for room."""
+    """Queueing time of the longest-waiting job, in seconds."""
     age: float
-    """Seconds since a controller last looked at the cluster."""
+    """Seconds since the last controller heartbeat."""
     regroups: tuple[int, float]
-    """How many there were, and the seconds from plan to training, added up."""
+    """Number of regroups, and their total seconds from planning to training."""
     stalls: tuple[int, float]
-    """The same regroups, and the seconds in which nobody trained, added up."""
+    """Number of regroups, and their total stall time in seconds."""
 
 
 def summarize(connection: Connection, now: datetime) -> Summary:
-    """Sum up the store as it is now."""
+    """Compute the current aggregate metrics."""
     phases = connection.execute(sa.select(t.jobs.c.phase, sa.func.count()).group_by(t.jobs.c.phase))
-    # The wait is counted from the job's events: its row changes whenever the free room does.
+    # Queueing time comes from events, because the job's row changes whenever free capacity does.
     began = sa.select(sa.func.max(t.events.c.at)).where(t.events.c.job == t.jobs.c.id, t.events.c.kind.in_(TO_WAIT))
     waits = sa.select(sa.func.min(began.scalar_subquery())).where(
         t.jobs.c.phase == Phase.WAITING.value, ~t.jobs.c.desired_paused

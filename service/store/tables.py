@@ -1,7 +1,7 @@
-"""Which tables are there, and which rows do they refuse?
+"""Schema of the main ("truth") database, with invariants enforced as constraints where possible.
 
-Whatever a database can check is a constraint here. A sentence takes two columns, `x` with its text and `x_parts` with
-its parts (reason.py); rows of earlier releases have the text alone. It must not query.
+A message uses two columns: `x` for its text, and `x_parts` for its code and arguments. Rows of earlier releases have
+only the text.
 """
 
 import sqlalchemy as sa
@@ -33,7 +33,7 @@ jobs = Table(
     Column("desired_save", sa.Integer),
     Column("desired_layout", sa.JSON(none_as_null=True)),
     Column("idempotency_key", sa.String(255)),
-    Column("is_tracked", sa.Boolean),  # NULL: the spec has no `track`; false: not all its curves are copied yet
+    Column("is_tracked", sa.Boolean),  # NULL: the spec has no `track`; false: the metrics export is incomplete
     Column("desired_version", sa.Integer, nullable=False, server_default="1"),
     Column("phase", sa.String(12), nullable=False),
     Column("reason", sa.Text, nullable=False),
@@ -266,7 +266,7 @@ ranks = Table(
     "ranks", metadata,
     Column("job", sa.String(40), primary_key=True),
     Column("host", sa.Integer, primary_key=True, autoincrement=False),
-    Column("rank", sa.Integer),  # NULL for a newcomer, which has no shards either
+    Column("rank", sa.Integer),  # NULL for a joining rank, which has no micro-batches either
     Column("generation", sa.Integer, nullable=False),
     Column("first_shard", sa.Integer),
     Column("end_shard", sa.Integer),
@@ -274,7 +274,7 @@ ranks = Table(
     Column("pid", sa.Integer, nullable=False),
     Column("state", sa.String(16), nullable=False),
     Column("shard_seconds", sa.Double, nullable=False, server_default="0"),
-    Column("reduce_share", sa.Double, nullable=False, server_default="0"),  # of a step
+    Column("reduce_share", sa.Double, nullable=False, server_default="0"),  # fraction of a step
     Column("bubble_share", sa.Double, nullable=False, server_default="0"),
     Column("memory", sa.BigInteger, nullable=False, server_default="0"),  # bytes
     ForeignKeyConstraint(["job"], ["jobs.id"]),

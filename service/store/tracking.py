@@ -1,7 +1,4 @@
-"""Which jobs want their curves copied to TensorBoard or MLflow, and which points come next?
-
-It must not know how they are copied.
-"""
+"""Database access for metrics export to TensorBoard and MLflow."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -22,7 +19,7 @@ from workers.messages.reason import Reason
 
 @dataclass(frozen=True, slots=True)
 class Tracked:
-    """A job whose curves must be copied to the places that `track` names."""
+    """A job whose metrics are exported to the destinations in `track`."""
 
     id: str
     name: str
@@ -36,7 +33,7 @@ class Tracked:
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """One point of a curve; its value may be NaN."""
+    """A metric point. Its value may be NaN."""
 
     name: str
     step: int
@@ -45,13 +42,13 @@ class Point:
 
 
 class TrackStore:
-    """What the tracker reads and writes."""
+    """The tracker's repository."""
 
     def __init__(self, engine: Engine, bulk: Engine) -> None:
         self._engine, self._bulk = engine, bulk
 
     def open(self) -> list[Tracked]:
-        """Return the jobs whose curves are not all copied yet, the oldest first."""
+        """Return the jobs with an incomplete export, oldest first."""
         columns = [t.jobs.c[name] for name in ("id", "name", "created", "phase", "spec", "result")]
         wanted = sa.select(*columns).where(t.jobs.c.is_tracked.is_(False)).order_by(t.jobs.c.created)
         with reading(self._engine) as connection:
@@ -63,7 +60,7 @@ class TrackStore:
             return last_step(connection, job)
 
     def points(self, job: Tracked, after: int, until: int) -> list[Point]:
-        """Return the job's points above one step, up to another, in order."""
+        """Return the job's points in the step range (after, until], in order."""
         with reading(self._bulk) as connection:
             rows = find_points(connection, job.id, Series(after=after, until=until, limit=None))
         return [
@@ -78,12 +75,12 @@ class TrackStore:
             return connection.scalar(sa.select(sa.func.count()).where(points.c.job == job)) or 0
 
     def close(self, job: str) -> None:
-        """Store that all of the job's curves are copied."""
+        """Mark the job's export as complete."""
         with writing(self._engine) as connection:
             connection.execute(sa.update(t.jobs).where(t.jobs.c.id == job).values(is_tracked=True))
 
     def say(self, job: str, text: str, now: datetime) -> None:
-        """Tell the job's user what keeps its curves from being copied."""
+        """Report an export failure as a job event."""
         with writing(self._engine) as connection:
             add_event(connection, job, now, "TRACKING", Reason(text))
 

@@ -1,4 +1,4 @@
-"""How does a database keep a time? In UTC, whatever zone it came in."""
+"""A SQLAlchemy column type that stores timestamps in UTC."""
 
 from datetime import UTC, datetime
 from typing import Any

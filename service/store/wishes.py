@@ -1,6 +1,6 @@
-"""What may the API write? New jobs, users' wishes about them, uploaded bundles, and used links to the page.
+"""The API's database writes: job submissions, desired state, bundles and used sign-in links.
 
-One request is one transaction. It must not touch the columns that the controller writes after the submission.
+Each request is one transaction. After submission, the API never writes columns that the controller owns.
 """
 
 import shlex
@@ -44,16 +44,16 @@ class WishStore:
             yield connection
 
     def submit(self, job: str, spec: JobSpec, now: datetime, key: str | None = None) -> str:
-        """Store a new job and return its id. A second submission with the same key returns the first one's job.
+        """Store a new job and return its id, or the existing job's id if the idempotency key is known.
 
-        Conflict when the key was used with another spec.
+        Raises Conflict if the key was used with a different spec.
         """
         try:
             return self._submit(job, spec, now, key)
         except IntegrityError:
             if key is None:
                 raise
-            # Another request with this key was faster: its job is there now.
+            # A concurrent request with this key won the race, so its job now exists.
             return self._submit(job, spec, now, key)
 
     def _submit(self, job: str, spec: JobSpec, now: datetime, key: str | None) -> str:
@@ -87,7 +87,7 @@ class WishStore:
             return connection.scalar(sa.select(t.jobs.c.id).where(t.jobs.c.idempotency_key == key))
 
     def cancel(self, job: str, now: datetime) -> None:
-        """Ask for the job's cancellation; asking again changes nothing. Conflict when it has succeeded or failed."""
+        """Request cancellation (idempotent). Raises Conflict if the job has succeeded or failed."""
         with self._writing() as connection:
             phase, wish = _standing(connection, job)
             if phase is Phase.CANCELLED or wish == "cancel":
@@ -98,7 +98,7 @@ class WishStore:
             add_event(connection, job, now, "CANCEL", Reason.of("asks_cancel"))
 
     def pause(self, job: str, is_paused: bool, now: datetime) -> None:
-        """Ask the job to save and wait, or to go on; asking again changes nothing. Conflict when it has ended."""
+        """Request a pause or resume (idempotent). Raises Conflict if the job has ended."""
         with self._writing() as connection:
             _refuse_ending(connection, job, "paused" if is_paused else "resumed")
             if connection.scalar(sa.select(t.jobs.c.desired_paused).where(t.jobs.c.id == job)) != is_paused:
@@ -107,9 +107,9 @@ class WishStore:
                 add_event(connection, job, now, "PAUSE" if is_paused else "RESUME", text)
 
     def save(self, job: str, now: datetime, drill: int | None = None) -> None:
-        """Request a checkpoint of the current step or a later one. Conflict when the job is not training.
+        """Request a checkpoint of the current step or a later one.
 
-        `drill` is the fire drill that needs the checkpoint; None if the user does.
+        `drill` is the requesting drill, or None for a user request. Raises Conflict if the job is not training.
         """
         with self._writing() as connection:
             phase = _refuse_ending(connection, job, "saved")
@@ -118,7 +118,7 @@ class WishStore:
             columns = t.jobs.c.step, t.jobs.c.replaying_from, t.jobs.c.desired_save
             step, replaying_from, wished = connection.execute(sa.select(*columns).where(t.jobs.c.id == job)).one()
             if replaying_from is not None and wished is not None:
-                step = max(step, wished + 1)  # ranks hear each wish once, and this step stays while they repeat others
+                step = max(step, wished + 1)  # ranks ignore duplicate requests, and `step` is constant during a replay
             _wish(connection, job, desired_save=step)
             text = Reason.of("asks_save", step=step or 0)
             if drill is not None:
@@ -126,7 +126,7 @@ class WishStore:
             add_event(connection, job, now, "SAVE", text)
 
     def scale(self, job: str, ranks: int | None, now: datetime) -> None:
-        """Pin the number of ranks, or let it be automatic again (None). Conflict when the job has ended."""
+        """Pin the rank count, or enable autoscaling with None. Raises Conflict if the job has ended."""
         with self._writing() as connection:
             _refuse_ending(connection, job, "scaled")
             _wish(connection, job, desired_ranks=ranks)
@@ -134,7 +134,7 @@ class WishStore:
             add_event(connection, job, now, "SCALE", text)
 
     def spread(self, job: str, layout: Layout, now: datetime) -> None:
-        """Ask for another layout; the same one again changes nothing. Conflict when the job has ended."""
+        """Request a layout change (idempotent). Raises Conflict if the job has ended."""
         wish = layout.model_dump(mode="json")
         with self._writing() as connection:
             _refuse_ending(connection, job, "spread otherwise")
@@ -144,9 +144,9 @@ class WishStore:
                 add_event(connection, job, now, "LAYOUT", Reason.of("asks_layout", layout=said))
 
     def leave(self, job: str, rank: int, now: datetime) -> None:
-        """Ask a rank of the job to leave in order; asking again changes nothing.
+        """Request the graceful eviction of a rank (idempotent).
 
-        NotFound when no such rank trains, Conflict when the job has ended.
+        Raises NotFound for an unknown rank, and Conflict if the job has ended.
         """
         with self._writing() as connection:
             phase = _refuse_ending(connection, job, "left by a rank")
@@ -160,7 +160,7 @@ class WishStore:
                 _wish(connection, job, desired_leaving=[*before, host])
 
     def use_link(self, nonce: str, now: datetime) -> bool:
-        """Store that a link to the page was used; False if it was used before."""
+        """Consume a one-time sign-in link. Return False if it was already used."""
         try:
             with self._writing() as connection:
                 connection.execute(sa.delete(t.links).where(t.links.c.used < now - LINKS_FOR))
@@ -170,18 +170,18 @@ class WishStore:
         return True
 
     def add_bundle(self, digest: str, size: int, now: datetime) -> None:
-        """Store that a bundle was uploaded; doing so again changes nothing."""
+        """Register an uploaded bundle (idempotent)."""
         with suppress(IntegrityError), self._writing() as connection:
             connection.execute(sa.insert(t.bundles).values(digest=digest, size=size, created=now))
 
     def has_bundle(self, digest: str) -> bool:
-        """Say whether the bundle was uploaded."""
+        """Return whether the bundle has been uploaded."""
         with reading(self._engine) as connection:
             return connection.scalar(sa.select(t.bundles.c.digest).where(t.bundles.c.digest == digest)) is not None
 
 
 def _standing(connection: Connection, job: str) -> tuple[Phase, str]:
-    # The row stays locked until the wish is written: no other wish, and no end of the job, can come between.
+    # Lock the row until the request is written, to exclude concurrent requests and phase changes.
     wanted = sa.select(t.jobs.c.phase, t.jobs.c.desired_run).where(t.jobs.c.id == job).with_for_update()
     row = connection.execute(wanted).one_or_none()
     if row is None:
@@ -190,7 +190,7 @@ def _standing(connection: Connection, job: str) -> tuple[Phase, str]:
 
 
 def _refuse_ending(connection: Connection, job: str, what: str) -> Phase:
-    """Return the phase of a job. Conflict when it is ending or has ended."""
+    """Return a job's phase. Raises Conflict if the job is ending or has ended."""
     phase, wish = _standing(connection, job)
     if phase.is_terminal or wish == "cancel":
         raise Conflict(f"job {job} is ending or has ended ({phase.value}); it cannot be {what}")
@@ -204,7 +204,7 @@ def _wish(connection: Connection, job: str, **values: object) -> None:
 
 
 def add_event(connection: Connection, job: str, now: datetime, kind: str, text: Reason) -> None:
-    """Add an event that does not come from the controller to a job's story."""
+    """Append an event from outside the controller to a job's history."""
     generation = sa.select(t.jobs.c.generation).where(t.jobs.c.id == job).scalar_subquery()
     connection.execute(
         sa.insert(t.events).values(job=job, generation=generation, at=now, kind=kind, **columns_of("text", text))

@@ -1,8 +1,4 @@
-"""How does a job's curve come into TensorBoard, and how into MLflow?
-
-This file has the tracker's two kinds of Curves. It is loaded only when a job asks for one, since their libraries load
-slowly. It must not read the store.
-"""
+"""Metric writers for TensorBoard and MLflow. This module is imported lazily, because both libraries load slowly."""
 
 import json
 import re
@@ -30,13 +26,13 @@ STATUS = {Phase.SUCCEEDED: "FINISHED", Phase.FAILED: "FAILED", Phase.CANCELLED: 
 
 
 def taken(name: str) -> str:
-    """Return a name of a metric, param or tag in a form that MLflow takes: it must also be a plain relative path."""
+    """Sanitize a metric, parameter or tag name for MLflow, which also requires it to be a plain relative path."""
     parts = REFUSED.sub("_", name)[:MAX_NAME_CHARACTERS].split("/")
     return "/".join("_" if part in (".", "..") else part for part in parts if part) or "_"
 
 
 def _named(texts: Mapping[str, str]) -> dict[str, str]:
-    """Return the texts by names that MLflow takes; names that become equal by that are told apart."""
+    """Sanitize the keys for MLflow, and disambiguate any collisions."""
     found: dict[str, str] = {}
     for name, text in texts.items():
         free = taken(name)
@@ -47,7 +43,7 @@ def _named(texts: Mapping[str, str]) -> dict[str, str]:
 
 
 def _experiment(client: mlflow.MlflowClient) -> str:
-    """Return the id of Muster's experiment. A deleted one takes no runs but keeps its name: the next has a number."""
+    """Return the id of Muster's experiment. A deleted experiment keeps its name, so its successor gets a suffix."""
     for number in count(1):
         name = EXPERIMENT if number == 1 else f"{EXPERIMENT}-{number}"
         known = client.get_experiment_by_name(name)
@@ -59,13 +55,13 @@ def _experiment(client: mlflow.MlflowClient) -> str:
 
 
 class EventFiles:
-    """TensorBoard's event file of one job, in a folder of its own, which is emptied first."""
+    """Writes a job's TensorBoard event file to its own directory, which is cleared first."""
 
     def __init__(self, folder: Path, job: Tracked) -> None:
         place = folder / f"{job.name}-{job.id}"
         shutil.rmtree(place, ignore_errors=True)
         place.mkdir(parents=True)
-        # Not the library's SummaryWriter: a full disk ends its thread, and every later write waits for ever.
+        # Avoid SummaryWriter: a full disk kills its thread, and every later write then blocks forever.
         self._writer = EventsWriter(str(place / "events"))
 
     def add(self, points: Sequence[Point]) -> None:
@@ -85,7 +81,7 @@ class EventFiles:
 
 
 class MlflowRun:
-    """A job's run on an MLflow server, which a tag with the job's id finds again."""
+    """Writes to a job's MLflow run, which is identified by a tag with the job id."""
 
     def __init__(self, server: str, job: Tracked) -> None:
         self._client = mlflow.MlflowClient(server)
@@ -103,7 +99,7 @@ class MlflowRun:
 
     def add(self, points: Sequence[Point]) -> None:
         """See tracker.Curves.add."""
-        # Points that are sent again do no harm: of metrics with equal values, steps and times MLflow keeps one.
+        # Resending is safe: MLflow deduplicates metrics with equal value, step and timestamp.
         metrics = [
             Metric(taken(point.name), point.value, int(point.at.timestamp() * 1000), point.step) for point in points
         ]

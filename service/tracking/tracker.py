@@ -1,8 +1,7 @@
-"""How are jobs' curves copied to TensorBoard and MLflow?
+"""Export of job metrics to TensorBoard and MLflow.
 
-By a process of its own, since a slow disk or server must not hold up jobs. What has been copied is not stored: a
-tracker that starts copies the curves of each open job from the beginning. About a job it must write only that its
-curves are copied, or why they are not.
+It runs in a separate process, so that a slow disk or server cannot block jobs. Progress is not persisted: after a
+restart, each incomplete export starts over. The tracker stores only completion flags and failure events.
 """
 
 import time
@@ -25,57 +24,57 @@ POLL_SECONDS = 1.0
 STEPS_PER_COPY = 5000
 
 RETRY_AFTER = timedelta(seconds=30)
-"""How long to wait after a failed copy."""
+"""Retry delay after a failed export."""
 
 log = structlog.get_logger()
 
 
 class Curves(Protocol):
-    """A copy of one job's curves. A new copy takes every point again; a point that comes twice counts once."""
+    """A destination for one job's metrics. A new writer receives all points again, and must not duplicate them."""
 
     def add(self, points: Sequence[Point]) -> None:
-        """Copy these points; raise if one of them cannot be copied."""
+        """Write the points, raising an exception if any cannot be written."""
         ...
 
     def end(self, job: Tracked) -> None:
-        """Mark the copy as complete: the job has ended, and every point was added."""
+        """Finalize the export after the job has ended and all points are written."""
         ...
 
     def close(self) -> None:
-        """Release what the copy holds: nothing more is added to it."""
+        """Release the writer's resources."""
         ...
 
 
 Place = tuple[str, str]
-"""A job's id, and one of the places that its `track` names."""
+"""A job id and one destination from its `track` field."""
 
 
 @dataclass(slots=True)
 class _Copy:
-    """A copy under way."""
+    """An export in progress."""
 
     curves: Curves
     step: int = -1
-    """Up to this step all points are copied."""
+    """Last fully exported step."""
     count: int = 0
-    """How many points are copied."""
+    """Number of exported points."""
     is_done: bool = False
 
 
 @dataclass(slots=True)
 class Tracker:
-    """Copies the points of every job that wants that."""
+    """Exports the metrics of every job that sets `track`."""
 
     store: TrackStore
     begin: Callable[[str, Tracked], Curves]
-    """Begins a copy of a job's curves at a place."""
+    """Opens a writer for a destination and a job."""
     now: Callable[[], datetime]
     copies: dict[Place, _Copy] = field(default_factory=dict)
     not_before: dict[Place, datetime] = field(default_factory=dict)
     """When to try again after a failure."""
 
     def turn(self) -> None:
-        """Copy the new points of every job."""
+        """Export the new points of every job."""
         for job in self.store.open():
             places = [(job.id, name) for name in dict.fromkeys(job.track)]
             for place in places:
@@ -87,7 +86,7 @@ class Tracker:
                     del self.copies[place]
 
     def _guarded(self, job: Tracked, place: Place) -> None:
-        """Copy a job's points to one place, and keep what fails in that from other jobs and places."""
+        """Export a job's points to one destination, isolating errors from other jobs and destinations."""
         try:
             self._follow(job, place)
             self.not_before.pop(place, None)
@@ -99,7 +98,7 @@ class Tracker:
                 text = f"its curves do not come to {place[1]}, which is tried again: {error}"
                 self.store.say(job.id, text[:2000], self.now())
             self.not_before[place] = self.now() + RETRY_AFTER
-            with suppress(Exception):  # to close a broken copy may fail, too
+            with suppress(Exception):  # closing a broken writer may also fail
                 self._drop(place)
 
     def _follow(self, job: Tracked, place: Place) -> None:
@@ -109,7 +108,7 @@ class Tracker:
         if copy.is_done:
             return
         is_over = job.phase in TERMINAL
-        # Without the newest step while the job goes on: some of its metrics may not be stored yet.
+        # Skip the latest step of a running job, since some of its metrics may not be stored yet.
         last = self.store.newest(job.id) - (not is_over)
         while copy.step < last:
             until = min(copy.step + STEPS_PER_COPY, last)
@@ -120,7 +119,7 @@ class Tracker:
             copy.curves.end(job)
             copy.is_done = True
         elif is_over:
-            # A checkpoint brought points of a lost rank, of steps that were copied before: copy all again.
+            # A checkpoint supplied a lost rank's points for steps that were already exported, so start over.
             self._drop(place)
 
     def _drop(self, place: Place) -> None:
@@ -129,7 +128,7 @@ class Tracker:
 
 
 def run_tracker(settings: Settings) -> int:
-    """Copy until told to end."""
+    """Export metrics until the process is terminated."""
     engine, bulk = open_databases(settings.database_url, settings.metrics_url)
 
     def begin(place: str, job: Tracked) -> Curves:

@@ -1,4 +1,4 @@
-"""How does alembic reach the database? Through the connection that `engine.migrate` hands over."""
+"""Alembic environment, which uses the connection supplied by `engine.migrate`."""
 
 from alembic import context
 

@@ -1,4 +1,4 @@
-"""Metric points"""
+"""Create the metric points table."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Lines that ranks wrote"""
+"""Add rank logs."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""What each block of steps comes to, and when points came"""
+"""Add block aggregates and timestamps for metric points."""
 
 import sqlalchemy as sa
 from alembic import op

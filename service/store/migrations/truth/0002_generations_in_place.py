@@ -1,4 +1,4 @@
-"""Generations in place"""
+"""Add in-place generation changes."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Hosts that leave, generations that close, jobs that follow capacity, shards dealt by speed"""
+"""Add host eviction, closing generations, autoscaling and load balancing."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -17,7 +17,8 @@ def upgrade() -> None:
     op.add_column("jobs", sa.Column("room_since", sa.DateTime(timezone=True), nullable=True))
     op.add_column("jobs", sa.Column("scaling", sa.String(16), server_default="", nullable=False))
     op.add_column("generations", sa.Column("shares", sa.JSON(), server_default="[]", nullable=False))
-    # A generation that was being stopped for a rescale goes on; the wish is in the job's row, and is met in place now.
+    # A generation that was stopping for a rescale continues. The request stays in the job's row and is applied in
+    # place.
     op.execute("UPDATE generations SET is_stopping = (1 = 0) WHERE state <> 'ENDED'")
     op.alter_column("generations", "is_stopping", new_column_name="is_closing")
     op.drop_column("generations", "stopping_since")

@@ -1,4 +1,4 @@
-"""How far a host's records were taken over stands with the host, also while it is in no generation"""
+"""Track acknowledged records per host, including hosts outside any generation."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Jobs that are paused, saved on demand, and submitted once however often a client tries; links to the page"""
+"""Add pause, on-demand checkpoints, idempotency keys and web UI sign-in links."""
 
 import sqlalchemy as sa
 from alembic import op

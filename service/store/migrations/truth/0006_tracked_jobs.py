@@ -1,4 +1,4 @@
-"""Jobs whose curves are copied elsewhere; those that go on are found among many that have ended"""
+"""Add metrics export status, and an index for active jobs."""
 
 import sqlalchemy as sa
 from alembic import op

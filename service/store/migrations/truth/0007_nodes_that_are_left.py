@@ -1,4 +1,4 @@
-"""Nodes that take no ranks, hosts that must leave by a time, and by which failures they were lost"""
+"""Add node cordons, eviction deadlines and host failure kinds."""
 
 import sqlalchemy as sa
 from alembic import op

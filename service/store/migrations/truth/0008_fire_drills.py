@@ -1,4 +1,4 @@
-"""Fire drills, and what they struck"""
+"""Add fault injection drills."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""What sentences are made of, so that they can be read in other languages; earlier ones have their text alone"""
+"""Add message arguments for translation. Existing messages keep only their text."""
 
 import sqlalchemy as sa
 from alembic import op

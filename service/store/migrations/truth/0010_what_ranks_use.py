@@ -1,4 +1,4 @@
-"""What the ranks of each job use of a node"""
+"""Add per-job resource usage to nodes."""
 
 import sqlalchemy as sa
 from alembic import op

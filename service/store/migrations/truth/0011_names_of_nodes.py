@@ -1,4 +1,4 @@
-"""The name of the node that each host was on, which outlives the cluster"""
+"""Store each host's node name, which outlives the cluster."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""What a rank is at that is to join: it has neither a number nor shards yet"""
+"""Allow status rows for joining ranks, which have no rank number or micro-batches yet."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Which pieces of a replica a host's rank holds: all, in jobs from before"""
+"""Add each host's rank index within its replica. Existing jobs have one rank per replica."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""What of a step each rank adds with others and waits for other stages, and how much memory it takes"""
+"""Add all-reduce time, pipeline bubble and memory use to the rank status."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""The layout that an operator wishes for a job, that of its ranks where it is not the submitted one, and a refused one"""
+"""Add a job's requested, current and rejected layouts."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""The rank that a host prepares for the layout that its job is to take"""
+"""Add standby ranks for layout changes."""
 
 import sqlalchemy as sa
 from alembic import op

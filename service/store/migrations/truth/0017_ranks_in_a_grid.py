@@ -1,4 +1,4 @@
-"""Whether the ranks of a generation are all connected with each other"""
+"""Record whether a generation uses hierarchical all-reduce."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Replicas with fewer ranks, for lack of room: a job's only one, or a generation's last one"""
+"""Add degraded layouts, for a job's only replica or a generation's last one."""
 
 import sqlalchemy as sa
 from alembic import op

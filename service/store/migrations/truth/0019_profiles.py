@@ -1,4 +1,4 @@
-"""Profiles of running jobs"""
+"""Add profiling requests."""
 
 import sqlalchemy as sa
 from alembic import op
