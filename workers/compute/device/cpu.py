@@ -1,8 +1,4 @@
-"""On which properties of its CPU do a rank's bits depend?
-
-On those that the kernel reports, and on environment variables by which libraries choose instructions. It must not
-compute.
-"""
+"""Detection of the CPU properties that affect bitwise results: model, instruction sets and ISA overrides."""
 
 import os
 import platform
@@ -10,17 +6,17 @@ from pathlib import Path
 
 FLAGS = ("sse4_2", "avx", "avx2", "fma", "avx512f", "avx512bw", "avx512vl", "avx512_bf16", "amx_tile")
 FEATURES = ("asimdhp", "asimddp", "asimdfhm", "bf16", "i8mm", "sve", "sve2", "svebf16", "svei8mm", "sme")
-"""What ARM has instead of flags; `asimd` is left out, since every 64-bit core has it."""
+"""The ARM equivalent of FLAGS. `asimd` is omitted because every 64-bit core has it."""
 MAKER, PART = "CPU implementer", "CPU part"
 LIMITS = ("ONEDNN_MAX_CPU_ISA", "DNNL_MAX_CPU_ISA", "OPENBLAS_CORETYPE")
-"""Variables by which the libraries below MindSpore and numpy choose other instructions than the CPU's best."""
+"""Environment variables that override the instruction set used by oneDNN and OpenBLAS."""
 
 
 def cpu_class(cpuinfo: str, machine: str) -> dict[str, str]:
-    """Return what /proc/cpuinfo says about the CPU, as far as results may depend on it.
+    """Extract the properties that can affect results from /proc/cpuinfo.
 
-    On x86 these are its model and instructions. On ARM the kernel reports no model: there `cores` has the kinds of
-    cores by their makers' numbers, and the features by which libraries choose instructions.
+    On x86 these are the model and instruction sets. ARM reports no model name, so `cores` lists the implementer and
+    part ids and the features instead.
     """
     lines = [line.partition(":") for line in cpuinfo.splitlines()]
     said = [(name.strip(), value.strip()) for name, _, value in lines]

@@ -1,7 +1,7 @@
-"""On which NPU does this process compute, and is it the one that it was given?
+"""Ascend NPU selection and CANN diagnostics.
 
-Ray, or a local run, names it in ASCEND_RT_VISIBLE_DEVICES; whatever its number, it is then the only one that CANN
-shows. No machine of this project has one: `Ascend` was never run. It must not train.
+Ray or the local launcher assigns one NPU through ASCEND_RT_VISIBLE_DEVICES, and CANN exposes it as device 0. `Ascend`
+has not been tested on NPU hardware.
 """
 
 import contextlib
@@ -22,26 +22,26 @@ class Devices(Protocol):
     """The NPUs that this process sees."""
 
     def count(self) -> int:
-        """Return how many there are; 0 where MindSpore cannot use any."""
+        """Return the number of NPUs that MindSpore can use."""
 
     def choose(self) -> None:
-        """Compute on the first one from now on, and the same bits each time."""
+        """Select the first NPU and enable deterministic kernels."""
 
     def name(self) -> str:
-        """Return what kind of chip it is."""
+        """Return the chip model."""
 
 
 class Ascend:
-    """The NPUs of this machine, by MindSpore's own functions."""
+    """The implementation of Devices on MindSpore's Ascend API."""
 
     def count(self) -> int:
-        """See Devices.count. ProgramError where CANN cannot tell."""
+        """See Devices.count. Raise ProgramError if the CANN query fails."""
         ascend = ms.device_context.ascend
         if not ascend.is_available():
             return 0
         try:
             return int(ascend.device_count())
-        except RuntimeError as error:  # as where this user may not open /dev/davinci*
+        except RuntimeError as error:  # for example, no permission for /dev/davinci*
             raise ProgramError(f"CANN cannot count the NPUs here; see whether this user's `npu-smi info` does: {error}"
                                ) from error  # fmt: skip
 
@@ -49,7 +49,7 @@ class Ascend:
         """See Devices.choose."""
         ms.set_device("Ascend", 0)
         ms.set_deterministic(True)
-        # On a 910A CANN would run whole graphs, and nothing says that these see what road.py writes between two runs.
+        # Disable whole-graph execution (the 910A default), which may miss writes made by transfer.py between runs.
         ms.set_context(jit_config={"jit_level": "O0"})
 
     def name(self) -> str:
@@ -58,7 +58,7 @@ class Ascend:
 
 
 def choose_npu(devices: Devices, environment: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Compute on the NPU that this process was given; return what bits depend on with it. ProgramError without one."""
+    """Select the assigned NPU and return its numeric class entries. Raise ProgramError unless there is exactly one."""
     if (count := devices.count()) == 0:
         raise ProgramError(
             "resources.npu asks for an NPU, and MindSpore finds none here; start Muster where CANN's set_env.sh was "
@@ -72,12 +72,12 @@ def choose_npu(devices: Devices, environment: Mapping[str, str] = os.environ) ->
 
 
 def loading_fault() -> str:
-    """Return what MindSpore lacks to use NPUs, "" if it does not say."""
+    """Return MindSpore's error from loading the Ascend plugin, or ""."""
     return str(MSContext.get_instance().load_plugin_error()).partition("\n")[0]
 
 
 def compiler_fault(module: str = "te") -> str:
-    """Return why CANN cannot compile operators in this Python, "" if it can. `module`: its compiler."""
+    """Return the error from importing CANN's operator compiler, or ""."""
     try:
         importlib.import_module(module)
     except Exception as error:  # noqa: BLE001 - it runs CANN's code, which may raise anything

@@ -1,7 +1,4 @@
-"""Which of MindSpore's operators ran, when, and for how long? Its own profiler says so.
-
-It is started and stopped between two steps, and writes into this process's folder. It must not change what is computed.
-"""
+"""Operator-level profiling with the MindSpore profiler, started and stopped between steps."""
 
 import shutil
 from collections.abc import Iterator
@@ -10,13 +7,11 @@ from tempfile import mkdtemp
 from typing import Any, NamedTuple
 
 RUNS = "*/FRAMEWORK/cpu_op_execute_timestamp_*.txt"
-"""Where the profiler writes when operators ran: a line for each of a graph, with the start of each run in nanoseconds
-since 1970, the milliseconds that it lasted, and its thread.
-"""
+"""The profiler's output: one line per operator, with each call's start (Unix ns), duration (ms) and thread."""
 
 
 class Operator(NamedTuple):
-    """One run of an operator, in seconds. `place`: which one of its graph it is."""
+    """One operator call, with times in seconds. `place` is its scoped name in the graph."""
 
     kind: str
     place: str
@@ -26,16 +21,16 @@ class Operator(NamedTuple):
 
 
 class Operators:
-    """What runs between `begin` and `end`."""
+    """Records the operator calls between `begin` and `end`."""
 
     def __init__(self) -> None:
         self._folder = Path()
         self._profile: Any = None
 
     def begin(self) -> None:
-        """Begin to record. OSError when the disk is full. On an NPU nothing is recorded.
+        """Start recording. Raise OSError if the disk is full.
 
-        CANN does not profile processes that were told which NPUs to see, as each rank is.
+        Nothing is recorded on NPUs, because CANN cannot profile a process with restricted device visibility.
         """
         from mindspore.profiler import ProfilerActivity, profile, tensorboard_trace_handler
 
@@ -44,7 +39,7 @@ class Operators:
         if not shares_memory():
             return
         self._folder = Path(mkdtemp(prefix="operators-", dir=Path.cwd()))
-        # MindSpore would make a timeline of its own, which takes it seconds.
+        # Skip MindSpore's own timeline analysis, which takes seconds.
         ready = tensorboard_trace_handler(str(self._folder), analyse_flag=False)
         self._profile = profile(activities=[ProfilerActivity.CPU], start_profile=False, on_trace_ready=ready)
         self._profile.start()
@@ -62,7 +57,7 @@ class Operators:
                     yield from _runs(line)
 
     def drop(self) -> None:
-        """Remove what MindSpore wrote."""
+        """Delete the profiler's files."""
         if self._profile is not None:
             shutil.rmtree(self._folder, ignore_errors=True)
 

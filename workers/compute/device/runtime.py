@@ -1,7 +1,6 @@
-"""In which modes does MindSpore run here, whatever a program chooses?
+"""MindSpore runtime configuration: device, graph mode, kernel threads and standalone parallel mode.
 
-On the device that the job asks for, with compiled graphs, a fixed number of kernel threads, and no parallel mode, since
-Muster divides the work. What `build` changed of that is set back, and its author is told.
+If `build` changes the execution or parallel mode, it is reset with a warning.
 """
 
 from collections.abc import Mapping
@@ -16,9 +15,9 @@ from workers.wire.protocol import THREAD_POOL
 
 @cache
 def choose_device(threads: int, *, is_npu: bool = False, pins_threads: bool = True) -> Mapping[str, str]:
-    """Set the device and the number of kernel threads; return what bits depend on besides the CPU.
+    """Select the device and kernel thread count, and return their numeric class entries.
 
-    To be called before anything is built; it counts once in a process. ProgramError where there is no such device.
+    Call before building anything. It takes effect once per process. Raises ProgramError if the device is missing.
     """
     found = choose_npu(Ascend()) if is_npu else {}
     if not is_npu:
@@ -32,7 +31,7 @@ def choose_device(threads: int, *, is_npu: bool = False, pins_threads: bool = Tr
 
 
 def settle() -> tuple[str, ...]:
-    """Set back modes that a program has changed; return notes on that for its author."""
+    """Reset the execution and parallel modes after `build`, and return warnings if they had changed."""
     notes = []
     if ms.get_context("mode") != ms.GRAPH_MODE:
         ms.set_context(mode=ms.GRAPH_MODE)

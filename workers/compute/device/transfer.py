@@ -1,7 +1,7 @@
-"""How do a program's values pass between MindSpore's memory and numpy's?
+"""Host-device transfer of parameters and gradients.
 
-In place, where both are one, as on CPUs; copied, as devices need it. All other code reads and writes arrays, and runs
-graphs by `Road.run`. It must not know what the values mean.
+On CPUs, NumPy arrays alias MindSpore's memory. On accelerators they are copies. Other code works with arrays and runs
+graphs through `Road.run`, so it is independent of the transfer mode.
 """
 
 import os
@@ -15,15 +15,15 @@ from mindspore import Parameter, Tensor
 from workers.numerics.state import Array
 
 CHOICE = "MUSTER_ROAD"
-"""With the value `copied` CPUs take that road, too: tests do, and benchmarks/step.py measures it."""
+"""Set to `copied` to force copying on CPUs, as tests and benchmarks/step.py do."""
 
 
 class Road(Protocol):
-    """Between MindSpore's memory and numpy's."""
+    """A strategy for moving tensors between MindSpore and NumPy."""
 
     @property
     def views(self) -> Mapping[str, Array]:
-        """The parameters' values by name: an array is good until the next graph runs, which sees what is in it then."""
+        """Writable parameter values by name. An array is valid until the next graph run, which sees its contents."""
 
     def bind(self) -> None:
         """Look up the parameters' memory again, which the first run of a graph may have moved."""
@@ -32,20 +32,20 @@ class Road(Protocol):
         """Return the names of parameters whose memory is not the one in `views` any more. There must be none."""
 
     def draw(self, keys: Sequence[np.int32]) -> None:
-        """Write the keys of the dropouts."""
+        """Write the RNG keys."""
 
     def inputs(self, arrays: Sequence[Array]) -> Iterable[Tensor]:
-        """Return what gives a graph these arrays, as they are when it runs."""
+        """Return graph inputs that reflect the arrays' contents at run time."""
 
     def run(self, graph: Callable[..., Any], inputs: Iterable[Tensor]) -> Any:
         """Run a graph."""
 
     def output(self, tensor: Tensor) -> Array:
-        """Return what a graph gave, which is good as long as the tensor is kept."""
+        """Return a graph output as an array, which is valid while the tensor is alive."""
 
 
 class InPlace:
-    """Arrays are the parameters' own memory."""
+    """Zero-copy transfer: arrays alias the parameters' memory."""
 
     def __init__(self, parameters: Mapping[str, Parameter], keys: Sequence[Parameter]) -> None:
         self._parameters, self._keys = parameters, keys
@@ -84,7 +84,7 @@ class InPlace:
 
 
 class Lent(Mapping[str, Array]):
-    """Copies of parameters. Each is made when it is asked for, and written back before the next graph runs."""
+    """Host copies of parameters, made on first access and written back before the next graph runs."""
 
     def __init__(self, parameters: Mapping[str, Parameter]) -> None:
         self._parameters, self._lent = parameters, dict[str, Array]()
@@ -108,7 +108,7 @@ class Lent(Mapping[str, Array]):
 
 
 class Fresh:
-    """Gives a graph arrays as they are when it runs: MindSpore may keep what it once copied to a device."""
+    """Creates new input tensors for every run, because MindSpore may cache a tensor's device copy."""
 
     def __init__(self, arrays: Sequence[Array]) -> None:
         self._arrays = arrays
@@ -118,7 +118,7 @@ class Fresh:
 
 
 class Copied:
-    """Arrays are copies, as devices need it."""
+    """Transfer by copying, as accelerators require."""
 
     def __init__(self, parameters: Mapping[str, Parameter], keys: Sequence[Parameter]) -> None:
         self.views, self._keys = Lent(parameters), keys
@@ -155,7 +155,7 @@ def write(parameter: Parameter, array: Array) -> None:
 
 
 def own(array: Array) -> Array:
-    """Return an array that shares no memory with MindSpore, which copies by itself to and from devices only."""
+    """Return an array that does not alias MindSpore's memory. MindSpore itself copies only for accelerators."""
     return array.copy() if shares_memory() else array
 
 
@@ -165,6 +165,6 @@ def shares_memory() -> bool:
 
 
 def road_between(parameters: Mapping[str, Parameter], keys: Sequence[Parameter]) -> Road:
-    """Return the road for the parameters of a program, and the keys of its dropouts."""
+    """Select the transfer mode for a program's parameters and RNG keys."""
     kind = InPlace if shares_memory() and os.environ.get(CHOICE) != "copied" else Copied
     return kind(parameters, keys)

@@ -1,7 +1,6 @@
-"""How are the values of a rank's shards added up along the canonical tree while they are computed?
+"""Gradient accumulation over a rank's micro-batches, in the fixed tree order.
 
-Each value is added to the partial sums at once, so that only about log2 of the shards are kept. It must not know where
-the values come from.
+Gradients are merged as they arrive, so only about log2(micro-batches) partial sums are kept.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -17,7 +16,7 @@ from workers.numerics.state import Array
 
 @dataclass(slots=True)
 class Pool:
-    """Flat vectors of one layout that are not used now, so that no step needs new memory."""
+    """A free list of flat buffers, which avoids allocation in each step."""
 
     layout: FlatLayout
     make: Callable[[], Floats]
@@ -25,37 +24,37 @@ class Pool:
     slots: dict[str, Slot] = field(init=False)
 
     def __post_init__(self) -> None:
-        """Look the slots up once: each shard needs them."""
+        """Index the slots by name."""
         self.slots = {slot.name: slot for slot in self.layout.slots}
 
     def take(self) -> Floats:
-        """Return a vector, whatever is in it."""
+        """Return a buffer without clearing it."""
         return self.free.pop() if self.free else self.make()
 
 
 class ShardSums:
-    """The sums of some subtrees in the making."""
+    """Accumulates micro-batch gradients into one partial sum per subtree."""
 
     def __init__(self, pool: Pool, nodes: Sequence[Subtree]) -> None:
         self._pool, self._nodes = pool, nodes
         self._stack: list[Floats] = []
         self.done: dict[Subtree, Floats] = {}
-        """The sum of each subtree whose shards were all pushed."""
+        """The sums of the completed subtrees."""
 
     def push(self, shard: int, leaf: Mapping[str, Array]) -> None:
-        """Add the values of the next shard."""
+        """Accumulate the next micro-batch."""
         node = next(node for node in self._nodes if shard < node[1])
         self._merge(merges_after(node, shard), leaf)
         if shard == node[1] - 1:
             self.done[node] = self._stack.pop()
 
     def release(self) -> None:
-        """Give all vectors back."""
+        """Return all buffers to the pool."""
         self._pool.free.extend([*self.done.values(), *self._stack])
         self.done, self._stack = {}, []
 
     def _merge(self, merges: int, leaf: Mapping[str, Array]) -> None:
-        """Put a shard's values on the stack of partial sums; if a merge is due, add them to the top at once."""
+        """Push a micro-batch on the stack of partial sums. If a merge is due, add it directly to the top."""
         if merges == 0:
             flat = self._pool.take()
             for name, value in leaf.items():
@@ -78,7 +77,7 @@ class ShardSums:
 
 
 def joined(whole: Pool, each: Sequence[ShardSums], pools: Sequence[Pool]) -> dict[Subtree, Floats]:
-    """Return the sums of all values, where some were added apart from others."""
+    """Combine the partial sums of several virtual stages into the rank's flat buffers."""
     found: dict[Subtree, Floats] = {}
     for node in each[0].done:
         found[node] = whole.take()

@@ -1,7 +1,7 @@
-"""How is a program evaluated so that the result is the same for any number of ranks?
+"""Distributed evaluation with results that are independent of the number of ranks.
 
-Batches of a fixed size are dealt to a fixed number of evaluation shards, whose float64 sums are added along the tree.
-It must not send.
+Fixed-size batches are assigned to a fixed number of logical workers (`shards`), whose float64 sums are combined in tree
+order.
 """
 
 import hashlib
@@ -18,10 +18,7 @@ from workers.wire.headers import ShardRecord
 
 
 def try_out(model: Model, batch: int) -> None:
-    """Evaluate one batch of each size and drop the results, so that errors show before the training.
-
-    Both sizes are compiled then, and delay no rank later.
-    """
+    """Evaluate one batch of each size and discard the results, to compile and to surface errors before training."""
     wanted = model.program.evaluate
     if wanted is not None:
         feed = Feed(wanted.dataset, model.program, 0, training=False)

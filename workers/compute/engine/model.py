@@ -1,8 +1,4 @@
-"""How does a Program become compiled graphs?
-
-One graph gives a shard's (loss sum, weight, gradients), another applies reduced gradients, a third evaluates. It must
-not know the order of shards, ranks or steps.
-"""
+"""The compiled model of one rank: its gradient, optimizer and evaluation graphs and their parameters."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -35,33 +31,34 @@ from workers.wire.protocol import Layout, Precision
 
 Array = NDArray[Any]
 SPREAD = Sum, ByOutputs, Total
-"""Cells of which each rank may hold some parts."""
+"""The cell types that tensor parallelism partitions."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardOutput:
-    """What one shard's graph gave."""
+    """The loss and gradients of one micro-batch."""
 
     loss: float
     weight: float
     gradients: Mapping[str, Floats]
-    """By the weights' names."""
+    """Gradients by parameter name."""
     holds: Any
-    """MindSpore's tensors, which must be kept as long as the gradients are used."""
+    """The output tensors, which keep the gradients' memory alive."""
     of_input: tuple[Tensor, ...] = ()
     """The gradient of the input, where that comes from another stage."""
     run: int = -1
-    """Of which of the rank's runs of cells it is; most ranks have one."""
+    """The index of the virtual stage on this rank. -1 is the last or only one."""
 
 
 GRADIENTS: Mapping[str, Kind] = {"fp32": "gradient", "bf16": "rounded"}
-"""How gradients are reduced, by what was asked for."""
+"""The reduction kind for each gradient precision."""
 
 
 class Model:
-    """A built program. It is compiled on first use. `views`: its parameters' values (see Road.views).
+    """A built program, compiled on first use.
 
-    `notes`: what it does otherwise than its author may think. `placement`: by default, a single rank.
+    `views` holds the parameter values (see Road.views), and `notes` holds warnings for the user. `placement` defaults
+    to a single rank.
     """
 
     def __init__(
@@ -77,7 +74,7 @@ class Model:
         self._modes = [chosen(part) for part in self._parts]
         self.dropouts: tuple[Hashing, ...] = swap(self._parts)
         self.shared_draws = self.dropouts[-FUNCTIONS:]
-        """Those that stand for functions, as ops.dropout, wherever these are called."""
+        """The generators shared by all calls of functional operators such as ops.dropout."""
         self.program = program
         all_stages = [item for _, item in self._own_parameters()]
         program = self.program = self._keep(program)
@@ -86,7 +83,7 @@ class Model:
             lower(network, precision)
         asked = first(precision.loss_scale, precision.compute)
         self.moving = None if asked == 1.0 else LossScale(asked)
-        """What the loss is multiplied by, besides `scale`; the optimizer does not know it."""
+        """Muster's loss scale, applied in addition to the optimizer's own `scale`."""
         self._train()
         self.buffers = tuple(buffers(self._parts, program))
         own = shard_optimizer(program, placement, [item for _, item in self._own_parameters()], all_stages)
@@ -108,12 +105,12 @@ class Model:
         """Memory in which peers read this rank's part of `reduced`."""
         self._differentiated = [*self.weights, *self._require_frozen_gradients(placement, own.trained)]
         self._graphs = self._make_graphs()
-        """The graph of each run, with its weights."""
+        """The gradient graph and weights of each virtual stage."""
         self.layouts = self._layouts()
-        """Where the reduced values of each of this rank's runs of cells are among themselves."""
+        """The flat buffer layout of each virtual stage."""
         self._evaluations = tuple(graph.set_train(False) for graph in self._evaluation_graphs())
         self.given: Sequence[Array] = ()
-        """The batch that a graph was given last, to explain an error."""
+        """The most recent batch, kept for error messages."""
         self.road = road_between(dict(self._state_parameters()), [cell.key for cell in self.dropouts])
         self.views = self.road.views
         declared = {item.parameter.name for item in self.buffers}
@@ -122,7 +119,7 @@ class Model:
         self._gradients = self.road.inputs([self.slots[item.name].view(self.reduced) for item in own.updated])
 
     def _keep(self, program: Program) -> Program:
-        """Return the program as far as this rank computes it: here all of it."""
+        """Return the part of the program that this rank computes. Without pipelining, that is all of it."""
         return program
 
     def _networks(self) -> Sequence[nn.Cell]:
@@ -157,25 +154,25 @@ class Model:
 
     @property
     def loss_scale(self) -> float:
-        """By how much the loss of a shard and its gradients are too large."""
+        """The total factor by which the loss and gradients are scaled."""
         return self.scale if self.moving is None else self.scale * float(self.views[MOVING][0])
 
     def may_overflow(self) -> bool:
-        """Say whether a loss that is not finite only makes its scale smaller."""
+        """Return whether a non-finite loss can still be handled by lowering the loss scale."""
         return self.moving is not None and self.moving.follows and self.views[MOVING][0] > LEAST
 
     def metrics(self) -> dict[str, float]:
-        """Return what curves show besides the program's own metrics."""
+        """Return the built-in metrics."""
         return {} if self.moving is None else {"loss_scale": float(self.views[MOVING][0])}
 
     def follow(self, *, overflows: bool) -> None:
-        """Choose the loss's scale for the next step."""
+        """Update the dynamic loss scale."""
         if self.moving is not None and self.moving.follows:
             scale, calm = self.views[MOVING]
             self.views[MOVING][:] = follow(float(scale), int(calm), overflows=overflows)
 
     def flat(self) -> Floats:
-        """Return a new zeroed vector for the values that a step reduces."""
+        """Allocate a zeroed flat gradient buffer."""
         return self.layout.empty(self._zeros)
 
     def weight_names(self) -> tuple[str, ...]:
@@ -183,11 +180,11 @@ class Model:
         return tuple(sorted(name for name, _ in self._own_parameters()))
 
     def draw_anew(self, seed: int, step: int, shard: int) -> None:
-        """Make all random numbers of the next graph a function of these three numbers."""
+        """Derive the RNG keys of the next graph run from (seed, step, micro-batch)."""
         self.road.draw(keys(seed, step, shard, self.dropouts))
 
     def gradient(self, arrays: Sequence[Array], run: int = -1) -> ShardOutput:
-        """Run the shard's graph on one batch."""
+        """Run the forward and backward passes on one micro-batch."""
         graph, weights = self._graphs[run]
         outputs = self._run(graph, arrays)
         (loss, weight), gradients, *rest = outputs
@@ -213,7 +210,7 @@ class Model:
                 hidden.refuse_shared(graph.get_func_graph_proto(), {cell.key.name for cell in self.shared_draws})
 
     def refuse_hidden(self) -> None:
-        """ProgramError for random operators, and for parameters that no state holds, in any of the compiled graphs."""
+        """Raise ProgramError if a compiled graph uses stateful random operators or parameters outside the state."""
         known = {item.name for _, item in self._state_parameters()} | {cell.key.name for cell in self.dropouts}
         graphs = [("the network or its loss", graph) for graph, _ in self._graphs]
         if self._apply is not None:
@@ -271,5 +268,5 @@ class Model:
 
 
 def versions() -> dict[str, str]:
-    """Return the library versions that the bits depend on."""
+    """Return the library versions that affect bitwise results."""
     return {"mindspore": ms.__version__, "numpy": np.__version__}

@@ -1,7 +1,4 @@
-"""What does a program do otherwise than its author may think?
-
-It must not change the program.
-"""
+"""Warnings about surprising training semantics: loss parameters, optimizer loss scale and SyncBatchNorm."""
 
 from collections.abc import Iterator, Sequence
 
@@ -11,7 +8,7 @@ from workers.program import Program
 
 
 def notes_of(program: Program, parts: Sequence[nn.Cell], weights: Sequence[Parameter], scale: float) -> tuple[str, ...]:
-    """Return a sentence for each such thing. `parts`: the network, and its loss if that is a cell."""
+    """Return the warnings for a program. `parts` holds the network, and the loss if it is a cell."""
     found = (*_notes_of_loss(program, parts, weights), *map(_note_of_norms, parts), *_notes_of_scale(scale))
     return tuple(note for note in found if note)
 

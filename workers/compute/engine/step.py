@@ -1,7 +1,7 @@
-"""How is one step computed so that it can be dropped at any point without changing the state?
+"""The local part of a training step: forward and backward passes, accumulation, clipping and optimizer update.
 
-Every shard starts with the buffers (as batch statistics) from before the step. What it changes in them is taken out,
-and they are reset; only `apply` changes the state. It must not know peers: the trainer exchanges the sums, by the tree.
+Only `apply` changes the state, so a step can be discarded at any earlier point. Buffers such as batch normalization
+statistics are captured and reset after each micro-batch. The trainer runs the all-reduce between the two phases.
 """
 
 import time
@@ -36,7 +36,7 @@ DATA_CHECK_STEPS = 100
 
 @dataclass(frozen=True, slots=True)
 class Computed:
-    """The sums of this rank's subtrees in one step, and a record of each of its shards."""
+    """A rank's partial gradient sums and micro-batch records for one step."""
 
     sums: Mapping[Subtree, Floats]
     records: tuple[ShardRecord, ...]
@@ -44,36 +44,36 @@ class Computed:
 
 @dataclass(slots=True)
 class Clock:
-    """Seconds spent in the parts of all steps so far; step_times.py and the benchmarks read it."""
+    """Cumulative seconds per step phase, read by step_times.py and the benchmarks."""
 
     fetch: float = 0.0
     """Reading samples."""
     graph: float = 0.0
     """Computing gradients."""
     paced: float = 0.0
-    """Sleeping, as the spec's `pace_ms` asks for."""
+    """The artificial delay set by `pace_ms`."""
     sum: float = 0.0
-    """Adding the gradients of this rank's shards along the tree."""
+    """Local gradient accumulation."""
     exchange: float = 0.0
     """Sending, receiving, and waiting for peers."""
     wait: float = 0.0
     """The part of `exchange` that was waiting."""
     add: float = 0.0
-    """Adding the ranks' sums of this rank's slice."""
+    """Summation within the all-reduce."""
     apply: float = 0.0
     """The optimizer's graph."""
     row: float = 0.0
-    """The part of `graph` that was adding parts with the other ranks of a row."""
+    """The part of `graph` spent in tensor-parallel all-reduces."""
     bubble: float = 0.0
-    """Waiting for the stages beside this one."""
+    """The pipeline bubble: waiting for adjacent stages."""
     whole: float = 0.0
-    """The whole steps."""
+    """Total step time."""
     steps: int = 0
     shards: int = 0
 
     @property
     def over(self) -> float:
-        """The rest of `whole`: what the trainer itself and reading samples cost."""
+        """The remainder of `whole`, including trainer overhead and data loading."""
         parts = self.graph + self.paced + self.sum + self.exchange + self.add + self.apply
         return self.whole - parts
 
@@ -100,12 +100,12 @@ class Step:
         self._pool = Pool(model.layout, model.flat)
         parts = model.layouts
         self._pools = [self._pool] if len(parts) == 1 else [Pool(each, each.empty) for each in parts]
-        """Those in which the values of each of the rank's runs of cells are added."""
+        """One pool of accumulation buffers per virtual stage."""
         self._shapes: set[tuple[object, ...]] = set()
-        """The graphs computed so far, with the shapes of their inputs: MindSpore compiles for each new one."""
+        """The (graph, input shapes) combinations that are already compiled."""
 
     def compute(self, step: int, shards: tuple[int, int], page: ActivityPage, look: Callable[[], None]) -> Computed:
-        """Compute this rank's shards of the step; `look` is called between shards and may raise to drop it."""
+        """Compute and accumulate this rank's micro-batches. `look` is polled between them and may raise to abort."""
         occupied = self.sampling.occupied(step)
         nodes, records = cover(occupied, *shards), list[ShardRecord]()
         sums = [ShardSums(pool, nodes) for pool in self._pools]
@@ -120,7 +120,7 @@ class Step:
                 began = time.perf_counter()
                 sums[output.run].push(record.shard, leaf)
                 self.clock.sum += time.perf_counter() - began
-                if output.run in (-1, len(sums) - 1):  # of several runs of cells the last one speaks for the shard
+                if output.run in (-1, len(sums) - 1):  # only the last virtual stage reports the micro-batch
                     records.append(record)
                     self.clock.shards += 1
         except BaseException:
@@ -134,19 +134,19 @@ class Step:
 
     @property
     def load(self) -> float:
-        """The share of its copy of the network that this rank computes."""
+        """This rank's fraction of its data-parallel replica's compute."""
         return self.row.load
 
     def enter(self, group: Group, place: Place, page: ActivityPage) -> None:
-        """Compute with the other ranks of the replica from now on."""
+        """Attach model-parallel communication to a generation's process group."""
         self.row.enter(group, place.row, page)
 
     def end_exchanges(self) -> None:
-        """End the exchanges with the other ranks of the replica, and raise what happened in them."""
+        """Complete model-parallel communication and raise any deferred error."""
         self.row.raise_trouble()
 
     def share(self, group: Group, place: Place, page: ActivityPage) -> None:
-        """Exchange the updated weights, where each rank updates some of them."""
+        """All-gather the updated weights if the optimizer is sharded (ZeRO-1)."""
         if self.model.others:
             with page.within(Activity.SEND):
                 share_updates(group, place.sharers, self.model.views, self.model.dealt)
@@ -156,7 +156,7 @@ class Step:
         self._pool.free.extend(buffers)
 
     def drop_metrics(self) -> None:
-        """Drop the metrics that the program's code gave outside of a step, as in an evaluation."""
+        """Discard metrics that user code recorded outside a step, such as during evaluation."""
         self._context.take_metrics()
 
     def squares(self) -> dict[str, float]:
@@ -166,25 +166,25 @@ class Step:
         return {slot.name: square_sum(slot.view(self.model.reduced)) for slot in self.model.layout.gradients}
 
     def apply(self, step: int = 0, squares: Mapping[str, float] | None = None) -> None:
-        """Apply the reduced buffers and gradients of the step with this index.
+        """Apply the reduced buffers and gradients.
 
-        `squares`: those of all gradients, where other ranks hold some of them.
+        `squares` holds the squared norms of all gradients if some are on other ranks.
         """
         if not self._adjust(self.squares() if squares is None else squares):
             return
         for slot in self.model.layout.buffers:
             view, value = self.model.views[slot.name], slot.view(self.model.reduced)
             view[...] = view + value if slot.kind == "sum" else value
-        # Random numbers in on_gradients must be the same on all ranks, whichever shards they computed.
+        # Random numbers in on_gradients must match on all ranks, whichever micro-batches they computed.
         self.model.draw_anew(self.sampling.seed, step, -1)
         began = time.perf_counter()
         self.model.apply()
         self.clock.apply += time.perf_counter() - began
 
     def _adjust(self, squares: Mapping[str, float]) -> bool:
-        """Clip the gradients, and undo the scale of the loss that the optimizer does not know.
+        """Clip the gradients and remove Muster's loss scale.
 
-        False if they are not finite: the step then counts, but changes nothing else than that scale.
+        Returns False on overflow. The step then still counts, but changes only the loss scale.
         """
         model = self.model
         if not squares:
@@ -202,7 +202,7 @@ class Step:
     def _outputs(
         self, step: int, shards: range, page: ActivityPage, look: Callable[[], None]
     ) -> Iterator[tuple[ShardOutput, ShardRecord]]:
-        """Yield what each shard gives, in their order."""
+        """Yield each micro-batch's output and record, in order."""
         for shard in shards:
             look()
             yield self._shard(step, shard, page)
@@ -220,7 +220,7 @@ class Step:
         return output, ShardRecord(shard, len(fed.ids), output.loss, output.weight, ids_digest(fed.ids), metrics)
 
     def _pause(self, share: float = 1.0) -> None:
-        """Sleep as the spec's `pace_ms` asks for."""
+        """Sleep for a fraction of `pace_ms`."""
         if self.pace:
             began = time.perf_counter()
             time.sleep(self.pace * share)
@@ -241,7 +241,7 @@ class Step:
         page: ActivityPage,
         run: int = -1,
     ) -> Given:
-        """Run one of the model's graphs on a shard of a step. `run`: that of which of the rank's runs of cells."""
+        """Run a graph of virtual stage `run`, compiling it first if needed. `at` is (step, micro-batch)."""
         step, shard = at
         self.model.draw_anew(self.sampling.seed, step, shard)
         shapes = (graph, run, *(array.shape for array in arrays))
@@ -261,13 +261,13 @@ class Step:
         if self.is_probed:  # the compiler turns draws from the global generators into constants
             seed_sample(self.sampling.seed, *(size for array in arrays for size in array.shape))
         check = refuse_constant_noise() if self.load < 1 else nullcontext()
-        with check, self.row.alone():  # the other ranks of the replica may have run theirs before
+        with check, self.row.alone():  # peers may have compiled already and would not take part
             graph(arrays, run)
         self.model.road.bind()  # the first run may have moved the parameters
         self._reset(before)
 
     def _whole(self, sums: Sequence[ShardSums]) -> Mapping[Subtree, Floats]:
-        """Return the sums of all of this rank's values."""
+        """Combine the partial sums of this rank's virtual stages."""
         if len(sums) == 1:
             return sums[0].done
         found = joined(self._pool, sums, self._pools)
@@ -276,7 +276,7 @@ class Step:
         return found
 
     def _buffers(self) -> dict[str, Array]:
-        """Return copies of what forward passes change."""
+        """Return copies of the model's buffers."""
         return {item.parameter.name: self.model.views[item.parameter.name].copy() for item in self.model.buffers}
 
     def _leaf(self, output: ShardOutput, samples: int, before: Mapping[str, Array]) -> dict[str, Array]:

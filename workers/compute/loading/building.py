@@ -1,8 +1,4 @@
-"""How does a user's `build` become a program that can train?
-
-Its module is imported from the code folder, `build` is called with seeded random generators, and what it returns is
-checked. It must not compile or run anything.
-"""
+"""Program loading: imports the user's module, calls `build` with seeded RNGs, and validates the result."""
 
 import importlib
 import random
@@ -26,7 +22,7 @@ from workers.wire.protocol import Layout
 
 
 def load(entry: str, code: Path) -> Callable[[Context], Any]:
-    """Import `module:function` from the code folder. ProgramError when there is no such thing."""
+    """Import `module:function` from the code folder. Raise ProgramError on failure."""
     module_name, _, function = entry.partition(":")
     step_aside(code)
     apply_python_path(code)
@@ -70,7 +66,7 @@ def build(entry: str, code: Path, context: Context, row: Row) -> Program:
 
 
 def with_samples(program: Program) -> Program:
-    """Return the program with its datasets turned into some that give a sample by its index."""
+    """Return the program with its datasets wrapped for indexed access."""
     dataset, evaluate = take(program.dataset), program.evaluate
     if evaluate is not None:
         evaluate = replace(evaluate, dataset=take(evaluate.dataset))
@@ -79,14 +75,14 @@ def with_samples(program: Program) -> Program:
 
 
 def refuse_free_gradients(program: Program, layout: Layout) -> None:
-    """ProgramError for code that must see all gradients, in a layout in which no rank has them."""
+    """Raise ProgramError if `on_gradients` is used in a layout where no rank has all gradients."""
     if program.on_gradients is not None and layout.ranks > 1:
         raise ProgramError(f"on_gradients sees all gradients, and of a replica's {layout.ranks} ranks each has some; "
                            "to clip them by their norm, give clip_norm=")  # fmt: skip
 
 
 def refuse_lambdas(program: Program) -> None:
-    """ProgramError for a lambda that would be compiled: MindSpore reads its source lines, with other code on them."""
+    """Raise ProgramError for a lambda that would be compiled. MindSpore would also parse the code around it."""
     sums = program.evaluate.sums if program.evaluate is not None else None
     for name, function in (("loss", program.loss), ("on_gradients", program.on_gradients), ("evaluate's sums", sums)):
         if getattr(function, "__name__", "") == "<lambda>":

@@ -1,7 +1,4 @@
-"""Which cells keep no activations for the backward pass, and compute them again then?
-
-It changes no bit, only memory and time. It must not choose cells itself, unless it is asked for all.
-"""
+"""Activation recomputation (gradient checkpointing), which trades time for memory without changing results."""
 
 from collections.abc import Iterator, Sequence
 
@@ -15,7 +12,7 @@ MOST_NAMED = 8
 
 
 def recompute(network: nn.Cell, asked: str | Sequence[str]) -> None:
-    """Mark the cells that a spec asks for: none, all, or some by name. ProgramError for one that is not there."""
+    """Enable recomputation for "none", "all" or the named cells. Raise ProgramError for an unknown name."""
     chosen = (asked,) if isinstance(asked, str) else tuple(asked)
     if chosen == NONE:
         return
@@ -31,7 +28,7 @@ def recompute(network: nn.Cell, asked: str | Sequence[str]) -> None:
 
 
 def _neighbours(network: nn.Cell) -> Iterator[nn.Cell]:
-    """Yield the cells that the network runs one by one: all at once would need all their activations at once."""
+    """Yield the top-level cells, flattening containers. Recomputing the network as one unit would save no memory."""
     for cell in network.cells():
         if isinstance(cell, nn.CellList | nn.SequentialCell):
             yield from _neighbours(cell)

@@ -1,6 +1,6 @@
-"""How do cells that `ctx.slice` marks become sums of parts, of which each rank may hold some?
+"""The `ctx.slice` rewrite, which replaces marked layers with their tensor-parallel equivalents.
 
-slicing.py finds how their layers can be cut, sliced_layers.py computes them. It must not train.
+tensor_parallel/slicing.py chooses the layers, and tensor_parallel/sliced_layers.py implements the replacements.
 """
 
 from collections import Counter
@@ -23,9 +23,9 @@ MOST_NAMED = 8
 def slice_marked(
     program: Program, marked: Sequence[tuple[nn.Cell, int]], batch: Sequence[Array], row: Row, *, unties: bool = False
 ) -> Iterator[str]:
-    """Rewrite the marked cells, each with its number of parts; yield what the program's author should know.
+    """Partition the marked cells and yield notes for the user.
 
-    `unties`: also slice layers with tied weights, as the checkpoints of jobs with legacy numerics require.
+    With `unties`, layers with tied weights are sliced too, as the checkpoints of jobs with legacy numerics require.
     """
     network = program.network
     inputs = batch if program.loss is None else batch[:-1]

@@ -50,7 +50,7 @@ def _check_shadowing(entry: str) -> None:
 
 
 def step_aside(code: Path) -> None:
-    """Let the program's own modules win over Muster's of the same names."""
+    """Give the program's modules precedence over Muster's packages of the same name."""
     ours = [item.name for item in ROOT.iterdir() if item.is_dir()]
     theirs = [name for name in ours if (code / f"{name}.py").exists() or any((code / name).rglob("*.py"))]
     if code.resolve() == ROOT or not theirs:
@@ -67,7 +67,7 @@ def step_aside(code: Path) -> None:
         for found in pkgutil.walk_packages(sys.modules[PACKAGE].__path__, f"{PACKAGE}."):
             # A job's Python may lack libraries that only hosts and the CLI need, such as PyYAML.
             with contextlib.suppress(ModuleNotFoundError):
-                importlib.import_module(found.name)  # now, since later it could not import its neighbours
+                importlib.import_module(found.name)  # its absolute imports would fail after the rename
         for name in [name for name in sys.modules if name == PACKAGE or name.startswith(f"{PACKAGE}.")]:
             _rename(sys.modules.pop(name), name)
 

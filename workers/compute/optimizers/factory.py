@@ -10,7 +10,7 @@ from workers.errors import ProgramError
 
 
 def make(optimizer: Callable[[Sequence[Any]], Any], trainable: Sequence[Parameter]) -> nn.Optimizer:
-    """Return the optimizer that the user's function makes of the trainable parameters. ProgramError if it is none."""
+    """Call the user's optimizer factory. Raise ProgramError unless it returns an nn.Optimizer."""
     if isinstance(optimizer, nn.Cell):
         name = type(optimizer).__name__
         raise ProgramError(f"optimizer is {name} itself; give a function that makes it from the parameters: "
@@ -34,9 +34,9 @@ def _name_apart(optimizer: nn.Optimizer) -> None:
 
 
 def trained(optimizer: nn.Optimizer, trainable: Collection[Parameter]) -> list[Parameter]:
-    """Return the optimizer's parameters, in the order in which it takes gradients: groups may have changed it.
+    """Return the optimizer's parameters in gradient order, which parameter groups may have changed.
 
-    Parameters that it was not given stay as they are. ProgramError for one that is not trainable in the program.
+    Omitted parameters stay frozen. Raises ProgramError if one is not a trainable parameter of the program.
     """
     known = {id(item) for item in trainable}
     strange = [item.name for item in optimizer.parameters if id(item) not in known]
@@ -48,13 +48,13 @@ def trained(optimizer: nn.Optimizer, trainable: Collection[Parameter]) -> list[P
 
 
 def _within(optimizer: nn.Optimizer) -> Iterator[nn.Optimizer]:
-    """Yield the optimizers of which an optimizer is made, or the optimizer itself."""
+    """Yield the nested optimizers, or the optimizer itself if there are none."""
     others = [cell for _, cell in optimizer.cells_and_names() if isinstance(cell, nn.Optimizer)]
     yield from others[1:] or others
 
 
 def loss_scale(optimizer: nn.Optimizer) -> float:
-    """Return the number by which the optimizer divides its gradients. ProgramError for several."""
+    """Return the optimizer's loss scale. Raise ProgramError if nested optimizers disagree."""
     found = {float(item.loss_scale) for item in _within(optimizer) if isinstance(item.loss_scale, float)}
     if len(found) > 1:
         raise ProgramError(f"the optimizers within {type(optimizer).__name__} have the loss_scale "

@@ -1,7 +1,4 @@
-"""Is a program's learning rate far from what others use with as many samples a step?
-
-A note is made of it, never a refusal. It must not change the optimizer.
-"""
+"""A heuristic warning for learning rates that are unusual for the global batch size."""
 
 from collections.abc import Iterator
 
@@ -10,18 +7,20 @@ from mindspore.nn.optim.optimizer import _IteratorLearningRate
 
 USUAL_BATCH = 256
 PLAIN, ADAPTIVE = 0.1, 0.001
-"""Usual rates with 256 samples a step. Plain ones grow with the samples, by the linear scaling rule of Goyal et al.,
-arXiv 1706.02677; those of optimizers that divide by the gradients' size grow with their square root."""
+"""Typical learning rates at batch size 256 for SGD and for adaptive optimizers.
+
+The first scales linearly with the batch size (Goyal et al., arXiv 1706.02677), the second with its square root.
+"""
 TOO_HIGH, TOO_LOW = 10, 1 / 100
-"""So many times the usual rate is far from it. Adaptive optimizers have low ones where a network is only tuned."""
+"""Warning thresholds relative to the typical rate. Adaptive optimizers have no lower one, to allow fine-tuning."""
 
 
 def compare_rate(optimizer: nn.Optimizer, batch: int) -> tuple[str, ...]:
-    """Return a note if the highest learning rate is far from the usual one for so many samples a step."""
+    """Return a warning if the peak learning rate is far from the typical one for this batch size."""
     rate, times = max(_rates(optimizer), default=0.0), batch / USUAL_BATCH
     is_plain = isinstance(optimizer, nn.SGD | nn.Momentum)
     usual = PLAIN * times if is_plain else ADAPTIVE * times**0.5
-    most = TOO_HIGH * max(usual, PLAIN if is_plain else ADAPTIVE)  # few samples are no reason for a lower one
+    most = TOO_HIGH * max(usual, PLAIN if is_plain else ADAPTIVE)  # a small batch does not lower the threshold
     if not rate or (TOO_LOW * usual if is_plain else 0.0) <= rate <= most:
         return ()
     if is_plain:

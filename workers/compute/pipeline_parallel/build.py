@@ -1,7 +1,4 @@
-"""How does a built program become one rank's stage of it?
-
-It must not train.
-"""
+"""Construction of a rank's pipeline stages from a built program."""
 
 from collections.abc import Iterator, Sequence
 
@@ -25,7 +22,7 @@ def build_stages(
 ) -> StagedModel:
     """Return this rank's pipeline stages. Raises ProgramError if the network cannot be partitioned."""
     layout, number = work.layout, work.seat % work.layout.network // work.layout.tensor
-    # What cells take depends on how many ranks share their parts.
+    # Cell costs depend on the tensor-parallel degree.
     name = "-".join(map(str, ("cut-into", layout.stages * runs_of(layout.schedule), layout.tensor, *layout.speeds)))
     key = f"{folder(work.job)}/{name}.json"
     batches = [*_batches(program, feed, sampling)]

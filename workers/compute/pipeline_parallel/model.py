@@ -1,7 +1,6 @@
-"""How does a rank compute its runs of a network's cells?
+"""The model of a pipeline-parallel rank: its virtual stages and their communication.
 
-Activations and their gradients come and go through a pipe. Before the first generation there is nobody at its ends, and
-numbers of the same shapes stand for them. It must not know in which order shards are computed.
+Before the first generation there are no peers, so dummy tensors replace incoming activations and gradients.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,11 +23,11 @@ from workers.program import Program
 from workers.wire.protocol import Precision
 
 EVALUATION = -1
-"""In the place of a shard."""
+"""The micro-batch index used for evaluation batches."""
 
 
 class StagedModel(Model):
-    """Those stages of a built program that one rank computes: one, or some that are not neighbours."""
+    """One rank's pipeline stage, or its virtual stages under the interleaved schedule."""
 
     def __init__(
         self, program: Program, row: Row, placement: Placement, stages: Sequence[Stage], precision: Precision
@@ -82,7 +81,7 @@ class StagedModel(Model):
             yield Evaluate(program) if stage.is_last else StageForward(cells)
 
     def forward(self, arrays: Sequence[Array], run: int) -> Array:
-        """Return what a stage gives to the next one."""
+        """Run a virtual stage's forward pass and return its activations."""
         given: Array = self._run(self._forwards[run], arrays).asnumpy()
         return given
 
@@ -97,26 +96,26 @@ class StagedModel(Model):
         return (0.0,) * len(self.program.evaluate.names)
 
     def take_input(self, run: int, shard: int, count: int) -> Array:
-        """Return the activations of so many samples from the stage before."""
+        """Receive the activations of `count` samples from the previous stage."""
         stage = self.stages[run]
         if not self.pipe.is_open:
             return samples_like(stage.takes, count)
         return self.pipe.take(self.pipe.before, ("input", stage.number, shard))
 
     def take_gradient(self, run: int, shard: int, count: int) -> Array:
-        """Return the gradient of a stage's output from the next one."""
+        """Receive the output gradient from the next stage."""
         stage = self.stages[run]
         if not self.pipe.is_open:
             return samples_like(stage.gives, count)
         return self.pipe.take(self.pipe.after, ("gradient", stage.number, shard))
 
     def give_output(self, run: int, shard: int, activations: Array) -> None:
-        """Give the next stage its input."""
+        """Send activations to the next stage."""
         if self.pipe.is_open:
             self.pipe.give(self.pipe.after, ("input", self.stages[run].number + 1, shard), activations)
 
     def give_gradient(self, shard: int, output: ShardOutput) -> None:
-        """Give the stage before the gradient of its output."""
+        """Send the input gradient to the previous stage."""
         if self.pipe.is_open and output.of_input:
             number = self.stages[output.run].number - 1
             self.pipe.give(self.pipe.before, ("gradient", number, shard), output.of_input[0].asnumpy())

@@ -1,7 +1,7 @@
-"""Which cells of a network are this rank's stage, and what passes its borders?
+"""Profile-guided partitioning of a sequential network into pipeline stages.
 
-Each cell runs forward once or twice, to see what it takes and gives. The first rank to know where to cut writes it into
-the job's storage, and all cut there. It must not train.
+Each cell's forward pass is run to measure its time and output shape. Timings differ between ranks, so the first rank to
+finish stores its boundaries and all ranks use those.
 """
 
 import json
@@ -27,46 +27,43 @@ from workers.wire.protocol import Layout
 
 Array = NDArray[Any]
 Border = tuple[str, tuple[int, ...]]
-"""The type and shape of what passes between two cells."""
+"""The dtype and shape of a tensor passed between cells."""
 OF_ALL, PLAIN = frozenset(vars(nn.Cell())), (int, float, str, tuple)
 TIMED_RUNS = 5
-"""The fastest of them counts: other processes start at the same time."""
+"""Timing repetitions. The minimum is used, because other ranks are starting concurrently."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """A run of neighbouring cells of the network."""
+    """A pipeline stage: a range of consecutive cells."""
 
     number: int
     stages: int
     schedule: Schedule
     cells: tuple[int, int]
-    """The first of them, and the one behind the last."""
+    """The cell range [begin, end)."""
     takes: dict[int, Border]
-    """What the cell before gives for each number of samples."""
+    """The input dtype and shape, by batch size."""
     gives: dict[int, Border]
-    """What its last cell gives."""
+    """The output dtype and shape, by batch size."""
     load: float
-    """The share of the network's computing that it does."""
+    """The stage's fraction of the network's compute."""
 
     @property
     def is_first(self) -> bool:
-        """Whether it takes samples."""
+        """Whether the stage reads its input from the dataset."""
         return self.number == 0
 
     @property
     def is_last(self) -> bool:
-        """Whether the loss follows."""
+        """Whether the stage computes the loss."""
         return self.number == self.stages - 1
 
 
 def find_stages(
     program: Program, batches: Sequence[Sequence[Array]], layout: Layout, rank: int, storage: Storage, key: str
 ) -> tuple[Stage, ...]:
-    """Return the stages that a rank computes, by its place among the ranks of a replica that have others.
-
-    ProgramError if the network has too few cells for so many stages.
-    """
+    """Return the virtual stages of pipeline rank `rank`. Raise ProgramError if the network has too few cells."""
     cells = list(chain_of(program, "layout.stages").values())
     has_weights = [bool([*cell.get_parameters()]) for cell in cells]
     count = layout.stages * runs_of(layout.schedule)
@@ -105,7 +102,7 @@ def find_stages(
 
 
 def _speeds(layout: Layout) -> list[float]:
-    """Return how fast the ranks of each stage are together."""
+    """Return the combined speed of each stage's ranks."""
     speeds, each = layout.speeds or (1,) * layout.network, layout.tensor
     return [sum(speeds[begin : begin + each]) for begin in range(0, layout.network, each)]
 
@@ -113,9 +110,9 @@ def _speeds(layout: Layout) -> list[float]:
 def survey_cells(
     cells: Sequence[nn.Cell], batches: Sequence[Sequence[Array]]
 ) -> tuple[dict[int, list[Border]], list[float]]:
-    """Return the forms before and behind each cell by the number of samples, and the seconds of each cell.
+    """Return the tensor specs at all cell boundaries by batch size, and each cell's forward time in seconds.
 
-    Of cells of one kind only the first is run.
+    Structurally identical cells are run only once.
     """
     forms, seconds = dict[int, list[Border]](), list[float]()
     known = dict[Any, tuple[Tensor, float]]()
@@ -124,7 +121,7 @@ def survey_cells(
         found = [_border(x, "the dataset")]
         for index, cell in enumerate(cells):
             kind = (_kind(cell), found[-1])
-            if kind not in known or not kind[0][1]:  # what a cell without weights does is in none of its properties
+            if kind not in known or not kind[0][1]:  # a signature does not identify a cell without weights
                 known[kind] = (cell(x), min(_seconds_of(cell, x) for _ in range(TIMED_RUNS)))
             x, taken = known[kind]
             found.append(_border(x, f"cell {index}, a {type(cell).__name__},"))
@@ -135,7 +132,7 @@ def survey_cells(
 
 
 def last_of(program: Program, weights: Sequence[Parameter], batch: Sequence[Array]) -> Callable[[], object]:
-    """Return what computes the last cell and the loss, forward and backward, as the last stage does."""
+    """Return a function that runs the last cell and the loss forward and backward, as the last stage does."""
     name, cell = [*chain_of(program, "layout.stages").items()][-1]
     own = {id(item) for item in cell.get_parameters()}
     graph = LastStage(replace(program, network=Run({name: cell})), [item for item in weights if id(item) in own], 1.0)
@@ -145,7 +142,7 @@ def last_of(program: Program, weights: Sequence[Parameter], batch: Sequence[Arra
 
 
 def _kind(cell: nn.Cell) -> tuple[str, tuple[tuple[int, ...], ...]]:
-    """Return what cells that compute alike have in common: inner cells, plain attributes, the shapes of weights."""
+    """Return a cell's structural signature: its children, plain attributes and parameter shapes."""
     chosen = [
         sorted((name, value) for name, value in vars(each).items() if name not in OF_ALL and isinstance(value, PLAIN))
         for _, each in cell.cells_and_names()
@@ -160,7 +157,7 @@ def _seconds_of(cell: nn.Cell, x: Tensor) -> float:
 
 
 def _numbers(given: Any) -> None:
-    """Wait until a result is there."""
+    """Block until a result has been computed."""
     if isinstance(given, Tensor):
         given.asnumpy()
 
@@ -173,9 +170,7 @@ def _border(given: Any, who: str) -> Border:
 
 
 def keep(program: Program, stages: Sequence[Stage]) -> tuple[Program, list[Run]]:
-    """Return the program with these stages' cells as its network, without the loss if that is another stage's, and the
-    cells of each stage.
-    """
+    """Return the program restricted to `stages`, and each stage's cells. Only the last stage keeps the loss."""
     chain = [*chain_of(program, "layout.stages").items()]
     each = [dict(chain[slice(*stage.cells)]) for stage in stages]
     runs = [Run(cells) for cells in each]
@@ -187,6 +182,6 @@ def keep(program: Program, stages: Sequence[Stage]) -> tuple[Program, list[Run]]
 
 
 def samples_like(forms: dict[int, Border], count: int) -> Array:
-    """Return an array such as passes a border for so many samples: what the probe computes with."""
+    """Return a dummy boundary tensor for `count` samples, for use without peers."""
     kind, shape = forms[count]
     return np.resize(np.linspace(-1, 1, 997), shape).astype(kind)

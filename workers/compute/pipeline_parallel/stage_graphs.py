@@ -1,7 +1,7 @@
-"""Which graphs does MindSpore compile for one stage of a network?
+"""The compiled graphs of a pipeline stage: forward, backward with recomputation, and both with the loss.
 
-Forward alone; backward, which computes forward again; and for the last stage both at once, with the loss. Each gives
-((loss sum, weight), gradients, (gradient of the input,)) as far as there are such. It must not run them.
+The gradient graphs return ((loss sum, weight), gradients, (input gradient,)), with zeros or empty tuples where a value
+does not apply.
 """
 
 from collections.abc import Sequence
@@ -16,7 +16,7 @@ from workers.program import Program
 
 
 class StageForward(nn.Cell):  # type: ignore[misc]
-    """What a stage gives to the next one."""
+    """The forward pass of a stage."""
 
     def __init__(self, network: nn.Cell) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ class StageBackward(nn.Cell):  # type: ignore[misc]
         self.nothing = Tensor(0.0, ms.float32)
 
     def construct(self, *batch: Tensor) -> Any:
-        """Return the gradients; a stage without a loss gives zero for that."""
+        """Return the gradients, with zeros in place of the loss."""
         if self.is_frozen and self.is_first:  # the forward pass still updates buffers, such as BatchNorm statistics
             return (ops.depend(self.nothing, self.run(*batch[:-1])), self.nothing), (), ()
         if self.is_frozen:

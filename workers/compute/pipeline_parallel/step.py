@@ -1,7 +1,7 @@
-"""How does a rank compute the shards of a step when the network is cut into stages?
+"""Execution of a pipeline schedule for one training step.
 
-It goes through the passes of its schedule. The last stage goes backward at once; the others keep only each shard's
-input, and compute forward again. It must not know peers: activations and gradients go through the model's pipe.
+The last stage runs backward immediately. Other stages keep only each micro-batch's input and recompute the forward pass
+during the backward pass.
 """
 
 import time
@@ -22,7 +22,7 @@ from workers.wire.headers import ShardRecord
 
 
 class StagedStep(Step):
-    """Computes and applies steps of the stages of one rank."""
+    """The training step of a pipeline-parallel rank."""
 
     def __init__(
         self, model: StagedModel, feed: Feed, sampling: Sampling, context: Context, pace: float, row: Row
@@ -72,7 +72,7 @@ class StagedStep(Step):
         return output, record
 
     def _fetch(self, step: int, shard: int) -> Fed:
-        """Return what the last stage takes: activations, and the shard's labels."""
+        """Return the last stage's inputs: received activations and the micro-batch's labels."""
         fed = super()._fetch(step, shard)
         waited = self._model.pipe.waited
         given = self._model.take_input(-1, shard, len(fed.ids))
@@ -80,7 +80,7 @@ class StagedStep(Step):
         return Fed(fed.ids, (given, *fed.arrays[1:]))
 
     def _go_forward(self, step: int, shard: int, run: int, page: ActivityPage) -> Sequence[Array]:
-        """Give the next stage its input; return this stage's own."""
+        """Run the forward pass, send the activations, and return the input for recomputation."""
         page.enter(Activity.FETCH, step)
         if self._model.stages[run].is_first:
             given = super()._fetch(step, shard).arrays[:1]
@@ -89,7 +89,7 @@ class StagedStep(Step):
         began = time.perf_counter()
         before = self._buffers()
         activations = self._run(self._model.forward, given, (step, shard), page, run)
-        self._reset(before)  # what forward passes change counts once: after the backward pass
+        self._reset(before)  # buffer updates count once, in the recomputation
         self.clock.graph += time.perf_counter() - began
         self._pause(FORWARD)
         self._model.give_output(run, shard, activations)
@@ -106,5 +106,5 @@ class StagedStep(Step):
         self.clock.graph += time.perf_counter() - began
         self._pause(1 - FORWARD)
         self._model.give_gradient(shard, output)
-        # Only the last stage's records are sent; here one stands for the others, with a weight that changes nothing.
+        # A placeholder with neutral weight. Only the last stage's records are reported.
         return output, ShardRecord(shard, samples, 0.0, 1.0, b"", {})

@@ -1,8 +1,7 @@
-"""What replaces MindSpore's dropout, whose random generator is inside a kernel and cannot be reset?
+"""Counter-based dropout and random numbers, replacing MindSpore kernels whose RNG state cannot be reset.
 
-Random numbers that are a hash of (key, element). The key is a hash of (seed, step, shard, layer): it is written into
-its parameter before each shard, and changed by each call. It must not keep a state that outlives a shard, or know where
-in a network it is put.
+Each value is a hash of (key, element index). The key is set from (seed, step, micro-batch, layer) before each
+micro-batch and advances with each call, so no RNG state needs to be checkpointed.
 """
 
 import hashlib
@@ -19,25 +18,25 @@ MIX_2 = np.int32(0xC2B2AE35 - (1 << 32))
 
 
 class Hashing(nn.Cell):  # type: ignore[misc]
-    """Draws 32-bit words that are a pure function of its key (murmur3's finalizer over the elements)."""
+    """Generates 32-bit words by applying the MurmurHash3 finalizer to the key and each element's index."""
 
     def __init__(self, layer: int | str) -> None:
         super().__init__()
         self.layer = layer
-        """What its keys are drawn by: its number in the network, or its place in a part of a ctx.Sum."""
+        """The id from which keys are derived: an index in the network, or a position in a ctx.Sum partition."""
         self.key = Parameter(Tensor(np.zeros(1, np.int32)), name=f"dropout_key_{layer}", requires_grad=False)
         self.golden = Tensor(np.array([GOLDEN]))
         self.mix_1 = Tensor(np.array([MIX_1]))
         self.mix_2 = Tensor(np.array([MIX_2]))
-        # Shifts of int32 drag the sign along; the masks make them the logical shifts that the hash needs.
+        # int32 shifts are arithmetic. The masks turn them into the logical shifts that the hash needs.
         self.s16, self.low16 = Tensor(np.array([16], np.int32)), Tensor(np.array([0xFFFF], np.int32))
         self.s13, self.low19 = Tensor(np.array([13], np.int32)), Tensor(np.array([0x7FFFF], np.int32))
         self.s8, self.low24 = Tensor(np.array([8], np.int32)), Tensor(np.array([0xFFFFFF], np.int32))
-        # Primitives: MindSpore reads the source of functions, such as ops.arange, anew for each graph, for seconds.
+        # Use primitives: MindSpore reparses functions such as ops.arange for every graph, which takes seconds.
         self.count, self.cast, self.mul, self.add = ops.Range(), ops.Cast(), ops.Mul(), ops.Add()
         self.shift, self.both, self.differ = ops.RightShift(), ops.BitwiseAnd(), ops.BitwiseXor()
         self.reshape = ops.Reshape()
-        # Where a cell computes its activations again, what was drawn stays: the key is another one by then.
+        # Exclude the random values from activation recomputation, because the key has advanced by then.
         self.reaches, self.take = ops.GreaterEqual().recompute(False), ops.BitwiseAnd().recompute(False)
 
     def words(self, shape: tuple[int, ...]) -> Tensor:
@@ -54,12 +53,12 @@ class Hashing(nn.Cell):  # type: ignore[misc]
 
 
 def floor(p: float) -> int:
-    """Return the smallest word that keeps an element when a share `p` of them is dropped."""
+    """Return the smallest word that keeps an element at drop probability `p`."""
     return -(1 << 31) + int(p * (1 << 32))
 
 
 class HashDropout(Hashing):
-    """Replaces an nn.Dropout: zeroes a share `p` of the elements and scales the rest by 1 / (1 - p)."""
+    """Replaces nn.Dropout: zeroes elements with probability `p` and scales the rest by 1 / (1 - p)."""
 
     def __init__(self, p: float, layer: int | str) -> None:
         super().__init__(layer)
@@ -76,10 +75,10 @@ class HashDropout(Hashing):
 
 
 class HashDropoutOf(Hashing):
-    """Replaces any other dropout: each call gives the share, and the number of leading axes that are dropped as one."""
+    """Replaces functional and channel-wise dropout, with the probability passed to each call."""
 
     def construct(self, x: Tensor, p: float, axes: int) -> tuple[Tensor, Tensor]:
-        """Return `x` with a share `p` zeroed and the rest scaled, and the mask; `axes` 0: each element by itself."""
+        """Return the output and the mask. The mask varies over the first `axes` axes, or over all if `axes` is 0."""
         if p <= 0.0:
             return x, ops.ones_like(x)
         if p >= 1.0:
@@ -91,7 +90,7 @@ class HashDropoutOf(Hashing):
 
 
 class HashUniform(Hashing):
-    """Draws evenly from [0, 1)."""
+    """Samples uniformly from [0, 1)."""
 
     def construct(self, shape: tuple[int, ...]) -> Tensor:
         """Return a tensor of this shape."""

@@ -1,7 +1,4 @@
-"""Does a compiled graph use anything that is not in the saved state: random generators, or unknown parameters?
-
-It reads the graph that MindSpore compiled, and so finds them wherever in the code they come from.
-"""
+"""Checks of compiled graphs for state that checkpoints would miss: stateful RNGs and unregistered parameters."""
 
 import inspect
 import re
@@ -29,7 +26,7 @@ STATEFUL = (
 
 
 def refuse_random(what: str, proto: bytes, cells: Sequence[nn.Cell] = ()) -> None:
-    """ProgramError for random operators in a graph that keep a state of their own, with the `cells` that use them."""
+    """Raise ProgramError if a graph has stateful random operators, naming the `cells` that use them."""
     found = [name for name in STATEFUL if bytes([len(name)]) + name.encode() in proto]
     if found:
         users = [user for part in cells for user in _users(part, found)]
@@ -65,7 +62,7 @@ def _users(network: nn.Cell, operators: Sequence[str]) -> Iterator[str]:
 
 
 def refuse_shared(proto: bytes, shared: Collection[str]) -> None:
-    """ProgramError if a graph draws by keys that all cells share: which rank holds which cells would change a draw."""
+    """Raise ProgramError if a graph uses the shared RNG keys, whose sequence would depend on the partitioning."""
     if any(item.name in shared for item in ModelProto.FromString(proto).graph.parameters):
         raise ProgramError(
             "the network draws random numbers by functions, as ops.dropout and ops.rand, and ctx.Sum or layout.stages "
@@ -74,10 +71,7 @@ def refuse_shared(proto: bytes, shared: Collection[str]) -> None:
 
 
 def refuse_hidden(what: str, proto: bytes, known: Collection[str]) -> None:
-    """ProgramError for parameters of a graph that are not among `known`.
-
-    Such a parameter is neither copied to a newcomer nor saved, so a restart would go on with another one.
-    """
+    """Raise ProgramError for graph parameters outside `known`, which a restart or rescale would reset."""
     parameters = ModelProto.FromString(proto).graph.parameters
     hidden = [item.name for item in parameters if item.name not in known and not INPUT.fullmatch(item.name)]
     if hidden:

@@ -1,7 +1,6 @@
-"""What replaces those primitives of MindSpore that would make a job's result wrong?
+"""Stateless replacements for MindSpore's random, sparse-gradient and padding primitives.
 
-For each class there is a function that takes the same arguments, and returns a function that is called like the
-primitive. They are written so that MindSpore can compile them. They must not keep a state.
+Each factory takes the primitive's constructor arguments and returns a compilable function with its call signature.
 """
 
 from collections.abc import Callable
@@ -18,13 +17,13 @@ Maker = Callable[..., Callable[..., Any]]
 
 
 def stand_ins(dropout: HashDropoutOf, uniform: HashUniform, normal: HashNormal) -> dict[Any, Maker]:
-    """Return the replacements by the class that each replaces. The given cells draw their random numbers."""
+    """Return the replacement factories by primitive class, using the given generators."""
     return _droppers(dropout) | _noises(uniform, normal) | {
         ops.EmbeddingLookup: _lookup, ops.SparseGatherV2: _gather, PadV3: _pad}  # fmt: skip
 
 
 def _droppers(dropout: HashDropoutOf) -> dict[Any, Maker]:
-    """Return those of dropouts, whose random generators cannot be reset."""
+    """Return the replacements for dropout primitives."""
 
     def by_element(keep_prob: float = 0.5, Seed0: int = 0, Seed1: int = 0) -> Callable[..., Any]:
         def call(x: Any) -> Any:
@@ -42,7 +41,7 @@ def _droppers(dropout: HashDropoutOf) -> dict[Any, Maker]:
 
 
 def _noises(uniform: HashUniform, normal: HashNormal) -> dict[Any, Maker]:
-    """Return those of operators that draw random numbers, whose generators cannot be reset."""
+    """Return the replacements for sampling primitives."""
 
     def normals(seed: int = 0, seed2: int = 0) -> Callable[..., Any]:
         def call(shape: Any) -> Any:
@@ -72,7 +71,7 @@ def _noises(uniform: HashUniform, normal: HashNormal) -> dict[Any, Maker]:
 
 
 def _lookup() -> Callable[..., Any]:
-    """Return a lookup with a dense gradient: sparse gradients cannot be added over the shards."""
+    """Return an embedding lookup with a dense gradient, since sparse gradients cannot be accumulated."""
 
     def call(table: Any, ids: Any, offset: Any) -> Any:
         return ops.gather(table, ids - offset, 0)

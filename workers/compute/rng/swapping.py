@@ -1,8 +1,6 @@
-"""Which parts of a network does Muster replace before it trains?
+"""Operator substitution: replaces stateful random and other unsupported primitives before compilation.
 
-Above all MindSpore's random operators, whose generators cannot be reset, wherever they are used: in cells, in the
-library's functions, or in a user's. The replacements are in dropout.py and stand_ins.py. It must not change anything
-else that a network computes.
+It covers cells, MindSpore's functions and user functions. The replacements are in dropout.py and stand_ins.py.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,7 +20,7 @@ except ImportError:  # MindSpore before 2.9
     from mindspore._extends.parse.resources import convert_object_map
 
 FUNCTIONS = 3
-"""So many cells draw for functions: dropouts, even numbers, normal ones."""
+"""Number of generators shared by functional operators: dropout, uniform and normal."""
 
 
 class Held(nn.Cell):  # type: ignore[misc]
@@ -38,9 +36,9 @@ class Held(nn.Cell):  # type: ignore[misc]
 
 
 def swap(parts: Sequence[nn.Cell]) -> tuple[Hashing, ...]:
-    """Replace the random operators in `parts` and in the functions that they call; return the cells that draw instead.
+    """Replace the random operators in `parts` and in the functions they call, and return the new generators.
 
-    Those of dropout cells come first, in the order of their names, and last those for functions.
+    The generators of dropout cells come first, followed by the shared ones for functional operators.
     """
     found: list[Hashing] = []
     within = _places([cell for part in parts for _, cell in part.cells_and_names()])
@@ -51,7 +49,7 @@ def swap(parts: Sequence[nn.Cell]) -> tuple[Hashing, ...]:
     makers = stand_ins(dropout, uniform, normal)
     for part in parts:
         _swap_primitives(part, makers)
-    # By this map MindSpore's parser compiles the replacement wherever a program or the library uses the original.
+    # MindSpore's parser consults this map wherever user or library code refers to the original.
     convert_object_map.update(makers)
     convert_object_map[random_func._set_prim_op_user_data] = _unchanged
     for cell in (*found, dropout, uniform, normal):
@@ -60,9 +58,9 @@ def swap(parts: Sequence[nn.Cell]) -> tuple[Hashing, ...]:
 
 
 def _places(cells: Sequence[nn.Cell]) -> dict[int, str]:
-    """Return for each cell in a part of a ctx.Sum, by its id, in which part of which sum it is.
+    """Map the id of each cell inside a ctx.Sum to "SUM.PARTITION".
 
-    The number of a dropout in the network would depend on which parts this rank holds.
+    A network-wide index would depend on which partitions this rank holds.
     """
     sums = [cell for cell in cells if isinstance(cell, Sum)]
     return {
@@ -86,7 +84,7 @@ def _swap_cells(network: nn.Cell, found: list[Hashing], within: dict[int, str]) 
 
 
 def _layer(place: str | None, found: Sequence[Hashing]) -> int | str:
-    """Return by what a dropout's keys are drawn: its number among those outside of sums, or within its part."""
+    """Return a dropout's RNG id: its index within its partition, or among the dropouts outside any ctx.Sum."""
     if place is None:
         return sum(isinstance(cell.layer, int) for cell in found)
     return f"{place}.{sum(str(cell.layer).startswith(f'{place}.') for cell in found)}"
@@ -125,5 +123,5 @@ def _swap_primitives(network: nn.Cell, makers: dict[Any, Maker]) -> None:
 
 
 def _unchanged(primitive: Any, key: str, value: Any) -> Any:
-    """Replace a function by which the library changes a random primitive: the replacements need no change."""
+    """Replace MindSpore's hook that annotates random primitives, which the replacements do not need."""
     return primitive

@@ -1,7 +1,7 @@
-"""How is an `nn.Dense` or an `nn.Embedding` computed in parts, of which each rank may hold some?
+"""Tensor-parallel layers: column- and row-parallel `nn.Dense`, and vocabulary-parallel `nn.Embedding`.
 
-A layer cut by its outputs gives zeros for others' parts; one that is cut by its inputs, or by its rows, adds what all
-parts give, along the tree of `ctx.Sum`. Each part has the same shapes on whichever rank. It must not choose layers.
+A column-parallel layer outputs zeros for remote partitions. The other two all-reduce their partial outputs in the tree
+order of `ctx.Sum`. A partition's shapes do not depend on the tensor-parallel degree.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ Span = tuple[int, int]
 
 
 class One(nn.Cell):  # type: ignore[misc]
-    """A part as a leaf of a tree of `Pair`: it gives a tuple, and to add tuples is to join them."""
+    """Wraps a partition's output in a tuple, so that a tree of `Pair` cells concatenates instead of summing."""
 
     def __init__(self, part: nn.Cell) -> None:
         super().__init__(auto_prefix=False)
@@ -31,7 +31,7 @@ class One(nn.Cell):  # type: ignore[misc]
 
 
 class Plus(nn.Cell):  # type: ignore[misc]
-    """A node of the tree: adds what parts give that have inputs of their own."""
+    """A summation tree node over partitions that have separate inputs."""
 
     def __init__(self, left: nn.Cell, right: nn.Cell) -> None:
         super().__init__(auto_prefix=False)
@@ -43,19 +43,19 @@ class Plus(nn.Cell):  # type: ignore[misc]
 
 
 class Of(nn.Cell):  # type: ignore[misc]
-    """A part as a leaf of a tree of `Plus`: it takes one of the inputs."""
+    """A leaf below `Plus` that passes one of the inputs to its partition."""
 
     def __init__(self, part: nn.Cell, number: int) -> None:
         super().__init__(auto_prefix=False)
         self.part, self.number = part, number
 
     def construct(self, inputs: Any) -> Tensor:
-        """Return what the part gives."""
+        """Return the partition's output."""
         return self.part(inputs[self.number])
 
 
 class Outputs(nn.Cell):  # type: ignore[misc]
-    """Some neighbouring outputs of a layer, cut into spans; of spans that other ranks hold it gives zeros."""
+    """One partitioned projection of a column-parallel layer. Remote partitions output zeros."""
 
     def __init__(self, layer: nn.Dense, spans: Sequence[Span], row: Row) -> None:
         super().__init__(auto_prefix=False)
@@ -84,7 +84,7 @@ class Outputs(nn.Cell):  # type: ignore[misc]
 
 
 class ByOutputs(nn.Cell):  # type: ignore[misc]
-    """A layer that is cut by its outputs. `groups`: the spans of each of the things that it gives side by side."""
+    """A dense layer partitioned by output features. `groups` lists the spans of each fused projection, as in QKV."""
 
     def __init__(self, layer: nn.Dense, groups: Sequence[Sequence[Span]], row: Row) -> None:
         super().__init__(auto_prefix=False)
@@ -101,7 +101,7 @@ class ByOutputs(nn.Cell):  # type: ignore[misc]
 
 
 class ByInputs(nn.Cell):  # type: ignore[misc]
-    """A layer whose inputs are cut into spans; it adds what all parts give, and its bias."""
+    """A dense layer partitioned by input features. The bias is added after the all-reduce."""
 
     def __init__(self, layer: nn.Dense, spans: Sequence[Span], row: Row) -> None:
         super().__init__(auto_prefix=False)
@@ -120,7 +120,7 @@ class ByInputs(nn.Cell):  # type: ignore[misc]
 
 
 class Total(nn.Cell):  # type: ignore[misc]
-    """Adds what the parts of all ranks give."""
+    """Sums the outputs of all partitions across the tensor-parallel group."""
 
     def __init__(self, leaves: dict[int, nn.Cell], spans: Sequence[Span], row: Row) -> None:
         super().__init__(auto_prefix=False)
@@ -141,7 +141,7 @@ class Total(nn.Cell):  # type: ignore[misc]
 
 
 class Rows(nn.Cell):  # type: ignore[misc]
-    """Some rows of an embedding; it gives zeros for the numbers of others."""
+    """A vocabulary range of an embedding. Ids outside the range map to zeros."""
 
     def __init__(self, table: Parameter, span: Span) -> None:
         super().__init__(auto_prefix=False)
@@ -149,14 +149,14 @@ class Rows(nn.Cell):  # type: ignore[misc]
         self.table = _cut(table, span)
 
     def construct(self, numbers: Tensor) -> Tensor:
-        """Return the rows of the numbers."""
+        """Look up the ids."""
         is_here = ops.logical_and(numbers >= self.low, numbers < self.high)
         rows = ops.gather(self.table, ops.where(is_here, numbers - self.low, 0), 0)
         return rows * is_here.expand_dims(-1).astype(rows.dtype)
 
 
 class ByRows(nn.Cell):  # type: ignore[misc]
-    """An embedding whose table is cut into spans of rows."""
+    """An embedding partitioned along the vocabulary."""
 
     def __init__(self, layer: nn.Embedding, spans: Sequence[Span], row: Row) -> None:
         super().__init__(auto_prefix=False)
@@ -165,12 +165,12 @@ class ByRows(nn.Cell):  # type: ignore[misc]
         self.total = Total({number: Of(part, 0) for number, part in enumerate(self.parts, begin)}, spans, row)
 
     def construct(self, numbers: Tensor) -> Tensor:
-        """Return the rows of the numbers."""
+        """Look up the ids."""
         return self.total((numbers,))
 
 
 def _dense(layer: nn.Dense, outputs: Span | None = None, inputs: Span | None = None) -> nn.Dense:
-    """Return a layer with some of another one's outputs, or inputs, and the weights of these."""
+    """Return a dense layer with a slice of another's output or input features."""
     weight = _cut(layer.weight, outputs, inputs)
     has_bias = layer.has_bias and inputs is None
     made = nn.Dense(weight.shape[1], weight.shape[0], "zeros", "zeros", has_bias)

@@ -1,8 +1,8 @@
-"""Which layers of a network from other hands can be computed in parts?
+"""Automatic discovery of column- and row-parallel layer pairs, by perturbation.
 
-A layer can be cut by its outputs if each part of them reaches only the same part of another layer's inputs, whatever
-lies between: heads of attention, or something element by element. That other layer is cut by its inputs then. It is not
-read in the source but tried: one part is changed, and nothing else may change. It must not know ranks.
+A layer can be column-parallel if each output partition affects only the matching input partition of later layers, as
+with attention heads or element-wise operators. Those layers become row-parallel. The condition is tested by perturbing
+one partition at a time and checking that nothing else changes.
 """
 
 import re
@@ -21,29 +21,29 @@ from workers.numerics.state import Array
 from workers.program import Program
 
 GROUPS = (1, 3, 2)
-"""A layer may give several things side by side, as queries, keys and values, each of which has all parts."""
+"""The numbers of fused projections to try. A QKV layer has three, each partitioned separately."""
 LEAST_ROWS = 1000
-"""An embedding with fewer rows is not worth an exchange."""
+"""Minimum vocabulary size for which partitioning is worth an all-reduce."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cuts:
-    """How layers are cut, by their paths."""
+    """The tensor-parallel style of each layer, by path."""
 
     by_outputs: dict[str, int] = field(default_factory=dict)
-    """With the number of things that each gives side by side."""
+    """Column-parallel layers, with their numbers of fused projections."""
     by_inputs: set[str] = field(default_factory=set)
     by_rows: set[str] = field(default_factory=set)
     replicated: set[str] = field(default_factory=set)
     """Sliced layers of which every rank must hold all slices."""
 
     def paths(self) -> set[str]:
-        """Return the layers that are cut."""
+        """Return the paths of all partitioned layers."""
         return {*self.by_outputs, *self.by_inputs, *self.by_rows}
 
 
 def spans_of(size: int, parts: int, groups: int = 1) -> list[list[Span]]:
-    """Return for each group which numbers belong to each part."""
+    """Return each partition's feature range, for each fused projection."""
     each = size // groups
     return [[(group * each + low, group * each + high) for low, high in deal(each, parts)] for group in range(groups)]
 
@@ -56,15 +56,15 @@ def find_cuts(
     parts: int,
     excluded: Collection[str],
 ) -> Cuts:
-    """Return how the wanted layers, and with them others, can be cut into so many parts.
+    """Choose how to split the `wanted` layers and their counterparts into `parts` partitions.
 
-    `layers`: each nn.Dense and nn.Embedding of the network, by its path. `excluded`: those that must stay whole.
+    `layers` maps paths to every nn.Dense and nn.Embedding in the network. `excluded` layers stay unpartitioned.
     """
     trial, cuts = Trial(program.network, layers, batch), Cuts()
     dense = [path for path in trial.usual.inputs if isinstance(layers[path], nn.Dense) and path not in excluded]
     regions: list[set[str]] = []
     for alike in _alike(dense):
-        # First all layers of a kind at once, as those of all blocks; one by one if they depend on each other.
+        # Try the corresponding layers of all blocks together, then individually in case they depend on each other.
         for paths in (alike, *([path] for path in alike if len(alike) > 1)):
             free = [path for path in paths if path not in cuts.by_outputs and path not in cuts.by_inputs]
             found = next((each for groups in GROUPS if (each := _cut(trial, layers, free, parts, groups))), Cuts())
@@ -122,7 +122,7 @@ def _perturbed(parameters: Sequence[Parameter]) -> Iterator[None]:
 
 
 def _alike(paths: Sequence[str]) -> Iterator[list[str]]:
-    """Yield the paths that differ only in numbers, in the order in which their first ones run."""
+    """Group paths that differ only in their digits, in execution order."""
     kinds: dict[str, list[str]] = {}
     for path in paths:
         kinds.setdefault(re.sub(r"\d+", "0", path), []).append(path)
@@ -130,7 +130,7 @@ def _alike(paths: Sequence[str]) -> Iterator[list[str]]:
 
 
 def _cut(trial: Trial, layers: Layers, firsts: Sequence[str], parts: int, groups: int) -> Cuts | None:
-    """Return how these layers and those behind them are cut; None if they cannot be cut so."""
+    """Test whether `firsts` can be column-parallel. Return them with their row-parallel consumers, or None."""
     sizes = {path: layers[path].out_channels for path in firsts}
     if not firsts or any(size % groups or size // groups < parts for size in sizes.values()):
         return None
@@ -149,7 +149,7 @@ def _cut(trial: Trial, layers: Layers, firsts: Sequence[str], parts: int, groups
 
 
 def _other(output: Array, spans: Sequence[Span]) -> Array:
-    """Return the output with other numbers in some places."""
+    """Return a copy of the output with the given spans perturbed."""
     changed = output.copy()
     for low, high in spans:
         changed[..., low:high] = 1 - 1.5 * changed[..., low:high]
@@ -161,7 +161,7 @@ def _is_large(layer: nn.Cell, parts: int) -> bool:
 
 
 def _without_used_elsewhere(trial: Trial, layers: Layers, cuts: Cuts) -> Cuts:
-    """Leave out embeddings whose tables are used by other code, too, as where they also give the logits."""
+    """Exclude embeddings whose weights are also used elsewhere, such as in a tied output layer."""
     for path in sorted(cuts.by_rows):
         with _perturbed([layers[path].embedding_table]):
             if trial.changed({}):

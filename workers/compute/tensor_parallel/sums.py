@@ -1,7 +1,7 @@
-"""What does `ctx.Sum` compute, on one rank and on several?
+"""`ctx.Sum`: a tensor-parallel sum of cells that share one input.
 
-Every part gets the same input, and what the parts return is added along the canonical tree: the same bits, whichever
-rank holds which parts. Gradients of the input are added alike. It must not know how ranks exchange.
+Outputs and input gradients are both summed in a fixed tree order, so results are bitwise identical for any assignment
+of partitions to ranks.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -16,11 +16,11 @@ from workers.numerics.reduction import Subtree, cover, split
 from workers.program import Program
 
 Leaves = Sequence[nn.Cell] | Mapping[int, nn.Cell]
-"""The parts of a tree, by their numbers."""
+"""Partitions by index."""
 
 
 class Twice(nn.Cell):  # type: ignore[misc]
-    """Gives its input twice, and adds the two gradients: MindSpore would choose an order of its own."""
+    """Duplicates its input and sums the two gradients explicitly, since autodiff would choose its own order."""
 
     def construct(self, x: Tensor) -> tuple[Tensor, Tensor]:
         """Return the input twice."""
@@ -32,7 +32,7 @@ class Twice(nn.Cell):  # type: ignore[misc]
 
 
 class Pair(nn.Cell):  # type: ignore[misc]
-    """A node of the tree: adds what two cells give for the same input."""
+    """A summation tree node that adds the outputs of two cells for the same input."""
 
     def __init__(self, left: nn.Cell, right: nn.Cell) -> None:
         super().__init__(auto_prefix=False)
@@ -45,7 +45,7 @@ class Pair(nn.Cell):  # type: ignore[misc]
 
 
 class Spread(nn.Cell):  # type: ignore[misc]
-    """Gives the input to each subtree of this rank; its gradient is the sum over the parts of all ranks."""
+    """Entry to a tensor-parallel region: identity in the forward pass, all-reduce in the backward pass."""
 
     def __init__(self, row: Row, count: int, subtrees: int) -> None:
         super().__init__()
@@ -57,19 +57,19 @@ class Spread(nn.Cell):  # type: ignore[misc]
         return (x,) * self.subtrees
 
     def bprop(self, x: Tensor, out: Any, gradients: tuple[Tensor, ...]) -> tuple[Tensor]:
-        """Return the sum of all parts' gradients."""
+        """All-reduce the input gradients."""
         return (self.add(_together(gradients)),)
 
 
 class Gather(nn.Cell):  # type: ignore[misc]
-    """Adds what the subtrees of all ranks gave."""
+    """Exit from a tensor-parallel region: all-reduce in the forward pass, identity in the backward pass."""
 
     def __init__(self, row: Row, count: int) -> None:
         super().__init__()
         self.add = _adder(row, count)
 
     def construct(self, sums: tuple[Tensor, ...]) -> Tensor:
-        """Return the sum of all parts."""
+        """All-reduce the partial sums."""
         return self.add(_together(sums))
 
     def bprop(self, sums: tuple[Tensor, ...], out: Any, gradient: Tensor) -> tuple[tuple[Tensor, ...]]:
@@ -78,12 +78,12 @@ class Gather(nn.Cell):  # type: ignore[misc]
 
 
 def _together(sums: tuple[Tensor, ...]) -> Tensor:
-    """Return the sums of this rank's subtrees as one tensor: MindSpore gives functions of Python no more."""
+    """Stack the partial sums, because MindSpore passes only one tensor to the Python operator."""
     return sums[0] if len(sums) == 1 else ops.stack(sums)
 
 
 def _adder(row: Row, count: int) -> Any:
-    """Return the operator that adds what `_together` gives to what the other ranks have."""
+    """Return a custom operator that all-reduces the output of `_together`."""
     number, is_one = next(row.sums), len(cover(count, *row.parts(count))) == 1
 
     def add(given: Any) -> Any:
@@ -109,7 +109,7 @@ class Sum(nn.Cell):  # type: ignore[misc]
                 raise ProgramError("a ctx.Sum has a part with a ctx.Sum in it; make one sum of both")
             self.insert_child_to_cell(str(number), parts[number])
         nodes = cover(len(parts), *row.parts(len(parts)))
-        # A list, so that the names of the parts' parameters do not depend on who holds which parts.
+        # A plain list keeps parameter names independent of the assignment of partitions.
         self.subtrees = [tree(Pair, parts, node) for node in nodes]
         self.is_whole = row.ranks == 1
         if not self.is_whole:
@@ -117,15 +117,15 @@ class Sum(nn.Cell):  # type: ignore[misc]
 
     @property
     def parts(self) -> dict[int, nn.Cell]:
-        """This rank's parts by their numbers."""
+        """This rank's partitions by index."""
         return {int(name): cell for name, cell in self.name_cells().items() if name.isdigit()}
 
     def construct(self, x: Tensor) -> Tensor:
-        """Return the sum of what all parts give."""
+        """Return the sum of all partitions' outputs."""
         if self.is_whole:
             return self.subtrees[0](x)
         inputs = self.spread(x)
-        sums = ()  # without its type: MindSpore compiles no annotations
+        sums = ()  # unannotated, because MindSpore cannot compile annotations
         for index, subtree in enumerate(self.subtrees):
             sums += (subtree(inputs[index]),)  # type: ignore[assignment]
         return self.gather(sums)
@@ -142,7 +142,7 @@ def drop_remote_partitions(program: Program) -> Program:
 
 
 def refuse_shared(groups: Sequence[Iterable[Parameter]]) -> None:
-    """ProgramError for a weight in several of these groups, which may be on different ranks."""
+    """Raise ProgramError if a parameter is tied across groups that may be on different ranks."""
     owners = dict[int, int]()
     for number, group in enumerate(groups):
         for item in group:
@@ -152,7 +152,7 @@ def refuse_shared(groups: Sequence[Iterable[Parameter]]) -> None:
 
 
 def refuse_tied(network: nn.Cell) -> None:
-    """ProgramError for a weight that a part of a sum shares with cells outside of all sums."""
+    """Raise ProgramError if a parameter is tied between a partition and the rest of the network."""
     parts = [part for _, cell in network.cells_and_names() if isinstance(cell, Sum) for part in cell.parts.values()]
     if parts:
         refuse_shared([_outside_of_sums(network), *(part.get_parameters() for part in parts)])
@@ -166,7 +166,7 @@ def _outside_of_sums(cell: nn.Cell) -> Iterator[Parameter]:
 
 
 def tree(node_of: Callable[[nn.Cell, nn.Cell], nn.Cell], leaves: Leaves, node: Subtree) -> nn.Cell:
-    """Return the cell of a node of the canonical tree, made of those below it."""
+    """Recursively build the cell for a node of the summation tree."""
     begin, end = node
     if end - begin == 1:
         return leaves[begin]

@@ -1,7 +1,4 @@
-"""What does a network compute if some of its layers gave something else?
-
-It runs the network as it is written, uncompiled, on a few samples. It must not change the network.
-"""
+"""Data dependency tracing: runs a network eagerly with perturbed layer outputs and observes what changes."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,16 +19,16 @@ Change = Callable[[Array], Array]
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What some layers took and gave in one run, by their paths and in the order of their calls."""
+    """The inputs and outputs of layers in one run, by path and in call order."""
 
     inputs: dict[str, list[Array]]
     outputs: dict[str, list[Array]]
     given: list[Array]
-    """What the network gave."""
+    """The network's outputs."""
 
 
 class Trial:
-    """A network, some of its layers, and samples to run it on."""
+    """Compares perturbed runs of a network with a baseline run on one batch."""
 
     def __init__(self, network: nn.Cell, layers: Layers, batch: Sequence[Array]) -> None:
         self._network, self._layers = network, layers
@@ -39,10 +36,9 @@ class Trial:
         self.usual = self._run(lambda path, call, output: output)
 
     def changed(self, changes: Mapping[str, Change]) -> dict[str, Array]:
-        """Return which numbers of a layer's input change for any sample, for each layer where some do.
+        """Return a mask of the changed input features of each affected layer. The key "" is the network output.
 
-        The changes are made to what some layers give; the others give what they always do. "" stands for the network's
-        outputs.
+        `changes` perturbs the outputs of some layers. All other layers replay their baseline outputs.
         """
         usual = self.usual
         now = self._run(lambda path, call, _: changes.get(path, _same)(usual.outputs[path][call]))
@@ -76,7 +72,7 @@ def _same(output: Array) -> Array:
 
 
 def _differ(usual: Sequence[Array], now: Sequence[Array]) -> Array:
-    """Return which numbers of the last axis differ anywhere."""
+    """Return a mask of the last-axis features that differ anywhere."""
     each = [(one != other).reshape(-1, one.shape[-1]).any(0) for one, other in zip(usual, now, strict=True)]
     found: Array = np.logical_or.reduce(each)
     return found
@@ -84,7 +80,7 @@ def _differ(usual: Sequence[Array], now: Sequence[Array]) -> Array:
 
 @contextmanager
 def _as_written(network: nn.Cell) -> Iterator[None]:
-    """Within, cells run uncompiled, in evaluation mode."""
+    """Run cells in PyNative and evaluation mode within the context."""
     mode, modes = ms.get_context("mode"), chosen(network)
     ms.set_context(mode=ms.PYNATIVE_MODE)
     modes.evaluate()
@@ -96,7 +92,7 @@ def _as_written(network: nn.Cell) -> Iterator[None]:
 
 
 def _arrays(given: Any) -> Iterator[Array]:
-    """Yield the tensors in what a network gave."""
+    """Yield the tensors in a nested output as arrays."""
     if isinstance(given, Tensor):
         yield given.asnumpy()
     elif isinstance(given, dict | list | tuple):
