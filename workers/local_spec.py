@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal, get_args
 import msgspec
 
 from workers.jobfolder import jobfile
+from workers.jobfolder.aliases import AliasError, parse_duration, resolve_aliases
 from workers.jobfolder.jobfile import changed
 from workers.jobfolder.names import unknown
 from workers.numerics.seating import computing
@@ -182,7 +183,7 @@ def _refusal(error: msgspec.ValidationError, outer: str = "") -> LocalRefused:
 def read_spec(path: Path, changes: Iterable[str] = ()) -> dict[str, Any]:
     """Return the fields of a job file, given itself or by its folder, changed by each KEY=VALUE. LocalRefused."""
     try:
-        return changed(jobfile.read_spec(path)[0], changes)
+        return resolve_aliases(changed(jobfile.read_spec(path)[0], changes))
     except ValueError as error:
         raise LocalRefused(str(error)) from error
 
@@ -193,7 +194,7 @@ def checked(fields: dict[str, Any], ranks: int) -> LocalSpec:
         raise LocalRefused("the job's spec: script: a script needs nothing of Muster's to be tried: `python SCRIPT`")
     try:
         # Not strict: 20.0 and "20" are whole numbers too, as for a submitted job.
-        spec = msgspec.convert(_given(fields), LocalSpec, strict=False)
+        spec = msgspec.convert(_normalize(fields), LocalSpec, strict=False)
     except msgspec.ValidationError as error:
         raise _refusal(error) from error
     if (spec.steps is None) == (spec.epochs is None):
@@ -221,24 +222,30 @@ def checked(fields: dict[str, Any], ranks: int) -> LocalSpec:
 def ranks_of(fields: dict[str, Any]) -> int:
     """Return how many ranks a replica has by the layout in these fields. LocalRefused when it is none."""
     try:
-        asked = msgspec.convert(_spread(fields.get("layout")) or {}, LocalLayout, strict=False)
+        asked = msgspec.convert(_normalize(fields).get("layout") or {}, LocalLayout, strict=False)
     except msgspec.ValidationError as error:
         raise _refusal(error, "layout") from error
     return asked.tensor * asked.stages * asked.optimizer
 
 
-def _spread(layout: Any) -> Any:
-    """Return a layout's fields; `auto` stands for one of them."""
-    return {"choice": "auto"} if layout == "auto" else layout
+def _normalize(fields: dict[str, Any]) -> dict[str, Any]:
+    """Resolve aliases, `layout: auto` and durations, and drop null values. Raises LocalRefused."""
+    try:
+        fields = _drop_nulls(resolve_aliases(fields))
+    except AliasError as error:
+        raise LocalRefused(str(error)) from error
+    if fields.get("layout") == "auto":
+        fields["layout"] = {"choice": "auto"}
+    for name in ("ranks", "checkpoint", "resources", "layout"):
+        if isinstance(fields.get(name), dict):
+            fields[name] = _drop_nulls(fields[name])
+    if isinstance(checkpoint := fields.get("checkpoint"), dict) and "every_seconds" in checkpoint:
+        checkpoint["every_seconds"] = parse_duration(checkpoint["every_seconds"])
+    return fields
 
 
-def _given(fields: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields without empty ones, also within parts that a local run reads."""
-    inner = ("ranks", "checkpoint", "resources")
-    parts = {name: _given(fields[name]) for name in inner if isinstance(fields.get(name), dict)}
-    if "layout" in fields:
-        parts["layout"] = _spread(fields["layout"])
-    return {name: value for name, value in (fields | parts).items() if value is not None}
+def _drop_nulls(fields: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value is not None}
 
 
 def layout_of(spec: LocalSpec) -> Layout:

@@ -7,6 +7,16 @@ import re
 
 import typer
 
+from service.control.spec.coercion import seconds
+
+
+def duration(text: str) -> float:
+    """Parse a number of seconds or a duration such as `2h`."""
+    try:
+        return float(seconds(text))
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from error
+
 
 def database(text: str) -> str:
     """Return a database's address with the driver that Muster has. Empty: SQLite files."""

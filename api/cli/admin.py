@@ -184,7 +184,12 @@ Reason = Annotated[str, typer.Option(help="why; `muster nodes` shows it")]
 def drain(
     node: Node,
     deadline: Annotated[
-        float | None, typer.Option(help="seconds from now until the node will be gone (default: no limit)")
+        float | None,
+        typer.Option(
+            parser=addresses.duration,
+            metavar="DURATION",
+            help="time until the node is removed, in seconds or as 10m, 2h (default: no deadline)",
+        ),
     ] = None,
     reason: Reason = "",
     as_json: AsJson = False,

@@ -12,7 +12,7 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
-from api.cli.render import cell, end_text, here, lasts, old, plain
+from api.cli.render import cell, display_phase, end_text, here, lasts, old, plain
 from api.client import Client
 from api.connection import MusterError, NotReachable, is_away
 from service.control.state.phases import TERMINAL
@@ -69,7 +69,9 @@ def _move(progress: Progress, bar: TaskID, found: Json, client: Client, job: str
     part = STARTING.get(found["phase"])
     states = [row["state"] for row in client.rows(job, part)] if part else []
     line = fitting(numbers(found, states), progress.console.width - BESIDE)
-    progress.update(bar, completed=found["step"], total=found["steps_total"] or None, phase=found["phase"], line=line)
+    progress.update(
+        bar, completed=found["step"], total=found["steps_total"] or None, phase=display_phase(found), line=line
+    )
 
 
 class Teller:
@@ -97,7 +99,7 @@ class Teller:
             yield _line(event["at"], event["kind"], text)
         if found["phase"] == "WAITING" and reason not in self._said:
             self._said.add(reason)
-            yield _line(found["as_of"], "WAITING", reason)
+            yield _line(found["as_of"], display_phase(found), reason)
         age = old(found)
         if age is not None and not self._is_alone:
             yield age

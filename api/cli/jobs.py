@@ -15,6 +15,7 @@ from api.cli.shell import JOB_FAILED, AsJson, Changes, Job, command, connect, er
 from api.client import Client, changed, read_spec
 from service.clock import utc_now
 from service.control.spec.sections import Layout
+from workers.jobfolder.aliases import LAYOUT_ALIASES, resolve_aliases
 from workers.jobfolder.jobfile import left_behind, spec_from_command
 from workers.jobfolder.names import did_you_mean
 from workers.local_spec import LocalFailed
@@ -105,7 +106,7 @@ def clone(
     job: Job,
     follow_it: Follow = False,
     dry_run: Annotated[bool, typer.Option(help="check only")] = False,
-    go_on: Annotated[bool, typer.Option("--go-on", help="from the job's newest checkpoint")] = False,
+    is_resumed: Annotated[bool, typer.Option("--resume", "--go-on", help="from the job's newest checkpoint")] = False,
     changes: Changes = None,
     as_json: AsJson = False,
 ) -> None:
@@ -113,10 +114,10 @@ def clone(
     with connect() as client:
         stored = client.job(job)["spec"]
         _note_new_params(stored, changes or ())
-        body = changed(stored, changes or ())
+        body = resolve_aliases(changed(stored, changes or ()))
         fields = {name: value for name, value in body.items() if value != stored.get(name)}
         fields |= {name: None for name in stored if name not in body}
-        if go_on:
+        if is_resumed:
             fields = {"start_from": {"job": job}} | fields
         _submitted(client, client.clone(job, fields, dry_run), as_json, follow_it)
 
@@ -178,12 +179,13 @@ def layout(
     """Spread the network otherwise over the job's ranks; the weights that come out are the same."""
     wish = "choice=auto" if wish.strip() == "auto" else wish
     parts = [part.partition("=") for part in wish.replace(" ", "").split(",") if part]
-    known = ", ".join(Layout.model_fields)
+    names = [*Layout.model_fields, *LAYOUT_ALIASES]
+    known = ", ".join(names)
     if not parts:
         raise ValueError(f"the layout is empty; give some of {known}, or tensor=1 for a whole network on each rank")
     for name, _, _ in parts:
-        if name not in Layout.model_fields:
-            raise ValueError(f"a layout has no {name!r}; {did_you_mean(name, Layout.model_fields)}it may have {known}")
+        if name not in names:
+            raise ValueError(f"a layout has no {name!r}; {did_you_mean(name, names)}it may have {known}")
     fields = {name: int(value) if value.isdecimal() else value for name, _, value in parts}
     _wish(lambda client: client.layout(job, **fields), as_json)
 

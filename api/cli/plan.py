@@ -20,6 +20,7 @@ from service.planning.layouts import choices, listed
 from service.planning.plan import SEARCHES
 from service.planning.spread import RECOMPUTE
 from service.settings import ROOT
+from workers.jobfolder.aliases import LAYOUT_ALIASES
 from workers.profiling.process import measure
 from workers.wire.costs import Survey
 
@@ -124,7 +125,7 @@ def _speeds(text: str, ranks: int) -> tuple[int, ...]:
 
 def _measured(folder: Path, changes: Sequence[str], cores: int) -> Survey:
     """Measure a program's cells on this machine. `cores`: of the machines that are planned for, if not of this one."""
-    if fixed := next((change for change in changes if change.startswith("layout")), None):
+    if fixed := next((change for change in changes if change.startswith(("layout", *LAYOUT_ALIASES))), None):
         raise ValueError(f"--set {fixed} changes nothing, as all layouts are listed; leave it out")
     words = [str(folder), *(f"--set={change}" for change in changes)]
     survey = measure(sys.executable, words, os.environ | {"PYTHONPATH": str(ROOT)})

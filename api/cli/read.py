@@ -12,7 +12,19 @@ import typer
 from rich.console import Group
 from rich.live import Live
 
-from api.cli.render import curve, event_lines, generation_row, job_row, job_text, log_line, node_row, rank_row, table
+from api.cli.render import (
+    PAUSED,
+    curve,
+    display_phase,
+    event_lines,
+    generation_row,
+    job_row,
+    job_text,
+    log_line,
+    node_row,
+    rank_row,
+    table,
+)
 from api.cli.shell import OPEN, AsJson, Job, command, connect, err, out, show, show_nodes
 from api.client import Client
 from service.control.state.phases import TERMINAL
@@ -36,8 +48,16 @@ def jobs(
     as_json: AsJson = False,
 ) -> None:
     """List jobs."""
+    phases = [item.upper() for item in phase or ()]
+    filters: dict[str, Any] = {
+        "phase": ["WAITING" if item == PAUSED else item for item in phases],
+        "label": label or [],
+        "text": text,
+    }
     with connect() as client:
-        found = client.jobs(phase=[item.upper() for item in phase or ()], label=label or [], text=text, limit=limit)
+        found = client.jobs(limit=sys.maxsize if PAUSED in phases else limit, **filters)
+        if PAUSED in phases:  # the API has no such filter
+            found = [job for job in found if job["phase"] in phases or display_phase(job) == PAUSED][:limit]
         show(found if as_json else [job_row(job) for job in found], JOBS, as_json)
 
 

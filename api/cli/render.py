@@ -17,6 +17,7 @@ Json = Any
 """A dict: an answer of the API, or a row made of one."""
 OLD = 10.0
 """Seconds after which what is shown of a job says its age."""
+PAUSED = "PAUSED"
 MAX_JOBS_NAMED = 5
 MAX_WHOLE, LEAST_TEXT = 24, 12
 """So many characters of a cell are never cut off; a text that takes several lines has at least so many in each."""
@@ -146,6 +147,11 @@ def log_line(row: Json) -> str:
     return f"{here(row['at']):%H:%M:%S} {row['generation']}/{rank}  {plain(row['text'])}"
 
 
+def display_phase(job: Json) -> str:
+    """Return the phase to display. The API reports a paused job as WAITING."""
+    return PAUSED if job["phase"] == "WAITING" and job.get("desired_paused") else str(job["phase"])
+
+
 def job_row(job: Json) -> Json:
     """Return a job as a line of a list shows it: its step of how many, how fast, and its reason's first line.
 
@@ -155,7 +161,7 @@ def job_row(job: Json) -> Json:
     if (job.get("reason_parts") or {}).get("kind") in FOR_ROOM:
         reason = reason.partition("; free: ")[0]
     return job | {
-        "step": f"{job['step']}/{job['steps_total'] or '?'}", "reason": reason,
+        "step": f"{job['step']}/{job['steps_total'] or '?'}", "reason": reason, "phase": display_phase(job),
         "steps/s": job.get("steps_per_second"), "left": lasts(job.get("seconds_left")),
         "loss": job.get("metrics", {}).get("loss"),
     }  # fmt: skip
@@ -186,13 +192,13 @@ def jobs_that_wait(jobs: list[Json] | None) -> str:
     if going_on:
         count, each = ("1 job waits", "") if len(going_on) == 1 else (f"{len(going_on)} jobs wait", "each ")
         how = f"{each}to go on from its newest checkpoint, if it has one"
-        lines.append(f"{count} for the next `muster up`, {how}: {_named(going_on)}")
+        lines.append(f"{count} for the next `muster up`, {how}: {list_jobs(going_on)}")
     if paused:
-        lines.append(f"paused until `muster resume`: {_named(paused)}")
+        lines.append(f"paused until `muster resume`: {list_jobs(paused)}")
     return "\n".join(lines)
 
 
-def _named(jobs: list[Json]) -> str:
+def list_jobs(jobs: list[Json]) -> str:
     """Return jobs by name and id, as many as one reads."""
     names = [f"{plain(job['name'])} ({job['id']})" for job in jobs[:MAX_JOBS_NAMED]]
     return ", ".join(names) + (f" and {len(jobs) - MAX_JOBS_NAMED} more" if len(jobs) > MAX_JOBS_NAMED else "")
@@ -239,7 +245,7 @@ def job_text(job: Json) -> str:
     is_met = job["phase"] in TERMINAL or job["desired_ranks"] in (None, job["ranks"])
     asked = "" if is_met else f" (asked for: {job['desired_ranks']})"
     lines = [
-        f"{job['name']} ({job['id']}): {job['phase']} — {job['reason']}",
+        f"{job['name']} ({job['id']}): {display_phase(job)} — {job['reason']}",
         f"step {job['step']}/{job['steps_total'] or '?'}  epoch {epoch_of(job)}  samples {job['samples']}  "
         f"ranks {job['ranks']}{asked}  generation {job['generation']}",
     ]

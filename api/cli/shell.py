@@ -7,6 +7,7 @@ Exit codes: 0 done, 1 the followed job or a local run failed, the job was cancel
 import functools
 import json
 import os
+import sys
 from collections.abc import Callable
 from importlib.metadata import version
 from pathlib import Path
@@ -18,8 +19,9 @@ from rich.console import Console
 from rich.measure import Measurement
 
 from api import VERSION
-from api.cli.render import node_row, refusal, table
+from api.cli.render import list_jobs, node_row, refusal, table
 from api.client import Client, MusterError, NotReachable
+from service.control.spec.coercion import MAX_NAME_CHARACTERS
 from service.control.state.phases import Phase
 from service.errors import ServiceError
 from service.settings import Settings, load_settings
@@ -35,7 +37,7 @@ err = Console(markup=False, emoji=False, stderr=True)
 HOME = "MUSTER_HOME"
 URL, TOKEN = "MUSTER_URL", "MUSTER_TOKEN"
 """Where a Muster is that runs elsewhere, and who one is there."""
-Job = Annotated[str, typer.Argument(help="the job's id")]
+Job = Annotated[str, typer.Argument(help="job id, or a unique job name or id prefix")]
 Changes = Annotated[
     list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="change a field: steps=100, params.rate=0.1")
 ]
@@ -45,6 +47,7 @@ NODES = "name id is_alive closed total ranks"
 OPEN = [phase.value for phase in Phase if not phase.is_terminal]
 """The phases of jobs that have not ended."""
 REFUSED, AWAY, JOB_FAILED = 3, 4, 1
+COMMAND_ALIASES = {"jobs": "ls", "cancel": "stop"}
 MAX_TABLE = 1000
 """No table is wider, in characters."""
 
@@ -92,6 +95,8 @@ def command(function: Callable[..., None], **settings: Any) -> Callable[..., Non
     """Register a command whose refusals become one line and an exit code. `settings`: how its words are read."""
     guarded = _guarded(function)
     app.command(name=function.__name__.rstrip("_"), context_settings=settings)(guarded)
+    if alias := COMMAND_ALIASES.get(function.__name__):
+        app.command(name=alias, help=f"Alias of `muster {function.__name__}`.")(guarded)
     return guarded
 
 
@@ -102,12 +107,37 @@ def node_command(function: Callable[..., None]) -> Callable[..., None]:
     return guarded
 
 
+def _call_with_job_id(function: Callable[..., None], options: dict[str, Any]) -> None:
+    """Run a command, and retry with the job's id if JOB turns out to be a name or an id prefix.
+
+    The retry is safe because a command's first request fails for an unknown id. A full id costs no extra request.
+    """
+    try:
+        function(**options)
+    except MusterError as error:
+        if error.status != 404 or "job" not in options or (job := _resolve_job(options["job"])) == options["job"]:
+            raise
+        function(**options | {"job": job})
+
+
+def _resolve_job(reference: str) -> str:
+    """Return the id of the job with this name or id prefix, or `reference` if none. Raises ValueError if ambiguous."""
+    with connect() as client:
+        candidates = client.jobs(text=reference[:MAX_NAME_CHARACTERS], limit=sys.maxsize)
+    matches = [job for job in candidates if job["name"] == reference or job["id"].startswith(reference)]
+    if not matches or any(job["id"] == reference for job in matches):
+        return reference
+    if len(matches) > 1:
+        raise ValueError(f"{reference!r} matches {len(matches)} jobs: {list_jobs(matches)}; use the job id")
+    return matches[0]["id"]
+
+
 def _guarded(function: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(function)
-    def guarded(*args: Any, **options: Any) -> None:
+    def guarded(**options: Any) -> None:
         try:
-            function(*args, **options)
+            _call_with_job_id(function, options)
         except MusterError as error:
             err.print(refusal(error.status, error.detail, error.errors), soft_wrap=True)
             raise typer.Exit(REFUSED) from error

@@ -6,7 +6,7 @@ from api import VERSION
 from api.rest.auth import Doors, Guard
 from api.rest.backend import Backend
 from api.rest.not_modified import Unchanged
-from api.rest.problems import install
+from api.rest.problems import install_error_handlers
 from api.rest.routes import (
     drills,
     examples,
@@ -29,7 +29,7 @@ def create_app(backend: Backend, doors: Doors) -> FastAPI:
     app.state.backend, app.state.doors = backend, doors
     app.add_middleware(Unchanged, queries=backend.queries)
     app.add_middleware(Guard, doors=doors)  # added last, it comes first
-    install(app)
+    install_error_handlers(app)
     app.add_exception_handler(404, pages.nowhere)
     for part in (
         submit, examples, jobs, job_parts, layouts, nodes, drills, profiles, stream, export, prometheus, pages,

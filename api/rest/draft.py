@@ -17,6 +17,7 @@ from api.rest.mistakes import WHOLE, mistake
 from api.rest.problems import field_errors
 from service.control.spec.coercion import expand_command
 from service.control.spec.model import OF_PROGRAMS, JobFields, JobSpec, misfits
+from workers.jobfolder.aliases import resolve_aliases
 from workers.jobfolder.names import meant_by
 
 Json = dict[str, Any]
@@ -38,8 +39,9 @@ class Draft:
     errors: tuple[Json, ...] = ()
 
     @classmethod
-    def of(cls, sent: Json) -> Self:
+    def of(cls, sent: Any) -> Self:
         """Read a spec. ValidationError when it has no fields at all."""
+        sent = resolve_aliases(sent) if isinstance(sent, dict) else sent
         try:
             return cls(JobSpec.model_validate(sent))
         except ValidationError as error:

@@ -15,6 +15,7 @@ from api.rest.hints import FIELDS
 from api.rest.mistakes import WHOLE, in_words, mistake
 from service.errors import Conflict, NotFound, ServiceError, StoreAway
 from workers.errors import StorageError
+from workers.jobfolder.aliases import AliasError
 from workers.jobfolder.bundle import BundleError
 from workers.jobfolder.names import did_you_mean, unknown
 
@@ -92,6 +93,9 @@ def field_errors(
     # A request's places begin with its part, as "body"; further in, "path" is a name that somebody gave a field.
     begin = 1 if isinstance(error, RequestValidationError) else 0
     for item in error.errors():
+        if isinstance(cause := item.get("ctx", {}).get("error"), AliasError):
+            found.append(mistake(cause.field, _shown(cause.value), cause.problem))
+            continue
         place = [str(part) for part in item["loc"][begin:]]
         text = item["msg"].removeprefix("Value error, ")
         if item["type"] == "json_invalid":
@@ -129,40 +133,35 @@ def _shown(value: Any) -> str | int | float | None:
             return None
 
 
-def install(app: FastAPI) -> None:
-    """Make every error of the app a problem document."""
+def install_error_handlers(app: FastAPI) -> None:
+    """Convert every expected exception to a problem details response."""
+    for kind in (Problem, RequestValidationError, HTTPException, AliasError, BundleError, StorageError, ServiceError):
+        app.add_exception_handler(kind, _handle_error)
 
-    @app.exception_handler(Problem)
-    async def _problem(_: Request, error: Problem) -> JSONResponse:
-        return answer(error.status, error.detail, error.errors)
 
-    @app.exception_handler(RequestValidationError)
-    async def _invalid(request: Request, error: RequestValidationError) -> JSONResponse:
-        errors = field_errors(error, _fields_of(request))
-        is_json = not any(item["type"] == "json_invalid" for item in error.errors())
-        return answer(422 if is_json else 400, in_words(errors), errors)
-
-    @app.exception_handler(HTTPException)
-    async def _http(_: Request, error: HTTPException) -> JSONResponse:
-        return answer(error.status_code, str(error.detail))
-
-    @app.exception_handler(BundleError)
-    async def _bundle(_: Request, error: BundleError) -> JSONResponse:
-        return answer(422, str(error), [{"field": "bundle", "value": None, "problem": str(error)}])
-
-    @app.exception_handler(StorageError)
-    async def _storage(_: Request, error: StorageError) -> JSONResponse:
-        return answer(503, f"{error}; nothing was changed, try again")
-
-    @app.exception_handler(ServiceError)
-    async def _service(_: Request, error: ServiceError) -> JSONResponse:
-        match error:
-            case NotFound():
-                return answer(404, str(error))
-            case Conflict():
-                return answer(409, str(error))
-            case StoreAway():
-                log.warning("the database does not answer", why=str(error))  # its names are nobody else's business
-                return answer(503, "the database does not answer; nothing was changed, try again")
-            case _:
-                return answer(503, str(error))
+async def _handle_error(request: Request, error: Exception) -> JSONResponse:
+    match error:
+        case Problem():
+            return answer(error.status, error.detail, error.errors)
+        case RequestValidationError():
+            errors = field_errors(error, _fields_of(request))
+            is_json = not any(item["type"] == "json_invalid" for item in error.errors())
+            return answer(422 if is_json else 400, in_words(errors), errors)
+        case HTTPException():
+            return answer(error.status_code, str(error.detail))
+        case AliasError():
+            errors = [mistake(error.field, _shown(error.value), error.problem)]
+            return answer(422, in_words(errors), errors)
+        case BundleError():
+            return answer(422, str(error), [mistake("bundle", None, str(error))])
+        case StorageError():
+            return answer(503, f"{error}; nothing was changed, try again")
+        case NotFound():
+            return answer(404, str(error))
+        case Conflict():
+            return answer(409, str(error))
+        case StoreAway():
+            log.warning("the database does not answer", why=str(error))  # host and user names stay out of the response
+            return answer(503, "the database does not answer; nothing was changed, try again")
+        case _:
+            return answer(503, str(error))

@@ -16,6 +16,13 @@ from typing import Any
 import yaml
 
 from workers.jobfolder import yaml_text
+from workers.jobfolder.aliases import (
+    LAYOUT_ALIASES,
+    MICRO_BATCH,
+    drop_derived_batch_field,
+    override_fields,
+    rename_aliases,
+)
 from workers.jobfolder.command import apply_command, parse_command
 from workers.jobfolder.shell_launcher import explain_launcher
 
@@ -138,13 +145,13 @@ def changed(spec: dict[str, Any], changes: Iterable[str]) -> dict[str, Any]:
 
     Setting `steps` removes `epochs`, and the other way round. ValueError for a change that has not this form.
     """
-    names = [change.partition("=")[0] for change in changes]
+    names = [change.partition("=")[0].strip() for change in changes]
     for change in changes:
         spec = with_field(spec, change)
     for name, other in (("steps", "epochs"), ("epochs", "steps")):
         if name in names and other not in names and spec[name] is not None:
             spec = {key: value for key, value in spec.items() if key != other}
-    return spec
+    return drop_derived_batch_field(spec, names)
 
 
 def with_field(body: dict[str, Any], change: str) -> dict[str, Any]:
@@ -154,10 +161,14 @@ def with_field(body: dict[str, Any], change: str) -> dict[str, Any]:
     if not (separator and all(names)):
         raise ValueError(f"--set {change}: {EXAMPLE}")
     try:
-        return _with_value(body, names, _value(text.strip(), is_text=names[0] in TEXTS))
+        value = _value(text.strip(), is_text=names[0] in TEXTS)
     except ValueError as error:
         text = f"the value {error}; text may stand in quotes: '{name}=\"text\"'"
         raise ValueError(f"--set {change}: {text}") from error
+    body = rename_aliases(body)
+    if names == [MICRO_BATCH] or name.strip().removeprefix("layout.") in LAYOUT_ALIASES:
+        return override_fields(body, {names[-1]: value})
+    return _with_value(body, names, value)
 
 
 def as_text(value: Any) -> Any:

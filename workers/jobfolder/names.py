@@ -6,6 +6,8 @@ Pure, and the same for a service, a terminal and a local run, which has no servi
 from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
 
+from workers.jobfolder.aliases import ALIASES
+
 Fields = Mapping[str, Sequence[str]]
 """The fields of a job, each with the names of those within it."""
 ELSEWHERE = {"batch_size": "shard_batch", "batch": "shard_batch", "env": "environment", "workers": "ranks"}
@@ -35,6 +37,8 @@ def meant_by(place: Sequence[str], fields: Fields) -> str | None:
     *outer, name = place
     if near := get_close_matches(name, _within(outer, fields), n=1, cutoff=WITHIN):
         return ".".join([*outer, *near])
+    if not outer and (near := get_close_matches(name, ALIASES, n=1, cutoff=0.75)):
+        return near[0]
     return ELSEWHERE.get(name) or _anywhere(name, fields)
 
 

@@ -4,6 +4,7 @@ What cannot work is refused here, with field, value and remedy; what is repeated
 anything.
 """
 
+from contextlib import suppress
 from typing import Annotated, Any
 
 import yaml
@@ -22,6 +23,7 @@ from service.control.spec.model import DIGEST, JobSpec
 from service.control.spec.storable import refuse_unstorable
 from service.errors import StoreAway
 from workers.jobfolder import bundle
+from workers.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
 from workers.jobfolder.jobfile import fields_of
 from workers.storage.lineage import Checkpoint, abandon, branch
 
@@ -53,6 +55,8 @@ def translate(text: Written) -> Written:
     except ValueError as error:
         raise Problem(422, f"{'yaml' if text.spec is None else 'spec'} {error}") from error
     if text.spec is None:
+        with suppress(AliasError):  # reported on submission; the web form has inputs for canonical names only
+            fields = resolve_aliases(fields)
         return Written(yaml=text.yaml, spec=fields)
     return Written(yaml=yaml.safe_dump(fields, allow_unicode=True, sort_keys=False), spec=fields)
 
@@ -86,7 +90,8 @@ def clone(
 ) -> Submitted:  # fmt: skip
     """Submit a job's spec again, with other values for the fields in the body (null: as if not given)."""
     stored = {name: value for name, value in back.queries.job(job)["spec"].items() if name != "start_from"}
-    wanted = {name: value for name, value in (stored | changes).items() if value is not None}
+    merged = drop_derived_batch_field(override_fields(stored, changes), changes)
+    wanted = {name: value for name, value in merged.items() if value is not None}
     return _submit(Draft.of(wanted), back, response, dry_run, idempotency_key)
 
 

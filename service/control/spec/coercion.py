@@ -16,6 +16,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
 
 from workers.host.environment import FIXED
+from workers.jobfolder.aliases import DURATION, parse_duration
 from workers.jobfolder.command import apply_command, parse_command
 from workers.jobfolder.jobfile import as_text
 from workers.wire.protocol import SPEEDS
@@ -37,6 +38,18 @@ def number(value: Any) -> Any:
     """Return the number that a text writes."""
     found = _decimal(value) if isinstance(value, str) else None
     return value if found is None else float(found)
+
+
+def seconds(value: Any) -> Any:
+    """Convert a number or a duration such as `2h` to seconds. Raises ValueError for any other string."""
+    if isinstance(parsed := number(parse_duration(value)), str):
+        raise ValueError("must be a number of seconds or a duration, such as 90s, 10m, 2h or 1h30m")
+    return parsed
+
+
+def _duration_schema(**bound: int) -> WithJsonSchema:
+    plain = {"type": "number", **bound, "exclusiveMaximum": MAX_NUMBER}
+    return WithJsonSchema({"anyOf": [plain, {"type": "string", "pattern": f"^{DURATION}$"}]})
 
 
 def whole(value: Any) -> Any:
@@ -154,6 +167,8 @@ MAX_NUMBER = 1 << 31
 controller's turn."""
 NonNegative = Annotated[float, Field(ge=0, lt=MAX_NUMBER, allow_inf_nan=False), BeforeValidator(number)]
 Positive = Annotated[float, Field(gt=0, lt=MAX_NUMBER, allow_inf_nan=False), BeforeValidator(number)]
+Seconds = Annotated[NonNegative, BeforeValidator(seconds), _duration_schema(minimum=0)]
+Timeout = Annotated[Positive, BeforeValidator(seconds), _duration_schema(exclusiveMinimum=0)]
 Count = Annotated[int, Field(ge=0, lt=MAX_NUMBER), BeforeValidator(whole)]
 PositiveInt = Annotated[int, Field(gt=0, lt=MAX_NUMBER), BeforeValidator(whole)]
 Shards = Annotated[int, Field(gt=0, le=1 << 16), BeforeValidator(whole)]

@@ -12,15 +12,17 @@ from service.control.spec.coercion import (
     Count,
     LossScale,
     NonNegative,
-    Positive,
     PositiveInt,
+    Seconds,
     Shards,
     Speeds,
     Text,
+    Timeout,
     number,
     whole,
 )
 from service.control.spec.storable import refuse_unstorable
+from workers.jobfolder.aliases import rename_layout_aliases
 from workers.wire import protocol
 
 UNIT = 10_000
@@ -96,7 +98,9 @@ class Layout(Part):
 
     @model_validator(mode="before")
     @classmethod
-    def _is_left_to_muster(cls, value: Any) -> Any:
+    def _expand_shorthand(cls, value: Any) -> Any:
+        if isinstance(value, dict):
+            return rename_layout_aliases(value)
         if not isinstance(value, str):
             return value
         if value.strip().lower() != "auto":
@@ -218,7 +222,7 @@ class CheckpointPolicy(Part):
 
     every_steps: Count = 0
     """After so many steps; 0: not by steps."""
-    every_seconds: NonNegative = 60
+    every_seconds: Seconds = 60
     """After so many seconds; 0: not by time."""
     keep: PositiveInt = 3
     """How many of the newest ones stay."""
@@ -227,9 +231,9 @@ class CheckpointPolicy(Part):
 class Backoff(Part):
     """Seconds before the next generation after a failure: `initial`, doubled each time, at most `most`."""
 
-    initial: NonNegative = 0.2
+    initial: Seconds = 0.2
     """Seconds after the first failure; twice as many after each further one."""
-    most: NonNegative = 60
+    most: Seconds = 60
     """The longest wait."""
 
 
@@ -245,7 +249,7 @@ class StartFrom(Part):
 class Scaling(Part):
     """How a job whose ranks nobody pinned follows the room there is, between ranks.initial and ranks.max."""
 
-    patience: NonNegative = 60
+    patience: Seconds = 60
     """Seconds for which room must be free before the job grows into it, so that capacity that flickers moves nobody."""
     least_gain: Annotated[float, Field(ge=0, lt=1), BeforeValidator(number)] = 0.05
     """The share by which steps must become faster, by what was measured; less is not worth a change."""
@@ -254,18 +258,18 @@ class Scaling(Part):
 class Limits(Part):
     """Seconds after which Muster waits no longer."""
 
-    start: Positive = 300
+    start: Timeout = 300
     """Until all ranks of a generation train."""
-    step: Positive = 60
+    step: Timeout = 60
     """Until a rank that finishes no part of a step, and for which peers wait, counts as hung: half of it when it
     fetches samples without using CPU time, a sixth when it computes without. 60 times as long in a job of one rank.
     Never less than 20 of its usual steps; a save may take 10 times as long, an evaluation or a compilation 60 times."""
-    stop: Positive = 120
+    stop: Timeout = 120
     """Until ranks that leave have done their part in the save under way."""
-    notice: NonNegative = 30
+    notice: Seconds = 30
     """From SIGTERM to a rank, which names no time, until its place is taken away."""
-    park_for: NonNegative = 600
+    park_for: Seconds = 600
     """Until ranks that wait in memory, fewer than ranks.min, save what they hold and give their hosts back."""
-    lost_node: Positive = 600
+    lost_node: Timeout = 600
     """Until a node that cannot be reached no longer holds its job: one that Ray does not call dead, and that does not
     answer when a rank on it is to be ended."""

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from sqlalchemy import event
 
 from api.cli.render import log_line
 from service.install.home import prepare
@@ -31,11 +32,19 @@ def test_yaml_that_cannot_be_a_spec_is_refused(bench: Bench, body: dict[str, Any
     assert answer.status_code == 422, answer.text
 
 
-def test_a_forged_cursor_is_refused(bench: Bench) -> None:
-    for value in ("2024-01-01", "0001-01-01T00:00:00+23:59"):
-        cursor = base64.urlsafe_b64encode(json.dumps(["-created", value, "x"]).encode()).decode()
-        assert bench.user.get("/v1/jobs", params={"cursor": cursor}).status_code in (200, 422)
-    assert bench.user.get("/v1/jobs", params={"cursor": "e30"}).status_code == 422
+def test_malformed_cursors_are_rejected(bench: Bench) -> None:
+    def get_page(position: Any) -> Any:
+        return bench.user.get(
+            "/v1/jobs", params={"cursor": base64.urlsafe_b64encode(json.dumps(position).encode()).decode()}
+        )
+
+    overflow = "0001-01-01T00:00:00+23:59"
+    for position in ({}, ["name", "a", "x"], *(["-created", value, "x"] for value in (overflow, "soon", 1))):
+        response = get_page(position)
+        assert (response.status_code, response.json()["errors"][0]["field"]) == (422, "cursor")
+    # Cursors are not signed, so a well-formed one is a valid position.
+    bench.submit()
+    assert [len(get_page(["-created", day, "x"]).json()["jobs"]) for day in ("1999-01-01", "2999-01-01")] == [0, 1]
 
 
 def test_labels_are_all_asked_for(bench: Bench) -> None:
@@ -49,10 +58,16 @@ def test_labels_are_all_asked_for(bench: Bench) -> None:
     assert bench.user.get("/v1/jobs", params={"label": 'a"b=1'}).status_code == 422
 
 
-def test_a_nul_is_named_and_asks_no_database(bench: Bench) -> None:
+def test_nul_in_url_is_rejected_without_a_database_query(bench: Bench) -> None:
+    queries = []
+    for engine in (bench.engine, bench.bulk_engine):
+        event.listen(engine, "before_cursor_execute", lambda *arguments: queries.append(arguments[2]))
     for path in ("/v1/jobs/%00", "/v1/jobs?text=%00", "/v1/jobs/x/logs?search=%00"):
         answer = bench.user.get(path)
         assert (answer.status_code, "NUL" in answer.json()["detail"]) == (400, True)
+    assert not queries
+    bench.user.get("/v1/jobs?text=a")
+    assert queries
 
 
 def test_a_file_with_a_long_name_is_not_there(bench: Bench) -> None:

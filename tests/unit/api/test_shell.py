@@ -125,7 +125,7 @@ def test_a_list_says_what_a_job_needs_and_the_job_alone_who_has_it() -> None:
     room = Reason.all(["{cpu 1}", Reason.of("free", rooms=["node-a cpu 0"])])
     holder = Holder("j2", "digits", ranks=3, pinned=None, initial=2, least=1)
     reason = held_by(Reason.of("needs", ranks=2, room=room), "j1", [holder])
-    job = {"reason": reason, "reason_parts": parts_of(reason), "step": 0, "steps_total": 0}
+    job = JOB | {"reason": reason, "reason_parts": parts_of(reason), "step": 0, "steps_total": 0}
     assert job_row(job)["reason"] == "needs 2 × {cpu 1}"
     assert job_row(job | {"reason_parts": None})["reason"] == reason, "whoever else says so"
 

@@ -1,0 +1,118 @@
+"""Aliases for job spec fields, as Megatron and DeepSpeed name them, and durations with units.
+
+Aliases are input only. They are resolved before validation, so stored specs and responses use the canonical names.
+"""
+
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any
+
+Json = dict[str, Any]
+LAYOUT_ALIASES = {"tensor_parallel": "tensor", "pipeline_parallel": "stages"}
+"""Accepted both at the top level and inside `layout`."""
+MICRO_BATCH, GLOBAL_BATCH = "micro_batch_size", "global_batch_size"
+ALIASES = (*LAYOUT_ALIASES, MICRO_BATCH, GLOBAL_BATCH)
+UNIT_SECONDS = {"ms": 0.001, "s": 1, "min": 60, "m": 60, "h": 3600, "d": 86400}
+DURATION_TERM = rf"([0-9]{{1,12}}(?:\.[0-9]+)?) ?({'|'.join(UNIT_SECONDS)}) ?"
+DURATION = f"({DURATION_TERM})+"
+
+
+class AliasError(ValueError):
+    """An alias has an invalid value or contradicts another field."""
+
+    def __init__(self, field: str, value: Any, problem: str) -> None:
+        super().__init__(f"{field} is {value!r}: {problem}")
+        self.field, self.value, self.problem = field, value, problem
+
+
+def parse_duration(value: Any) -> Any:
+    """Convert a duration such as `90s`, `2h` or `1h30m` to seconds. Other values are returned unchanged."""
+    if not isinstance(value, str) or not re.fullmatch(DURATION, value.strip()):
+        return value
+    terms = re.findall(DURATION_TERM, value)
+    return float(sum(Decimal(amount) * Decimal(str(UNIT_SECONDS[unit])) for amount, unit in terms))
+
+
+def resolve_aliases(fields: Json) -> Json:
+    """Return the spec with canonical field names only. Raises AliasError."""
+    fields = rename_aliases(fields)
+    if (value := fields.pop(GLOBAL_BATCH, None)) is None:
+        return fields
+    total = _parse_size(GLOBAL_BATCH, value)
+    if fields.get("script"):
+        raise AliasError(GLOBAL_BATCH, total, "a script sets its own batch size; pass it as a script argument")
+    size, count = (fields.get(name) for name in ("shard_batch", "shards"))
+    if size is None and count is None:
+        raise AliasError(GLOBAL_BATCH, total, f"also set {MICRO_BATCH}")
+    if size is None:
+        return fields | {"shard_batch": _divide_batch(total, _parse_size("shards", count), "shards")}
+    shards = _divide_batch(total, _parse_size("shard_batch", size), "the micro-batch size")
+    if count is not None and _parse_size("shards", count) != shards:
+        raise AliasError(GLOBAL_BATCH, total, f"conflicts with {count} shards of {size} samples; remove shards")
+    return fields | {"shards": shards}
+
+
+def rename_aliases(fields: Json) -> Json:
+    """Return a copy of the spec with all aliases renamed, except `global_batch_size`. Raises AliasError."""
+    fields = _rename(fields, MICRO_BATCH, "shard_batch")
+    outer = {alias: fields.pop(alias) for alias in LAYOUT_ALIASES if alias in fields}
+    layout = _expand_layout(fields.get("layout")) if outer else fields.get("layout")
+    if isinstance(layout, dict):  # anything else is left to validation
+        fields["layout"] = rename_layout_aliases(rename_layout_aliases(layout) | outer)
+    return fields
+
+
+def rename_layout_aliases(layout: Json) -> Json:
+    """Return a layout with canonical field names. Raises AliasError."""
+    for alias, name in LAYOUT_ALIASES.items():
+        layout = _rename(layout, alias, name, "layout.")
+    return layout
+
+
+def override_fields(spec: Json, overrides: Json) -> Json:
+    """Replace top-level fields of a renamed spec. A parallelism alias keeps the rest of the layout."""
+    renamed, layout = rename_aliases(overrides), _expand_layout(spec.get("layout"))
+    if "layout" in renamed and "layout" not in overrides and isinstance(layout, dict):
+        renamed["layout"] = layout | renamed["layout"]
+    return spec | renamed
+
+
+def drop_derived_batch_field(spec: Json, overridden: Collection[str]) -> Json:
+    """Remove the batch field that an override makes stale, because any two of the three determine the third."""
+    names = ("shards", GLOBAL_BATCH, "shard_batch")
+    explicit = {"shard_batch" if name == MICRO_BATCH else name for name in overridden}
+    if explicit.isdisjoint(names) or any(spec.get(name) is None for name in names):
+        return spec
+    stale = next((name for name in names if name not in explicit), None)
+    return {name: value for name, value in spec.items() if name != stale}
+
+
+def _expand_layout(layout: Any) -> Any:
+    if isinstance(layout, str) and layout.strip().lower() == "auto":
+        return {"choice": "auto"}
+    return {} if layout is None else layout
+
+
+def _rename(fields: Json, alias: str, name: str, prefix: str = "") -> Json:
+    rest = {key: value for key, value in fields.items() if key != alias}
+    if fields.get(alias) is None:
+        return {name: None} | rest if alias in fields else rest
+    value = _parse_size(alias, fields[alias])
+    if rest.get(name) is not None and _parse_size(prefix + name, rest[name]) != value:
+        raise AliasError(alias, value, f"conflicts with {prefix}{name}={rest[name]}, the same setting; remove one")
+    return rest | {name: value}
+
+
+def _parse_size(field: str, value: Any) -> int:
+    with suppress(TypeError, ValueError, OverflowError):
+        if not isinstance(value, bool) and 0 < float(value) < 1 << 31 and float(value).is_integer():
+            return int(float(value))
+    raise AliasError(field, value, "must be a positive integer below 2^31")
+
+
+def _divide_batch(total: int, divisor: int, name: str) -> int:
+    if total % divisor:
+        raise AliasError(GLOBAL_BATCH, total, f"must be a multiple of {name} ({divisor})")
+    return total // divisor
