@@ -1,3 +1,3 @@
-"""HTTP: what users and operators talk to, and the SDK and CLI that talk to it."""
+"""The REST API and web UI, and their clients: the Python SDK and the CLI."""
 
 VERSION = "0.2.0"

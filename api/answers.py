@@ -1,7 +1,8 @@
-"""What stands in an answer of the SDK? Its names and types, for editors and type checkers.
+"""Typed dictionaries for SDK responses.
 
-An answer is the plain dict that the API sent; the tests of the API hold it to what is written here. Times are texts as
-of ISO 8601, in UTC. It must not import anything of Muster: where an installed one has it, no editor finds it.
+Responses are the plain dicts that the API sent, and tests check them against these types. Timestamps are ISO 8601
+strings in UTC. This module imports nothing from Muster, because editors cannot resolve such imports in the installed
+package.
 """
 
 from typing import Any, Literal, TypedDict
@@ -10,32 +11,32 @@ Phase = Literal["WAITING", "LAUNCHING", "RUNNING", "REGROUPING", "DRAINING", "SU
 Part = Literal[
     "generations", "ranks", "layouts", "advice", "newcomers", "events", "metrics", "logs", "checkpoints", "epochs"
 ]
-"""What a job has many of."""
+"""The list resources of a job."""
 JobWish = Literal["pause", "resume", "checkpoint", "cancel"]
 NodeWish = Literal["drain", "cordon", "uncordon"]
 Fault = Literal["kill", "stop", "drain", "node", "partition", "controller"]
 OrNone = Any
-"""None, of which a type checker does not warn: who waited for a success reads its result without asking for one."""
+"""None, typed as Any so that reading the result of a succeeded job needs no None check."""
 SentenceParts = dict[str, Any]
-"""The kind and the values of the sentence beside it, by which GET /v1/sentences has it in other languages."""
+"""Message code (`kind`) and arguments (`values`). GET /v1/sentences returns the templates in each language."""
 
 
 class Result(TypedDict):
-    """What a job that succeeded left."""
+    """The result of a succeeded job."""
 
     steps: int
     samples: int
     evaluation: dict[str, float | OrNone]
-    """None is what was not finite."""
+    """Final evaluation metrics. Non-finite values are None."""
     weights_sha256: str
-    """Empty for a plan, and for a script of which Muster saw no weights."""
+    """Hash of the final weights. Empty for a planning job, or a script whose weights Muster did not observe."""
     ledger: str
-    """A digest of the samples that were used, in order."""
+    """Digest of the samples consumed, in order."""
     checkpoint: int
 
 
 class Failure(TypedDict):
-    """Why a job failed."""
+    """The cause of a job's failure."""
 
     kind: str
     text: str
@@ -44,7 +45,7 @@ class Failure(TypedDict):
 
 
 class Job(TypedDict):
-    """A job: where it stands, why, and what came of it."""
+    """A job's status, progress and result."""
 
     id: str
     name: str
@@ -59,7 +60,7 @@ class Job(TypedDict):
     generation: int
     replaying_from: int | None
     goodput: float | None
-    """The share of the time since the first step that went into steps committed for the first time."""
+    """Fraction of the time since the first step spent on new steps, excluding stalls and repeated steps."""
     stalled_seconds: float
     steps_redone: int
     faults: int
@@ -70,18 +71,18 @@ class Job(TypedDict):
     desired_ranks: int | None
     desired_paused: bool
     desired_layout: dict[str, int | str | None] | None
-    """The layout that was asked for last; `spec.layout` is that of its ranks."""
+    """The most recently requested layout. `spec.layout` is the current one."""
     smaller_layout: dict[str, int | str | None] | None
-    """That of its ranks instead, while there is too little room for a whole replica."""
+    """The degraded layout in use while capacity is too low for a full replica."""
     metrics: dict[str, float | OrNone]
     result: Result | OrNone
-    """None unless it has succeeded."""
+    """None unless the job succeeded."""
     failure: Failure | OrNone
-    """None unless it has failed."""
+    """None unless the job failed."""
     created: str
     changed: str
     as_of: str
-    """When a controller last looked."""
+    """Time of the controller's last update."""
     spec: dict[str, Any]
     etag: str
 
@@ -89,23 +90,23 @@ class Job(TypedDict):
 class _Checked(TypedDict):
     spec: dict[str, Any]
     warnings: list[str]
-    """What may be meant otherwise, and why the job may wait for long."""
+    """Likely mistakes in the spec, and reasons why the job may stay queued."""
 
 
 class Submission(_Checked):
-    """A new job."""
+    """A newly submitted job."""
 
     id: str
 
 
 class DryRun(_Checked):
-    """What a submission would come to."""
+    """A validated spec for which no job was created."""
 
     id: None
 
 
 class Strike(TypedDict):
-    """A fault of a drill: seconds until it was found, and until the job was back; `said`: why nothing was struck."""
+    """An injected fault, with seconds to detection (`found`) and recovery (`back`), or why it was skipped (`said`)."""
 
     fault: Fault
     host: int
@@ -117,7 +118,7 @@ class Strike(TypedDict):
 
 
 class Drill(TypedDict):
-    """What came of a fire drill. `holds`: whether the job kept the promise, None while that is open."""
+    """A fault injection report. `holds` is whether all guarantees held, or None while undecided."""
 
     id: int
     faults: list[Fault]
@@ -132,7 +133,7 @@ class Drill(TypedDict):
 
 
 class Profile(TypedDict):
-    """A timeline of some steps. `said`: why it may lack some; `ended`: None while ranks record."""
+    """A profiling run. `ended` is None while it records, and `said` explains any missing steps."""
 
     id: int
     steps: int
@@ -143,7 +144,7 @@ class Profile(TypedDict):
 
 
 class JobOnNode(TypedDict):
-    """The ranks that a job has on a node, what is reserved for them, and the cores and bytes that they use."""
+    """A job's ranks on one node: reserved resources, CPU use in cores and memory use in bytes."""
 
     job: str
     name: str
@@ -154,7 +155,7 @@ class JobOnNode(TypedDict):
 
 
 class Node(TypedDict):
-    """A machine of the cluster. `closed`: why it takes no new ranks, empty when it does."""
+    """A cluster node. `closed` is the reason why it accepts no new ranks, or empty."""
 
     id: str
     name: str

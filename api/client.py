@@ -1,7 +1,4 @@
-"""How does Python code talk to Muster? The SDK: each method is one request, answers are plain JSON values.
-
-What stands in them is written in answers.py and job_rows.py. It must not convert them.
-"""
+"""The Python SDK: a thin REST client that returns plain JSON values, typed in responses.py."""
 
 import math
 import time
@@ -15,9 +12,9 @@ import httpx
 from service.control.state.phases import TERMINAL
 from service.settings import load_settings, read_token
 from workers.jobfolder.jobfile import changed, of_script, read_spec, with_field
-from workers.jobfolder.packing import Choice, choose
+from workers.jobfolder.packing import Selection, select_files
 
-# By relative names, which editors follow in a checkout and in the installed package.
+# Editors can resolve relative imports both in a checkout and in the installed package.
 from .answers import (
     Drill,
     DryRun,
@@ -35,7 +32,7 @@ from .answers import (
     Strike,
     Submission,
 )
-from .connection import NEWS_SECONDS, Connection, MusterError, NotReachable, is_away
+from .connection import LONG_POLL_SECONDS, Connection, MusterError, NotReachable, is_transient
 from .job_rows import (
     Advice,
     Checkpoint,
@@ -56,36 +53,39 @@ __all__ = [
     "Part", "Phase", "Point", "Profile", "Rank", "Result", "Stretch", "Strike", "Submission", "changed", "of_script",
     "read_spec", "with_field",
 ]  # fmt: skip
-"""What programs get of `muster.client`."""
+"""The public names of `muster.client`."""
 
 Json = dict[str, Any]
 AWAY_SECONDS, RETRY_SECONDS = 120.0, 0.5
-"""For how long a watched API may be away, and what lies between two attempts."""
+"""How long `watch` tolerates an unavailable API, and its retry interval."""
 
 
 class Client(Connection):
-    """A connection to one Muster."""
+    """A client for one Muster service.
+
+    Methods take job ids. They raise MusterError for an error response and NotReachable for a connection failure.
+    """
 
     @classmethod
     def of_home(cls, home: Path, role: str = "operator") -> Self:
-        """Connect to the Muster that is up in a home folder. NotReachable when none is."""
+        """Connect with the URL and token stored in a home directory. Raises NotReachable if there are none."""
         try:
             return cls(load_settings(home).url, read_token(home, role))
         except FileNotFoundError as error:
             raise NotReachable(f"nothing is up in {home}; start it with `muster up`") from error
 
     def is_ready(self) -> bool:
-        """Say whether the API answers and a controller leads."""
+        """Return whether the API responds and a controller is active."""
         try:
             return self._http.get("/readyz").status_code == 200
         except httpx.HTTPError:
             return False
 
     def upload(self, folder: Path) -> str:
-        """Upload a code folder as a bundle; return its digest. BundleError when it cannot be one."""
-        return self._upload(choose(folder))
+        """Upload a code folder as a bundle and return its SHA-256. Raises BundleError if it cannot be packed."""
+        return self._upload(select_files(folder))
 
-    def _upload(self, choice: Choice) -> str:
+    def _upload(self, choice: Selection) -> str:
         digest, data = choice.pack()
         self._call("PUT", f"/v1/bundles/{digest}", content=data, headers={"Content-Type": "application/zip"})
         return digest
@@ -95,18 +95,18 @@ class Client(Connection):
     @overload
     def submit(self, spec: Json, code: Path | None = None, dry_run: bool = False) -> Submission | DryRun: ...
     def submit(self, spec: Json, code: Path | None = None, dry_run: bool = False) -> Any:
-        """Submit a spec, its code folder uploaded first; returns {id, spec, warnings}.
+        """Upload the `code` folder and submit a job. With `dry_run`, only validate the spec.
 
-        An answer that was lost on the way is asked for again, which makes no second job.
+        If the response is lost, the request is retried with an idempotency key, so no duplicate job is created.
         """
-        choice = None if code is None else choose(code)
+        choice = None if code is None else select_files(code)
         if choice is not None:
             spec = spec | {"bundle": self._upload(choice)}
-        done = self._once("/v1/jobs", json=spec, params={"dry_run": dry_run})
-        return done if choice is None else done | {"warnings": [*choice.doubts(), *done["warnings"]]}
+        done = self._post_idempotent("/v1/jobs", json=spec, params={"dry_run": dry_run})
+        return done if choice is None else done | {"warnings": [*choice.warnings(), *done["warnings"]]}
 
     def run(self, script: Path, *arguments: str, ranks: int = 1, code: Path | None = None, **fields: Any) -> Submission:
-        """Run a MindSpore script as it is on so many ranks, with its folder, or `code`. `fields`: more of the spec."""
+        """Submit an unmodified MindSpore script. Uploads `code` or the script's folder; `fields` are spec fields."""
         spec, folder = of_script(script, arguments, ranks, code)
         return self.submit(spec | fields, folder)
 
@@ -115,11 +115,11 @@ class Client(Connection):
     @overload
     def clone(self, job: str, changes: Json, dry_run: bool = False) -> Submission | DryRun: ...
     def clone(self, job: str, changes: Json, dry_run: bool = False) -> Any:
-        """Submit a job's spec again with other values for some fields (None: as if not given); as `submit`."""
-        return self._once(f"{_path(job)}/clone", json=changes, params={"dry_run": dry_run})
+        """Resubmit a job's spec with top-level fields replaced by `changes`. None resets a field to its default."""
+        return self._post_idempotent(f"{_job_path(job)}/clone", json=changes, params={"dry_run": dry_run})
 
     def jobs(self, limit: int = 100, **filters: Any) -> list[Job]:
-        """Return the newest jobs that fit the filters of GET /v1/jobs, at most `limit`, over as many pages."""
+        """Return up to `limit` jobs, newest first. `filters` are the query parameters of GET /v1/jobs."""
         found: list[Job] = []
         cursor: str | None = ""
         while cursor is not None and len(found) < limit:
@@ -129,27 +129,26 @@ class Client(Connection):
         return found
 
     def job(self, job: str) -> Job:
-        """Return one job."""
-        found: Job = self._call("GET", f"{_path(job)}")
+        """Return a job's status, progress and result."""
+        found: Job = self._call("GET", f"{_job_path(job)}")
         return found
 
     def watch(self, job: str, limit: float | None = None, every: float = math.inf) -> Iterator[Job]:
-        """Yield the job now and after each change, until it has ended. TimeoutError after `limit` seconds.
+        """Yield the job now and after each change, until it ends. Raises TimeoutError after `limit` seconds.
 
-        After `every` seconds without a change it comes again: when a controller last looked is news, too.
-
-        An API that is away for a while, once it has answered, is waited for: the job goes on without it.
+        An unchanged job is yielded again after `every` seconds, with a current `as_of`. After the first response, API
+        outages of up to two minutes are tolerated.
         """
         etag, until, heard = "", math.inf if limit is None else time.monotonic() + limit, -math.inf
         while True:
             left = until - time.monotonic()
             if left <= 0:
                 raise TimeoutError(f"job {job} did not end within {limit:g} s")
-            wait, known = min(NEWS_SECONDS, left, every), {"If-None-Match": f'"{etag}"'}
+            wait, known = min(LONG_POLL_SECONDS, left, every), {"If-None-Match": f'"{etag}"'}
             try:
-                answer = self._send("GET", f"{_path(job)}", params={"wait": wait}, headers=known)
+                answer = self._send("GET", f"{_job_path(job)}", params={"wait": wait}, headers=known)
             except (NotReachable, MusterError) as error:
-                if not is_away(error) or time.monotonic() - heard > AWAY_SECONDS:
+                if not is_transient(error) or time.monotonic() - heard > AWAY_SECONDS:
                     raise
                 time.sleep(RETRY_SECONDS)
                 continue
@@ -164,39 +163,45 @@ class Client(Connection):
             etag = found["etag"]
 
     def wait(self, job: str, limit: float = 3600) -> Job:
-        """Wait for the job's end and return it. TimeoutError after `limit` seconds."""
+        """Block until the job ends and return it. Raises TimeoutError after `limit` seconds."""
         for found in self.watch(job, limit):
             if found["phase"] in TERMINAL:
                 return found
         raise AssertionError("watch ends with a terminal job")
 
     def scale(self, job: str, ranks: int | Literal["auto"]) -> Job:
-        """Pin the number of ranks, or "auto"."""
-        found: Job = self._call("POST", f"{_path(job)}/scale", json={"ranks": ranks})
+        """Pin the number of ranks, or return to autoscaling with "auto"."""
+        found: Job = self._call("POST", f"{_job_path(job)}/scale", json={"ranks": ranks})
         return found
 
     def layout(self, job: str, **layout: int | str) -> Job:
-        """Spread the network otherwise over the ranks: `tensor`, `stages`, `optimizer`, `schedule`; by default 1."""
-        found: Job = self._call("POST", f"{_path(job)}/layout", json=layout)
+        """Change a running job's parallelism.
+
+        Takes `layout` fields such as `tensor` (or `tensor_parallel`), `stages` (or `pipeline_parallel`), `optimizer`
+        and `schedule`. Omitted degrees are 1.
+        """
+        found: Job = self._call("POST", f"{_job_path(job)}/layout", json=layout)
         return found
 
     def leave(self, job: str, rank: int) -> Job:
-        """Ask one rank to leave in order; another one starts in its stead."""
-        found: Job = self._call("POST", f"{_path(job)}/ranks/{rank}/leave")
+        """Stop one rank gracefully and start a replacement."""
+        found: Job = self._call("POST", f"{_job_path(job)}/ranks/{rank}/leave")
         return found
 
     def wish(self, job: str, what: JobWish) -> Job:
-        """Ask for one of: pause, resume, checkpoint, cancel."""
-        found: Job = self._call("POST", f"{_path(job)}/{what}")
+        """Request "pause", "resume", "checkpoint" or "cancel". Returns before the request takes effect."""
+        found: Job = self._call("POST", f"{_job_path(job)}/{what}")
         return found
 
     def checkpoint(self, job: str, drill: int | None = None) -> Job:
         """Request a checkpoint. With `drill`, the event attributes it to that fire drill."""
-        found: Job = self._call("POST", f"{_path(job)}/checkpoint", params={} if drill is None else {"drill": drill})
+        found: Job = self._call(
+            "POST", f"{_job_path(job)}/checkpoint", params={} if drill is None else {"drill": drill}
+        )
         return found
 
     def cancel(self, job: str) -> Job:
-        """End the job."""
+        """Cancel a job."""
         return self.wish(job, "cancel")
 
     @overload
@@ -222,23 +227,23 @@ class Client(Connection):
     @overload
     def rows(self, job: str, part: Literal["epochs"]) -> list[Epoch]: ...
     def rows(self, job: str, part: Part, **query: Any) -> list[Any]:
-        """Return what a job has many of."""
-        found: list[Any] = self._call("GET", f"{_path(job)}/{part}", params=query)["items"]
+        """Return one of a job's list resources, such as "events", "metrics" or "logs", filtered by `query`."""
+        found: list[Any] = self._call("GET", f"{_job_path(job)}/{part}", params=query)["items"]
         return found
 
     def export(self, job: str, target: Path, ckpt: bool = False, raw: bool = False) -> None:
         """Write a job's archive to a file. With `raw`, the weights are as stored, with slices not merged."""
         query = {"ckpt": ckpt} | ({"raw": True} if raw else {})  # older servers reject unknown parameters
-        answer = self._send("GET", f"{_path(job)}/export", params=query, timeout=None)
+        answer = self._send("GET", f"{_job_path(job)}/export", params=query, timeout=None)
         target.write_bytes(answer.content)
 
     def weights(self, job: str, target: Path, network: int | None = None) -> None:
         """Write a job's newest weights as safetensors. `network` selects one of a script's networks, from 0."""
         query = {} if network is None else {"network": network}
-        target.write_bytes(self._send("GET", f"{_path(job)}/weights", params=query, timeout=None).content)
+        target.write_bytes(self._send("GET", f"{_job_path(job)}/weights", params=query, timeout=None).content)
 
     def link(self) -> str:
-        """Return a URL that opens the page once, within two minutes."""
+        """Return a single-use login URL for the web UI, valid for two minutes."""
         return f"{self._http.base_url}".rstrip("/") + str(self._call("POST", "/v1/links")["path"])
 
     def nodes(self) -> list[Node]:
@@ -247,41 +252,41 @@ class Client(Connection):
         return found
 
     def drill(self, job: str, faults: Sequence[Fault], **options: Any) -> Drill:
-        """Begin a fire drill; options: count, seed, twin. `drills` shows how it goes."""
-        found: Drill = self._call("POST", f"{_path(job)}/drill", json={"faults": faults} | options)
+        """Start a fire drill (fault injection). Options: `count`, `seed`, `twin`. Poll `drills` for the report."""
+        found: Drill = self._call("POST", f"{_job_path(job)}/drill", json={"faults": faults} | options)
         return found
 
     def drills(self, job: str) -> list[Drill]:
-        """Return the job's fire drills, the oldest first."""
-        found: list[Drill] = self._call("GET", f"{_path(job)}/drills")["items"]
+        """Return the job's fire drill reports, oldest first."""
+        found: list[Drill] = self._call("GET", f"{_job_path(job)}/drills")["items"]
         return found
 
     def profile(self, job: str, steps: int = 5) -> Profile:
-        """Have all ranks of a running job record its next steps; `profiles` says when it is done."""
-        found: Profile = self._call("POST", f"{_path(job)}/profile", json={"steps": steps})
+        """Profile the next steps of a running job on all ranks. Poll `profiles` for completion."""
+        found: Profile = self._call("POST", f"{_job_path(job)}/profile", json={"steps": steps})
         return found
 
     def profiles(self, job: str) -> list[Profile]:
-        """Return the job's newest profiles, the oldest first."""
-        found: list[Profile] = self._call("GET", f"{_path(job)}/profiles")["items"]
+        """Return the job's recent profiles, oldest first."""
+        found: list[Profile] = self._call("GET", f"{_job_path(job)}/profiles")["items"]
         return found
 
     def trace(self, job: str, profile: int, target: Path) -> None:
         """Write a profile's timeline to a file, in Chrome's trace format."""
-        target.write_bytes(self._send("GET", f"{_path(job)}/profiles/{profile}", timeout=None).content)
+        target.write_bytes(self._send("GET", f"{_job_path(job)}/profiles/{profile}", timeout=None).content)
 
     def wish_node(self, node: str, what: NodeWish, reason: str = "", deadline: float | None = None) -> list[Node]:
-        """Ask for one of: drain (by `deadline` seconds from now), cordon, uncordon; return the nodes.
+        """Request "drain", "cordon" or "uncordon" for a node, and return all nodes.
 
-        `node`: its id or name, or how its id begins.
+        `node` is an id, a name or an id prefix. `deadline` is the time allowed for a drain, in seconds.
         """
         body = None if what == "uncordon" else {"reason": reason, "deadline": deadline}
         found: list[Node] = self._call("POST", f"/v1/nodes/{quote(node, safe='')}/{what}", json=body)["items"]
         return found
 
 
-def _path(job: str) -> str:
-    """Return the path of a job; an id from a shell may hold anything, and must not lead elsewhere."""
+def _job_path(job: str) -> str:
+    """Return a job's URL path, quoted so that user input cannot address another resource."""
     if not job:
         raise ValueError("say a job's id")
     return f"/v1/jobs/{quote(job, safe='')}"

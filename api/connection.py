@@ -1,7 +1,4 @@
-"""How does a request of the SDK reach the API, and what is raised when it does not, or is refused?
-
-It must not know what is asked for.
-"""
+"""HTTP transport of the SDK: authentication, idempotent retries and error types."""
 
 import secrets
 from typing import Any, Self
@@ -10,13 +7,13 @@ import httpx
 
 from service.proxies import is_here
 
-NEWS_SECONDS = 20.0
-"""How long one request waits for a job to change."""
-AWAY_STATUSES = (502, 503, 504)
+LONG_POLL_SECONDS = 20.0
+"""Maximum time that one request waits for a job to change."""
+TRANSIENT_STATUSES = (502, 503, 504)
 
 
 class MusterError(Exception):
-    """The API refused: its status, its detail, and one entry per refused field."""
+    """An error response: the HTTP `status`, a `detail` message and one entry in `errors` per invalid field."""
 
     def __init__(self, status: int, detail: str, errors: list[dict[str, Any]]) -> None:
         super().__init__(detail)
@@ -24,23 +21,23 @@ class MusterError(Exception):
 
 
 class NotReachable(Exception):
-    """The API does not answer."""
+    """The API could not be reached."""
 
 
-def is_away(error: Exception) -> bool:
-    """Whether an error says that the API may answer again before long."""
-    return isinstance(error, NotReachable) or (isinstance(error, MusterError) and error.status in AWAY_STATUSES)
+def is_transient(error: Exception) -> bool:
+    """Return whether the error indicates a temporary outage."""
+    return isinstance(error, NotReachable) or (isinstance(error, MusterError) and error.status in TRANSIENT_STATUSES)
 
 
 class Connection:
-    """HTTP to one Muster, with a token."""
+    """An HTTP session authenticated with a bearer token."""
 
     def __init__(self, url: str, token: str) -> None:
         headers = {"Authorization": f"Bearer {token}"}
-        # A transport of its own keeps httpx from taking a proxy out of the environment.
+        # An explicit transport makes httpx ignore the proxy environment variables.
         direct = httpx.HTTPTransport() if is_here(url) else None
         try:
-            self._http = httpx.Client(base_url=url, headers=headers, timeout=NEWS_SECONDS + 20, transport=direct)
+            self._http = httpx.Client(base_url=url, headers=headers, timeout=LONG_POLL_SECONDS + 20, transport=direct)
         except ImportError as error:
             text = "a SOCKS proxy is set, which Muster cannot use; set HTTPS_PROXY instead, or NO_PROXY for this host"
             raise NotReachable(f"{url}: {text}") from error
@@ -62,8 +59,8 @@ class Connection:
         except ValueError as error:
             raise NotReachable(f"{self._http.base_url}: no Muster answers there, but {answer.text[:80]!r}") from error
 
-    def _once(self, path: str, **options: Any) -> Any:
-        """POST with a key of its own, and once more if the connection broke: the API knows the key."""
+    def _post_idempotent(self, path: str, **options: Any) -> Any:
+        """POST with an idempotency key, and retry once if the connection breaks."""
         headers = {"Idempotency-Key": secrets.token_hex(16)}
         try:
             return self._call("POST", path, headers=headers, **options)
@@ -82,11 +79,11 @@ class Connection:
         if answer.has_redirect_location:
             raise NotReachable(f"{self._http.base_url} leads on to {answer.headers['location']}; use that address")
         if answer.status_code >= 400:
-            raise _error(answer)
+            raise _parse_error(answer)
         return answer
 
 
-def _error(answer: httpx.Response) -> MusterError:
+def _parse_error(answer: httpx.Response) -> MusterError:
     try:
         body = answer.json()
         return MusterError(answer.status_code, body["detail"], body.get("errors", []))

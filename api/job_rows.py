@@ -9,13 +9,13 @@ from .answers import SentenceParts
 
 
 class Generation(TypedDict):
-    """One membership of a job: who trained, when, why it began and why it ended."""
+    """A period of training with a fixed set of ranks, and the reasons why it began and ended."""
 
     number: int
     state: Literal["PLANNED", "LIVE", "ENDED"]
     hosts: list[int]
     nodes: list[str | None]
-    """Those of the hosts, in their order."""
+    """The node of each entry in `hosts`."""
     why: str
     why_parts: SentenceParts | None
     planned_at: str
@@ -29,20 +29,20 @@ class Generation(TypedDict):
     cause: str
     cause_parts: SentenceParts | None
     seconds: dict[str, float]
-    """What each part of its start took, and of its steps."""
+    """Duration of each startup and step phase, in seconds."""
     seal: int | None
     addresses: list[str]
     is_closing: bool
     is_in_place: bool
     leaving: list[int]
     shares: list[int]
-    """How many shards each copy of the network computes, one rank or several; empty when all compute alike."""
+    """Micro-batches per data-parallel model copy. Empty if they are assigned evenly."""
     layout: dict[str, int | str | None] | None
-    """That of its ranks; None in rows of earlier releases."""
+    """The parallelism configuration. None in rows written by earlier releases."""
     smaller: dict[str, int | str | None] | None
-    """The layout of its last replica, where that has fewer ranks than the others."""
+    """The layout of the last replica, if it is degraded to fewer ranks."""
     is_grid: bool
-    """Whether each rank is connected with some of the others only, since they are many."""
+    """Whether the ranks use the hierarchical all-reduce."""
 
 
 class _Process(TypedDict):
@@ -54,30 +54,30 @@ class _Process(TypedDict):
     state: str
     shard_seconds: float
     reduce_share: float
-    """The share of a step in which it adds with other ranks, or waits for them in that."""
+    """Fraction of step time spent in all-reduce, including waiting for peers."""
     bubble_share: float
-    """The share of a step in which it waits for the stages beside its own."""
+    """Fraction of step time spent waiting for adjacent stages (the pipeline bubble)."""
     memory: int
-    """The bytes that it takes; 0 until they are measured."""
+    """Memory use in bytes, or 0 until it is measured."""
 
 
 class Rank(_Process):
-    """A process that trains. It computes the shards from the first up to the end, and not that one.
+    """A training process, which computes the micro-batches in [first_shard, end_shard).
 
-    Where both are equal, it only repeats each update (`redundancy`).
+    The range is empty for a hot standby (see `redundancy`).
     """
 
     rank: int
     first_shard: int
     end_shard: int
     stage: int
-    """Which run of the network's cells it holds, from 0, where the job's layout cuts it."""
+    """Pipeline stage, from 0."""
     part: int
-    """Its place among the ranks that share the parts of these cells, from 0."""
+    """Index in the tensor-parallel group, from 0."""
 
 
 class Newcomer(_Process):
-    """A process that starts while the ranks train; it gets a number and shards when it joins them."""
+    """A joining rank. It gets a rank number and micro-batches once it has joined."""
 
     rank: None
     first_shard: None
@@ -85,42 +85,42 @@ class Newcomer(_Process):
 
 
 class Needs(TypedDict):
-    """What the memory of a rank is for, in bytes."""
+    """Memory breakdown of a rank, in bytes."""
 
     weights: int
     gradients: int
     optimizer: int
     activations: int
     rest: int
-    """The process itself, sums of gradients that wait for others, and copies while a checkpoint is written."""
+    """Process overhead, partial gradient sums and checkpoint buffers."""
 
 
 class LayoutChoice(TypedDict):
-    """A layout that the job's ranks could have."""
+    """A candidate layout and its estimated cost."""
 
     tensor: int
     stages: int
     schedule: str
     optimizer: int
     copies: int
-    """Of the network."""
+    """Data-parallel degree."""
     seconds: float
-    """Of a step, as expected by what cells take."""
+    """Estimated step time, in seconds."""
     memory: int
-    """The bytes of the rank that takes most."""
+    """Estimated memory of the largest rank, in bytes."""
     needs: Needs
     fits: bool
 
 
 class Advice(TypedDict):
-    """What would make a job's steps faster."""
+    """A suggestion for improving throughput."""
 
     text: str
     text_parts: SentenceParts | None
 
 
 class Event(TypedDict):
-    """One line of a job's story."""
+    """An entry in a job's event history."""
 
     id: int
     job: str
@@ -132,7 +132,7 @@ class Event(TypedDict):
 
 
 class Point(TypedDict):
-    """The value of a metric at a step; None is one that is not finite."""
+    """The value of a metric at one step. Non-finite values are None."""
 
     name: str
     step: int
@@ -142,7 +142,7 @@ class Point(TypedDict):
 
 
 class Stretch(TypedDict):
-    """What a metric comes to over the steps from `first` to `step`."""
+    """A metric aggregated over the steps from `first` to `step`."""
 
     name: str
     first: int
@@ -154,7 +154,7 @@ class Stretch(TypedDict):
 
 
 class Line(TypedDict):
-    """What a rank wrote."""
+    """A log line of a rank."""
 
     id: int
     at: str
@@ -166,7 +166,7 @@ class Line(TypedDict):
 
 
 class Checkpoint(TypedDict):
-    """A saved state of a job."""
+    """A published checkpoint."""
 
     number: int
     step: int
@@ -176,7 +176,7 @@ class Checkpoint(TypedDict):
 
 
 class Epoch(TypedDict):
-    """An epoch that was finished at a step. `ledger`: a digest of the samples that were used in it."""
+    """A completed epoch. `ledger` is the digest of the samples it consumed."""
 
     epoch: int
     step: int

@@ -1,6 +1,3 @@
-"""What does the installed package `muster` offer a program? The same, under the same names, in a checkout.
-
-The package itself is deploy/package. It must not offer anything else.
-"""
+"""The public `muster` package for a source checkout. It mirrors the installed package, deploy/package."""
 
 from workers.program import Context as Context

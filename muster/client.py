@@ -1,3 +1,3 @@
-"""The SDK: `from muster.client import Client`, and the types of its answers."""
+"""The Python SDK and its response types: `from muster.client import Client`."""
 
 from api.client import *  # noqa: F403

@@ -1,4 +1,4 @@
-"""What a script with a loop of its own may tell Muster: `from muster import script`."""
+"""Progress and resume hooks for scripts with a custom training loop: `from muster import script`."""
 
 from workers.script.told import resume as resume
 from workers.script.told import step as step

@@ -1,7 +1,7 @@
-"""How does one run a program on this machine alone: `python -m workers.local FOLDER --ranks N`?
+"""Local training without Ray, a database or HTTP: `python -m workers.local FOLDER --ranks N`.
 
-The ranks are real rank processes; this file takes the controller's part in the smallest way: one plan, and after an
-aborted step a next plan with the same members. No Ray, SQL or HTTP.
+It starts real rank processes and acts as a minimal controller: it sends one plan, and a new plan with the same members
+after an aborted step.
 """
 
 import argparse
@@ -46,12 +46,12 @@ EXPORT_FOLDER = "muster-export"
 Told = Callable[[RankReport], None]
 """Called with a rank's report."""
 Wrote = Callable[[int, str], None]
-"""Called with a rank and a line that it wrote."""
+"""Called with a rank number and one line of its output."""
 
 
 @dataclass(slots=True)
 class LocalRank:
-    """A rank process, and what it has reported."""
+    """A rank process and its reports."""
 
     process: RankProcess
     layout: Layout
@@ -62,7 +62,7 @@ class LocalRank:
 
 @dataclass(frozen=True, slots=True)
 class LocalResult:
-    """What a local run left: its result, the records of all ranks, and their last reports."""
+    """The result of a local run, with the records and final reports of all ranks."""
 
     result: Result
     records: tuple[Record, ...]
@@ -85,10 +85,10 @@ def local_python(spec: LocalSpec, folder: Path, scratch: Path) -> str:
 
 
 class LocalRun:
-    """The ranks of one local run. `started`: so many of them are started at once, by default all."""
+    """The rank processes of a local run. `started` is the number to start immediately (default: all)."""
 
     below = 0
-    """They begin with the newest checkpoint below this number in their scratch folder, or anew."""
+    """Ranks resume from the latest checkpoint in the scratch folder with a lower number, if there is one."""
 
     def __init__(
         self, fields: dict[str, Any], folder: Path, ranks: int, scratch: Path, servers: ForkServers | None = None,
@@ -96,7 +96,7 @@ class LocalRun:
     ) -> None:  # fmt: skip
         self.spec, self.folder, self.scratch = checked(fields, ranks), folder, scratch.resolve()
         self.servers = servers or ForkServers(self.scratch, timedelta(seconds=5))
-        """By default one of this run alone, which ends with it."""
+        """By default a private fork server, which exits with this run."""
         if self.spec.python:
             self.servers = replace(self.servers, python=local_python(self.spec, folder, self.scratch))
         self.changed = threading.Condition()
@@ -137,45 +137,45 @@ class LocalRun:
 
     def _read(self, rank: LocalRank) -> None:
         while (frame := read_frame(rank.process.channel)) is not None:
-            said = unpack(frame)
-            self._pass_on(rank)
+            message = unpack(frame)
+            self._forward_output(rank)
             with self.changed:
-                if isinstance(said, RankReport):
-                    rank.report = said
+                if isinstance(message, RankReport):
+                    rank.report = message
                 else:
-                    rank.records.extend(said)
+                    rank.records.extend(message)
                 self.changed.notify_all()
         ended = rank.process.wait()
-        self._pass_on(rank, is_over=True)
+        self._forward_output(rank, is_over=True)
         with self.changed:
             rank.exit = ended
             self.changed.notify_all()
 
-    def _pass_on(self, rank: LocalRank, *, is_over: bool = False) -> None:
-        """Pass on the lines that the rank has written since the last call."""
+    def _forward_output(self, rank: LocalRank, *, is_over: bool = False) -> None:
+        """Forward the rank's new output lines."""
         for line in rank.process.output.take(is_over=is_over):
             self.wrote(self.ranks.index(rank), line)
 
     def wait_all(self, states: Sequence[str], generation: int = 0, hosts: Sequence[int] | None = None) -> str:
-        """Wait until every rank is in one of `states`; return the last of them that one is in. LocalFailed."""
+        """Wait until every rank is in one of `states`, and return the last-listed state reached. Raises LocalFailed."""
         ranks = self.ranks if hosts is None else [self.ranks[host] for host in hosts]
 
-        def there() -> bool:
+        def all_arrived() -> bool:
             _raise_failures(ranks, self.folder)
             self.told(ranks[0].report)
             return all(rank.report.state in states and rank.report.generation >= generation for rank in ranks)
 
         with self.changed:
-            self.changed.wait_for(there)
+            self.changed.wait_for(all_arrived)
             return max((rank.report.state for rank in ranks), key=states.index)
 
     def send_plan(
         self, generation: int, hosts: Sequence[int] | None = None, leaving: Sequence[int] = (),
         givers: Sequence[int] = (),
     ) -> None:  # fmt: skip
-        """Send the next plan to its members, by default all ranks, and to those that leave. The first starts anew.
+        """Send a plan to its members (default: all ranks) and to leaving ranks. Generation 1 initializes the state.
 
-        `givers`: those of them that have the state, where the members are of another layout.
+        In a layout change, `givers` are the hosts that send the state to the new members.
         """
         members = self._members(range(len(self.ranks)) if hosts is None else hosts)
         restore = Restore(self.below) if generation == 1 else None
@@ -190,7 +190,7 @@ class LocalRun:
                 send_frame(self.ranks[host].process.channel, encode(plan))
 
     def _members(self, hosts: Sequence[int]) -> tuple[Member, ...]:
-        """Return hosts with their shards, as members of whole replicas; the last one may be smaller."""
+        """Assign micro-batches to hosts, replica by replica. The last replica may be degraded."""
         if not hosts:
             return ()
         each = self.ranks[hosts[0]].layout.network
@@ -201,7 +201,7 @@ class LocalRun:
         )
 
     def end(self) -> None:
-        """Leave no process behind."""
+        """Terminate all processes of the run."""
         sweep(self.mark, below=self.scratch)
         for reader, rank in zip(self._readers, self.ranks, strict=True):
             reader.join()
@@ -209,7 +209,7 @@ class LocalRun:
 
 
 def own_line(failure: Failure, folder: Path) -> str:
-    """Return the innermost line of the program's own in a traceback, to stand before what went wrong there."""
+    """Return the innermost user frame of a traceback as a "file, line N: " prefix, or ""."""
     own = re.findall(rf'{re.escape(str(folder))}/([^":]+)(?::|", line )(\d+)', failure.traceback)
     return f"{own[-1][0]}, line {own[-1][1]}: " if own else ""
 
@@ -228,10 +228,10 @@ def run_local(
     fields: dict[str, Any], folder: Path, ranks: int, scratch: Path, told: Told | None = None,
     wrote: Wrote | None = None, servers: ForkServers | None = None,
 ) -> LocalResult:  # fmt: skip
-    """Run a program to its end with `ranks` rank processes. LocalFailed with the reason when it fails.
+    """Train a program to completion on `ranks` processes. Raises LocalFailed.
 
-    `told` is called with the first rank's report whenever any rank has reported, `wrote` with each line of output.
-    Several runs may share `servers`, so that MindSpore is loaded once.
+    `told` is called with rank 0's report whenever any rank reports, and `wrote` with each line of output. Runs can
+    share `servers` to import MindSpore only once.
     """
     run = LocalRun(fields, folder.resolve(), ranks, scratch, servers)
     run.told, run.wrote = told or run.told, wrote or run.wrote
@@ -254,14 +254,14 @@ def run_local(
 
 
 class Progress:
-    """Prints on standard error how far a run is, about once a second, and once the notes for the program's author."""
+    """Prints progress to stderr about once per second, and notes about the program when they change."""
 
     def __init__(self) -> None:
         self._next = 0.0
         self._notes: tuple[str, ...] = ()
 
     def show(self, report: RankReport) -> None:
-        """Print the report's numbers, unless others were printed less than a second ago."""
+        """Print the step and metrics, at most once per second."""
         if report.notes != self._notes:
             self._notes = report.notes
             print(*(f"note: {note}" for note in report.notes), sep="\n", file=sys.stderr)
@@ -275,12 +275,12 @@ class Progress:
 
 
 def told(error: LocalFailed) -> str:
-    """Return why there is no result. What a rank wrote, as a traceback, has been printed before."""
+    """Return the error message without the rank's traceback, which was already printed."""
     return str(error) if isinstance(error, LocalRefused) else str(error).partition("\n")[0]
 
 
-def _set_aside(scratch: Path) -> None:
-    """Move what an earlier run left into a folder of its own: its checkpoints would pass for the next run's."""
+def _archive_previous_run(scratch: Path) -> None:
+    """Move a previous run's files to a subfolder, so that its checkpoints are not mistaken for the new run's."""
     place = next(path for number in count(1) if not (path := scratch / f"earlier-{number}").exists())
     for path in [*scratch.glob("storage"), *scratch.glob("rank-*"), *scratch.glob(EXPORT_FOLDER)]:
         os.renames(path, place / path.name)
@@ -294,16 +294,16 @@ def _export_weights(scratch: Path) -> None:
 
 
 def train(path: Path, ranks: int, changes: Sequence[str] = (), scratch: Path | None = None) -> dict[str, Any]:
-    """Train a job file, or the folder of one, and return what it left. LocalFailed.
+    """Train a job file or folder and return the result. Raises LocalFailed.
 
-    What ranks write, and how far they are, is printed on standard error. `scratch` keeps logs, checkpoints and weights.
+    Rank output and progress go to stderr. If `scratch` is given, logs, checkpoints and weights are kept there.
     """
     began, fields = time.monotonic(), read_spec(path, changes)
     folder = path if path.is_dir() else path.parent
     if fields.get("python"):
         print(f"preparing the environment: {fields['python']}", file=sys.stderr)
     if scratch is not None:
-        _set_aside(scratch)
+        _archive_previous_run(scratch)
     with tempfile.TemporaryDirectory(prefix="muster-local-") as temporary:
         ended = run_local(fields, folder, ranks, scratch or Path(temporary), Progress().show,
                           lambda rank, line: print(f"[{rank}] {line}", file=sys.stderr))  # fmt: skip
@@ -321,7 +321,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m workers.local", description="Train a folder on this machine.")
     parser.add_argument("folder", type=Path, help="folder with job.yaml and the program, or its job.yaml")
     parser.add_argument("--ranks", type=int, default=1)
-    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="change a field of job.yaml")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="override a field of job.yaml")
     parser.add_argument("--scratch", type=Path, help="keep logs and checkpoints here")
     chosen = parser.parse_args(arguments)
     try:

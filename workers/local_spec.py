@@ -1,7 +1,7 @@
-"""What does a job.yaml say to a local run?
+"""Job spec parsing for local runs.
 
-It takes the fields of a submitted job's spec, and uses those that matter for the training; wrong ones are refused by
-name. It must not import the service, of which nothing need be installed to debug a program.
+It accepts every field of the service's spec, but validates only those that affect local training. It uses msgspec so
+that debugging a program needs none of the service's dependencies.
 """
 
 import re
@@ -14,7 +14,7 @@ import msgspec
 from workers.jobfolder import jobfile
 from workers.jobfolder.aliases import AliasError, parse_duration, resolve_aliases
 from workers.jobfolder.jobfile import changed
-from workers.jobfolder.names import unknown
+from workers.jobfolder.names import describe_unknown_field
 from workers.numerics.seating import computing
 from workers.wire.protocol import SPEEDS, Cadence, Layout, Precision, Work, speeds_in
 
@@ -24,15 +24,15 @@ Seconds = Annotated[float, msgspec.Meta(ge=0)]
 
 
 class LocalFailed(Exception):
-    """A local run cannot go on; the first line of the text is its reason."""
+    """A local run failed. The first line of the message is the cause."""
 
 
 class LocalRefused(LocalFailed):
-    """A local run cannot begin with what was asked for."""
+    """A local run could not start because of its spec or options."""
 
 
 class LocalRanks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How many ranks the job would have in the service. In a local run `--ranks` says it."""
+    """The rank range in the service. Locally it only determines the default of `shards`; `--ranks` sets the count."""
 
     initial: Positive = 1
     min: Positive = 1
@@ -48,7 +48,7 @@ class LocalCheckpoint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LocalLayout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Over how many ranks a replica is spread. A local run keeps the layout with which it begins."""
+    """Parallelism configuration, fixed for the whole local run."""
 
     choice: Literal["given", "auto"] = "given"
     tensor: Positive = 1
@@ -60,21 +60,21 @@ class LocalLayout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LocalPrecision(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """In which numbers the network computes."""
+    """Mixed precision settings."""
 
     compute: Literal["fp32", "fp16"] = "fp32"
     loss_scale: Literal["dynamic"] | Annotated[float, msgspec.Meta(ge=1)] | None = None
 
 
 class LocalCompress(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What travels in fewer bits."""
+    """Communication compression settings."""
 
     activations: Literal["fp32", "fp16"] = "fp32"
     gradients: Literal["fp32", "bf16"] = "fp32"
 
 
 class LocalResources(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Which devices a rank trains on. A local run ignores the rest."""
+    """Device selection. Other resources are ignored."""
 
     gpu: Annotated[float, msgspec.Meta(ge=0)] = 0
     npu: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0
@@ -84,28 +84,28 @@ class LocalResources(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LocalBackoff(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A local run tries nothing again."""
+    """Ignored: local runs do not retry."""
 
     initial: Any = None
     most: Any = None
 
 
 class LocalStartFrom(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A local run begins at the beginning."""
+    """Ignored: local runs start at step 0."""
 
     job: Any = None
     step: Any = None
 
 
 class LocalScaling(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A local run keeps its ranks."""
+    """Ignored: local runs do not autoscale."""
 
     patience: Any = None
     least_gain: Any = None
 
 
 class LocalLimits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A local run waits for as long as it takes."""
+    """Ignored: local runs have no timeouts."""
 
     start: Any = None
     step: Any = None
@@ -116,13 +116,13 @@ class LocalLimits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class LocalSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A job's spec as a local run reads it."""
+    """The job spec of a local run."""
 
     program: str
     shard_batch: Positive
     name: str = ""
     script: list[str] = []
-    """Refused: a script needs no local run."""
+    """Rejected: scripts run locally with plain Python."""
     bundle: str = ""
     labels: dict[str, str] = {}
     params: dict[str, Any] = {}
@@ -156,7 +156,7 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     @property
     def shard_count(self) -> int:
-        """The number of shards; by default the largest number of ranks that compute in the service."""
+        """Number of micro-batches per step, with the same default as in the service."""
         each = layout_of(self).ranks
         return self.shards or computing(max(each, self.ranks.max or self.ranks.initial), each, self.redundancy)
 
@@ -167,21 +167,21 @@ NAMES = {
     ]
     for field in msgspec.structs.fields(LocalSpec)
 }
-"""The fields of a job, each with the names of those within it."""
+"""Each top-level spec field, with the names of its nested fields."""
 UNKNOWN = re.compile(r"Object contains unknown field `(?P<name>.*?)`(?: - at `\$\.?(?P<outer>\w*).*`)?", re.DOTALL)
-"""What msgspec says of a misspelt field."""
+"""msgspec's error message for an unknown field."""
 
 
-def _refusal(error: msgspec.ValidationError, outer: str = "") -> LocalRefused:
-    """Return what is wrong with a spec's fields, or with those within one of them."""
+def _convert_error(error: msgspec.ValidationError, outer: str = "") -> LocalRefused:
+    """Convert a validation error in the spec or its section `outer`, with a suggestion for a misspelled field."""
     if (found := UNKNOWN.fullmatch(str(error))) is None:
         return LocalRefused(f"the job's {outer or 'spec'}: {error}")
     place = [*filter(None, [outer or found["outer"]]), found["name"]]
-    return LocalRefused(f"the job's spec: {'.'.join(place)}: {unknown(place, NAMES)}")
+    return LocalRefused(f"the job's spec: {'.'.join(place)}: {describe_unknown_field(place, NAMES)}")
 
 
 def read_spec(path: Path, changes: Iterable[str] = ()) -> dict[str, Any]:
-    """Return the fields of a job file, given itself or by its folder, changed by each KEY=VALUE. LocalRefused."""
+    """Read a job file or folder, apply KEY=VALUE overrides and resolve aliases. Raises LocalRefused."""
     try:
         return resolve_aliases(changed(jobfile.read_spec(path)[0], changes))
     except ValueError as error:
@@ -189,14 +189,14 @@ def read_spec(path: Path, changes: Iterable[str] = ()) -> dict[str, Any]:
 
 
 def checked(fields: dict[str, Any], ranks: int) -> LocalSpec:
-    """Return the spec with these fields for this number of ranks. LocalRefused with the field that is wrong."""
+    """Validate a spec for a run on `ranks` ranks. Raises LocalRefused."""
     if fields.get("script"):
         raise LocalRefused("the job's spec: script: a script needs nothing of Muster's to be tried: `python SCRIPT`")
     try:
-        # Not strict: 20.0 and "20" are whole numbers too, as for a submitted job.
+        # Not strict: 20.0 and "20" are accepted as integers, as in the service.
         spec = msgspec.convert(_normalize(fields), LocalSpec, strict=False)
     except msgspec.ValidationError as error:
-        raise _refusal(error) from error
+        raise _convert_error(error) from error
     if (spec.steps is None) == (spec.epochs is None):
         raise LocalRefused("the job's spec: give exactly one of epochs and steps")
     if spec.resources.gpu:
@@ -220,11 +220,11 @@ def checked(fields: dict[str, Any], ranks: int) -> LocalSpec:
 
 
 def ranks_of(fields: dict[str, Any]) -> int:
-    """Return how many ranks a replica has by the layout in these fields. LocalRefused when it is none."""
+    """Return the number of ranks per replica. Raises LocalRefused for an invalid layout."""
     try:
         asked = msgspec.convert(_normalize(fields).get("layout") or {}, LocalLayout, strict=False)
     except msgspec.ValidationError as error:
-        raise _refusal(error, "layout") from error
+        raise _convert_error(error, "layout") from error
     return asked.tensor * asked.stages * asked.optimizer
 
 
@@ -249,7 +249,7 @@ def _drop_nulls(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def layout_of(spec: LocalSpec) -> Layout:
-    """Return the layout as ranks are told it."""
+    """Return the layout in wire format."""
     asked = spec.layout
     return Layout(asked.tensor, asked.stages, asked.schedule, asked.optimizer, speeds_in(asked.speeds))
 
@@ -260,9 +260,9 @@ def _precision_of(spec: LocalSpec) -> Precision:
 
 
 def npu_of(rank: int, part: float, visible: str) -> str:
-    """Return the number of a rank's NPU, of which it takes a part. `visible`: those that may be used, "" for all.
+    """Return the NPU id for a rank that uses the fraction `part` of a device, as Ray does in the service.
 
-    In the service Ray says it. LocalRefused when there are too few.
+    `visible` lists the usable ids ("" for all). Raises LocalRefused if there are too few.
     """
     number = rank // int(1 / part)
     if not visible:
@@ -274,7 +274,7 @@ def npu_of(rank: int, part: float, visible: str) -> str:
 
 
 def work_of(spec: LocalSpec, folder: Path, host: int, storage: str) -> Work:
-    """Return the work of one rank of a local run."""
+    """Build the startup message for one rank."""
     cadence = Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds)
     layout = layout_of(spec)
     return Work(

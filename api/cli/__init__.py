@@ -1,1 +1,1 @@
-"""The command `muster`."""
+"""The `muster` command-line interface."""

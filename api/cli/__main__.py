@@ -1,4 +1,4 @@
-"""Which commands has `muster`? Those of the modules named here."""
+"""CLI entry point. Importing a command module registers its commands."""
 
 import api.cli.admin
 import api.cli.begin
@@ -10,7 +10,7 @@ from api.cli.shell import app
 
 
 def main() -> None:
-    """Process entry."""
+    """Run the CLI."""
     app(prog_name="muster")
 
 

@@ -1,32 +1,29 @@
-"""What does an address on a command line mean? As people and providers write it; one that lacks a part is refused.
-
-It must not look whether anything is there.
-"""
+"""Syntax-only parsers for option values: durations, database URLs and Ray addresses."""
 
 import re
 
 import typer
 
-from service.control.spec.coercion import seconds
+from service.control.spec.coercion import to_seconds
 
 
 def duration(text: str) -> float:
     """Parse a number of seconds or a duration such as `2h`."""
     try:
-        return float(seconds(text))
+        return float(to_seconds(text))
     except ValueError as error:
         raise typer.BadParameter(str(error)) from error
 
 
 def database(text: str) -> str:
-    """Return a database's address with the driver that Muster has. Empty: SQLite files."""
+    """Return the database URL with the psycopg driver selected. An empty string selects SQLite."""
     if text and "://" not in text:
         raise typer.BadParameter("it must be postgresql://USER:PASSWORD@HOST/NAME")
     return re.sub(r"^postgres(ql)?://", "postgresql+psycopg://", text)
 
 
 def ray(text: str) -> str:
-    """Return the address of Ray's head."""
+    """Validate the HOST:PORT address of the Ray head."""
     if not re.fullmatch(r".+:\d+", text):
         raise typer.BadParameter("it must be HOST:PORT, as head:6379")
     return text

@@ -1,7 +1,4 @@
-"""What can who runs Muster do from a shell? Start and stop it, whole or in parts; look after what it keeps.
-
-It must not speak about jobs.
-"""
+"""CLI commands for operators: service lifecycle, node maintenance, backup and diagnostics."""
 
 import json
 import os
@@ -16,17 +13,17 @@ from typing import Annotated, Any, get_args
 import typer
 
 from api.cli import addresses
-from api.cli.render import jobs_that_wait
+from api.cli.render import describe_interrupted_jobs
 from api.cli.shell import (
-    AWAY,
+    ACTIVE_PHASES,
     JOB_FAILED,
-    OPEN,
+    UNREACHABLE,
     AsJson,
     command,
     connect,
     err,
     home,
-    installed,
+    load_home_settings,
     node_command,
     out,
     show,
@@ -42,24 +39,22 @@ from service.settings import ROOT, Settings, load_settings
 from workers.jobfolder.names import did_you_mean
 
 MAX_ANSWER_SECONDS = 3.0
-"""For which `down` asks an API that may hang."""
+"""Timeout for the job listing in `down`, because the API may be hung."""
 MAX_JOBS_COUNTED = 10_000
 STATES = {True: "ok", False: "BAD", None: "-"}
-"""What is shown of each thing that was looked at; None: it is not there, which is no fault."""
+"""Labels of check results. None means that the check does not apply."""
 TEMPORARY = Path(tempfile.gettempdir())
-Cpus = Annotated[float | None, typer.Option(help="CPUs of this machine that ranks may take (default: all)")]
-Port = Annotated[int | None, typer.Option(min=0, max=65535, help="port of the API (default: a free one)")]
+Cpus = Annotated[float | None, typer.Option(help="CPU cores available to ranks (default: all)")]
+Port = Annotated[int | None, typer.Option(min=0, max=65535, help="API port (default: a free port)")]
 Database = Annotated[
     str | None,
-    typer.Option(
-        parser=addresses.database, help="a PostgreSQL, postgresql://... (default: SQLite files; '' for them again)"
-    ),
+    typer.Option(parser=addresses.database, help="postgresql://... URL (default: SQLite; '' switches back to SQLite)"),
 ]
 Listen = Annotated[str | None, typer.Option(help="the address the API listens on (default: 127.0.0.1)")]
 Names = Annotated[
-    list[str] | None, typer.Option("--name", help="a name by which others call the API, as in their URL; repeatable")
+    list[str] | None, typer.Option("--name", help="host name that clients use in the API's URL; repeatable")
 ]
-Mlflow = Annotated[str | None, typer.Option(help="an MLflow server, for jobs that `track` there")]
+Mlflow = Annotated[str | None, typer.Option(help="MLflow server URL, for jobs that set `track`")]
 
 
 @command
@@ -72,14 +67,14 @@ def up(
     mlflow: Mlflow = None,
     foreground: Annotated[bool, typer.Option(help="stay in the foreground")] = False,
 ) -> None:
-    """Start Muster on this machine. Options you leave out keep their last values."""
+    """Start Muster on this machine. Omitted options keep their previous values."""
     folder = home()
     if lifetime.pid_of(folder) is not None:
         out.print(f"already up: {load_settings(folder).url}; options count at a start, after `muster down`")
         return
-    if lifetime.is_serving(_known()):
+    if lifetime.is_serving(_load_stored_settings()):
         raise ValueError(f"`muster serve` is running in {folder}; stop it first, or set another MUSTER_HOME")
-    port = _free_port(port, listen)
+    port = _choose_port(port, listen)
     wanted = _merge_settings(
         cpus=cpus, api_port=port, database=database, listen=listen, names=name, mlflow=mlflow, ray_address=""
     )
@@ -97,28 +92,28 @@ def up(
 
 @command
 def down() -> None:
-    """Stop all of it; jobs go on from their newest checkpoints at the next `up`."""
+    """Stop Muster. Jobs resume from their latest checkpoints at the next `muster up`."""
     folder = home()
     pid = lifetime.pid_of(folder)
     if pid is None:
         out.print("not up")
         return
-    jobs = _open_jobs(folder)
+    jobs = _fetch_active_jobs(folder)
     if not lifetime.stop(pid):
         err.print(f"the supervisor (process {pid}) did not end", soft_wrap=True)
-        raise typer.Exit(AWAY)
+        raise typer.Exit(UNREACHABLE)
     out.print("down")
-    if text := jobs_that_wait(jobs):
+    if text := describe_interrupted_jobs(jobs):
         err.print(text, soft_wrap=True)
 
 
-def _open_jobs(folder: Path) -> list[Job] | None:
-    """Return the jobs that have not ended; None when the API does not say."""
+def _fetch_active_jobs(folder: Path) -> list[Job] | None:
+    """Return the unfinished jobs, or None if the API does not respond in time."""
     found: list[list[Job]] = []
 
     def ask() -> None:
         with suppress(MusterError, NotReachable, ValueError), Client.of_home(folder) as client:
-            found.append(client.jobs(phase=OPEN, limit=MAX_JOBS_COUNTED))
+            found.append(client.jobs(phase=ACTIVE_PHASES, limit=MAX_JOBS_COUNTED))
 
     asking = Thread(target=ask, daemon=True)
     asking.start()
@@ -128,20 +123,20 @@ def _open_jobs(folder: Path) -> list[Job] | None:
 
 @command
 def configure(
-    ray: Annotated[str, typer.Option(parser=addresses.ray, help="where Ray's head will be, HOST:PORT")],
-    database: Annotated[str, typer.Option(parser=addresses.database, help="a PostgreSQL, postgresql://...")],
+    ray: Annotated[str, typer.Option(parser=addresses.ray, help="address of the Ray head, HOST:PORT")],
+    database: Annotated[str, typer.Option(parser=addresses.database, help="database URL, postgresql://...")],
     port: Port = None,
     listen: Listen = None,
     name: Names = None,
-    local: Annotated[Path, typer.Option(help="a folder on each node's own disk, for what ranks write")] = TEMPORARY,
+    local: Annotated[Path, typer.Option(help="node-local scratch directory for ranks")] = TEMPORARY,
     mlflow: Mlflow = None,
     force: Annotated[bool, typer.Option("--force", help="change the settings of a running installation")] = False,
 ) -> None:
-    """Prepare a home folder that several machines share, each of which then runs `muster serve`."""
+    """Prepare a shared home directory for a multi-node cluster. Then run `muster serve` on each machine."""
     wanted = _merge_settings(
         ray_address=ray, database=database, api_port=port, listen=listen, names=name, local=local, mlflow=mlflow
     )
-    known = _known()
+    known = _load_stored_settings()
     # Names only: the database URL contains a password.
     changed = ", ".join(name for name, value in wanted if value != getattr(known, name))
     is_running = lifetime.pid_of(wanted.home) is not None or lifetime.is_serving(known)
@@ -159,10 +154,10 @@ def configure(
 
 @command
 def serve(
-    parts: Annotated[list[str], typer.Argument(help="some of: ray (its head), node, controller, api, tracker")],
+    parts: Annotated[list[str], typer.Argument(help="components: ray (the head), node, controller, api, tracker")],
     cpus: Cpus = None,
 ) -> None:
-    """Run some parts on this machine, in the foreground, of a Muster that `configure` prepared."""
+    """Run service components in the foreground, with the settings from `muster configure`."""
     there = get_args(Part)
     wrong = [part for part in parts if part not in there]
     if wrong:
@@ -176,8 +171,8 @@ def serve(
     lifetime.become(home(), "--parts", *parts, *([] if cpus is None else ["--cpus", f"{cpus:g}"]))
 
 
-Node = Annotated[str, typer.Argument(help="the node's name or id, or how its id begins; `muster nodes` lists them")]
-Reason = Annotated[str, typer.Option(help="why; `muster nodes` shows it")]
+Node = Annotated[str, typer.Argument(help="node name, id or id prefix from `muster nodes`")]
+Reason = Annotated[str, typer.Option(help="reason to show in `muster nodes`")]
 
 
 @node_command
@@ -194,23 +189,23 @@ def drain(
     reason: Reason = "",
     as_json: AsJson = False,
 ) -> None:
-    """Let every rank leave a node between two steps, and no new one come; no committed step is redone."""
-    _wish(node, "drain", reason, deadline, as_json)
+    """Move all ranks off a node at a step boundary and cordon it. No committed step is repeated."""
+    _send_node_request(node, "drain", reason, deadline, as_json)
 
 
 @node_command
 def cordon(node: Node, reason: Reason = "", as_json: AsJson = False) -> None:
-    """Let no new rank come to a node; those that are there stay."""
-    _wish(node, "cordon", reason, None, as_json)
+    """Stop scheduling new ranks on a node. Running ranks stay."""
+    _send_node_request(node, "cordon", reason, None, as_json)
 
 
 @node_command
 def uncordon(node: Node, as_json: AsJson = False) -> None:
-    """Let ranks come to a node again, also one that Muster quarantined."""
-    _wish(node, "uncordon", "", None, as_json)
+    """Allow new ranks on a cordoned, drained or quarantined node."""
+    _send_node_request(node, "uncordon", "", None, as_json)
 
 
-def _wish(node: str, what: NodeWish, reason: str, deadline: float | None, as_json: bool) -> None:
+def _send_node_request(node: str, what: NodeWish, reason: str, deadline: float | None, as_json: bool) -> None:
     with connect() as client:
         show_nodes(client.wish_node(node, what, reason, deadline), as_json)
         if not as_json:
@@ -223,22 +218,22 @@ def backup(
         Path | None, typer.Argument(help="the archive to write (default: muster-DATE-TIME.tar.gz)")
     ] = None,
 ) -> None:
-    """Copy jobs, events and metrics into one archive, while everything runs; checkpoints are in the storage."""
+    """Back up jobs, events and metrics while the service runs. Checkpoints are not included."""
     from service.store.backup import back_up
 
     target = target or Path(f"muster-{utc_now():%Y%m%d-%H%M%S}.tar.gz")
-    back_up(installed(), target)
+    back_up(load_home_settings(), target)
     out.print(str(target), soft_wrap=True)
 
 
 @command
-def restore(source: Annotated[Path, typer.Argument(help="an archive of `muster backup`", exists=True)]) -> None:
-    """Bring an archive back; Muster must be down."""
+def restore(source: Annotated[Path, typer.Argument(help="an archive from `muster backup`", exists=True)]) -> None:
+    """Restore a backup. Muster must be stopped."""
     from service.store import backup as store
 
     if lifetime.pid_of(home()) is not None:
         raise ValueError("Muster is up, and would go on with what it knows; `muster down` first")
-    settings = installed()
+    settings = load_home_settings()
     store.restore(settings, source)
     kept = max(settings.home.glob("before-*"), key=lambda path: path.stat().st_mtime, default=None)
     before = "" if settings.database or kept is None else f"; what was there before is in {kept}"
@@ -249,14 +244,14 @@ def restore(source: Annotated[Path, typer.Argument(help="an archive of `muster b
 def doctor(
     device: Annotated[
         str | None,
-        typer.Option(help="try a device of this machine instead, cpu or npu: does it repeat its bits, do ranks agree?"),
+        typer.Option(help="instead, test a local cpu or npu for determinism across runs and ranks"),
     ] = None,
-    operator: Annotated[list[str] | None, typer.Option(help="with --device, only this one; repeatable")] = None,
-    python: Annotated[str, typer.Option(help="with --device, the Python to try it in, as a job's `python`")] = "",
+    operator: Annotated[list[str] | None, typer.Option(help="with --device: operator to test; repeatable")] = None,
+    python: Annotated[str, typer.Option(help="with --device: Python environment, as in a job's `python`")] = "",
 ) -> None:
-    """Look for what may be wrong: tokens, disk, database, ports, and what each node sees."""
+    """Diagnose the installation: tokens, disk, database, ports and nodes."""
     if device is None:
-        settings = installed()
+        settings = load_home_settings()
         words, env = ["service", "doctor", "--home", str(settings.home)], service_environment(settings)
     elif device in ("cpu", "npu"):
         words, env = (
@@ -280,31 +275,31 @@ def doctor(
 
 def _merge_settings(**given: Any) -> Settings:
     """Return the stored settings with the given options applied."""
-    known = _known()
+    known = _load_stored_settings()
     changes = {field: value for field, value in given.items() if value is not None}
-    # Validated anew: what a command line gives is a list, and settings hold tuples.
+    # Validation converts the command line's lists to tuples.
     settled = Settings.model_validate(known.model_dump() | changes | {"home": home()})
     _check_cpus(settled.cpus)
     return settled
 
 
 def _check_cpus(cpus: float | None) -> None:
-    """ValueError for what Ray cannot take as the CPUs of a machine."""
+    """Raise ValueError unless Ray accepts the value as a node's CPU count."""
     if cpus is not None and (cpus < 0 or cpus != int(cpus)):
         raise ValueError(f"--cpus {cpus:g}: a machine has a whole number of CPUs for ranks; a rank may take half a one")
 
 
-def _known() -> Settings:
+def _load_stored_settings() -> Settings:
     folder = home()
     return load_settings(folder) if (folder / "settings.json").exists() else Settings(home=folder)
 
 
-def _free_port(wanted: int | None, listen: str | None) -> int | None:
-    """Return the port to start with: None for the known one, 0 for another one. ValueError when a wanted one is taken.
+def _choose_port(wanted: int | None, listen: str | None) -> int | None:
+    """Return the API port: None keeps the stored one and 0 picks a free one. Raises ValueError if `wanted` is in use.
 
-    Only the machine on which the API will run can tell.
+    The result is valid only on the machine that runs the API.
     """
-    known = _known()
+    known = _load_stored_settings()
     address = listen or known.listen
     if wanted is None:
         return None if is_free(known.api_port, address) else 0

@@ -1,4 +1,4 @@
-"""How does one begin without a Muster that is up? With an example's folder, and a run on this machine alone."""
+"""CLI commands that need no running service: `example` and `local`."""
 
 import json
 import shutil
@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from api.cli.render import plain, result_text
+from api.cli.render import result_text, sanitize
 from api.cli.shell import JOB_FAILED, AsJson, Changes, command, err, out
 from service.settings import ROOT
 from workers.jobfolder.names import did_you_mean
@@ -19,9 +19,9 @@ EXAMPLES = {path.parent.name: path.parent for path in sorted((ROOT / "examples")
 @command
 def example(
     name: Annotated[str, typer.Argument(help=f"one of {', '.join(EXAMPLES)}")] = "digits",
-    target: Annotated[Path | None, typer.Argument(help="the folder to write (default: ./NAME)")] = None,
+    target: Annotated[Path | None, typer.Argument(help="destination folder (default: ./NAME)")] = None,
 ) -> None:
-    """Copy an example that comes with Muster, to change and to submit."""
+    """Copy a bundled example into a new folder."""
     if name not in EXAMPLES:
         there = f"{did_you_mean(name, EXAMPLES)}there are {', '.join(EXAMPLES)}"
         raise ValueError(f"there is no example {name!r}; {there}")
@@ -35,23 +35,23 @@ def example(
 @command
 def local(
     folder: Annotated[Path, typer.Argument(help="a folder with a job.yaml, or that file", exists=True)],
-    ranks: Annotated[int, typer.Option(help="how many processes train it", min=1)] = 1,
+    ranks: Annotated[int, typer.Option(help="number of ranks", min=1)] = 1,
     scratch: Annotated[
         Path | None,
-        typer.Option(help="keep logs and checkpoints in this folder, and move those of an earlier run aside"),
+        typer.Option(help="keep logs and checkpoints in this folder, moving any previous run to a subfolder"),
     ] = None,
     changes: Changes = None,
     as_json: AsJson = False,
 ) -> None:
-    """Train a folder here, without any service, and show what it prints."""
-    from workers.local import told, train  # here: other commands need nothing of a rank's host
+    """Train a job on this machine without the service, and show its output."""
+    from workers.local import told, train  # deferred to keep CLI startup fast
 
     try:
         ended = train(folder, ranks, changes or (), scratch)
     except LocalRefused as error:
         raise ValueError(str(error)) from error
     except LocalFailed as error:
-        err.print(plain(f"failed: {told(error)}"), soft_wrap=True)
+        err.print(sanitize(f"failed: {told(error)}"), soft_wrap=True)
         raise typer.Exit(JOB_FAILED) from error
     if as_json:
         print(json.dumps(ended, indent=2))

@@ -1,7 +1,4 @@
-"""How is one job watched from a terminal?
-
-A progress bar with phase, ranks and loss, above it each new event, and of a script what its first rank prints.
-"""
+"""Live job progress in the terminal: a progress bar, new events and, for scripts, the output of rank 0."""
 
 import math
 import time
@@ -12,126 +9,125 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
-from api.cli.render import cell, display_phase, end_text, here, lasts, old, plain
+from api.cli.render import display_phase, end_text, format_cell, format_duration, sanitize, stale_warning, to_local_time
 from api.client import Client
-from api.connection import MusterError, NotReachable, is_away
+from api.connection import MusterError, NotReachable, is_transient
 from service.control.state.phases import TERMINAL
 
 Json = Any
 DRILL_POLL_SECONDS = 1.0
-EVERY = 5.0
-"""Seconds after which a job is looked at though it did not change: its controller may be gone."""
-EVERY_OUTPUT = 0.5
-"""The same while its output is shown, which changes no job."""
+REFRESH_SECONDS = 5.0
+"""Refresh interval for an unchanged job, which reveals a controller outage."""
+OUTPUT_REFRESH_SECONDS = 0.5
+"""Refresh interval while logs are shown, because new log lines do not change the job."""
 STARTING: dict[str, Any] = {"LAUNCHING": "ranks", "RUNNING": "newcomers", "REGROUPING": "newcomers"}
-"""Where those ranks of a job are listed that do not train yet."""
+"""The list resource that contains the starting ranks, by job phase."""
 BAR = 16
-BESIDE = 10 + BAR + 7 + 3
-"""Columns of phase, bar and clock, with the blanks between."""
+RESERVED_COLUMNS = 10 + BAR + 7 + 3
+"""Width of the phase, bar and clock, including separators."""
 
 
 def follow(client: Client, job: str, console: Console, *, is_script: bool = False) -> Json:
-    """Watch a job to its end and return it. A script speaks for itself: what its first rank prints is shown, too."""
+    """Show progress until the job ends, and return the job."""
     columns = (
         TextColumn("{task.fields[phase]:<10}", markup=False),
         BarColumn(BAR),
         TextColumn("{task.fields[line]}", markup=False),
         TimeElapsedColumn(),
     )
-    teller = Teller(client, job)
+    feed = JobFeed(client, job)
     found: Json = {}
     with Progress(*columns, console=console) as progress:
         bar = progress.add_task("", total=None, phase="WAITING", line="")
-        for found in client.watch(job, every=EVERY_OUTPUT if is_script else EVERY):
-            with _patient(found):
-                # First what was printed: the end of it is news only afterwards.
-                for line in teller.output() if is_script else ():
+        for found in client.watch(job, every=OUTPUT_REFRESH_SECONDS if is_script else REFRESH_SECONDS):
+            with _tolerate_outage(found):
+                # Logs come first, so that the final event follows the last line of output.
+                for line in feed.output() if is_script else ():
                     progress.console.print(line, soft_wrap=True, highlight=False)
-                for line in teller.news(found):
+                for line in feed.news(found):
                     progress.console.print(line, soft_wrap=True)
-                _move(progress, bar, found, client, job)
+                _update_bar(progress, bar, found, client, job)
     console.print(end_text(found), soft_wrap=True)
     return found
 
 
 @contextmanager
-def _patient(found: Json) -> Iterator[None]:
-    """Leave out what an API that is away cannot tell: `watch` waits for it, and the next look tells it."""
+def _tolerate_outage(found: Json) -> Iterator[None]:
+    """Skip an update during an API outage. `watch` retries, and the next update catches up."""
     try:
         yield
     except (NotReachable, MusterError) as error:
-        if found["phase"] in TERMINAL or not is_away(error):
+        if found["phase"] in TERMINAL or not is_transient(error):
             raise
 
 
-def _move(progress: Progress, bar: TaskID, found: Json, client: Client, job: str) -> None:
-    """Show in the bar how far a job is."""
+def _update_bar(progress: Progress, bar: TaskID, found: Json, client: Client, job: str) -> None:
     part = STARTING.get(found["phase"])
     states = [row["state"] for row in client.rows(job, part)] if part else []
-    line = fitting(numbers(found, states), progress.console.width - BESIDE)
+    line = join_to_width(progress_items(found, states), progress.console.width - RESERVED_COLUMNS)
     progress.update(
         bar, completed=found["step"], total=found["steps_total"] or None, phase=display_phase(found), line=line
     )
 
 
-class Teller:
-    """What was told of a job, so that each thing is told once."""
+class JobFeed:
+    """Cursors into a job's events and logs, so that each entry is printed once."""
 
     def __init__(self, client: Client, job: str) -> None:
         self._client, self._job = client, job
-        self._after, self._said = 0, {"submitted", ""}
-        self._heard = 0
-        self._is_alone = False
+        self._after, self._printed = 0, {"submitted", ""}
+        self._last_line = 0
+        self._is_stale = False
 
     def news(self, found: Json) -> Iterator[str]:
-        """Yield a line for each event since, for what a job waits for now, and when no controller looks any more."""
+        """Yield lines for new events, a changed waiting reason and a controller outage."""
         reason, failure = found["reason"], (found["failure"] or {}).get("text")
         events = self._client.rows(self._job, "events", after=self._after)
-        if failure is None and any(event["kind"] == "DRAINING" for event in events):  # newer than this look
+        if failure is None and any(event["kind"] == "DRAINING" for event in events):  # newer than `found`
             failure = (self._client.job(self._job)["failure"] or {}).get("text")
         for event in events:
             self._after = event["id"]
-            # What it waits for is told whole now: who holds the room is in no event.
+            # Prefer the job's reason, which also names the jobs that hold the capacity.
             text = reason if event["kind"] == "WAITING" and reason.startswith(event["text"]) else event["text"]
-            self._said |= {text, event["text"]}
+            self._printed |= {text, event["text"]}
             if failure and failure in text:
-                continue  # why it failed is told once, at its end
-            yield _line(event["at"], event["kind"], text)
-        if found["phase"] == "WAITING" and reason not in self._said:
-            self._said.add(reason)
-            yield _line(found["as_of"], display_phase(found), reason)
-        age = old(found)
-        if age is not None and not self._is_alone:
+                continue  # the final summary reports the failure
+            yield _format_event(event["at"], event["kind"], text)
+        if found["phase"] == "WAITING" and reason not in self._printed:
+            self._printed.add(reason)
+            yield _format_event(found["as_of"], display_phase(found), reason)
+        age = stale_warning(found)
+        if age is not None and not self._is_stale:
             yield age
-        self._is_alone = age is not None
+        self._is_stale = age is not None
 
     def output(self) -> Iterator[str]:
-        """Yield each line that the first rank has printed since."""
-        while rows := self._client.rows(self._job, "logs", rank=0, after=self._heard):
-            self._heard = rows[-1]["id"]
-            yield from (plain(row["text"]) for row in rows)
+        """Yield the new log lines of rank 0."""
+        while rows := self._client.rows(self._job, "logs", rank=0, after=self._last_line):
+            self._last_line = rows[-1]["id"]
+            yield from (sanitize(row["text"]) for row in rows)
 
 
-def _line(at: str, kind: str, text: str) -> str:
-    """Return a line of a job's story; a traceback follows whole at the end."""
-    return plain(f"{here(at):%H:%M:%S}  {kind:<12} {text.partition(chr(10))[0]}")
+def _format_event(at: str, kind: str, text: str) -> str:
+    """Format the first line of an event. Tracebacks are left to the final summary."""
+    return sanitize(f"{to_local_time(at):%H:%M:%S}  {kind:<12} {text.partition(chr(10))[0]}")
 
 
-def numbers(job: Json, states: Sequence[str] = ()) -> list[str]:
-    """Return how a job goes, the most telling first. `states`: of its ranks that start, or that are to join others."""
-    told = [f"{job['step']}/{job['steps_total'] or '?'}"]
+def progress_items(job: Json, states: Sequence[str] = ()) -> list[str]:
+    """Return the progress bar's items by priority. `states` are the states of starting or joining ranks."""
+    shown = [f"{job['step']}/{job['steps_total'] or '?'}"]
     if job["ranks"]:
-        told.append(f"ranks {job['ranks']}")
+        shown.append(f"ranks {job['ranks']}")
     joins = "" if job["phase"] == "LAUNCHING" else "joins: "
-    told += [f"{joins}{state}" for state in sorted(set(states))]
+    shown += [f"{joins}{state}" for state in sorted(set(states))]
     if job.get("seconds_left") is not None and job["phase"] not in TERMINAL:
-        told.append(f"{lasts(job.get('seconds_left'))} left")
+        shown.append(f"{format_duration(job.get('seconds_left'))} left")
     metrics = sorted(job["metrics"].items(), key=lambda item: (item[0] != "loss", item[0]))
-    return told + [f"{name} {cell(value)}" for name, value in metrics[:3]]
+    return shown + [f"{name} {format_cell(value)}" for name, value in metrics[:3]]
 
 
-def fitting(parts: Sequence[str], width: int) -> str:
-    """Return as many of the parts, from the first on, as have room: none is cut short."""
+def join_to_width(parts: Sequence[str], width: int) -> str:
+    """Join as many leading items as fit in `width` without truncation."""
     line = parts[0]
     for part in parts[1:]:
         if len(line) + 2 + len(part) > width:
@@ -141,38 +137,38 @@ def fitting(parts: Sequence[str], width: int) -> str:
 
 
 def follow_drill(client: Client, job: str, number: int, console: Console) -> Json:
-    """Watch a fire drill until nothing more can come of it, and return its report; a twin is waited for."""
-    told = 0
+    """Follow a fire drill, wait for its baseline run if it has one, and return the report."""
+    shown = 0
     while True:
-        drill = _report(client, job, number)
-        for strike in drill["strikes"][told:]:
+        drill = _fetch_drill(client, job, number)
+        for strike in drill["strikes"][shown:]:
             console.print(
-                f"{here(strike['at']):%H:%M:%S}  {strike['fault']:<10} host {strike['host']}  {strike['said']}"
+                f"{to_local_time(strike['at']):%H:%M:%S}  {strike['fault']:<10} host {strike['host']}  {strike['said']}"
             )
-        told = len(drill["strikes"])
+        shown = len(drill["strikes"])
         if drill["ended"] is not None:
             break
         time.sleep(DRILL_POLL_SECONDS)
-    _save(client, job, number)
+    _await_checkpoint(client, job, number)
     # A job that was cancelled leaves nothing to compare.
     if drill["twin"] is not None and client.wait(job, math.inf)["phase"] != "CANCELLED":
         client.wait(drill["twin"], math.inf)
-    return _report(client, job, number)
+    return _fetch_drill(client, job, number)
 
 
-def _report(client: Client, job: str, number: int) -> Json:
+def _fetch_drill(client: Client, job: str, number: int) -> Json:
     return next(drill for drill in client.drills(job) if drill["id"] == number)
 
 
-def _save(client: Client, job: str, drill: int) -> None:
-    """Have a job that goes on save what it holds: what it fed until then can be checked by that."""
+def _await_checkpoint(client: Client, job: str, drill: int) -> None:
+    """Checkpoint a running job, so that the drill can verify the samples consumed so far."""
     found = client.job(job)
     if found["phase"] != "RUNNING":
         return
     try:
         client.checkpoint(job, drill)
     except MusterError:
-        return  # it has ended since, and saved at its end
+        return  # the job has just ended with a final checkpoint
     for now in client.watch(job):
         saved = max((row["step"] for row in client.rows(job, "checkpoints")), default=-1)
         if saved >= found["step"] or now["phase"] in TERMINAL:

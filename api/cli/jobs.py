@@ -1,4 +1,4 @@
-"""What can be done with jobs from a shell? Each command is one call of the SDK and one way to show its answer."""
+"""CLI commands that submit and control jobs."""
 
 import json
 from collections.abc import Callable, Iterable
@@ -16,13 +16,11 @@ from api.client import Client, changed, read_spec
 from service.clock import utc_now
 from service.control.spec.sections import Layout
 from workers.jobfolder.aliases import LAYOUT_ALIASES, resolve_aliases
-from workers.jobfolder.jobfile import left_behind, spec_from_command
+from workers.jobfolder.jobfile import find_unbundled_paths, spec_from_command
 from workers.jobfolder.names import did_you_mean
 from workers.local_spec import LocalFailed
 
-Follow = Annotated[
-    bool, typer.Option("--follow", "-f", help="watch it to its end; Ctrl-C ends the watching, not the job")
-]
+Follow = Annotated[bool, typer.Option("--follow", "-f", help="show progress until the job ends; Ctrl-C detaches")]
 LEFT_BEHIND = (
     "is not in {folder}, the folder that goes along and in which the script works; "
     "name one that holds both by --code, or give a whole path that every node has"
@@ -31,17 +29,17 @@ FOLLOWED = (
     "note: rank 0's output follows, `muster logs {job}` has that of all ranks; Ctrl-C ends the watching, not the job"
 )
 DETACHED = "note: `muster logs {job} --follow` shows what it prints"
-"""What is said of a script's job, as others do not show their output."""
+"""Printed only for scripts, because following a program does not show its output."""
 
 
 @command
 def submit(
     spec: Annotated[Path, typer.Argument(help="a job.yaml or .json, or a folder with a job.yaml", exists=True)],
-    code: Annotated[Path | None, typer.Option(help="the code folder (default: where the spec is)")] = None,
+    code: Annotated[Path | None, typer.Option(help="folder to upload (default: the spec's folder)")] = None,
     follow_it: Follow = False,
-    dry_run: Annotated[bool, typer.Option(help="check only")] = False,
+    dry_run: Annotated[bool, typer.Option(help="validate without creating a job")] = False,
     graphs: Annotated[
-        bool, typer.Option("--graphs", help="with --dry-run: compile it here, and keep MindSpore's graph files")
+        bool, typer.Option("--graphs", help="with --dry-run: compile locally and save MindSpore's IR files")
     ] = False,
     changes: Changes = None,
     as_json: AsJson = False,
@@ -54,14 +52,14 @@ def submit(
     fields, folder = changed(body, changes or ()), code or beside
     with connect() as client:
         done = client.submit(fields, folder, dry_run)
-        _submitted(client, done, as_json, follow_it)
+        _report_submission(client, done, as_json, follow_it)
     if graphs:
-        _keep_graphs(fields, folder)
+        _dump_graphs(fields, folder)
 
 
-def _keep_graphs(fields: dict[str, Any], folder: Path) -> None:
-    """Compile a job's graphs on this machine, and say where their files are."""
-    from workers.tools.dump_graphs import keep_graphs  # here: other commands need nothing of a rank's host
+def _dump_graphs(fields: dict[str, Any], folder: Path) -> None:
+    """Compile a job's graphs locally and print the location of the IR files."""
+    from workers.tools.dump_graphs import keep_graphs  # deferred to keep CLI startup fast
 
     target = Path(f"graphs-{utc_now():%Y%m%d-%H%M%S}").resolve()
     try:
@@ -74,7 +72,7 @@ def _keep_graphs(fields: dict[str, Any], folder: Path) -> None:
 @partial(command, allow_interspersed_args=False)
 def run(
     script: Annotated[str, typer.Argument(help="a Python file, or the start of a `python` or `msrun` command line")],
-    arguments: Annotated[list[str] | None, typer.Argument(help="the script's own, and options for it")] = None,
+    arguments: Annotated[list[str] | None, typer.Argument(help="arguments passed to the script")] = None,
     is_module: Annotated[bool, typer.Option("--module", "-m", help="run SCRIPT as a module, like `python -m`")] = False,
     ranks: Annotated[
         int | None, typer.Option(help="number of ranks (default: 1, or msrun's --worker_num)", min=1)
@@ -86,7 +84,7 @@ def run(
     changes: Changes = None,
     as_json: AsJson = False,
 ) -> None:
-    """Run a MindSpore script unchanged, as msrun does, and follow it. Options for Muster stand before the script."""
+    """Run an unmodified MindSpore script, as msrun does, and follow it. Put Muster's options before the script."""
     ours = {"--ranks", "--code", "--detach", "--set"}
     if behind := sorted(ours & {word.partition("=")[0] for word in arguments or ()}):
         err.print(f"note: {', '.join(behind)} goes to the script; for Muster, write it before {script}", soft_wrap=True)
@@ -95,22 +93,22 @@ def run(
     except FileNotFoundError as error:
         raise typer.BadParameter(f"file {str(error.filename)!r} does not exist", param_hint="SCRIPT") from error
     with connect() as client:
-        if lost := left_behind(spec["script"][1:], folder):
+        if lost := find_unbundled_paths(spec["script"][1:], folder):
             err.print(f"note: {', '.join(lost)} {LEFT_BEHIND.format(folder=folder)}", soft_wrap=True)
         done = client.submit(changed(spec, changes or ()), folder)
-        _submitted(client, done, as_json, not detach)
+        _report_submission(client, done, as_json, not detach)
 
 
 @command
 def clone(
     job: Job,
     follow_it: Follow = False,
-    dry_run: Annotated[bool, typer.Option(help="check only")] = False,
-    is_resumed: Annotated[bool, typer.Option("--resume", "--go-on", help="from the job's newest checkpoint")] = False,
+    dry_run: Annotated[bool, typer.Option(help="validate without creating a job")] = False,
+    is_resumed: Annotated[bool, typer.Option("--resume", "--go-on", help="resume from the latest checkpoint")] = False,
     changes: Changes = None,
     as_json: AsJson = False,
 ) -> None:
-    """Submit a job once more, with other values for some fields; or go on from its checkpoint."""
+    """Resubmit a job, optionally with changed fields or resuming from its checkpoint."""
     with connect() as client:
         stored = client.job(job)["spec"]
         _note_new_params(stored, changes or ())
@@ -119,11 +117,11 @@ def clone(
         fields |= {name: None for name in stored if name not in body}
         if is_resumed:
             fields = {"start_from": {"job": job}} | fields
-        _submitted(client, client.clone(job, fields, dry_run), as_json, follow_it)
+        _report_submission(client, client.clone(job, fields, dry_run), as_json, follow_it)
 
 
 def _note_new_params(spec: dict[str, Any], changes: Iterable[str]) -> None:
-    """Say which params were not there before: a program reads those it knows, and a mistyped one has no effect."""
+    """Warn about overrides that add a new key to `params`, because a misspelled key has no effect."""
     known = spec.get("params") or {}
     names = [change.partition("=")[0].removeprefix("params.") for change in changes if change.startswith("params.")]
     for name in names:
@@ -132,7 +130,7 @@ def _note_new_params(spec: dict[str, Any], changes: Iterable[str]) -> None:
             err.print(f"note: params.{name} is new; {meant}there were: {', '.join(known) or 'none'}", soft_wrap=True)
 
 
-def _submitted(client: Client, done: Any, as_json: bool, is_followed: bool) -> None:
+def _report_submission(client: Client, done: Any, as_json: bool, is_followed: bool) -> None:
     if as_json:
         print(json.dumps(done))
     else:
@@ -149,8 +147,8 @@ def _submitted(client: Client, done: Any, as_json: bool, is_followed: bool) -> N
         raise typer.Exit(0 if ended["phase"] == "SUCCEEDED" else JOB_FAILED)
 
 
-def _wish(act: Callable[[Client], Any], as_json: bool) -> None:
-    """Make one wish about a job, and show how it stands."""
+def _send_request(act: Callable[[Client], Any], as_json: bool) -> None:
+    """Send a control request and print the job's status."""
     with connect() as client:
         found = act(client)
         if as_json:
@@ -163,20 +161,22 @@ def _wish(act: Callable[[Client], Any], as_json: bool) -> None:
 @command
 def scale(
     job: Job,
-    ranks: Annotated[str, typer.Argument(help='a number within ranks.min and ranks.max, or "auto"')],
+    ranks: Annotated[str, typer.Argument(help='number of ranks from ranks.min to ranks.max, or "auto"')],
     as_json: AsJson = False,
 ) -> None:
     """Change the number of ranks while the job trains."""
-    _wish(lambda client: client.scale(job, int(ranks) if ranks.isdigit() else cast(Any, ranks)), as_json)
+    _send_request(lambda client: client.scale(job, int(ranks) if ranks.isdigit() else cast(Any, ranks)), as_json)
 
 
 @command
 def layout(
     job: Job,
-    wish: Annotated[str, typer.Argument(metavar="LAYOUT", help="tensor=2,stages=2 (what is left out is 1), or auto")],
+    wish: Annotated[
+        str, typer.Argument(metavar="LAYOUT", help="auto, or fields such as tensor_parallel=2,stages=2 (omitted: 1)")
+    ],
     as_json: AsJson = False,
 ) -> None:
-    """Spread the network otherwise over the job's ranks; the weights that come out are the same."""
+    """Change a running job's parallelism. The final weights are unaffected."""
     wish = "choice=auto" if wish.strip() == "auto" else wish
     parts = [part.partition("=") for part in wish.replace(" ", "").split(",") if part]
     names = [*Layout.model_fields, *LAYOUT_ALIASES]
@@ -187,15 +187,15 @@ def layout(
         if name not in names:
             raise ValueError(f"a layout has no {name!r}; {did_you_mean(name, names)}it may have {known}")
     fields = {name: int(value) if value.isdecimal() else value for name, _, value in parts}
-    _wish(lambda client: client.layout(job, **fields), as_json)
+    _send_request(lambda client: client.layout(job, **fields), as_json)
 
 
 @command
 def leave(
-    job: Job, rank: Annotated[int, typer.Argument(help="as `muster status` numbers it")], as_json: AsJson = False
+    job: Job, rank: Annotated[int, typer.Argument(help="rank number from `muster status`")], as_json: AsJson = False
 ) -> None:
-    """Stop one rank cleanly; a new one replaces it. For fewer ranks, scale."""
-    _wish(lambda client: client.leave(job, rank), as_json)
+    """Stop one rank gracefully and replace it. To reduce the number of ranks, use `muster scale`."""
+    _send_request(lambda client: client.leave(job, rank), as_json)
 
 
 @command
@@ -208,41 +208,41 @@ def pause(job: Job, as_json: AsJson = False) -> None:
             err.print(f"warning: {warning}", soft_wrap=True, markup=False)
         return found
 
-    _wish(request, as_json)
+    _send_request(request, as_json)
 
 
 @command
 def resume(job: Job, as_json: AsJson = False) -> None:
-    """Let a paused job go on."""
-    _wish(lambda client: client.wish(job, "resume"), as_json)
+    """Resume a paused job."""
+    _send_request(lambda client: client.wish(job, "resume"), as_json)
 
 
 @command
 def checkpoint(job: Job, as_json: AsJson = False) -> None:
-    """Ask for a checkpoint now; `muster checkpoints` shows it once it stands."""
-    _wish(lambda client: client.wish(job, "checkpoint"), as_json)
+    """Request a checkpoint now. `muster checkpoints` lists it once it is saved."""
+    _send_request(lambda client: client.wish(job, "checkpoint"), as_json)
 
 
 @command
 def cancel(job: Job, as_json: AsJson = False) -> None:
-    """End a job."""
-    _wish(lambda client: client.wish(job, "cancel"), as_json)
+    """Cancel a job permanently. To continue it later, use `muster pause` instead."""
+    _send_request(lambda client: client.wish(job, "cancel"), as_json)
 
 
 @command
 def drill(
     job: Job,
     faults: Annotated[
-        str, typer.Option(help="of a rank: kill,stop,drain; of its node: node,partition; or controller")
+        str, typer.Option(help="comma-separated faults: kill, stop, drain (a rank); node, partition; controller")
     ] = "kill,stop,drain",
-    count: Annotated[int | None, typer.Option(help="how many in all (default: each fault once)")] = None,
-    seed: Annotated[int | None, typer.Option(help="that of an earlier drill repeats its order")] = None,
-    twin: Annotated[bool, typer.Option(help="run the same job undisturbed, and compare at the end")] = False,
+    count: Annotated[int | None, typer.Option(help="total number of faults (default: one of each)")] = None,
+    seed: Annotated[int | None, typer.Option(help="random seed for the order of faults")] = None,
+    twin: Annotated[bool, typer.Option(help="also run a fault-free baseline and compare the final weights")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Strike a running job with real faults, and report whether it kept the promise; exit code 1 if not.
+    """Inject faults into a running job and verify its fault tolerance. Exits with 1 unless the drill passes.
 
-    Ctrl-C ends the watching, not the drill: that ends with its last fault, or with the job.
+    Ctrl-C only detaches. The drill continues until its last fault or the end of the job.
     """
     options = {"count": count, "seed": seed, "twin": twin}
     with connect() as client:

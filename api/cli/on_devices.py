@@ -1,7 +1,4 @@
-"""Which layouts has a transformer on accelerators that are not here? What `muster plan --device` reads and lists.
-
-It must not measure anything.
-"""
+"""Analytical planning for `muster plan --device`: reads model and device descriptions, and lists layouts."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -19,7 +16,7 @@ from service.planning.plan import REACHED, SAFE, SEARCHES, Plan, plans
 from service.planning.spread import RECOMPUTE
 from service.planning.transformer import Transformer
 from workers.jobfolder import yaml_text
-from workers.jobfolder.jobfile import decoded, with_field
+from workers.jobfolder.jobfile import decode_text, with_field
 
 Json = dict[str, Any]
 GBIT = 1e9 / 8
@@ -30,7 +27,7 @@ def read_model(config: Path, changes: Sequence[str], length: int, *, approximate
     """Read a `config.json`, or the one in a folder. `length` is the sequence length (0: the model's maximum)."""
     config = config / "config.json" if config.is_dir() else config
     try:
-        fields = json.loads(decoded(config.read_bytes()))
+        fields = json.loads(decode_text(config.read_bytes()))
     except json.JSONDecodeError as error:
         rest = error.doc[error.pos :].partition("\n")[0][:40]
         found = f"{rest!r}; JSON allows no comments or trailing commas" if rest else "the end of the file"
@@ -52,10 +49,10 @@ def describe_model(parsed: ParsedModel) -> str:
     return "\n".join(lines)
 
 
-def cluster_of(device: str, network: float, memory: int) -> Cluster:
-    """Return the devices that were named, or described by a file. `memory`: what one may take; 0: what it has."""
+def load_cluster(device: str, network: float, memory: int) -> Cluster:
+    """Build a cluster from a device name or file. A nonzero `memory` overrides the device memory, in bytes."""
     if device.endswith(FILES):
-        known = _described(Path(device))
+        known = _read_device(Path(device))
     elif device.upper() in devices():
         known = devices()[device.upper()]
     else:
@@ -63,12 +60,12 @@ def cluster_of(device: str, network: float, memory: int) -> Cluster:
     return Cluster(replace(known, memory=memory) if memory else known, network * GBIT, REACHED)
 
 
-def room_of(cluster: Cluster) -> int:
-    """Return the bytes of a device that may be planned."""
+def usable_memory(cluster: Cluster) -> int:
+    """Return the device memory available to a plan, in bytes."""
     return int(SAFE * cluster.device.memory)
 
 
-def _described(path: Path) -> Device:
+def _read_device(path: Path) -> Device:
     try:
         return Device.of_fields(yaml_text.load(path.read_text(encoding="utf-8")))
     except yaml.YAMLError as error:
@@ -77,26 +74,28 @@ def _described(path: Path) -> Device:
         raise ValueError(f"{path} {error}") from error
 
 
-def on_devices(model: Transformer, cluster: Cluster, count: int, batch: int, search: str, recompute: str) -> list[Json]:
-    """Return every layout as `muster plan` shows it."""
-    _known("--search", search, SEARCHES)
+def plan_on_devices(
+    model: Transformer, cluster: Cluster, count: int, batch: int, search: str, recompute: str
+) -> list[Json]:
+    """Return all candidate layouts as output rows."""
+    _check_choice("--search", search, SEARCHES)
     ways = RECOMPUTE if recompute == "" else tuple(way for way in RECOMPUTE if way == recompute)
     if not ways:
-        _known("--recompute", recompute, dict.fromkeys(RECOMPUTE))
+        _check_choice("--recompute", recompute, dict.fromkeys(RECOMPUTE))
     found = plans(model, cluster, count, batch, SEARCHES[search], ways)
     if not found:
         raise ValueError(
             f"{count} devices cannot share the model and {batch} samples evenly; change --ranks or --batch"
         )
-    return [_shown(each) for each in found]
+    return [_plan_row(each) for each in found]
 
 
-def _known(option: str, value: str, known: Mapping[str, object]) -> None:
+def _check_choice(option: str, value: str, known: Mapping[str, object]) -> None:
     if value not in known:
         raise ValueError(f"{option} is {value!r}; known are {', '.join(known)}")
 
 
-def _shown(plan: Plan) -> Json:
+def _plan_row(plan: Plan) -> Json:
     return asdict(plan.spread) | asdict(plan.cut) | {
         "seconds": plan.seconds, "memory": plan.needs.total, "needs": asdict(plan.needs), "fits": plan.fits,
     }  # fmt: skip

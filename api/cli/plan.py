@@ -1,4 +1,4 @@
-"""Which layout suits a model? `muster plan` asks the planner, for a program here, or a model on other devices."""
+"""The `muster plan` command: compares parallel layouts for a program, a profiled job or a model config."""
 
 import os
 import re
@@ -11,10 +11,10 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from api.cli.on_devices import cluster_of, describe_model, on_devices, read_model, room_of
+from api.cli.on_devices import describe_model, load_cluster, plan_on_devices, read_model, usable_memory
 from api.cli.plan_table import show_plan
 from api.cli.shell import AsJson, command, connect
-from service.control.spec import coercion as meant
+from service.control.spec.coercion import normalize_speeds, parse_memory_limit
 from service.planning.devices import devices
 from service.planning.layouts import choices, listed
 from service.planning.plan import SEARCHES
@@ -26,9 +26,8 @@ from workers.wire.costs import Survey
 
 Json = dict[str, Any]
 JOB = re.compile(r"[a-z0-9]{10}")
-ON_DEVICES = "batch", "network", "length", "flash", "recompute", "search", "approximate"
-HERE = "cores", "speeds"
-"""Parameters that go with --device; those of programs that are measured here."""
+DEVICE_OPTIONS = "batch", "network", "length", "flash", "recompute", "search", "approximate"
+LOCAL_OPTIONS = "cores", "speeds"
 
 
 @command
@@ -38,58 +37,58 @@ def plan(
         Path,
         typer.Argument(help="a folder with job.yaml, or a job's id; with --device a transformer's config.json"),
     ],
-    ranks: Annotated[int, typer.Option(min=1, help="over how many ranks, or devices")],
-    memory: Annotated[str, typer.Option(help="what a rank may take, as 2GB")] = "",
+    ranks: Annotated[int, typer.Option(min=1, help="number of ranks or devices")],
+    memory: Annotated[str, typer.Option(help="memory limit per rank, such as 2GB")] = "",
     changes: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="KEY=VALUE", help="change a field of job.yaml, or of config.json"),
+        typer.Option("--set", metavar="KEY=VALUE", help="override a field of job.yaml or config.json"),
     ] = None,
     device: Annotated[
-        str, typer.Option(help=f"the accelerator: {', '.join(devices())}, or a file that tells of it")
+        str, typer.Option(help=f"the accelerator: {', '.join(devices())}, or a YAML or JSON description")
     ] = "",
-    batch: Annotated[int, typer.Option(min=1, help="with --device: samples of a step")] = 512,
-    network: Annotated[float, typer.Option(min=1, help="with --device: Gbit/s from node to node")] = 800,
-    length: Annotated[
-        int, typer.Option(min=0, help="with --device: tokens of a sample (0: all that the model takes)")
-    ] = 0,
-    flash: Annotated[
-        bool, typer.Option("--flash", help="with --device: attention keeps no scores (flash attention)")
-    ] = False,
+    batch: Annotated[int, typer.Option(min=1, help="with --device: global batch size")] = 512,
+    network: Annotated[float, typer.Option(min=1, help="with --device: inter-node bandwidth in Gbit/s")] = 800,
+    length: Annotated[int, typer.Option(min=0, help="with --device: sequence length (0: the model's maximum)")] = 0,
+    flash: Annotated[bool, typer.Option("--flash", help="with --device: assume flash attention")] = False,
     recompute: Annotated[
-        str, typer.Option(help=f"with --device: only {', '.join(RECOMPUTE)} (default: the best)")
+        str, typer.Option(help=f"with --device: recomputation, one of {', '.join(RECOMPUTE)} (default: the best)")
     ] = "",
-    search: Annotated[str, typer.Option(help=f"with --device: {', '.join(SEARCHES)}")] = "dynamic",
+    search: Annotated[
+        str, typer.Option(help=f"with --device: {', '.join(SEARCHES)}; non-default searches are for comparison")
+    ] = "dynamic",
     approximate: Annotated[
         bool, typer.Option("--approximate", help="with --device: plan an untested model as a dense GPT or Llama")
     ] = False,
-    cores: Annotated[int, typer.Option(min=0, help="that the ranks share; default: this machine's")] = 0,
+    cores: Annotated[int, typer.Option(min=0, help="CPU cores shared by the ranks (default: this machine's)")] = 0,
     speeds: Annotated[
-        str, typer.Option(help="how fast each rank is beside the others, copy by copy, as 2-2-1-1; default: all alike")
+        str, typer.Option(help="relative rank speeds, ordered by model copy, such as 2-2-1-1 (default: equal)")
     ] = "",
     as_json: AsJson = False,
 ) -> None:
-    """Say how long a step would take in each layout, and what memory, the fastest that fits first."""
-    limit, told = _read(meant.limit, "--memory", memory), ""
+    """Estimate step time and memory for each parallel layout. The fastest layout that fits is listed first."""
+    limit, note = _parse_option(parse_memory_limit, "--memory", memory), ""
     if device:
-        _refuse(context, HERE, "with --device")
+        _reject_options(context, LOCAL_OPTIONS, "with --device")
         parsed = read_model(model, changes or (), length, approximate=approximate)
-        cluster = cluster_of(device, network, limit)
-        layouts = on_devices(replace(parsed.model, flash=flash), cluster, ranks, batch, search, recompute)
+        cluster = load_cluster(device, network, limit)
+        layouts = plan_on_devices(replace(parsed.model, flash=flash), cluster, ranks, batch, search, recompute)
         labels = {"approximate": bool(parsed.untested), "language_model_only": parsed.is_multimodal}
-        found, limit, told = [layout | labels for layout in layouts], room_of(cluster), describe_model(parsed)
+        found, limit, note = [layout | labels for layout in layouts], usable_memory(cluster), describe_model(parsed)
     elif not model.exists() and JOB.fullmatch(str(model)):
-        _refuse(context, (*ON_DEVICES, *HERE, "changes"), "for a job, which is planned as it was measured")
+        _reject_options(
+            context, (*DEVICE_OPTIONS, *LOCAL_OPTIONS, "changes"), "for a job, which is planned as it was measured"
+        )
         found = [dict(each) for each in connect().rows(str(model), "layouts", ranks=ranks, memory=memory)]
     elif model.name == "config.json":
         raise ValueError(f"{model} is a model's config; name its devices: --device A100")
     else:
-        _refuse(context, ON_DEVICES, "without --device")
-        each = _speeds(speeds, ranks)
+        _reject_options(context, DEVICE_OPTIONS, "without --device")
+        each = _parse_speeds(speeds, ranks)
         survey = _measured(model, changes or (), cores)
-        found, told = listed(choices(survey, ranks, each), limit), _describe_obstacle(survey)
+        found, note = listed(choices(survey, ranks, each), limit), _describe_obstacle(survey)
     if not found:
         raise ValueError(f"{ranks} ranks have no layout with a shard for each copy; raise shards, or take fewer ranks")
-    show_plan(found, limit, told, as_json)
+    show_plan(found, limit, note, as_json)
 
 
 def _describe_obstacle(survey: Survey) -> str:
@@ -99,32 +98,32 @@ def _describe_obstacle(survey: Survey) -> str:
     return f"Tensor parallelism is not listed: {survey.tensor_obstacle}" if survey.tensor_obstacle else ""
 
 
-def _read(read: Callable[[str], Any], option: str, value: str) -> Any:
-    """Return what an option's value means. ValueError when it means nothing."""
+def _parse_option(read: Callable[[str], Any], option: str, value: str) -> Any:
+    """Parse an option's value, and name the option in any ValueError."""
     try:
         return read(value)
     except ValueError as error:
         raise ValueError(f"{option} is {value!r}: {error}") from error
 
 
-def _refuse(context: typer.Context, idle: Collection[str], where: str) -> None:
-    """ValueError for an option that was typed, and would change nothing."""
+def _reject_options(context: typer.Context, idle: Collection[str], where: str) -> None:
+    """Raise ValueError if one of the `idle` options, which have no effect in this mode, was given."""
     for option in context.command.params:
         source = context.get_parameter_source(option.name or "")
         if option.name in idle and source is not None and source.name == "COMMANDLINE":
             raise ValueError(f"{option.opts[0]} changes nothing {where}; leave it out")
 
 
-def _speeds(text: str, ranks: int) -> tuple[int, ...]:
-    """Return the speed of each rank; empty if all are alike."""
-    found = tuple(map(int, _read(meant.speeds, "--speeds", text).split("-"))) if text else ()
+def _parse_speeds(text: str, ranks: int) -> tuple[int, ...]:
+    """Return each rank's relative speed, or () for equal speeds."""
+    found = tuple(map(int, _parse_option(normalize_speeds, "--speeds", text).split("-"))) if text else ()
     if text and len(found) != ranks:
         raise ValueError(f"--speeds has {len(found)} numbers; give one for each of the {ranks} ranks")
     return found
 
 
 def _measured(folder: Path, changes: Sequence[str], cores: int) -> Survey:
-    """Measure a program's cells on this machine. `cores`: of the machines that are planned for, if not of this one."""
+    """Profile a program's cells on this machine. A nonzero `cores` overrides the measured core count."""
     if fixed := next((change for change in changes if change.startswith(("layout", *LAYOUT_ALIASES))), None):
         raise ValueError(f"--set {fixed} changes nothing, as all layouts are listed; leave it out")
     words = [str(folder), *(f"--set={change}" for change in changes)]

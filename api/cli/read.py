@@ -1,4 +1,4 @@
-"""What can be seen from a shell? Commands that change nothing."""
+"""Read-only CLI commands: job status, events, logs, metrics, nodes and export."""
 
 import json
 import sys
@@ -14,7 +14,6 @@ from rich.live import Live
 
 from api.cli.render import (
     PAUSED,
-    curve,
     display_phase,
     event_lines,
     generation_row,
@@ -23,28 +22,31 @@ from api.cli.render import (
     log_line,
     node_row,
     rank_row,
+    sparkline,
     table,
 )
-from api.cli.shell import OPEN, AsJson, Job, command, connect, err, out, show, show_nodes
+from api.cli.shell import ACTIVE_PHASES, AsJson, Job, command, connect, err, out, show, show_nodes
 from api.client import Client
 from service.control.state.phases import TERMINAL
 
-JOBS = "id name phase ranks generation step reason"
-GOING_ON = "id name phase ranks step steps/s left loss reason"
+JOB_COLUMNS = "id name phase ranks generation step reason"
+TOP_COLUMNS = "id name phase ranks step steps/s left loss reason"
 LOG_POLL_SECONDS = 0.5
 MAX_LINES = 10_000
-"""The API gives no more at once."""
+"""The API's maximum page size."""
 TOP_REFRESH_SECONDS = 1.0
-POINTS, BESIDE = 40, 56
-"""Columns of a curve, and those that the figures beside it take."""
+POINTS, RESERVED_COLUMNS = 40, 56
+"""Maximum width of a sparkline, and the width of the other columns."""
 
 
 @command
 def jobs(
-    phase: Annotated[list[str] | None, typer.Option(help="only in this phase (several may be given)")] = None,
-    label: Annotated[list[str] | None, typer.Option(help="only with this label, NAME=VALUE")] = None,
-    text: Annotated[str, typer.Option(help="only with this text in name, id or reason")] = "",
-    limit: Annotated[int, typer.Option(help="show at most this many, newest first")] = 100,
+    phase: Annotated[
+        list[str] | None, typer.Option(help="filter by phase, such as running or paused; repeatable")
+    ] = None,
+    label: Annotated[list[str] | None, typer.Option(help="filter by label, NAME=VALUE")] = None,
+    text: Annotated[str, typer.Option(help="filter by a substring of the name, id or reason")] = "",
+    limit: Annotated[int, typer.Option(help="maximum number of jobs, newest first")] = 100,
     as_json: AsJson = False,
 ) -> None:
     """List jobs."""
@@ -58,7 +60,7 @@ def jobs(
         found = client.jobs(limit=sys.maxsize if PAUSED in phases else limit, **filters)
         if PAUSED in phases:  # the API has no such filter
             found = [job for job in found if job["phase"] in phases or display_phase(job) == PAUSED][:limit]
-        show(found if as_json else [job_row(job) for job in found], JOBS, as_json)
+        show(found if as_json else [job_row(job) for job in found], JOB_COLUMNS, as_json)
 
 
 @command
@@ -76,8 +78,8 @@ def status(job: Job, as_json: AsJson = False) -> None:
         lived = [generation_row(row) for row in parts["generations"]]
         show(lived, "number state hosts from_step ended_step outcome began_because", False)
         coming = [row | {"rank": "joins"} for row in parts["newcomers"]]
-        is_spread = any(row["stage"] or row["part"] for row in ranks)
-        held = " stage part reduces waits" if is_spread else ""
+        is_partitioned = any(row["stage"] or row["part"] for row in ranks)
+        held = " stage part reduces waits" if is_partitioned else ""
         show(
             [rank_row(row) for row in (*ranks, *coming)],
             f"rank{held} first_shard end_shard memory pid node state",
@@ -89,18 +91,18 @@ def status(job: Job, as_json: AsJson = False) -> None:
 
 @command
 def generations(job: Job, as_json: AsJson = False) -> None:
-    """Show who trained when, and what each change cost in seconds."""
+    """Show the job's membership changes and the time each took, in seconds."""
     with connect() as client:
         rows = client.rows(job, "generations")
-        told = rows if as_json else [generation_row(row) for row in rows]
-        show(told, "number from_step ended_step seconds began_because", as_json)
+        shown = rows if as_json else [generation_row(row) for row in rows]
+        show(shown, "number from_step ended_step seconds began_because", as_json)
 
 
 @command
 def events(
-    job: Job, after: Annotated[int, typer.Option(help="only those after this event's id")] = 0, as_json: AsJson = False
+    job: Job, after: Annotated[int, typer.Option(help="start after this event id")] = 0, as_json: AsJson = False
 ) -> None:
-    """Tell the job's story."""
+    """Show the job's event history."""
     rows: list[Any] = []
     with connect() as client:
         while page := client.rows(job, "events", after=rows[-1]["id"] if rows else after):
@@ -115,14 +117,14 @@ def events(
 @command
 def logs(
     job: Job,
-    rank: Annotated[int | None, typer.Option(help="only of this rank")] = None,
-    generation: Annotated[int | None, typer.Option(help="only of this generation")] = None,
-    search: Annotated[str, typer.Option(help="only lines with this text")] = "",
-    tail: Annotated[int, typer.Option("--tail", "-n", min=1, help="the last so many lines")] = 100,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="go on until the job has ended")] = False,
+    rank: Annotated[int | None, typer.Option(help="filter by rank")] = None,
+    generation: Annotated[int | None, typer.Option(help="filter by generation")] = None,
+    search: Annotated[str, typer.Option(help="filter by substring")] = "",
+    tail: Annotated[int, typer.Option("--tail", "-n", min=1, help="number of most recent lines")] = 100,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="stream logs until the job ends")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Show what the job's ranks wrote, also when they are gone."""
+    """Show the output of the job's ranks, including ranks that have exited."""
     chosen = {"rank": rank, "generation": generation, "search": search or None}
     wanted = {name: value for name, value in chosen.items() if value is not None}
     with connect() as client:
@@ -136,7 +138,7 @@ def logs(
         last = rows[-1]["id"] if rows else 0
         is_over = not follow
         while not is_over:
-            # First the phase, then the lines: none comes after the end.
+            # Read the phase before the logs, so that no final line is missed.
             is_over = client.job(job)["phase"] in TERMINAL
             while rows := client.rows(job, "logs", after=last, **wanted):
                 _print_lines(rows, as_json)
@@ -164,24 +166,24 @@ def _print_lines(rows: list[Any], as_json: bool) -> None:
 @command
 def metrics(
     job: Job,
-    name: Annotated[str | None, typer.Option(help="only this metric")] = None,
+    name: Annotated[str | None, typer.Option(help="filter by metric name")] = None,
     csv: Annotated[bool, typer.Option(help="print every point as CSV")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Show each metric's last value and its curve."""
+    """Show each metric's latest value, range and sparkline."""
     wanted = {} if name is None else {"name": name}
     with connect() as client:
         if csv:
             _print_csv(client, job, wanted)
             return
-        points = max(8, min(POINTS, out.width - BESIDE))
+        points = max(8, min(POINTS, out.width - RESERVED_COLUMNS))
         buckets, newest = client.rows(job, "metrics", buckets=points, **wanted), client.job(job)["metrics"]
     series: dict[str, list[Any]] = {}
     for row in buckets:
         series.setdefault(row["name"], []).append(row)
     rows = [
         {"metric": key, "step": found[-1]["step"], "last": newest.get(key, found[-1]["mean"]),
-         "curve": curve([row["mean"] for row in found]),
+         "curve": sparkline([row["mean"] for row in found]),
          "min": min((r["min"] for r in found if r["min"] is not None), default=None),
          "max": max((r["max"] for r in found if r["max"] is not None), default=None)}
         for key, found in series.items()
@@ -194,7 +196,7 @@ def _print_csv(client: Client, job: str, wanted: dict[str, str]) -> None:
     lines.writerow(("name", "step", "value", "generation"))
     after = -1
     while rows := client.rows(job, "metrics", after=after, limit=50_000, **wanted):
-        # A page may end within a step, which then begins the next one: only whole steps are printed.
+        # A full page may end in the middle of a step. That step is read again with the next page.
         last = rows[-1]["step"]
         whole = [row for row in rows if row["step"] < last] if len(rows) == 50_000 else rows
         lines.writerows((row["name"], row["step"], row["value"], row["generation"]) for row in whole)
@@ -211,7 +213,7 @@ def checkpoints(job: Job, as_json: AsJson = False) -> None:
 
 @command
 def nodes(as_json: AsJson = False) -> None:
-    """List the cluster's nodes; `closed` says why one takes no new ranks."""
+    """List cluster nodes. The `closed` column shows why a node accepts no new ranks."""
     with connect() as client:
         show_nodes(client.nodes(), as_json)
 
@@ -220,10 +222,10 @@ def nodes(as_json: AsJson = False) -> None:
 def export(
     job: Job,
     target: Annotated[Path | None, typer.Argument(help="the archive to write (default: JOB.zip)")] = None,
-    ckpt: Annotated[bool, typer.Option(help="with weights.ckpt, for MindSpore")] = False,
+    ckpt: Annotated[bool, typer.Option(help="include weights.ckpt in MindSpore's format")] = False,
     raw: Annotated[bool, typer.Option(help="weights as stored in the checkpoint, with slices not merged")] = False,
 ) -> None:
-    """Write a job's spec, story, metrics and final weights into one archive."""
+    """Export a job's spec, events, metrics and latest weights as a zip archive."""
     path = target or Path(f"{job}.zip")
     with connect() as client:
         client.export(job, path, ckpt, raw)
@@ -232,9 +234,9 @@ def export(
 
 @command
 def open_(
-    is_printed: Annotated[bool, typer.Option("--print", help="print the link, open nothing")] = False,
+    is_printed: Annotated[bool, typer.Option("--print", help="print the link instead of opening it")] = False,
 ) -> None:
-    """Open the web page in a browser, by a link that works once."""
+    """Open the web UI with a single-use login link."""
     with connect() as client:
         url = client.link()
     if is_printed or not webbrowser.open(url):
@@ -243,12 +245,12 @@ def open_(
 
 @command
 def top() -> None:
-    """Watch nodes and the jobs that have not ended, until interrupted."""
+    """Show a live view of nodes and active jobs. Exit with Ctrl-C."""
     with connect() as client, Live(console=out, screen=out.is_terminal, auto_refresh=False) as live:
         while True:
-            rows = [job_row(job) for job in client.jobs(phase=OPEN)]
+            rows = [job_row(job) for job in client.jobs(phase=ACTIVE_PHASES)]
             there = [node_row(node) for node in client.nodes()]
             shown = table(there, ["name", "is_alive", "closed", "total", "ranks"])
-            live.update(Group(shown, table(rows, GOING_ON.split())))
+            live.update(Group(shown, table(rows, TOP_COLUMNS.split())))
             live.refresh()
             time.sleep(TOP_REFRESH_SECONDS)

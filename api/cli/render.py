@@ -1,4 +1,4 @@
-"""How do rows look in a terminal?"""
+"""Terminal formatting of jobs, ranks, events and tables."""
 
 import re
 from collections.abc import Iterator
@@ -9,47 +9,47 @@ from typing import Any
 from rich.table import Table
 from rich.text import Text
 
-from api.rest.mistakes import in_words
+from api.rest.mistakes import format_errors
 from service.control.lifecycle.goodput import JOINING, STALL
 from service.control.state.phases import TERMINAL
 
 Json = Any
-"""A dict: an answer of the API, or a row made of one."""
-OLD = 10.0
-"""Seconds after which what is shown of a job says its age."""
+"""An API response, or a table row derived from one."""
+STALE_SECONDS = 10.0
+"""Age after which a job's status is flagged as stale."""
 PAUSED = "PAUSED"
 MAX_JOBS_NAMED = 5
-MAX_WHOLE, LEAST_TEXT = 24, 12
-"""So many characters of a cell are never cut off; a text that takes several lines has at least so many in each."""
-TEXTS = frozenset({"closed", "reason", "text", "began_because", "total", "seconds"})
-"""Columns that may take several lines; all others keep to one, however narrow the terminal."""
-PARTS = (*STALL, *JOINING)
-"""Of the seconds that a change of generations took."""
-FOR_ROOM = frozenset({"needs", "missing", "held"})
-"""The kinds of reason of a job that waits for room."""
+UNTRUNCATED_WIDTH, MIN_WRAP_WIDTH = 24, 12
+"""Width up to which a cell is never truncated, and minimum width of a wrapped column, in characters."""
+WRAPPED_COLUMNS = frozenset({"closed", "reason", "text", "began_because", "total", "seconds"})
+REGROUP_PHASES = (*STALL, *JOINING)
+CAPACITY_CODES = frozenset({"needs", "missing", "held"})
+"""Message codes of a job that is waiting for capacity."""
 HEX = re.compile(r"[0-9a-f]{40,}")
-"""Digests and Ray's node ids: their beginning tells them apart, and --json has them whole."""
-CODES = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-OWN_LINE = re.compile(r'File "[^"]*/(?:code-[0-9a-f]+|jobs/[a-z0-9]+/files)/([^"]+)", line (\d+)(?:, in .+)?\n\s+(.+)')
-"""A line of the user's own code in a traceback, as static/story.js finds it."""
+"""Digests and Ray node ids, which tables abbreviate. --json prints them in full."""
+CONTROL_CHARACTERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+USER_FRAME = re.compile(
+    r'File "[^"]*/(?:code-[0-9a-f]+|jobs/[a-z0-9]+/files)/([^"]+)", line (\d+)(?:, in .+)?\n\s+(.+)'
+)
+"""A traceback frame in user code. The web UI uses the same pattern."""
 TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z")
 
 
 def table(rows: list[Json], columns: list[str]) -> Table:
     """Return a table of the named columns."""
     shown = Table(box=None, header_style="bold", pad_edge=False)
-    cells = [[cell(row.get(column)) for column in columns] for row in rows]
+    cells = [[format_cell(row.get(column)) for column in columns] for row in rows]
     for place, column in enumerate(columns):
         widest = max([len(column), *(len(each[place]) for each in cells)])
-        least = min(widest, LEAST_TEXT if column in TEXTS else MAX_WHOLE)
-        shown.add_column(column, overflow="fold", no_wrap=column not in TEXTS, min_width=least)
+        least = min(widest, MIN_WRAP_WIDTH if column in WRAPPED_COLUMNS else UNTRUNCATED_WIDTH)
+        shown.add_column(column, overflow="fold", no_wrap=column not in WRAPPED_COLUMNS, min_width=least)
     for each in cells:
         shown.add_row(*map(Text, each))
     return shown
 
 
 def node_row(node: Json) -> Json:
-    """Return a node as a table shows it: memory in GiB, and what is open left out."""
+    """Format a node as a table row, with memory in GiB."""
     total = dict(sorted(node["total"].items()))
     if "memory" in total:
         total["memory"] = f"{total['memory'] / (1 << 30):.0f}GiB"
@@ -57,7 +57,7 @@ def node_row(node: Json) -> Json:
 
 
 def rank_row(rank: Json) -> Json:
-    """Return a rank as a table shows it: its memory, for how much of a step it adds or waits, and if it computes."""
+    """Format a rank as a table row, with all-reduce and pipeline bubble time as percentages of a step."""
     memory = f"{rank['memory'] / (1 << 30):.2g}GiB" if rank["memory"] else None
     is_idle = rank["first_shard"] is not None and rank["first_shard"] == rank["end_shard"]
     shards = {"first_shard": "repeats", "end_shard": "updates"} if is_idle else {}
@@ -67,19 +67,19 @@ def rank_row(rank: Json) -> Json:
 
 
 def generation_row(generation: Json) -> Json:
-    """Return a generation as a table shows it: `why` it began would read there as why it ended."""
-    seconds = {name: generation["seconds"][name] for name in PARTS if generation["seconds"].get(name)}
+    """Format a generation as a table row. `why` is relabeled so that it is not read as the reason for ending."""
+    seconds = {name: generation["seconds"][name] for name in REGROUP_PHASES if generation["seconds"].get(name)}
     return generation | {"began_because": generation["why"], "seconds": seconds}
 
 
 def event_lines(rows: list[Json]) -> Iterator[str]:
-    """Yield the lines of a job's story: what an event says beyond its first line stands below it, as wide as it is."""
+    """Format an event history. Continuation lines are indented and not wrapped."""
     kinds = max([len(row["kind"]) for row in rows], default=0)
     columns = f"{{:>5}}  {{:<19}}  {{:>10}}  {{:<{kinds}}}  {{}}"
     yield columns.format("id", "at", "generation", "kind", "text")
     for row in rows:
-        first, *rest = plain(row["text"]).splitlines() or [""]
-        yield columns.format(row["id"], cell(row["at"]), cell(row["generation"]), row["kind"], first)
+        first, *rest = sanitize(row["text"]).splitlines() or [""]
+        yield columns.format(row["id"], format_cell(row["at"]), format_cell(row["generation"]), row["kind"], first)
         yield from (f"    {line}" for line in rest)
 
 
@@ -96,18 +96,18 @@ def drill_text(drill: Json) -> str:
         "| fault | host | found after s | trains again after s | steps redone | |", "|---|---:|---:|---:|---:|---|",
     ]  # fmt: skip
     for strike in drill["strikes"]:
-        cells = [cell(strike[name]) for name in ("fault", "host", "found", "back", "redone", "said")]
+        cells = [format_cell(strike[name]) for name in ("fault", "host", "found", "back", "redone", "said")]
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
-def here(text: str) -> datetime:
-    """Return a time of the API's as the clock of this terminal shows it."""
+def to_local_time(text: str) -> datetime:
+    """Convert an API timestamp to the local time zone."""
     return datetime.fromisoformat(text).astimezone()
 
 
-def cell(value: Any) -> str:
-    """Return a value as a table shows it."""
+def format_cell(value: Any) -> str:
+    """Format a value for a table cell."""
     match value:
         case None:
             return "-"
@@ -116,25 +116,25 @@ def cell(value: Any) -> str:
         case list():
             return ",".join(str(item) for item in value)
         case dict():
-            return " ".join(f"{name}={cell(item)}" for name, item in value.items())
+            return " ".join(f"{name}={format_cell(item)}" for name, item in value.items())
         case str() if HEX.fullmatch(value):
             return value[:12] + "…"
         case str() if TIME.fullmatch(value):
-            return f"{here(value):%Y-%m-%d %H:%M:%S}"
+            return f"{to_local_time(value):%Y-%m-%d %H:%M:%S}"
         case _:
-            return plain(str(value))
+            return sanitize(str(value))
 
 
-def plain(text: str) -> str:
-    """Return a text without the codes by which it could command a terminal."""
-    return CODES.sub("�", text)
+def sanitize(text: str) -> str:
+    """Replace terminal control characters."""
+    return CONTROL_CHARACTERS.sub("�", text)
 
 
 BLOCKS = "▁▂▃▄▅▆▇█"
 
 
-def curve(values: list[float | None]) -> str:
-    """Return values as a line of blocks; a gap where there is none."""
+def sparkline(values: list[float | None]) -> str:
+    """Render values as block characters, with gaps for None."""
     known = [value for value in values if value is not None]
     low, high = min(known, default=0.0), max(known, default=0.0)
     scale = (len(BLOCKS) - 1) / (high - low) if high > low else 0.0
@@ -144,7 +144,7 @@ def curve(values: list[float | None]) -> str:
 def log_line(row: Json) -> str:
     """Return a line of a rank's output, with its time and rank before it."""
     rank = "?" if row["rank"] is None else row["rank"]
-    return f"{here(row['at']):%H:%M:%S} {row['generation']}/{rank}  {plain(row['text'])}"
+    return f"{to_local_time(row['at']):%H:%M:%S} {row['generation']}/{rank}  {sanitize(row['text'])}"
 
 
 def display_phase(job: Json) -> str:
@@ -153,22 +153,19 @@ def display_phase(job: Json) -> str:
 
 
 def job_row(job: Json) -> Json:
-    """Return a job as a line of a list shows it: its step of how many, how fast, and its reason's first line.
-
-    Of one that waits for room only what it needs: who has what is told of the job alone.
-    """
+    """Format a job as a table row. The reason is shortened to its first line, without capacity details."""
     reason = job["reason"].partition("\n")[0]
-    if (job.get("reason_parts") or {}).get("kind") in FOR_ROOM:
+    if (job.get("reason_parts") or {}).get("kind") in CAPACITY_CODES:
         reason = reason.partition("; free: ")[0]
     return job | {
         "step": f"{job['step']}/{job['steps_total'] or '?'}", "reason": reason, "phase": display_phase(job),
-        "steps/s": job.get("steps_per_second"), "left": lasts(job.get("seconds_left")),
+        "steps/s": job.get("steps_per_second"), "left": format_duration(job.get("seconds_left")),
         "loss": job.get("metrics", {}).get("loss"),
     }  # fmt: skip
 
 
-def lasts(seconds: float | None) -> str | None:
-    """Return how long something takes, in the units in which people say it."""
+def format_duration(seconds: float | None) -> str | None:
+    """Format seconds in a readable unit."""
     if seconds is None:
         return None
     if seconds < 90:
@@ -180,83 +177,84 @@ def lasts(seconds: float | None) -> str | None:
     return f"{minutes // 60} h {minutes % 60} min" if hours < 24 else f"{hours // 24} d {hours % 24} h"
 
 
-def jobs_that_wait(jobs: list[Json] | None) -> str:
-    """Return what becomes of the jobs that had not ended when Muster went down; None: the API did not say."""
+def describe_interrupted_jobs(jobs: list[Json] | None) -> str:
+    """Describe the unfinished jobs after `muster down`. `jobs` is None if the API did not respond."""
     if jobs is None:
         return "the API did not say which jobs wait for the next `muster up`; `muster jobs` shows them then"
-    paused, going_on = (
+    paused, active = (
         [job for job in jobs if job["desired_paused"] is is_paused and job["desired_run"] != "cancel"]
         for is_paused in (True, False)
     )
     lines = []
-    if going_on:
-        count, each = ("1 job waits", "") if len(going_on) == 1 else (f"{len(going_on)} jobs wait", "each ")
+    if active:
+        count, each = ("1 job waits", "") if len(active) == 1 else (f"{len(active)} jobs wait", "each ")
         how = f"{each}to go on from its newest checkpoint, if it has one"
-        lines.append(f"{count} for the next `muster up`, {how}: {list_jobs(going_on)}")
+        lines.append(f"{count} for the next `muster up`, {how}: {list_jobs(active)}")
     if paused:
         lines.append(f"paused until `muster resume`: {list_jobs(paused)}")
     return "\n".join(lines)
 
 
 def list_jobs(jobs: list[Json]) -> str:
-    """Return jobs by name and id, as many as one reads."""
-    names = [f"{plain(job['name'])} ({job['id']})" for job in jobs[:MAX_JOBS_NAMED]]
+    """Format the names and ids of the first few jobs."""
+    names = [f"{sanitize(job['name'])} ({job['id']})" for job in jobs[:MAX_JOBS_NAMED]]
     return ", ".join(names) + (f" and {len(jobs) - MAX_JOBS_NAMED} more" if len(jobs) > MAX_JOBS_NAMED else "")
 
 
-def old(job: Json) -> str | None:
-    """Return what to say when no controller has looked at a job that goes on for a while."""
+def stale_warning(job: Json) -> str | None:
+    """Return a warning if no controller has updated an active job recently."""
     age = (datetime.now(UTC) - datetime.fromisoformat(job["as_of"])).total_seconds()
-    if job["phase"] in TERMINAL or age <= OLD:
+    if job["phase"] in TERMINAL or age <= STALE_SECONDS:
         return None
-    return f"as of {lasts(age)} ago: no controller has looked since; see `muster up`"
+    return f"as of {format_duration(age)} ago: no controller has looked since; see `muster up`"
 
 
-def refusal(status: int, detail: str, mistakes: list[Json]) -> str:
-    """Return why the API refused: of several mistakes, each on a line of its own."""
+def format_api_error(status: int, detail: str, mistakes: list[Json]) -> str:
+    """Format an error response, with one line per invalid field."""
     if len(mistakes) < 2:
         return f"refused ({status}): {detail}"
-    return f"refused ({status}): {len(mistakes)} mistakes\n- " + in_words(mistakes, "\n- ")
+    return f"refused ({status}): {len(mistakes)} mistakes\n- " + format_errors(mistakes, "\n- ")
 
 
-def told(job: Json) -> str:
-    """Return what befell a job, in a line."""
+def _format_fault_counts(job: Json) -> str:
     counts = (("fault", job.get("faults", 0)), ("rescale", job.get("rescales", 0)), ("step", job["steps_redone"]))
     faults, rescales, steps = (f"{count} {name}{'' if count == 1 else 's'}" for name, count in counts)
     return f"{faults}  {rescales}  {steps} redone"
 
 
 def end_text(job: Json) -> str:
-    """Return how a job ended: of a failure the user's own line, and Muster's stack only where no line is theirs."""
+    """Format a finished job. For a failure, show the innermost user frame instead of the full traceback."""
     seen = (job["failure"] or {}).get("traceback") or ""
     lines = [job_text(job | {"failure": None})]
-    if found := OWN_LINE.findall(seen):
+    if found := USER_FRAME.findall(seen):
         file, line, code = found[-1]
         lines += [f"Your line: {file}, line {line}", f"    {code}"]
     elif "Traceback" not in seen:
         lines += [seen] if seen else []
     if "Traceback" in seen:
         lines.append(f"`muster status {job['id']}` has the whole traceback")
-    return plain("\n".join(lines))
+    return sanitize("\n".join(lines))
 
 
 def job_text(job: Json) -> str:
-    """Return a job as a few lines."""
+    """Format a job's status summary."""
     is_met = job["phase"] in TERMINAL or job["desired_ranks"] in (None, job["ranks"])
     asked = "" if is_met else f" (asked for: {job['desired_ranks']})"
     lines = [
         f"{job['name']} ({job['id']}): {display_phase(job)} — {job['reason']}",
-        f"step {job['step']}/{job['steps_total'] or '?'}  epoch {epoch_of(job)}  samples {job['samples']}  "
+        f"step {job['step']}/{job['steps_total'] or '?'}  epoch {format_epoch(job)}  samples {job['samples']}  "
         f"ranks {job['ranks']}{asked}  generation {job['generation']}",
     ]
-    if age := old(job):
+    if age := stale_warning(job):
         lines.append(age)
     elif job.get("seconds_left") is not None:
-        lines.append(f"{job['steps_per_second']:.3g} steps a second  {lasts(job.get('seconds_left'))} left")
+        lines.append(f"{job['steps_per_second']:.3g} steps a second  {format_duration(job.get('seconds_left'))} left")
     if job["goodput"] is not None and job["generation"] > 1:
-        lines.append(f"{told(job)}  goodput {job['goodput']:.1%}  stalled {job['stalled_seconds']:.2f} s")
+        lines.append(
+            f"{_format_fault_counts(job)}  goodput {job['goodput']:.1%}  stalled {job['stalled_seconds']:.2f} s"
+        )
     if job["metrics"]:
-        lines.append("  ".join(f"{name} {cell(value)}" for name, value in sorted(job["metrics"].items())))
+        lines.append("  ".join(f"{name} {format_cell(value)}" for name, value in sorted(job["metrics"].items())))
     if job["result"] and job["spec"].get("goal") == "plan":
         ranks = (job["spec"].get("ranks") or {}).get("initial") or 1
         lines.append(f"`muster plan {job['id']} --ranks {ranks}` lists its layouts")
@@ -264,24 +262,26 @@ def job_text(job: Json) -> str:
         lines.append(f"weights_sha256 {job['result']['weights_sha256'] or '–'}")
     if job["failure"] and job["failure"].get("traceback"):
         lines.append(job["failure"]["traceback"])
-    return plain("\n".join(lines))
+    return sanitize("\n".join(lines))
 
 
-def epoch_of(job: Json) -> str:
-    """Return the epoch as people count, from 1 on, and how many there are if the job says so."""
+def format_epoch(job: Json) -> str:
+    """Format the epoch, counted from 1, with the total if the spec sets one."""
     whole, now = job.get("spec", {}).get("epochs"), job["epoch"] + 1
     return f"{min(now, whole)}/{whole}" if whole else f"{now}"
 
 
 def result_text(done: Json) -> str:
-    """Return what a local run left as a few lines."""
-    metrics = "  ".join(f"{name} {cell(value)}" for name, value in sorted(done["metrics"].items()))
-    numbers = f"step {done['steps']}  samples {done['samples']}  ranks {done['ranks']}  {lasts(done['seconds'])}"
-    return plain("\n".join([numbers, *filter(None, [metrics]), f"weights_sha256 {done['weights_sha256']}"]))
+    """Format the result of a local run."""
+    metrics = "  ".join(f"{name} {format_cell(value)}" for name, value in sorted(done["metrics"].items()))
+    numbers = (
+        f"step {done['steps']}  samples {done['samples']}  ranks {done['ranks']}  {format_duration(done['seconds'])}"
+    )
+    return sanitize("\n".join([numbers, *filter(None, [metrics]), f"weights_sha256 {done['weights_sha256']}"]))
 
 
-def taken(events: list[Json]) -> list[Json]:
-    """Return what the parts of a step take each rank, in milliseconds, by the events of a timeline."""
+def summarize_trace(events: list[Json]) -> list[Json]:
+    """Return the median duration of each step phase per rank, in milliseconds."""
     ranks = {event["pid"]: event["args"]["sort_index"] for event in events if event["name"] == "process_sort_index"}
     rows = []
     for host, rank in sorted(ranks.items(), key=lambda item: item[1]):

@@ -1,7 +1,7 @@
-"""What do all commands of the shell share? Where a Muster is, how a refusal looks, how rows are printed.
+"""Shared CLI infrastructure: command registration, job lookup, error handling and table output.
 
-Exit codes: 0 done, 1 the followed job or a local run failed, the job was cancelled, or a doctor or drill found a fault,
-2 wrong usage, 3 the API refused, 4 it does not answer.
+Exit codes: 0 success; 1 the followed job or local run failed or was cancelled, or a doctor check or drill failed; 2
+usage error; 3 request rejected; 4 API unreachable.
 """
 
 import functools
@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.measure import Measurement
 
 from api import VERSION
-from api.cli.render import list_jobs, node_row, refusal, table
+from api.cli.render import format_api_error, list_jobs, node_row, table
 from api.client import Client, MusterError, NotReachable
 from service.control.spec.coercion import MAX_NAME_CHARACTERS
 from service.control.state.phases import Phase
@@ -28,28 +28,25 @@ from service.settings import Settings, load_settings
 from workers.jobfolder.bundle import BundleError
 
 app = typer.Typer(no_args_is_help=True, help="Muster: elastic training for MindSpore on Ray.")
-node_app = typer.Typer(no_args_is_help=True, help="Drain a node, keep new ranks away from it, or open it again.")
+node_app = typer.Typer(no_args_is_help=True, help="Drain, cordon or uncordon a node.")
 app.add_typer(node_app, name="node")
-# What is printed comes from users: "[/x]" and ":x:" in it are no styles.
+# Output contains user text, in which "[/x]" and ":x:" must not be interpreted as markup.
 out = Console(markup=False, emoji=False)
 err = Console(markup=False, emoji=False, stderr=True)
 
 HOME = "MUSTER_HOME"
 URL, TOKEN = "MUSTER_URL", "MUSTER_TOKEN"
-"""Where a Muster is that runs elsewhere, and who one is there."""
+"""Environment variables that select a remote service."""
 Job = Annotated[str, typer.Argument(help="job id, or a unique job name or id prefix")]
 Changes = Annotated[
-    list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="change a field: steps=100, params.rate=0.1")
+    list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="override a field: steps=100, params.rate=0.1")
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="print JSON instead of a table")]
-NODES = "name id is_alive closed total ranks"
-"""What is shown of nodes."""
-OPEN = [phase.value for phase in Phase if not phase.is_terminal]
-"""The phases of jobs that have not ended."""
-REFUSED, AWAY, JOB_FAILED = 3, 4, 1
+NODE_COLUMNS = "name id is_alive closed total ranks"
+ACTIVE_PHASES = [phase.value for phase in Phase if not phase.is_terminal]
+REFUSED, UNREACHABLE, JOB_FAILED = 3, 4, 1
 COMMAND_ALIASES = {"jobs": "ls", "cancel": "stop"}
-MAX_TABLE = 1000
-"""No table is wider, in characters."""
+MAX_TABLE_WIDTH = 1000
 
 
 def _version(is_asked: bool) -> None:
@@ -73,8 +70,8 @@ def home() -> Path:
     return Path(os.environ.get(HOME) or Path.home() / ".muster").resolve()
 
 
-def installed() -> Settings:
-    """Return the settings of the home folder. NotReachable when nothing was ever up there."""
+def load_home_settings() -> Settings:
+    """Return the home directory's settings. Raises NotReachable if Muster was never started there."""
     try:
         return load_settings(home())
     except FileNotFoundError as error:
@@ -82,7 +79,7 @@ def installed() -> Settings:
 
 
 def connect() -> Client:
-    """Connect to the Muster that MUSTER_URL names, or to that of the home folder. NotReachable when none is up."""
+    """Connect to MUSTER_URL if it is set, otherwise to the service of the home directory."""
     url = os.environ.get(URL)
     if not url:
         return Client.of_home(home())
@@ -92,8 +89,8 @@ def connect() -> Client:
 
 
 def command(function: Callable[..., None], **settings: Any) -> Callable[..., None]:
-    """Register a command whose refusals become one line and an exit code. `settings`: how its words are read."""
-    guarded = _guarded(function)
+    """Register a command whose errors become a message and an exit code. `settings` are Click context settings."""
+    guarded = _handle_errors(function)
     app.command(name=function.__name__.rstrip("_"), context_settings=settings)(guarded)
     if alias := COMMAND_ALIASES.get(function.__name__):
         app.command(name=alias, help=f"Alias of `muster {function.__name__}`.")(guarded)
@@ -102,7 +99,7 @@ def command(function: Callable[..., None], **settings: Any) -> Callable[..., Non
 
 def node_command(function: Callable[..., None]) -> Callable[..., None]:
     """Register a command about one node: `muster node COMMAND NODE`."""
-    guarded = _guarded(function)
+    guarded = _handle_errors(function)
     node_app.command(name=function.__name__)(guarded)
     return guarded
 
@@ -132,17 +129,17 @@ def _resolve_job(reference: str) -> str:
     return matches[0]["id"]
 
 
-def _guarded(function: Callable[..., None]) -> Callable[..., None]:
+def _handle_errors(function: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(function)
     def guarded(**options: Any) -> None:
         try:
             _call_with_job_id(function, options)
         except MusterError as error:
-            err.print(refusal(error.status, error.detail, error.errors), soft_wrap=True)
+            err.print(format_api_error(error.status, error.detail, error.errors), soft_wrap=True)
             raise typer.Exit(REFUSED) from error
         except BrokenPipeError:
-            os._exit(0)  # whoever read the output has seen enough, and Python's own flush would complain
+            os._exit(0)  # the reader closed the pipe, so the flush at a normal exit would fail too
         except OSError as error:
             text = f"{error.filename}: {error.strerror}" if error.filename else str(error)
             err.print(f"refused: {text}", soft_wrap=True)
@@ -152,23 +149,23 @@ def _guarded(function: Callable[..., None]) -> Callable[..., None]:
             raise typer.Exit(REFUSED) from error
         except NotReachable as error:
             err.print(str(error), soft_wrap=True)
-            raise typer.Exit(AWAY) from error
+            raise typer.Exit(UNREACHABLE) from error
 
     return guarded
 
 
 def show(rows: list[Any], columns: str, as_json: bool) -> None:
-    """Print rows as a table of the named columns, or whole as JSON."""
+    """Print the given columns as a table, or all fields as JSON."""
     if as_json:
         print(json.dumps(rows, indent=2))
     else:
         made = table(rows, columns.split())
-        # In a narrow terminal lines go on below, rather than that cells lose digits.
-        least = Measurement.get(out, out.options.update(max_width=MAX_TABLE), made).minimum
+        # In a narrow terminal, wrap lines instead of truncating numbers.
+        least = Measurement.get(out, out.options.update(max_width=MAX_TABLE_WIDTH), made).minimum
         made.width = least if least > out.width else None
         out.print(made, crop=False)
 
 
 def show_nodes(nodes: list[Any], as_json: bool) -> None:
-    """Print nodes as a table, or whole as JSON."""
-    show(nodes if as_json else [node_row(node) for node in nodes], NODES, as_json)
+    """Print nodes as a table or as JSON."""
+    show(nodes if as_json else [node_row(node) for node in nodes], NODE_COLUMNS, as_json)

@@ -1,1 +1,1 @@
-"""The API process: requests in, documents and pages out."""
+"""The API server: REST endpoints and web UI pages."""

@@ -1,7 +1,6 @@
-"""What keeps a spec from becoming a job here?
+"""Admission checks for a submitted job: its spec, code bundle, devices and source checkpoint.
 
-All of it at once: what is wrong with the spec itself, with its code, and with the checkpoint that it goes on from. It
-must not store anything.
+The checks are read-only and report all errors together.
 """
 
 from collections.abc import Iterator
@@ -10,7 +9,7 @@ from typing import Any
 from api.rest.backend import Backend
 from api.rest.draft import Draft
 from api.rest.hints import check_npu_script
-from api.rest.mistakes import mistake
+from api.rest.mistakes import field_error
 from service.control.spec.sections import StartFrom
 from service.errors import NotFound
 from workers.errors import ProgramError
@@ -22,98 +21,97 @@ from workers.storage.verifying import find
 Json = dict[str, Any]
 
 
-def judge(draft: Draft, back: Backend) -> tuple[Checkpoint | None, list[Json]]:
-    """Return the checkpoint from which the job is to go on, if it names one, and every mistake."""
-    mistakes = [*draft.errors, *_code(draft, back), *_devices(draft)]
+def check_submission(draft: Draft, back: Backend) -> tuple[Checkpoint | None, list[Json]]:
+    """Return the checkpoint to resume from, if any, and all validation errors."""
+    mistakes = [*draft.errors, *_check_bundle(draft, back), *_check_devices(draft)]
     if "mlflow" in draft.fields.track and not back.has_mlflow:
         text = "no MLflow server is set here; `muster up --mlflow URL` sets one"
-        mistakes.append(mistake("track", draft.fields.track, text))
+        mistakes.append(field_error("track", draft.fields.track, text))
     if draft.fields.start_from is None:
         return None, mistakes
-    found = _origin(draft.fields.start_from, back)
+    found = _find_source_checkpoint(draft.fields.start_from, back)
     if not isinstance(found, Checkpoint):
         return None, [*mistakes, found]
-    return found, [*mistakes, *_unlike(draft, found), *_too_short(draft, found)]
+    return found, [*mistakes, *_check_sampling_matches(draft, found), *_check_steps_remain(draft, found)]
 
 
-def _code(draft: Draft, back: Backend) -> Iterator[Json]:
-    """Yield what is wrong with the code folder."""
+def _check_bundle(draft: Draft, back: Backend) -> Iterator[Json]:
     if not draft.knows("bundle"):
         return
     digest = draft.fields.bundle
     data = back.storage.read(bundle.key(digest)) if back.wishes.has_bundle(digest) else None
     if data is None:
-        yield mistake("bundle", digest, f"was not uploaded; PUT it to /v1/bundles/{digest} first")
+        yield field_error("bundle", digest, f"was not uploaded; PUT it to /v1/bundles/{digest} first")
     else:
-        yield from _content(draft, data)
+        yield from _check_bundle_files(draft, data)
 
 
-def _content(draft: Draft, data: bytes) -> Iterator[Json]:
-    """Yield what a code folder lacks."""
+def _check_bundle_files(draft: Draft, data: bytes) -> Iterator[Json]:
+    """Yield errors for a missing or invalid entry point or requirements file."""
     program, python = draft.fields.program, draft.fields.python
     if script := draft.fields.script:
         try:
             bundle.check_script(data, script)
         except bundle.BundleError as error:
-            yield mistake("script", script[0 if script[0].endswith(".py") else 1], str(error))
+            yield field_error("script", script[0 if script[0].endswith(".py") else 1], str(error))
     elif draft.knows("program", "script"):
         try:
             bundle.check_program(data, program)
         except bundle.BundleError as error:
-            yield mistake("program", program, str(error))
+            yield field_error("program", program, str(error))
     if python is not None and python.endswith(".txt") and not bundle.has_file(data, python):
-        yield mistake("python", python, "is not in the code folder, or .musterignore leaves it out")
+        yield field_error("python", python, "is not in the code folder, or .musterignore leaves it out")
 
 
-def _devices(draft: Draft) -> Iterator[Json]:
+def _check_devices(draft: Draft) -> Iterator[Json]:
     asked, layout = draft.fields.resources, draft.fields.layout
     if asked.gpu:
         text = "Muster trains on CPUs and NPUs, and would reserve the GPU without using it; leave it out"
-        yield mistake("resources.gpu", asked.gpu, text)
+        yield field_error("resources.gpu", asked.gpu, text)
     if asked.npu > 1:
-        yield mistake("resources.npu", asked.npu, "a rank trains on one NPU; give 1, and more ranks")
+        yield field_error("resources.npu", asked.npu, "a rank trains on one NPU; give 1, and more ranks")
     for field, ranks in (("ranks.initial", draft.fields.ranks.initial), ("ranks.max", draft.fields.ranks.max or 1)):
         if problem := check_npu_script(draft.fields, ranks):
-            yield mistake(field, ranks, problem)
+            yield field_error(field, ranks, problem)
     if asked.npu and layout.tensor > 1:
         text = "needs functions of Python within compiled graphs, and NPUs run none; use layout.stages"
-        yield mistake("layout.tensor", layout.tensor, text)
+        yield field_error("layout.tensor", layout.tensor, text)
     if asked.npu and layout.choice == "auto":
         text = "is chosen by measuring beside the training, for which an NPU has no room; name a layout"
-        yield mistake("layout", layout.choice, text)
+        yield field_error("layout", layout.choice, text)
 
 
-def _origin(start: StartFrom, back: Backend) -> Checkpoint | Json:
-    """Return the checkpoint from which a job is to go on, or what is wrong with its name."""
+def _find_source_checkpoint(start: StartFrom, back: Backend) -> Checkpoint | Json:
+    """Return the checkpoint that `start_from` names, or a field error."""
     try:
-        back.queries.etag(start.job)  # only to learn whether it is there
+        back.queries.etag(start.job)  # existence check
     except NotFound:
-        return mistake("start_from.job", start.job, "there is no such job")
+        return field_error("start_from.job", start.job, "there is no such job")
     found = find(back.storage, start.job, start.step)
     there = "GET its checkpoints for the steps there are"
     text = f"job {start.job} has no such checkpoint that verifies; {there}"
-    return found or mistake("start_from.step", start.step, text)
+    return found or field_error("start_from.step", start.step, text)
 
 
-def _unlike(draft: Draft, start: Checkpoint) -> Iterator[Json]:
-    """Yield the fields that must be as in the job whose checkpoint it is."""
+def _check_sampling_matches(draft: Draft, start: Checkpoint) -> Iterator[Json]:
+    """Yield errors for fields that must match the source job."""
     spec, terms = draft.fields, start.manifest["head"].get("sampling")
     if (terms is None) != bool(spec.script):
         text = "its checkpoints are of a script" if terms is None else "its checkpoints are of a program"
-        yield mistake("start_from.job", spec.start_from and spec.start_from.job, f"{text}, and this job is of none")
+        yield field_error("start_from.job", spec.start_from and spec.start_from.job, f"{text}, and this job is of none")
     if terms is None or spec.script:
         return
     mine = {"shards": spec.shard_count, "shard_batch": spec.shard_batch, "seed": spec.seed}
     for field, value in mine.items():
-        # Without shards of its own a job has as many as ranks.
+        # The default of shards depends on ranks.
         is_known = draft.knows(field, "ranks") if field == "shards" else draft.knows(field)
         if is_known and terms[field] != value:
             text = f"must be {terms[field]}, as in the job whose checkpoint it goes on from: samples are dealt by it"
-            yield mistake(field, value, text)
+            yield field_error(field, value, text)
 
 
-def _too_short(draft: Draft, start: Checkpoint) -> Iterator[Json]:
-    """Yield that nothing is left to train after a checkpoint."""
+def _check_steps_remain(draft: Draft, start: Checkpoint) -> Iterator[Json]:
+    """Yield an error if no steps remain after the checkpoint."""
     spec = draft.fields
     if (spec.steps is None) == (spec.epochs is None) or not draft.knows("steps", "epochs", "start_from"):
         return
@@ -121,8 +119,8 @@ def _too_short(draft: Draft, start: Checkpoint) -> Iterator[Json]:
     try:
         total = Sampling(**start.manifest["head"]["sampling"]).steps_total(spec.steps, spec.epochs)
     except ProgramError:
-        yield mistake(field, getattr(spec, field), "comes to more steps than can be counted; lower it")
+        yield field_error(field, getattr(spec, field), "comes to more steps than can be counted; lower it")
         return
     if total <= start.step:
         text = f"comes to {total} steps, and the checkpoint is at step {start.step} already; raise it"
-        yield mistake(field, getattr(spec, field), text)
+        yield field_error(field, getattr(spec, field), text)

@@ -1,11 +1,11 @@
-"""How is the API put together? A composition root: settings and stores in, an ASGI app out."""
+"""ASGI application factory: middleware, error handlers and routes."""
 
 from fastapi import FastAPI
 
 from api import VERSION
-from api.rest.auth import Doors, Guard
+from api.rest.auth import AuthConfig, AuthMiddleware
 from api.rest.backend import Backend
-from api.rest.not_modified import Unchanged
+from api.rest.not_modified import NotModifiedMiddleware
 from api.rest.problems import install_error_handlers
 from api.rest.routes import (
     drills,
@@ -23,12 +23,12 @@ from api.rest.routes import (
 )
 
 
-def create_app(backend: Backend, doors: Doors) -> FastAPI:
-    """Return the API over a backend, behind the doors."""
+def create_app(backend: Backend, auth: AuthConfig) -> FastAPI:
+    """Create the API application."""
     app = FastAPI(title="Muster", version=VERSION, docs_url=None, redoc_url=None, openapi_url="/v1/openapi.json")
-    app.state.backend, app.state.doors = backend, doors
-    app.add_middleware(Unchanged, queries=backend.queries)
-    app.add_middleware(Guard, doors=doors)  # added last, it comes first
+    app.state.backend, app.state.auth = backend, auth
+    app.add_middleware(NotModifiedMiddleware, queries=backend.queries)
+    app.add_middleware(AuthMiddleware, auth=auth)  # added last, so it runs first
     install_error_handlers(app)
     app.add_exception_handler(404, pages.nowhere)
     for part in (

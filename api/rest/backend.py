@@ -1,4 +1,4 @@
-"""What do the routes stand on? Ports to the store and the storage, and where time and chance come from."""
+"""Dependencies of the route handlers: stores, checkpoint storage, clock and id generator."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -19,8 +19,9 @@ from workers.storage.folder import Storage
 
 @dataclass(frozen=True, slots=True)
 class Backend:
-    """`now` and `new_id` come in so that tests can say them; `has_mlflow`: whether curves can be copied there;
-    `exporting`: an archive takes a state's memory several times, so one is made at a time.
+    """Services shared by all requests. Tests inject `now` and `new_id`.
+
+    The `exporting` lock allows one export at a time, because each needs several times the model's size in memory.
     """
 
     queries: Queries
@@ -35,7 +36,7 @@ class Backend:
     exporting: Lock = field(default_factory=Lock)
 
     def capacity(self) -> Capacity:
-        """Return the cluster as the controller showed it last."""
+        """Return the cluster capacity that the controller last reported."""
         rows = self.queries.nodes()
         return Capacity(
             tuple(Node(row["id"], row["name"], row["total"], row["is_alive"], row["closed"]) for row in rows)
@@ -43,8 +44,8 @@ class Backend:
 
 
 async def backend(request: Request) -> Backend:
-    """Return what the app was made with."""
-    # Not a plain function, as no dependency here is: each of those would be called in a thread.
+    """Return the application's backend."""
+    # Dependencies are async because FastAPI would run synchronous ones in a thread.
     found: Backend = request.app.state.backend
     return found
 

@@ -1,33 +1,32 @@
-"""How does a job get what its spec does not allow, and which fields has a spec?
-
-Pure: specs in, a sentence with a remedy out. It must not judge values.
-"""
+"""Checks of scale and layout requests against a job's spec, with a suggested command for each error."""
 
 from collections.abc import Iterator
 from typing import Any, get_args
 
 from pydantic import ValidationError
 
-from service.control.spec.model import JobFields, JobSpec, no_replicas
-from service.control.spec.sections import Layout, Part
+from service.control.spec.model import JobFields, JobSpec, check_replica_multiple
+from service.control.spec.sections import Layout, Section
 
 
-def _parts(of: type[Part]) -> Iterator[tuple[str, type[Part]]]:
-    """Yield the fields that have fields of their own."""
+def _find_sections(of: type[Section]) -> Iterator[tuple[str, type[Section]]]:
+    """Yield the name and model of each nested section."""
     for name, field in of.model_fields.items():
-        for kind in _kinds(field.annotation):
-            if isinstance(kind, type) and issubclass(kind, Part):
+        for kind in _walk_types(field.annotation):
+            if isinstance(kind, type) and issubclass(kind, Section):
                 yield name, kind
 
 
-def _kinds(annotation: Any) -> Iterator[Any]:
+def _walk_types(annotation: Any) -> Iterator[Any]:
     yield annotation
     for inner in get_args(annotation):
-        yield from _kinds(inner)
+        yield from _walk_types(inner)
 
 
-FIELDS = dict.fromkeys(JobSpec.model_fields, ()) | {name: tuple(part.model_fields) for name, part in _parts(JobSpec)}
-"""The fields of a job, each with the names of those within it."""
+FIELDS = dict.fromkeys(JobSpec.model_fields, ()) | {
+    name: tuple(part.model_fields) for name, part in _find_sections(JobSpec)
+}
+"""Each top-level spec field, with the names of its nested fields."""
 
 
 def check_npu_script(spec: JobFields, ranks: int) -> str | None:
@@ -43,12 +42,12 @@ def check_npu_script(spec: JobFields, ranks: int) -> str | None:
     return None
 
 
-def beyond(job: str, spec: JobSpec, ranks: int) -> str | None:
-    """Say which field keeps a job from so many ranks, and how to go on with them; None when it may have them."""
+def check_scale_request(job: str, spec: JobSpec, ranks: int) -> str | None:
+    """Return why the job cannot scale to `ranks` and what to do instead, or None if it can."""
     if problem := check_npu_script(spec, ranks):
         return problem
     if spec.least_ranks <= ranks <= spec.most_ranks:
-        return no_replicas(ranks, spec.layout.ranks)
+        return check_replica_multiple(ranks, spec.layout.ranks)
     name, bound, side = (
         ("min", spec.least_ranks, "below") if ranks < spec.least_ranks else ("max", spec.most_ranks, "above")
     )
@@ -61,8 +60,8 @@ def beyond(job: str, spec: JobSpec, ranks: int) -> str | None:
     return f"{text}; go on in a new job: `muster clone {job} --set ranks.{name}={ranks} --go-on`"
 
 
-def no_room(job: str, spec: JobSpec, layout: Layout, pinned: int | None) -> str | None:
-    """Say what keeps a job from a layout, and how to go on in it; None when it may have it."""
+def check_layout_request(job: str, spec: JobSpec, layout: Layout, pinned: int | None) -> str | None:
+    """Return why the job cannot switch to `layout` and what to do instead, or None if it can."""
     if spec.script:
         return "layouts are for programs: a script spreads its network by itself"
     try:
@@ -71,6 +70,6 @@ def no_room(job: str, spec: JobSpec, layout: Layout, pinned: int | None) -> str 
         said = error.errors()[0]["msg"].removeprefix("Value error, ")
         wish = " ".join(f"--set layout.{name}={value}" for name, value in layout.model_dump(exclude_none=True).items())
         return f"only a new job can have it, `muster clone {job} --go-on {wish} --set ranks.…=…`: {said}"
-    if pinned is not None and (text := no_replicas(pinned, layout.ranks)) is not None:
+    if pinned is not None and (text := check_replica_multiple(pinned, layout.ranks)) is not None:
         return f"{pinned} ranks are asked for, and {text}: `muster scale {job} …` first"
     return None

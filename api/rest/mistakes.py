@@ -1,24 +1,24 @@
-"""How is a mistake in a request said? By its field, its value and what to do, for answers and terminals alike."""
+"""Field-level validation errors, shared by API responses and CLI output."""
 
 from collections.abc import Iterable
 from typing import Any
 
 Json = dict[str, Any]
-WHOLE = "(whole)"
-"""The field of a mistake that is about several fields together."""
+CROSS_FIELD = "(whole)"
+"""The field name of an error that involves several fields."""
 
 
-def mistake(field: str, value: Any, problem: str) -> Json:
-    """Return a mistake as answers list it."""
+def field_error(field: str, value: Any, problem: str) -> Json:
+    """Build an entry for a response's `errors` list."""
     return {"field": field, "value": value, "problem": problem}
 
 
-def in_words(mistakes: Iterable[Json], between: str = "; ") -> str:
-    """Return mistakes as one text."""
-    return between.join(_in_words(**item) for item in mistakes)
+def format_errors(mistakes: Iterable[Json], between: str = "; ") -> str:
+    """Join field errors into one message."""
+    return between.join(_format_error(**item) for item in mistakes)
 
 
-def _in_words(field: str, value: Any, problem: str) -> str:
-    if field == WHOLE:
+def _format_error(field: str, value: Any, problem: str) -> str:
+    if field == CROSS_FIELD:
         return problem
     return f"{field}: {problem}" if value is None else f"{field} is {value!r}: {problem}"

@@ -1,7 +1,6 @@
-"""Has a job changed since its watcher last looked?
+"""Fast path for conditional job polls (ETag and 304 Not Modified).
 
-Nearly every poll is answered by this alone: taking a request apart costs the framework more than its answer costs us.
-It must not answer anything but that nothing changed.
+Most polls find no change, and FastAPI's request parsing would cost more than the ETag lookup.
 """
 
 import asyncio
@@ -16,49 +15,51 @@ from service.store.queries import Queries
 JOBS = "/v1/jobs/"
 
 
-class Unchanged:
-    """The middleware that answers GET /v1/jobs/{job} with 304 when the client's ETag is still the job's."""
+class NotModifiedMiddleware:
+    """Responds to GET /v1/jobs/{job} with 304 if the client's ETag is current."""
 
     def __init__(self, app: ASGIApp, queries: Queries) -> None:
-        self._app, self._looks = app, _Looks(queries)
+        self._app, self._batcher = app, _EtagBatcher(queries)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer, or pass the request on."""
-        job = _polled(scope)
+        """Respond with 304 or forward the request."""
+        job = _polled_job(scope)
         known = Headers(scope=scope).get("if-none-match", "") if job else ""
-        if known and await self._looks.etag(job) == known.strip('"'):
+        if known and await self._batcher.etag(job) == known.strip('"'):
             await Response(status_code=304, headers={"ETag": known})(scope, receive, send)
         else:
             await self._app(scope, receive, send)
 
 
-class _Looks:
-    """Looks at the database for many watchers at once: who asks while a look is under way is answered by the next."""
+class _EtagBatcher:
+    """Batches ETag lookups. Requests that arrive during a query are served by the next query."""
 
     def __init__(self, queries: Queries) -> None:
         self._queries = queries
-        self._asked: dict[str, asyncio.Future[str | None]] = {}
-        self._looking: asyncio.Task[None] | None = None
+        self._pending: dict[str, asyncio.Future[str | None]] = {}
+        self._task: asyncio.Task[None] | None = None
 
     async def etag(self, job: str) -> str | None:
-        """Return the job's ETag as it is after this was called; None when there is none to be had."""
-        answer = self._asked.setdefault(job, asyncio.get_running_loop().create_future())
-        if self._looking is None:
-            self._looking = asyncio.create_task(self._look())
-        return await asyncio.shield(answer)  # one who leaves does not take the others' answer along
+        """Return the job's ETag, read after this call began, or None if it is unavailable."""
+        answer = self._pending.setdefault(job, asyncio.get_running_loop().create_future())
+        if self._task is None:
+            self._task = asyncio.create_task(self._run_queries())
+        return await asyncio.shield(answer)  # a disconnect must not cancel the shared future
 
-    async def _look(self) -> None:
-        while self._asked:
-            asked, self._asked = self._asked, {}
-            # Whatever goes wrong is no answer here: the route meets the same trouble, and says it.
-            (found,) = await asyncio.gather(run_in_threadpool(self._queries.etags, list(asked)), return_exceptions=True)
-            for job, answer in asked.items():
+    async def _run_queries(self) -> None:
+        while self._pending:
+            pending, self._pending = self._pending, {}
+            # After an error the request falls through to the route, which reports it.
+            (found,) = await asyncio.gather(
+                run_in_threadpool(self._queries.etags, list(pending)), return_exceptions=True
+            )
+            for job, answer in pending.items():
                 answer.set_result(found.get(job) if isinstance(found, dict) else None)
-        self._looking = None
+        self._task = None
 
 
-def _polled(scope: Scope) -> str:
-    """Return the job that a plain poll asks for, or nothing."""
+def _polled_job(scope: Scope) -> str:
+    """Return the job id of a poll without query parameters, or ""."""
     if scope["type"] != "http" or scope["method"] != "GET" or scope["query_string"]:
         return ""
     path: str = scope["path"]

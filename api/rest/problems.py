@@ -1,4 +1,4 @@
-"""How does an error become an answer? RFC 9457 problem details, naming field, value and remedy where there is one."""
+"""Error responses as RFC 9457 problem details, with the field, value and remedy of each validation error."""
 
 from collections.abc import Collection, Sequence
 from math import isfinite
@@ -12,12 +12,12 @@ from pydantic import BaseModel, ValidationError
 from starlette.exceptions import HTTPException
 
 from api.rest.hints import FIELDS
-from api.rest.mistakes import WHOLE, in_words, mistake
+from api.rest.mistakes import CROSS_FIELD, field_error, format_errors
 from service.errors import Conflict, NotFound, ServiceError, StoreAway
 from workers.errors import StorageError
 from workers.jobfolder.aliases import AliasError
 from workers.jobfolder.bundle import BundleError
-from workers.jobfolder.names import did_you_mean, unknown
+from workers.jobfolder.names import describe_unknown_field, did_you_mean
 
 log = structlog.get_logger()
 MEDIA = "application/problem+json"
@@ -50,29 +50,29 @@ DOCUMENT = {
 PROBLEMS: dict[int | str, dict[str, Any]] = {
     status: {"description": title, "content": {MEDIA: {"schema": DOCUMENT}}} for status, title in TITLES.items()
 }
-"""What any path may answer, for OpenAPI."""
+"""OpenAPI error responses common to all endpoints."""
 
 
-def answers(media: str, description: str) -> dict[int | str, dict[str, Any]]:
-    """Describe a path, for OpenAPI, that answers with something else than JSON."""
+def describe_response(media: str, description: str) -> dict[int | str, dict[str, Any]]:
+    """Describe a non-JSON response for OpenAPI."""
     return {200: {"description": description, "content": {media: {"schema": {"type": "string"}}}}}
 
 
 class Problem(Exception):
-    """An answer other than success, thrown where it is found."""
+    """An exception that becomes an HTTP error response."""
 
     def __init__(self, status: int, detail: str, errors: Sequence[dict[str, Any]] = ()) -> None:
         super().__init__(detail)
         self.status, self.detail, self.errors = status, detail, list(errors)
 
 
-def unacceptable(*mistakes: dict[str, Any]) -> Problem:
-    """Return the refusal of a request for its mistakes."""
-    return Problem(422, in_words(mistakes), mistakes)
+def validation_problem(*mistakes: dict[str, Any]) -> Problem:
+    """Build a 422 error from field errors."""
+    return Problem(422, format_errors(mistakes), mistakes)
 
 
-def answer(status: int, detail: str, errors: Sequence[dict[str, Any]] = ()) -> JSONResponse:
-    """Return the problem document."""
+def problem_response(status: int, detail: str, errors: Sequence[dict[str, Any]] = ()) -> JSONResponse:
+    """Build a problem details response."""
     body: dict[str, Any] = {
         "type": "about:blank",
         "title": TITLES.get(status, "Error"),
@@ -86,42 +86,42 @@ def answer(status: int, detail: str, errors: Sequence[dict[str, Any]] = ()) -> J
 
 
 def field_errors(
-    error: ValidationError | RequestValidationError, there: Collection[str] | None = None
+    error: ValidationError | RequestValidationError, known: Collection[str] | None = None
 ) -> list[dict[str, Any]]:
-    """Return one {field, value, problem} per refused field. `there`: the fields there are, by default a job's."""
+    """Return one {field, value, problem} per invalid field. `known` defaults to the fields of a job spec."""
     found = []
-    # A request's places begin with its part, as "body"; further in, "path" is a name that somebody gave a field.
+    # Request error locations start with "body", "query" or "path". Only that first element is not a field name.
     begin = 1 if isinstance(error, RequestValidationError) else 0
     for item in error.errors():
         if isinstance(cause := item.get("ctx", {}).get("error"), AliasError):
-            found.append(mistake(cause.field, _shown(cause.value), cause.problem))
+            found.append(field_error(cause.field, _to_json_scalar(cause.value), cause.problem))
             continue
         place = [str(part) for part in item["loc"][begin:]]
         text = item["msg"].removeprefix("Value error, ")
         if item["type"] == "json_invalid":
             text = f"the body is not JSON: {item['ctx']['error']}, at character {place.pop()}"
         if item["type"] == "extra_forbidden":
-            text = _unknown(place, there)
-        found.append(mistake(".".join(place) or WHOLE, _shown(item.get("input")), text))
+            text = _describe_unknown_field(place, known)
+        found.append(field_error(".".join(place) or CROSS_FIELD, _to_json_scalar(item.get("input")), text))
     return found
 
 
-def _unknown(place: Sequence[str], there: Collection[str] | None) -> str:
-    if there is not None:
-        return f"there is no such field; {did_you_mean(place[-1], there)}there are {', '.join(there)}"
-    text = unknown(place, FIELDS)
+def _describe_unknown_field(place: Sequence[str], known: Collection[str] | None) -> str:
+    if known is not None:
+        return f"there is no such field; {did_you_mean(place[-1], known)}there are {', '.join(known)}"
+    text = describe_unknown_field(place, FIELDS)
     return f"{text} /v1/schema/job has those there are" if text.endswith("?") else text
 
 
-def _fields_of(request: Request) -> Collection[str] | None:
-    """Return the fields that the request's path takes; None for those of a job."""
+def _body_fields(request: Request) -> Collection[str] | None:
+    """Return the field names of the route's request body, or None for a job spec."""
     body = getattr(request.scope.get("route"), "body_field", None)
     taken = None if body is None else body.field_info.annotation
     return taken.model_fields if isinstance(taken, type) and issubclass(taken, BaseModel) else None
 
 
-def _shown(value: Any) -> str | int | float | None:
-    """Return the value as JSON and UTF-8 can carry it: no NaN, no infinity, no lone surrogate."""
+def _to_json_scalar(value: Any) -> str | int | float | None:
+    """Make a value safe for UTF-8 JSON, which has no NaN, infinity or lone surrogates."""
     match value:
         case float() if not isfinite(value):
             return str(value)
@@ -142,26 +142,26 @@ def install_error_handlers(app: FastAPI) -> None:
 async def _handle_error(request: Request, error: Exception) -> JSONResponse:
     match error:
         case Problem():
-            return answer(error.status, error.detail, error.errors)
+            return problem_response(error.status, error.detail, error.errors)
         case RequestValidationError():
-            errors = field_errors(error, _fields_of(request))
+            errors = field_errors(error, _body_fields(request))
             is_json = not any(item["type"] == "json_invalid" for item in error.errors())
-            return answer(422 if is_json else 400, in_words(errors), errors)
+            return problem_response(422 if is_json else 400, format_errors(errors), errors)
         case HTTPException():
-            return answer(error.status_code, str(error.detail))
+            return problem_response(error.status_code, str(error.detail))
         case AliasError():
-            errors = [mistake(error.field, _shown(error.value), error.problem)]
-            return answer(422, in_words(errors), errors)
+            errors = [field_error(error.field, _to_json_scalar(error.value), error.problem)]
+            return problem_response(422, format_errors(errors), errors)
         case BundleError():
-            return answer(422, str(error), [mistake("bundle", None, str(error))])
+            return problem_response(422, str(error), [field_error("bundle", None, str(error))])
         case StorageError():
-            return answer(503, f"{error}; nothing was changed, try again")
+            return problem_response(503, f"{error}; nothing was changed, try again")
         case NotFound():
-            return answer(404, str(error))
+            return problem_response(404, str(error))
         case Conflict():
-            return answer(409, str(error))
+            return problem_response(409, str(error))
         case StoreAway():
             log.warning("the database does not answer", why=str(error))  # host and user names stay out of the response
-            return answer(503, "the database does not answer; nothing was changed, try again")
+            return problem_response(503, "the database does not answer; nothing was changed, try again")
         case _:
-            return answer(503, str(error))
+            return problem_response(503, str(error))

@@ -1,21 +1,18 @@
-"""Which requests are refused before anything is read from them, or for what they ask beyond a path?
-
-Media type and size of a body, and query parameters that no path knows. It must not know tokens or the routes' meaning.
-"""
+"""Generic request checks: body media type, body size and unknown query parameters."""
 
 from fastapi import Request
 from fastapi.routing import APIRoute
 
-from api.rest.mistakes import mistake
-from api.rest.problems import unacceptable
+from api.rest.mistakes import field_error
+from api.rest.problems import validation_problem
 from workers.jobfolder.names import did_you_mean
 
 MAX_JSON_BYTES = 4 << 20
-"""Bytes of a JSON body: a spec's params and labels take at most 2 MiB of it."""
+"""Maximum size of a JSON body. A spec's params and labels account for at most 2 MiB."""
 
 
-def refusal(request: Request) -> tuple[int, str] | None:
-    """Return status and reason when the body is not of the kind or size that the path takes, or the URL holds a NUL."""
+def check_request(request: Request) -> tuple[int, str] | None:
+    """Return a status and message for a wrong media type, an oversized body or a NUL in the URL."""
     if "\0" in request.scope["path"] or b"%00" in request.scope["query_string"]:
         return 400, "the URL holds a NUL character, which nothing here is named with"
     length = request.headers.get("content-length")
@@ -27,7 +24,7 @@ def refusal(request: Request) -> tuple[int, str] | None:
     wanted = "application/zip" if is_bundle else "application/json"
     if media != wanted:
         return 415, f"Content-Type is {media!r}, it must be {wanted}"
-    if is_bundle:  # its route counts what arrives
+    if is_bundle:  # the route enforces the size limit while streaming
         return None
     if is_chunked or length is None or not length.isdecimal():
         return 411, "send a JSON body with its Content-Length, not in chunks"
@@ -37,7 +34,7 @@ def refusal(request: Request) -> tuple[int, str] | None:
 
 
 async def known_parameters(request: Request) -> None:
-    """Dependency: 422 for a query parameter that the path does not know (a mistyped dry_run must not submit)."""
+    """Reject unknown query parameters with 422, so that a misspelled dry_run cannot submit a job."""
     route = request.scope["route"]
     if not isinstance(route, APIRoute):
         return
@@ -46,4 +43,4 @@ async def known_parameters(request: Request) -> None:
         if name not in known:
             text = f"{did_you_mean(name, known)}this path knows {', '.join(known) or 'none'}"
             problem = f"there is no such query parameter; {text}"
-            raise unacceptable(mistake(name, request.query_params[name], problem))
+            raise validation_problem(field_error(name, request.query_params[name], problem))

@@ -1,4 +1,4 @@
-"""What does the API show of a job and its parts? The public names; the spec itself is service.control.spec.model."""
+"""Request and response models of the REST API. The job spec is defined in service.control.spec.model."""
 
 import math
 from datetime import datetime
@@ -18,36 +18,36 @@ from pydantic import (
 from service.control.health.drill import Fault
 from service.control.profile import MAX_STEPS
 from service.control.spec.model import JobSpec
-from service.control.spec.storable import refuse_unstorable
+from service.control.spec.storable import check_storable
 
 
-class Shown(BaseModel):
-    """A document of the API."""
+class ResponseModel(BaseModel):
+    """Base of response bodies."""
 
     model_config = ConfigDict(extra="ignore")
 
 
 def finite(value: float | None) -> float | None:
-    """JSON has no NaN; null stands for it."""
+    """Map NaN and infinity to None, because JSON cannot represent them."""
     return value if value is not None and math.isfinite(value) else None
 
 
-class Status(Shown):
-    """Whether a process does its work; `term`: of the controller that leads."""
+class Status(ResponseModel):
+    """Health status. `term` is the leader election term of the active controller."""
 
     status: str
     term: int | None = None
 
 
-class JobView(Shown):
-    """A job: where it stands, why, and what came of it."""
+class JobView(ResponseModel):
+    """A job's status, progress and result. A paused job has phase WAITING and `desired_paused` set."""
 
     id: str
     name: str
     phase: str
     reason: str
     reason_parts: dict[str, Any] | None
-    """Its kind and values, by which GET /v1/sentences has it in other languages; null in rows of earlier releases."""
+    """Message code and arguments (see GET /v1/sentences). Null in rows written by earlier releases."""
     step: int
     steps_total: int
     epoch: int
@@ -56,49 +56,49 @@ class JobView(Shown):
     generation: int
     replaying_from: int | None
     goodput: float | None
-    """The share of the time since the first step that went into steps committed for the first time."""
+    """Fraction of the time since the first step spent on new steps, excluding stalls and repeated steps."""
     stalled_seconds: float
-    """Seconds without a step, over all regroups and restarts."""
+    """Total time without training progress during regroups and restarts."""
     steps_redone: int
-    """Committed steps that were made a second time: none, as long as one rank that held the state lived."""
+    """Committed steps that were repeated. Zero as long as the training state survived on some rank."""
     faults: int = 0
-    """Ranks that it lost, or that were told to go, and without which it went on."""
+    """Number of rank failures and preemptions that the job recovered from."""
     rescales: int = 0
-    """How often it went on with more or fewer ranks, but for a fault."""
+    """Number of rank count changes not caused by a fault."""
     steps_per_second: float | None = None
-    """Of late, evaluations and saves included; null while it does not train."""
+    """Recent throughput, including evaluation and checkpoint time. Null unless the job is training."""
     seconds_left: float | None = None
-    """Until its last step at that speed."""
+    """Estimated time remaining at that throughput."""
     desired_run: str
     desired_ranks: int | None
     desired_paused: bool
     desired_layout: dict[str, Any] | None = None
-    """The layout that was asked for last; null: the submitted one. `spec.layout` is that of its ranks."""
+    """The most recently requested layout, or null if none. `spec.layout` is the current one."""
     smaller_layout: dict[str, Any] | None = None
-    """That of its ranks instead, while there is too little room for a whole replica."""
+    """The degraded layout in use while capacity is too low for a full replica."""
     metrics: dict[str, float | None]
     result: dict[str, Any] | None
     failure: dict[str, Any] | None
     created: datetime
     changed: datetime
     as_of: datetime
-    """When a controller last looked: all of this was so then. Long ago means that none leads."""
+    """Time of the controller's last update. An old value means that no controller is active."""
     spec: dict[str, Any]
-    """As it was stored; one of another release may not be valid any more."""
+    """The stored spec. A spec from another release may no longer validate."""
     etag: str
 
 
-class JobList(Shown):
-    """A page of jobs, and the cursor of the next one, if there is one."""
+class JobList(ResponseModel):
+    """A page of jobs. `next` is the cursor of the next page, or null."""
 
     jobs: list[JobView]
     next: str | None = None
 
 
-class Submitted(Shown):
-    """What a submission came to; without an id when it was a dry run.
+class Submitted(ResponseModel):
+    """The result of a submission. `id` is null for a dry run.
 
-    `warnings`: what may be meant otherwise, and why it may wait for long.
+    `warnings` lists likely mistakes in the spec, and reasons why the job may stay queued.
     """
 
     id: str | None
@@ -107,7 +107,7 @@ class Submitted(Shown):
 
 
 class Scale(BaseModel):
-    """How many ranks the job shall have; "auto" lets it be its spec's affair again."""
+    """The requested number of ranks, or "auto" to return to autoscaling."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
 
@@ -115,8 +115,8 @@ class Scale(BaseModel):
 
     @field_validator("ranks", mode="wrap")
     @classmethod
-    def _one_refusal(cls, value: Any, check: ValidatorFunctionWrapHandler) -> Any:
-        """Refuse in one sentence, not once for each of the two things it could have been."""
+    def _merge_union_errors(cls, value: Any, check: ValidatorFunctionWrapHandler) -> Any:
+        """Report one error instead of one per union member."""
         try:
             return check(value)
         except ValidationError as error:
@@ -124,16 +124,16 @@ class Scale(BaseModel):
 
 
 def _storable(text: str) -> str:
-    refuse_unstorable(text)
+    check_storable(text)
     return text
 
 
 class DrillWish(BaseModel):
-    """Faults for a running job: `count` of them in random order, by default each one once.
+    """A fault injection request: `count` faults in random order, by default one of each.
 
-    kill, stop: SIGKILL, SIGSTOP to a rank. drain: SIGTERM to a rank, the notice that its place will be taken away; its
-    node stays open. node: its node's Ray is killed. partition: its node is cut off for 15 s, which needs root there.
-    controller: it is killed. `twin`: the same job also runs undisturbed, to compare.
+    `kill` and `stop` send SIGKILL and SIGSTOP to a rank. `drain` sends it SIGTERM as a preemption notice, without
+    cordoning its node. `node` kills Ray on its node. `partition` disconnects its node for 15 s and requires root there.
+    `controller` kills the controller. `twin` also runs a fault-free baseline for comparison.
     """
 
     model_config = ConfigDict(extra="forbid", strict=True)
@@ -144,12 +144,13 @@ class DrillWish(BaseModel):
     twin: bool = False
 
 
-class DrillView(Shown):
-    """What came of a fire drill.
+class DrillView(ResponseModel):
+    """A fire drill report.
 
-    `strikes`: of each the fault, the host, seconds until it was found and until the job trained again, committed steps
-    redone, and in `said` why it could not be done. `holds`: the job lived through all of them, redid no committed step,
-    used each sample once an epoch, and has its twin's weights; null while that is open, or when nothing was struck.
+    `strikes` lists each fault with its host, seconds to detection (`found`) and recovery (`back`), repeated steps, and
+    the reason if it was skipped (`said`). `holds` is true if the job survived all faults, repeated no committed step,
+    used each sample once per epoch and matched the baseline's weights. It is null while undecided or if no fault was
+    injected.
     """
 
     id: int
@@ -164,22 +165,22 @@ class DrillView(Shown):
     holds: bool | None
 
 
-class DrillList(Shown):
+class DrillList(ResponseModel):
     """A job's fire drills, the oldest first."""
 
     items: list[DrillView]
 
 
 class ProfileWish(BaseModel):
-    """How many steps to record."""
+    """A profiling request: the number of steps to record."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
 
     steps: Annotated[int, Field(ge=1, le=MAX_STEPS)] = 5
 
 
-class ProfileView(Shown):
-    """A timeline of some steps. `said`: why it may lack some; `ended`: null while ranks record."""
+class ProfileView(ResponseModel):
+    """A profiling run. `ended` is null while it records, and `said` explains any missing steps."""
 
     id: int
     steps: int
@@ -189,14 +190,14 @@ class ProfileView(Shown):
     said_parts: dict[str, Any] | None
 
 
-class ProfileList(Shown):
+class ProfileList(ResponseModel):
     """A job's profiles, the oldest first."""
 
     items: list[ProfileView]
 
 
 class NodeWish(BaseModel):
-    """Why a node takes no new ranks; `deadline`, for a drain only: seconds until the node will be gone."""
+    """A cordon or drain request. `deadline` applies to drains: the seconds until the node is removed."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
 
@@ -204,15 +205,15 @@ class NodeWish(BaseModel):
     deadline: Annotated[float, Field(gt=0, lt=1 << 31, allow_inf_nan=False)] | None = None
 
 
-class Link(Shown):
-    """Where the page opens once, within so many seconds."""
+class Link(ResponseModel):
+    """A single-use login link for the web UI, and its lifetime in seconds."""
 
     path: str
     seconds: int
 
 
 class Written(BaseModel):
-    """A spec as YAML, as fields, or both: whichever is missing is made from the other."""
+    """A job spec as YAML text and as JSON fields. A request sets one, and the response has both."""
 
     model_config = ConfigDict(extra="forbid", strict=True)
 
@@ -220,14 +221,14 @@ class Written(BaseModel):
     spec: dict[str, Any] | None = None
 
 
-class Bundle(Shown):
+class Bundle(ResponseModel):
     """A stored code folder."""
 
     digest: str
     size: int
 
 
-class Rows(Shown):
+class Rows(ResponseModel):
     """A list of plain rows."""
 
     items: list[dict[str, Any]]

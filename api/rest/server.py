@@ -1,11 +1,11 @@
-"""What does the API process do? Open the store and serve; it answers while Ray is down."""
+"""API server entry point. It needs only the database and storage, so it stays available while Ray is down."""
 
 import secrets
 
 import uvicorn
 
 from api.rest.app import create_app
-from api.rest.auth import Doors, Role
+from api.rest.auth import AuthConfig, Role
 from api.rest.backend import Backend
 from service.clock import utc_now
 from service.settings import Settings, read_token
@@ -21,18 +21,18 @@ ID_LETTERS = "abcdefghjkmnpqrstuvwxyz23456789"
 
 
 def new_job_id() -> str:
-    """Return a new job's id: ten letters and digits that are not mistaken for each other."""
+    """Return a random 10-character id without look-alike characters."""
     return "".join(secrets.choice(ID_LETTERS) for _ in range(10))
 
 
 def run_api(settings: Settings) -> int:
-    """Serve until told to end."""
+    """Serve requests until the process is terminated."""
     engine, bulk = open_databases(settings.database_url, settings.metrics_url)
     storage = open_storage(str(settings.storage))
     stores = Queries(engine, bulk), WishStore(engine), CordonStore(engine), DrillStore(engine), ProfileStore(engine)
     backend = Backend(*stores, storage, utc_now, new_job_id, bool(settings.mlflow))
     tokens = {role: read_token(settings.home, role.value) for role in Role}
-    app = create_app(backend, Doors(tokens, settings.hosts, utc_now))
+    app = create_app(backend, AuthConfig(tokens, settings.hosts, utc_now))
     uvicorn.run(
         app,
         host=settings.listen,

@@ -1,7 +1,7 @@
-"""Muster as it is installed: one package, whatever modules the programs beside it have.
+"""The installed `muster` package, with import isolation for its internal packages.
 
-Its own folders have ordinary names, `api`, `service` and `workers`. The processes that Muster starts find them by their
-import path; a program that only talks to Muster gets them by `bring`, and keeps its own modules of these names.
+The names `api`, `service` and `workers` may collide with user modules. Muster's own processes have them on sys.path.
+User programs load them through `bring`, which leaves their own modules of the same names intact.
 """
 
 import sys
@@ -20,25 +20,25 @@ _ours: dict[str, ModuleType] = {}
 
 
 def bring(name: str) -> ModuleType:
-    """Import a module of Muster's, and leave no trace of its name."""
-    theirs = _take_out()
+    """Import an internal module without leaving it in sys.modules."""
+    theirs = _pop_modules()
     sys.modules.update(_ours)
     sys.path.insert(0, str(ROOT))
     try:
         return import_module(name)
     finally:
         sys.path.remove(str(ROOT))
-        _ours.update(_take_out())
+        _ours.update(_pop_modules())
         sys.modules.update(theirs)
 
 
 def __getattr__(name: str) -> Any:
-    """Bring `Context` when a program asks for it outside of type checking, too."""
+    """Import `Context` lazily."""
     if name != "Context":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return bring("workers.program").Context
 
 
-def _take_out() -> dict[str, ModuleType]:
-    """Take the modules that have one of our names out of the interpreter's list."""
+def _pop_modules() -> dict[str, ModuleType]:
+    """Remove and return the entries of sys.modules under Muster's internal package names."""
     return {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in OWN}

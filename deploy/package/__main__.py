@@ -1,4 +1,4 @@
-"""The command `muster` of an installed Muster, also as `python -m muster`."""
+"""Entry point of the installed `muster` command and of `python -m muster`."""
 
 import sys
 
@@ -6,7 +6,7 @@ from muster import ROOT
 
 
 def main() -> None:
-    """Process entry: this process is Muster's own."""
+    """Run the CLI. This process loads no user modules, so it needs no import isolation."""
     sys.path.insert(0, str(ROOT))
     from api.cli.__main__ import main as run
 

@@ -1,10 +1,10 @@
-"""The SDK: `from muster.client import Client`, and the types of its answers."""
+"""The Python SDK and its response types: `from muster.client import Client`."""
 
 from typing import TYPE_CHECKING
 
 from muster import bring
 
-if TYPE_CHECKING:  # an editor follows names, and not what `bring` does
+if TYPE_CHECKING:  # editors cannot follow the dynamic import
     from muster.api.client import *  # noqa: F403
 else:
     _found = bring("api.client")

@@ -1,10 +1,10 @@
-"""What a script with a loop of its own may tell Muster: `from muster import script`."""
+"""Progress and resume hooks for scripts with a custom training loop: `from muster import script`."""
 
 from typing import TYPE_CHECKING
 
 from muster import bring
 
-if TYPE_CHECKING:  # an editor follows names, and not what `bring` does
+if TYPE_CHECKING:  # editors cannot follow the dynamic import
     from muster.workers.script.told import resume as resume
     from muster.workers.script.told import step as step
 else:

@@ -1,1 +1,1 @@
-"""How a user's folder becomes a job: its job.yaml, and the bundle of its files."""
+"""Job folders: job file parsing, launch commands and code bundles."""

@@ -1,8 +1,7 @@
-"""How does a code folder become one content-addressed object, and how is that unpacked safely?
+"""Code bundles: content-addressed zip archives, with validation and safe extraction.
 
-A bundle is a zip with sorted names and fixed dates, so that the same files always have the same SHA-256, which names
-it. Archives may be made by any tool: only `files` reads them, and it raises a BundleError for whatever is wrong.
-packing.py decides which files go in. Standard library only: hosts import it.
+Sorted names and fixed timestamps give the same files the same SHA-256. Uploaded archives may come from any tool, so
+`files` validates them. Hosts import this module, so it uses no third-party libraries.
 """
 
 import ast
@@ -25,15 +24,15 @@ from workers.storage.folder import Storage
 
 MAX_FILES = 2000
 MAX_ENTRY = 1200
-"""Bytes of a file's entry in the table of contents, with its name."""
+"""Maximum size of a central directory entry, including the file name, in bytes."""
 END = b"PK\x05\x06"
-"""The first bytes of the record that says where the table of contents is (APPNOTE 4.3.16)."""
+"""Signature of the end of central directory record (APPNOTE 4.3.16)."""
 END_64 = b"PK\x06\x07"
 MAX_BYTES = 64 << 20
 MAX_ARCHIVE = MAX_BYTES + (8 << 20)
-"""Room for files that do not compress, and for each file's name, which is there twice."""
+"""Allows for incompressible files and for file names, which are stored twice."""
 MAX_SOURCE = 1 << 20
-"""Bytes of the module that is parsed at a submission: its syntax tree takes some hundred times as much memory."""
+"""Size limit of the entry module, in bytes. Parsing it needs several hundred times as much memory."""
 DATE = (1980, 1, 1, 0, 0, 0)
 UNNAMEABLE = re.compile("[\x00-\x1f\x7f\ud800-\udfff]")
 UNREADABLE = (
@@ -49,11 +48,11 @@ UNREADABLE = (
 
 
 class BundleError(WorkerError):
-    """The folder or archive cannot be a bundle; the text names the file and the remedy."""
+    """A folder or archive is not a valid bundle. The message names the file and the remedy."""
 
 
 def key(digest: str) -> str:
-    """Return where a bundle is stored."""
+    """Return a bundle's storage key."""
     return f"bundles/{digest}.zip"
 
 
@@ -63,7 +62,7 @@ def digest_of(data: bytes) -> str:
 
 
 def archive(folder: Path, paths: Iterable[Path]) -> tuple[str, bytes]:
-    """Put files of a folder into a bundle; return its digest and bytes. BundleError for a name that is not allowed."""
+    """Zip the files and return the digest and bytes. Raises BundleError for an invalid file name."""
     memory = io.BytesIO()
     with zipfile.ZipFile(memory, "w", zipfile.ZIP_DEFLATED) as made:
         for path in sorted(paths):
@@ -78,7 +77,7 @@ def archive(folder: Path, paths: Iterable[Path]) -> tuple[str, bytes]:
 
 
 def files(data: bytes) -> dict[str, bytes]:
-    """Return an archive's files by their relative names. BundleError if it is damaged, or a name leaves its folder."""
+    """Return file contents by relative name. Raises BundleError for a corrupt archive or an unsafe path."""
     try:
         _check_directory(data)
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
@@ -87,14 +86,14 @@ def files(data: bytes) -> dict[str, bytes]:
             for info in infos:
                 _check_member(info)
             plain = [info for info in infos if not info.is_dir()]
-            _check_places([PurePosixPath(info.filename).as_posix() for info in plain])
+            _check_path_collisions([PurePosixPath(info.filename).as_posix() for info in plain])
             return {PurePosixPath(info.filename).as_posix(): _content(archive, info) for info in plain}
     except UNREADABLE as error:
         raise BundleError(f"not a zip archive that can be read ({error}); pack the folder again") from error
 
 
 def has_file(data: bytes, name: str) -> bool:
-    """Say whether a bundle has a file; one that cannot be read has none."""
+    """Return whether the bundle is readable and contains the file."""
     try:
         return name in files(data)
     except BundleError:
@@ -102,7 +101,7 @@ def has_file(data: bytes, name: str) -> bool:
 
 
 def check_program(data: bytes, program: str) -> None:
-    """BundleError unless the bundle has the module of `program` and that module defines its function."""
+    """Raise BundleError unless the bundle defines the entry point `program`."""
     module, _, function = program.partition(":")
     stem = module.replace(".", "/")
     contents = files(data)
@@ -110,7 +109,7 @@ def check_program(data: bytes, program: str) -> None:
     if name is None:
         there = ", ".join(sorted(contents)[:8])
         raise BundleError(f"the bundle has no module {module!r} ({stem}.py); its files: {there}")
-    names = _bound(_parsed(contents, name))
+    names = _find_bound_names(_parse_module(contents, name))
     if not names & {function, "*", "__getattr__"}:
         raise BundleError(f"{name} does not define {function!r}; define it, or name another function in `program`")
 
@@ -120,7 +119,7 @@ def check_script(data: bytes, words: Sequence[str]) -> None:
     contents = files(data)
     if words[0] == "-m":  # a module that is not here may be installed, or on PYTHONPATH
         if (name := f"{words[1].replace('.', '/')}.py") in contents:
-            _parsed(contents, name)
+            _parse_module(contents, name)
         return
     name = words[1] if words[0] == "bash" else words[0]
     if name not in contents:
@@ -128,11 +127,11 @@ def check_script(data: bytes, words: Sequence[str]) -> None:
         raise BundleError(f"the bundle has no file {name!r}; its scripts: {there or 'none'}")
     if words[0] == "bash":
         raise BundleError(explain_launcher(name, contents[name], words[2:]))
-    _parsed(contents, name)
+    _parse_module(contents, name)
 
 
-def _parsed(contents: Mapping[str, bytes], name: str) -> ast.Module:
-    """Parse a file of a bundle. BundleError when it is no Python, or too large."""
+def _parse_module(contents: Mapping[str, bytes], name: str) -> ast.Module:
+    """Parse a bundled file. Raises BundleError if it is too large or not valid Python."""
     if len(contents[name]) > MAX_SOURCE:
         raise BundleError(f"{name} has {len(contents[name])} bytes, at most {MAX_SOURCE}; keep data out of code")
     try:
@@ -153,12 +152,12 @@ def unpack(storage: Storage, digest: str, target: Path) -> Path:
     if digest_of(data) != digest:
         raise BundleError(f"bundle {digest} has another checksum in the storage")
     target.parent.mkdir(parents=True, exist_ok=True)
-    # Unpack under another name, and rename at the end: a kill must not leave half a program under the right name.
+    # Extract to a temporary directory and rename it, so that a crash cannot leave a partial bundle.
     made = Path(tempfile.mkdtemp(prefix=f".{target.name}-", dir=target.parent))
     for name, content in files(data).items():
         (made / name).parent.mkdir(parents=True, exist_ok=True)
         (made / name).write_bytes(content)
-    for name in _commands(data):
+    for name in _list_executables(data):
         with contextlib.suppress(OSError):  # a file system may give all files one mode
             (made / name).chmod(0o700)
     try:
@@ -170,8 +169,8 @@ def unpack(storage: Storage, digest: str, target: Path) -> Path:
     return target
 
 
-def _commands(data: bytes) -> list[str]:
-    """Return the files of a checked archive that can be executed, as a script calls them."""
+def _list_executables(data: bytes) -> list[str]:
+    """Return the names of the executable files in a validated archive."""
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
         infos = [info for info in archive.infolist() if not info.is_dir()]
     return [info.filename for info in infos if info.external_attr >> 16 & stat.S_IXUSR]
@@ -185,7 +184,7 @@ def _check_sizes(count: int, size: int) -> None:
 
 
 def _check_directory(data: bytes) -> None:
-    """Refuse a huge table of contents before it is read: zipfile makes an object of each entry first."""
+    """Reject an oversized central directory before zipfile allocates an object per entry."""
     end = data.rfind(END)
     if end >= 20 and data[end - 20 : end - 16] == END_64:
         raise BundleError("it is a ZIP64 archive, which no bundle needs to be; pack the folder again")
@@ -214,7 +213,7 @@ def _check_name(name: str) -> None:
         raise BundleError(f"{name[:80]!r}… is longer than 255 bytes, or 1024 with its folders; shorten it")
 
 
-def _check_places(names: list[str]) -> None:
+def _check_path_collisions(names: list[str]) -> None:
     places = set(names)
     if len(places) < len(names):
         twice = next(name for name in names if names.count(name) > 1)
@@ -234,7 +233,7 @@ def _content(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> bytes:
     return content
 
 
-def _bound(tree: ast.Module) -> set[str]:
+def _find_bound_names(tree: ast.Module) -> set[str]:
     """Return the names that importing the module may bind at its top level; '*' for those of a star import."""
     names: set[str] = set()
     nodes: list[ast.AST] = list(tree.body)

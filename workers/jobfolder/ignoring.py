@@ -1,7 +1,7 @@
-"""Which paths does an ignore file match? The patterns are those of gitignore(5).
+"""Matching of gitignore(5) patterns during a top-down directory walk.
 
-Each path is checked on the way down: the caller does not enter an ignored folder, so that no pattern has to match what
-is in it. Standard library only. It must not read files.
+A pattern matches only the path itself and not its descendants, because the caller skips ignored directories. pathspec
+differs: it would let `!data/` override other rules for the files inside, and `data/**` match the directory itself.
 """
 
 import re
@@ -23,11 +23,11 @@ class Pattern:
     is_for_folders: bool
     """Whether it matches folders only."""
     ignores: bool
-    """Whether it ignores these paths; a line with `!` takes that back."""
+    """False for a negated pattern (`!`)."""
 
 
-def patterns(lines: Iterable[str]) -> tuple[Pattern, ...]:
-    """Return the patterns of an ignore file, without invalid ones, which match nothing in git either."""
+def parse_patterns(lines: Iterable[str]) -> tuple[Pattern, ...]:
+    """Parse an ignore file. Invalid patterns are skipped, as in git."""
     found = []
     for line in lines:
         text = re.sub(r"(?<!\\) +$", "", line)
@@ -62,7 +62,7 @@ def _expression(part: re.Match[str]) -> str:
 
 
 def is_ignored(rules: tuple[Pattern, ...], path: str, *, is_folder: bool) -> bool | None:
-    """Say whether a path is ignored: the last pattern that matches decides; None if none does."""
+    """Return whether the last matching pattern ignores the path, or None if no pattern matches."""
     for rule in reversed(rules):
         if (is_folder or not rule.is_for_folders) and rule.places.fullmatch(path):
             return rule.ignores

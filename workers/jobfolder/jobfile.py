@@ -1,7 +1,6 @@
-"""Which fields does a job file give, and which does KEY=VALUE on a command line change?
+"""Parsing of YAML and JSON job files and of KEY=VALUE overrides, shared by the CLI, the API and local runs.
 
-The CLI, the API and local runs all read jobs by this file: YAML or JSON, in the encoding that the file declares. It
-must not judge the fields.
+Fields are validated elsewhere. Parse errors are phrased to follow the file name, which the caller prepends.
 """
 
 import json
@@ -28,26 +27,26 @@ from workers.jobfolder.shell_launcher import explain_launcher
 
 MAX_JOB_FILE_CHARACTERS = 1 << 20
 NAMES = ("job.yaml", "job.yml", "job.json")
-"""The possible names of a folder's job file; the first one that exists counts."""
-TEXTS = frozenset({"name", "program", "bundle", "labels", "environment", "start_from", "script"})
-"""Fields whose values are text: there 1.10 is no number, and yes no boolean."""
+"""Job file names, in order of precedence."""
+STRING_FIELDS = frozenset({"name", "program", "bundle", "labels", "environment", "start_from", "script"})
+"""Fields whose scalars stay strings, so that `1.10` and `yes` are kept as written."""
 CODING = re.compile(rb"#.*?coding[:=]\s*([-\w.]+)")
-"""How one of a file's first two lines declares an encoding (PEP 263)."""
+"""An encoding declaration in the first two lines (PEP 263)."""
 HINTS = (
     (re.compile(r"^\s*```", re.MULTILINE), "the lines with ``` belong to the page it was copied from; leave them out"),
     (re.compile("\u00a0"), "it holds a no-break space, as text from a web page does; type a plain one"),
     (re.compile(r"^ *\t", re.MULTILINE), "indent with spaces, not with tabs"),
     (re.compile(r"^\s*//", re.MULTILINE), "a comment begins with #"),
 )
-"""Likely reasons why a text is no YAML: a pattern in it, and the remedy."""
+"""Common causes of YAML syntax errors, as (pattern, remedy)."""
 EXAMPLE = "it must be KEY=VALUE, for example steps=100"
 
 
 def read_spec(path: Path) -> tuple[dict[str, Any], Path]:
-    """Return a job file's fields and its folder. `path` names the file or its folder. ValueError with what is wrong."""
+    """Read a job file, or the one in a folder, and return its fields and folder. Raises ValueError."""
     file = next((path / name for name in NAMES if (path / name).exists()), path / NAMES[0]) if path.is_dir() else path
     try:
-        return fields_of(decoded(file.read_bytes())), file.parent
+        return parse_job_file(decode_text(file.read_bytes())), file.parent
     except FileNotFoundError as error:
         raise ValueError(f"{file} is not there; a job is a folder with a job.yaml and its program") from error
     except OSError as error:
@@ -57,7 +56,7 @@ def read_spec(path: Path) -> tuple[dict[str, Any], Path]:
 
 
 def of_script(script: Path, arguments: Sequence[str], ranks: int, code: Path | None) -> tuple[dict[str, Any], Path]:
-    """Return the fields of a job that runs a script, and the folder that goes along: `code`, or the script's own."""
+    """Return the spec of a script job and the folder to upload: `code`, or the script's folder."""
     file, folder = script.resolve(), (code or script.parent).resolve()
     if not file.is_relative_to(folder):
         raise ValueError(f"{script} is not in {folder}, the folder that goes along; name one above it with --code")
@@ -98,24 +97,21 @@ def _relocate(entry: str, folder: Path) -> str:
     return str(path.relative_to(folder) if path.is_relative_to(folder) else path)
 
 
-def left_behind(arguments: Iterable[str], folder: Path) -> list[str]:
-    """Return those of a script's arguments that name files here, but none of the folder that goes along."""
+def find_unbundled_paths(arguments: Iterable[str], folder: Path) -> list[str]:
+    """Return the script arguments that name local files which the uploaded folder will not contain."""
     found = []
     for word in arguments:
         place = Path(word.partition("=")[2] if word.startswith("-") else word)
-        with suppress(OSError, ValueError):  # it can be no path
+        with suppress(OSError, ValueError):  # not a valid path
             there = (folder / place).resolve()
-            is_along = there.is_relative_to(folder.resolve()) and there.exists()
-            if place.name and not place.is_absolute() and place.exists() and not is_along:
+            is_bundled = there.is_relative_to(folder.resolve()) and there.exists()
+            if place.name and not place.is_absolute() and place.exists() and not is_bundled:
                 found.append(str(place))
     return found
 
 
-def decoded(data: bytes) -> str:
-    """Decode a file by its byte-order mark, by the encoding that it declares, or as UTF-8.
-
-    ValueError, with a text that goes on after the file's name.
-    """
+def decode_text(data: bytes) -> str:
+    """Decode a file by its byte-order mark, its encoding declaration, or as UTF-8. Raises ValueError."""
     named = next(filter(None, map(CODING.match, data.split(b"\n", 2)[:2])), None)
     encoding: str = json.detect_encoding(data)
     if encoding == "utf-8" and named is not None:
@@ -130,20 +126,21 @@ def decoded(data: bytes) -> str:
         raise ValueError(f"{text}; save it as UTF-8, or name its encoding in the first line: # coding: gbk") from error
 
 
-def fields_of(text: str) -> dict[str, Any]:
-    """Return the fields of a YAML or JSON text. ValueError, with a text that goes on after the file's name."""
+def parse_job_file(text: str) -> dict[str, Any]:
+    """Parse YAML or JSON text into spec fields. Raises ValueError."""
     if len(text) > MAX_JOB_FILE_CHARACTERS:
         raise ValueError(f"has {len(text)} characters, above {MAX_JOB_FILE_CHARACTERS}; put data into the code folder")
-    fields = _parsed(text.removeprefix("\ufeff"), TEXTS)
+    fields = _parse_document(text.removeprefix("\ufeff"), STRING_FIELDS)
     if not isinstance(fields, dict):
         raise ValueError("must be a mapping of fields, as /v1/schema/job says")
     return fields
 
 
 def changed(spec: dict[str, Any], changes: Iterable[str]) -> dict[str, Any]:
-    """Return a spec's fields with each KEY=VALUE applied; the key `params.rate` means `rate` within `params`.
+    """Return the spec with KEY=VALUE overrides applied. Dotted keys such as `params.rate` address nested fields.
 
-    Setting `steps` removes `epochs`, and the other way round. ValueError for a change that has not this form.
+    Setting `steps` removes `epochs` and vice versa. An override replaces a field under any of its aliases. Raises
+    ValueError for a malformed override.
     """
     names = [change.partition("=")[0].strip() for change in changes]
     for change in changes:
@@ -155,13 +152,13 @@ def changed(spec: dict[str, Any], changes: Iterable[str]) -> dict[str, Any]:
 
 
 def with_field(body: dict[str, Any], change: str) -> dict[str, Any]:
-    """Return a spec's fields with one KEY=VALUE applied, whose value is read as in a job file. ValueError."""
+    """Return the spec with one KEY=VALUE override applied. The value is parsed as YAML. Raises ValueError."""
     name, separator, text = change.partition("=")
     names = name.strip().split(".")
     if not (separator and all(names)):
         raise ValueError(f"--set {change}: {EXAMPLE}")
     try:
-        value = _value(text.strip(), is_text=names[0] in TEXTS)
+        value = _parse_value(text.strip(), is_text=names[0] in STRING_FIELDS)
     except ValueError as error:
         text = f"the value {error}; text may stand in quotes: '{name}=\"text\"'"
         raise ValueError(f"--set {change}: {text}") from error
@@ -172,7 +169,7 @@ def with_field(body: dict[str, Any], change: str) -> dict[str, Any]:
 
 
 def as_text(value: Any) -> Any:
-    """Return numbers and booleans, also within lists and mappings, as the text that JSON has for them."""
+    """Recursively convert numbers and booleans to their JSON strings."""
     match value:
         case bool() | int() | float():
             return json.dumps(value)
@@ -192,33 +189,33 @@ def _with_value(fields: dict[str, Any], names: list[str], value: Any) -> dict[st
     return fields | {".".join(names): value}
 
 
-def _value(text: str, *, is_text: bool) -> Any:
-    """Return a value read as in a job file: what is neither quoted, a list, a mapping nor a plain value is text."""
+def _parse_value(text: str, *, is_text: bool) -> Any:
+    """Parse an override's value as in a job file, falling back to a string."""
     if text.startswith(("[", "{", '"', "'")):
-        return _parsed(text, None if is_text else frozenset())
+        return _parse_document(text, None if is_text else frozenset())
     found = yaml_text.load_plain(text)
-    return text if is_text and found is not None else _carried(found)
+    return text if is_text and found is not None else _check_serializable(found)
 
 
-def _parsed(text: str, texts: frozenset[str] | None) -> Any:
-    """Parse JSON or YAML; `texts`: see yaml_text.load. ValueError, with a text that goes on after the file's name."""
+def _parse_document(text: str, texts: frozenset[str] | None) -> Any:
+    """Parse JSON or YAML. See yaml_text.load for `texts`. Raises ValueError."""
     trouble = ""
     try:
         if text.lstrip()[:1] in ("{", "[", '"'):
             try:
-                return _carried(_from_json(text, texts))
+                return _check_serializable(_from_json(text, texts))
             except json.JSONDecodeError as error:
-                # It may still be YAML, which also allows a last comma, comments, and names without quotes.
+                # It may still be YAML, which also allows trailing commas, comments and unquoted keys.
                 trouble = f"JSON (line {error.lineno}, column {error.colno}: {error.msg}), nor "
-        return _carried(yaml_text.load(text, texts))
+        return _check_serializable(yaml_text.load(text, texts))
     except yaml.YAMLError as error:
-        raise ValueError(_unreadable(text, error, trouble)) from error
+        raise ValueError(_describe_yaml_error(text, error, trouble)) from error
     except RecursionError as error:
         raise ValueError("is nested too deeply; flatten it") from error
 
 
-def _unreadable(text: str, error: yaml.YAMLError, trouble: str) -> str:
-    """Say why a text is no YAML, or an ambiguous one, and where."""
+def _describe_yaml_error(text: str, error: yaml.YAMLError, trouble: str) -> str:
+    """Describe a YAML error with its position and likely remedy."""
     mark, problem = getattr(error, "problem_mark", None), getattr(error, "problem", None) or str(error)
     place = "" if mark is None else f"line {mark.line + 1}, column {mark.column + 1}: "
     if isinstance(error, yaml.constructor.ConstructorError):
@@ -228,13 +225,13 @@ def _unreadable(text: str, error: yaml.YAMLError, trouble: str) -> str:
 
 
 def _from_json(text: str, texts: frozenset[str] | None) -> Any:
-    found = json.loads(text, object_pairs_hook=_once)
+    found = json.loads(text, object_pairs_hook=_reject_duplicate_keys)
     if texts is None or not isinstance(found, dict):
         return found if texts is not None else as_text(found)
     return {name: as_text(value) if name in texts else value for name, value in found.items()}
 
 
-def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
         names = [name for name, _ in pairs]
@@ -242,8 +239,8 @@ def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-def _carried(value: Any) -> Any:
-    """Return the value. ValueError if JSON cannot hold it."""
+def _check_serializable(value: Any) -> Any:
+    """Return the value. Raises ValueError if JSON cannot represent it."""
     try:
         json.dumps(value, allow_nan=False, ensure_ascii=False).encode()
     except (TypeError, ValueError) as error:

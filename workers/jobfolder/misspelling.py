@@ -1,7 +1,6 @@
-"""Does the program's source mention each name in its job's `params`?
+"""Warnings for keys in `params` that the program's source never mentions.
 
-With a misspelt name the program would silently train with its own default. It must not judge values, or refuse
-anything.
+With a misspelled key, the program would silently train with its default value.
 """
 
 import re
@@ -11,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 WORD = re.compile(r"[^\W\d](?:[\w-]*[^\W_])?(?![\w-])")
-"""A word that does not end with `_`, which leaves out the beginning of f"width_{number}"."""
+"""An identifier that does not end in `_`, which excludes the prefix in f"width_{number}"."""
 BY_NAME = re.compile(r"""\bparams\b(?!\s*(?:\[|\.(?:get|pop|setdefault)\()\s*['"])""")
-"""A use of `params` as a whole: after that, other code may read values by names that the source does not show."""
+"""A use of the whole `params` dict, after which other code may read keys that this source does not mention."""
 
 
 def notes_of(params: Mapping[str, Any], code: Path) -> Iterator[str]:
@@ -24,17 +23,17 @@ def notes_of(params: Mapping[str, Any], code: Path) -> Iterator[str]:
     is_passed_on = BY_NAME.search(source) is not None
     # If all params are passed on, `beta2` need not be a misspelt `beta1`: other code may read both.
     words = set(WORD.findall(source)) - (set(params) if is_passed_on else set())
-    for name in unnamed(params, source):
+    for name in find_unused_keys(params, source):
         if meant := get_close_matches(name, words, 1, 0.8):
             yield f"params gives {name!r}, which no file of the program names; did you mean {meant[0]!r}?"
         elif not is_passed_on:
             yield f"params gives {name!r}, which no file of the program names"
 
 
-def unnamed(params: Mapping[str, Any], source: str) -> Collection[str]:
-    """Return the names, also those within sections, that are no words of a source."""
+def find_unused_keys(params: Mapping[str, Any], source: str) -> Collection[str]:
+    """Return the keys, including nested ones, that do not occur in the source."""
     found = [name for name in params if not re.search(rf"(?<!\w){re.escape(name)}(?!\w)", source)]
     for value in params.values():
         if isinstance(value, Mapping):
-            found += unnamed({str(name): item for name, item in value.items()}, source)
+            found += find_unused_keys({str(name): item for name, item in value.items()}, source)
     return found

@@ -1,7 +1,4 @@
-"""Which name did a user mean by one that there is not, as a misspelt field of a job?
-
-Pure, and the same for a service, a terminal and a local run, which has no service. It must not judge values.
-"""
+"""Spelling suggestions for unknown field and option names, shared by the API, the CLI and local runs."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
@@ -9,46 +6,46 @@ from difflib import get_close_matches
 from workers.jobfolder.aliases import ALIASES
 
 Fields = Mapping[str, Sequence[str]]
-"""The fields of a job, each with the names of those within it."""
-ELSEWHERE = {"batch_size": "shard_batch", "batch": "shard_batch", "env": "environment", "workers": "ranks"}
-"""What other tools call a field whose own name is not alike."""
+"""Each top-level spec field, with the names of its nested fields."""
+SYNONYMS = {"batch_size": "shard_batch", "batch": "shard_batch", "env": "environment", "workers": "ranks"}
+"""Names from other tools that fuzzy matching would miss."""
 WITHIN, OUTSIDE, ANYWHERE = 0.6, 0.7, 0.85
-"""How near a name must be: within a part all are Muster's; outside it may be the program's own."""
+"""Similarity cutoffs. They are stricter outside a section, where a name may be a misplaced program parameter."""
 
 
 def did_you_mean(name: str, there: Iterable[str]) -> str:
-    """Return a question with the nearest of the names there are, to stand before their list; "" if none is near."""
+    """Return "did you mean X? " for the closest candidate, or "" if none is close."""
     near = get_close_matches(name, list(there), n=1, cutoff=WITHIN)
     return f"did you mean {near[0]}? " if near else ""
 
 
-def unknown(place: Sequence[str], fields: Fields) -> str:
-    """Say what a field that is none, by the names that lead to it, may have been meant to be."""
+def describe_unknown_field(place: Sequence[str], fields: Fields) -> str:
+    """Return the error message for the unknown field at path `place`, with a suggestion."""
     *outer, name = place
-    if found := meant_by(place, fields):
+    if found := suggest_field(place, fields):
         return f"there is no such field; did you mean {found}?"
-    if here := _within(outer, fields):
+    if here := _section_fields(outer, fields):
         return f"there is no such field; those of {outer[0]} are {', '.join(here)}"
     return f"there is no such field; is it one of the program's own, params.{name}?"
 
 
-def meant_by(place: Sequence[str], fields: Fields) -> str | None:
-    """Return the path of the field that was meant by one that is none; None when no name is alike."""
+def suggest_field(place: Sequence[str], fields: Fields) -> str | None:
+    """Return the path of the field most similar to an unknown one, or None."""
     *outer, name = place
-    if near := get_close_matches(name, _within(outer, fields), n=1, cutoff=WITHIN):
+    if near := get_close_matches(name, _section_fields(outer, fields), n=1, cutoff=WITHIN):
         return ".".join([*outer, *near])
     if not outer and (near := get_close_matches(name, ALIASES, n=1, cutoff=0.75)):
         return near[0]
-    return ELSEWHERE.get(name) or _anywhere(name, fields)
+    return SYNONYMS.get(name) or _find_closest_field(name, fields)
 
 
-def _within(outer: Sequence[str], fields: Fields) -> Sequence[str]:
-    """Return the fields of the part to which these names lead; none for the spec itself."""
+def _section_fields(outer: Sequence[str], fields: Fields) -> Sequence[str]:
+    """Return the field names of the section at `outer`, or () at the top level."""
     return fields.get(outer[0], ()) if outer else ()
 
 
-def _anywhere(name: str, fields: Fields) -> str | None:
-    """Return the path of the field with the nearest name, the outer ones first."""
+def _find_closest_field(name: str, fields: Fields) -> str | None:
+    """Return the path of the closest field in any section, preferring top-level fields."""
     paths = {inner: f"{outer}.{inner}" for outer, names in reversed([*fields.items()]) for inner in names}
     paths |= {field: field for field in fields}
     near = get_close_matches(name, fields, n=1, cutoff=OUTSIDE) or get_close_matches(name, paths, n=1, cutoff=ANYWHERE)

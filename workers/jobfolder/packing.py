@@ -1,8 +1,7 @@
-"""Which files of a code folder go into its bundle?
+"""Client-side selection of the files in a code bundle.
 
-All that a program may need: without caches, virtual environments, and what a .musterignore names. Files that git
-ignores go in as long as there is room, since programs read small data files that are in no repository. It must not run
-on hosts.
+Caches, virtual environments and paths in .musterignore are always excluded. Paths in .gitignore are excluded only if
+the bundle would exceed its limits, because programs often read small untracked data files.
 """
 
 from collections import Counter
@@ -11,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from workers.jobfolder.bundle import MAX_BYTES, MAX_FILES, BundleError, archive
-from workers.jobfolder.ignoring import Pattern, is_ignored, patterns
-from workers.jobfolder.jobfile import decoded
+from workers.jobfolder.ignoring import Pattern, is_ignored, parse_patterns
+from workers.jobfolder.jobfile import decode_text
 
-OURS, GITS = ".musterignore", ".gitignore"
-NEVER = frozenset({
+MUSTERIGNORE, GITIGNORE = ".musterignore", ".gitignore"
+ALWAYS_EXCLUDED = frozenset({
     "__pycache__", ".git", ".venv", ".mypy_cache", ".ruff_cache", ".pytest_cache", ".ipynb_checkpoints", ".tox",
     "node_modules", ".DS_Store", "Thumbs.db",
 })  # fmt: skip
@@ -25,23 +24,23 @@ MAX_PATHS_NAMED = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
-    """The files of a folder that go into its bundle."""
+class Selection:
+    """The files selected for a bundle."""
 
     folder: Path
     files: tuple[Path, ...]
     left_out: tuple[str, ...] = ()
     """Files and folders left out because git ignores them."""
 
-    def doubts(self) -> list[str]:
+    def warnings(self) -> list[str]:
         """Return warnings about files that the program may miss."""
         if not self.left_out:
             return []
         named = ", ".join(self.left_out[:MAX_PATHS_NAMED]) + ", …" * (len(self.left_out) > MAX_PATHS_NAMED)
-        return [f"left out, as {GITS} says: {named}; a line !NAME in {OURS} keeps what the program reads"]
+        return [f"left out, as {GITIGNORE} says: {named}; a line !NAME in {MUSTERIGNORE} keeps what the program reads"]
 
     def pack(self) -> tuple[str, bytes]:
-        """Make the bundle; return its digest and bytes. BundleError for a file that cannot be read or be in one."""
+        """Return the bundle's digest and bytes. Raises BundleError for an unreadable or invalid file."""
         try:
             return archive(self.folder, self.files)
         except OSError as error:
@@ -50,41 +49,41 @@ class Choice:
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """The patterns of all ignore files of one name, each with its folder. The deepest folder's file counts most."""
+    """The patterns of nested ignore files with the same name. The deepest file takes precedence."""
 
     name: str
     files: tuple[tuple[Path, tuple[Pattern, ...]], ...] = ()
 
     def below(self, folder: Path) -> "Rules":
-        """Return the rules for a folder below: these, and those of its own ignore file, if it has one."""
+        """Return these rules, extended by the ignore file in `folder`."""
         file = folder / self.name
         if not file.is_file():
             return self
         try:
-            said = patterns(decoded(file.read_bytes()).splitlines())
+            result = parse_patterns(decode_text(file.read_bytes()).splitlines())
         except ValueError as error:
             raise BundleError(f"{file}: {error}") from error
-        return Rules(self.name, ((folder, said), *self.files))
+        return Rules(self.name, ((folder, result), *self.files))
 
     def ignore(self, path: Path, *, is_folder: bool) -> bool | None:
-        """Say whether a path is ignored; None if no rule matches it."""
+        """Return whether the path is ignored, or None if no rule matches."""
         for folder, rules in self.files:
-            said = is_ignored(rules, path.relative_to(folder).as_posix(), is_folder=is_folder)
-            if said is not None:
-                return said
+            result = is_ignored(rules, path.relative_to(folder).as_posix(), is_folder=is_folder)
+            if result is not None:
+                return result
         return None
 
 
 class Walk:
     """One walk through a folder, which collects `files`. `left_out` has the paths that only git's rules exclude."""
 
-    def __init__(self, folder: Path, *, heeds_git: bool) -> None:
-        self.folder, self.heeds_git = folder, heeds_git
+    def __init__(self, folder: Path, *, uses_gitignore: bool) -> None:
+        self.folder, self.uses_gitignore = folder, uses_gitignore
         self.left_out: list[str] = []
-        self.files = tuple(self._files(folder, Rules(OURS), Rules(GITS)))
+        self.files = tuple(self._files(folder, Rules(MUSTERIGNORE), Rules(GITIGNORE)))
 
     def _files(self, here: Path, ours: Rules, gits: Rules) -> Iterator[Path]:
-        paths = sorted(path for path in here.iterdir() if path.name not in NEVER)
+        paths = sorted(path for path in here.iterdir() if path.name not in ALWAYS_EXCLUDED)
         if here != self.folder and any(path.name in ENVIRONMENTS for path in paths):
             return
         ours, gits = ours.below(here), gits.below(here)
@@ -95,42 +94,42 @@ class Walk:
             if is_folder:
                 yield from self._files(path, ours, gits)
             else:
-                yield _plain(path)
+                yield _require_regular_file(path)
 
     def _is_ignored(self, path: Path, ours: Rules, gits: Rules, *, is_folder: bool) -> bool:
-        said = ours.ignore(path, is_folder=is_folder)
-        if said is not None:
-            return said
+        result = ours.ignore(path, is_folder=is_folder)
+        if result is not None:
+            return result
         # A link cannot be in a bundle, so git's rules always count for it.
-        if not (self.heeds_git or path.is_symlink()) or not gits.ignore(path, is_folder=is_folder):
+        if not (self.uses_gitignore or path.is_symlink()) or not gits.ignore(path, is_folder=is_folder):
             return False
         self.left_out.append(path.relative_to(self.folder).as_posix() + "/" * is_folder)
         return True
 
 
-def choose(folder: Path) -> Choice:
-    """Choose the files of a code folder. BundleError if they are too many, too large, or cannot be in a bundle."""
+def select_files(folder: Path) -> Selection:
+    """Select the files to bundle. Raises BundleError if they exceed the limits or cannot be bundled."""
     if not folder.is_dir():
         raise BundleError(f"{folder} is not a folder")
     try:
-        walk = Walk(folder, heeds_git=False)
-        if _excess(walk):
-            walk = Walk(folder, heeds_git=True)
-        if excess := _excess(walk):
-            remedy = f"name in {OURS} what the program does not need, or read data from its own place"
+        walk = Walk(folder, uses_gitignore=False)
+        if _check_limits(walk):
+            walk = Walk(folder, uses_gitignore=True)
+        if excess := _check_limits(walk):
+            remedy = f"name in {MUSTERIGNORE} what the program does not need, or read data from its own place"
             raise BundleError(f"{excess}; {remedy}")
     except OSError as error:
         raise _no_access(error) from error
-    return Choice(folder, walk.files, tuple(walk.left_out))
+    return Selection(folder, walk.files, tuple(walk.left_out))
 
 
 def pack(folder: Path) -> tuple[str, bytes]:
-    """Pack a code folder; return its digest and bytes. BundleError as from `choose`."""
-    return choose(folder).pack()
+    """Pack a code folder and return its digest and bytes. Raises BundleError."""
+    return select_files(folder).pack()
 
 
-def _excess(walk: Walk) -> str:
-    """Say that the files are too many or too large, and which are the largest; "" if they are not."""
+def _check_limits(walk: Walk) -> str:
+    """Describe the exceeded limit and its largest contributors, or return ""."""
     if len(walk.files) > MAX_FILES:
         folders = Counter(path.relative_to(walk.folder).parent.as_posix() for path in walk.files)
         most = ", ".join(f"{name}/ {count}" for name, count in folders.most_common(MAX_PATHS_NAMED))
@@ -147,13 +146,12 @@ def _mib(size: int) -> str:
     return f"{size / (1 << 20):.1f} MiB"
 
 
-def _plain(path: Path) -> Path:
-    """Return a file that can be in a bundle. BundleError for anything else."""
+def _require_regular_file(path: Path) -> Path:
     if path.is_symlink():
-        remedy = f"copy what it leads to, or name it in {OURS} and read the data by its absolute path"
+        remedy = f"copy what it leads to, or name it in {MUSTERIGNORE} and read the data by its absolute path"
         raise BundleError(f"{path} is a link, which a bundle cannot hold; {remedy}")
     if not path.is_file():
-        raise BundleError(f"{path} is neither a file nor a folder; name it in {OURS}")
+        raise BundleError(f"{path} is neither a file nor a folder; name it in {MUSTERIGNORE}")
     return path
 
 

@@ -1,8 +1,4 @@
-"""How is a text in YAML read?
-
-Plain values are read by the rules of YAML 1.2. What could have two meanings is refused, with its line and column. It
-must not know files, or what the values are for.
-"""
+"""A strict YAML loader with YAML 1.2 scalars. Ambiguous input is rejected with its line and column."""
 
 import re
 from typing import Any
@@ -11,18 +7,18 @@ import yaml
 
 TAG = "tag:yaml.org,2002:"
 TEXT = TAG + "str"
-WHOLE = re.compile(r"[-+]?(0x[0-9a-fA-F_]+|0o[0-7_]+|0b[01_]+|[0-9][0-9_]*)")
-POINTED = re.compile(r"[-+]?(\.[0-9]|[0-9][0-9_]*\.?)[0-9_]*([eE][-+]?[0-9]+)?|[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
+INTEGER = re.compile(r"[-+]?(0x[0-9a-fA-F_]+|0o[0-7_]+|0b[01_]+|[0-9][0-9_]*)")
+FLOAT = re.compile(r"[-+]?(\.[0-9]|[0-9][0-9_]*\.?)[0-9_]*([eE][-+]?[0-9]+)?|[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)")
 MAX_NESTING = 100
 BASES = {"0x": 16, "0o": 8, "0b": 2}
 # YAML 1.2 has only true and false, but a user who writes "augment: no" means false.
-TRUTHS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
 
 class _Loader(yaml.SafeLoader):
-    """Refuses what PyYAML would silently misread: a key that is there twice, and one without a value, as in {a, b: 1}.
+    """Rejects duplicate keys and keys without a value, as in {a, b: 1}, which PyYAML silently accepts.
 
-    Aliases are refused, too, since a few lines of them can expand to gigabytes.
+    YAML aliases are rejected too, because a few lines of them can expand to gigabytes.
     """
 
     depth = 0
@@ -31,37 +27,41 @@ class _Loader(yaml.SafeLoader):
         """See yaml.SafeLoader."""
         if self.check_event(yaml.AliasEvent):
             mark = self.peek_event().start_mark  # type: ignore[no-untyped-call]
-            raise _at(mark, "aliases are not taken here; write the value out, or a text that begins with * in quotes")
+            raise _error_at(
+                mark, "aliases are not taken here; write the value out, or a text that begins with * in quotes"
+            )
         if self.depth == MAX_NESTING:  # Python's recursion limit would depend on the caller
-            raise _at(self.peek_event().start_mark, "it is nested too deeply; flatten it")  # type: ignore[no-untyped-call]
+            raise _error_at(self.peek_event().start_mark, "it is nested too deeply; flatten it")  # type: ignore[no-untyped-call]
         self.depth += 1
         node = super().compose_node(parent, index)
         self.depth -= 1
         return node
 
     def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
-        """Return a mapping whose keys are text as written: `on` and `1` are names."""
+        """Build a mapping whose keys stay strings, including `on` and `1`."""
         found: dict[Any, Any] = {}
         for key, value in node.value:
             if not isinstance(key, yaml.ScalarNode):
-                raise _at(key.start_mark, "a key must be plain text; put a value that begins with a bracket in quotes")
+                raise _error_at(
+                    key.start_mark, "a key must be plain text; put a value that begins with a bracket in quotes"
+                )
             if key.value in found:
-                raise _at(key.start_mark, f"{key.value!r} stands there twice; keep one")
+                raise _error_at(key.start_mark, f"{key.value!r} stands there twice; keep one")
             if node.flow_style and ":" not in self.buffer[key.end_mark.index : value.start_mark.index]:
                 text = "has no value; a space follows the colon, and numbers have a point: {rate: 0.25}"
-                raise _at(key.start_mark, f"{key.value!r} {text}")
+                raise _error_at(key.start_mark, f"{key.value!r} {text}")
             found[key.value] = self.construct_object(value, deep=deep)
         return found
 
 
-def _at(mark: Any, text: str) -> yaml.MarkedYAMLError:
+def _error_at(mark: Any, text: str) -> yaml.MarkedYAMLError:
     return yaml.constructor.ConstructorError(None, None, text, mark)
 
 
-def _number(_: yaml.SafeLoader, node: yaml.ScalarNode) -> int | float | str:
+def _construct_number(_: yaml.SafeLoader, node: yaml.ScalarNode) -> int | float | str:
     """Return a number; one that is too large for a float stays text, since it may be a hash such as 12e456789."""
     text = node.value.replace("_", "").lower()
-    if WHOLE.fullmatch(node.value):
+    if INTEGER.fullmatch(node.value):
         return int(text, BASES.get(text.lstrip("+-")[:2], 10))
     if text.endswith(("inf", "nan")):
         return float(text.replace(".", ""))
@@ -69,26 +69,26 @@ def _number(_: yaml.SafeLoader, node: yaml.ScalarNode) -> int | float | str:
     return str(node.value) if value in (float("inf"), float("-inf")) else value
 
 
-def _truth(_: yaml.SafeLoader, node: yaml.ScalarNode) -> bool:
-    return TRUTHS[node.value.lower()]
+def _construct_bool(_: yaml.SafeLoader, node: yaml.ScalarNode) -> bool:
+    return BOOLEANS[node.value.lower()]
 
 
 def _install() -> None:
-    spellings = "|".join(form for word in TRUTHS for form in (word, word.capitalize(), word.upper()))
+    spellings = "|".join(form for word in BOOLEANS for form in (word, word.capitalize(), word.upper()))
     _Loader.yaml_implicit_resolvers = {}
     _Loader.add_implicit_resolver(TAG + "bool", re.compile(f"({spellings})$"), list("tTyYoOfFnN"))
-    numbers = re.compile(f"({WHOLE.pattern}|{POINTED.pattern})$")
+    numbers = re.compile(f"({INTEGER.pattern}|{FLOAT.pattern})$")
     _Loader.add_implicit_resolver(TAG + "float", numbers, list("-+.0123456789"))
     _Loader.add_implicit_resolver(TAG + "null", re.compile("(~|null|Null|NULL|)$"), ["~", "n", "N", ""])
-    _Loader.add_constructor(TAG + "float", _number)
-    _Loader.add_constructor(TAG + "bool", _truth)
+    _Loader.add_constructor(TAG + "float", _construct_number)
+    _Loader.add_constructor(TAG + "bool", _construct_bool)
 
 
 _install()
 
 
 def load(text: str, texts: frozenset[str] | None = frozenset()) -> Any:
-    """Parse a document. Under the keys in `texts` (None: all keys) plain values stay text. yaml.YAMLError."""
+    """Parse a document. Scalars under the keys in `texts` (None: all keys) stay strings. Raises yaml.YAMLError."""
     loader = _Loader(text)
     try:
         node = loader.get_single_node()

@@ -1,1 +1,1 @@
-"""What is at which path."""
+"""Route handlers, grouped by resource."""

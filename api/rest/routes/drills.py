@@ -1,7 +1,4 @@
-"""How does an operator prove that a job keeps the promise? A fire drill, and the report of it.
-
-It must not strike: the controller does.
-"""
+"""Endpoints that start fire drills (fault injection) and report their results. The controller injects the faults."""
 
 import secrets
 from collections.abc import Iterable, Sequence
@@ -31,41 +28,41 @@ router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
 
 @router.post("/v1/jobs/{job}/drill", status_code=202, dependencies=[Depends(operators_only)])
 def drill(job: str, wish: DrillWish, back: Back) -> DrillView:
-    """Strike a running job with faults, one after another, each once the job has recovered from the one before."""
+    """Inject faults into a running job, waiting for recovery after each one."""
     row = back.queries.job(job)
     if row["phase"] not in (Phase.RUNNING, Phase.REGROUPING):
         raise Conflict(f"job {job} does not train now ({row['phase']}); a drill needs ranks to strike")
     if row["spec"].get("script"):
         text = "which makes the steps since its newest checkpoint again: a drill proves that programs need not"
         raise Conflict(f"job {job} runs a script, {text}. To see it go on, end a rank by its PID")
-    _refuse_alone(wish.faults, back)
+    _require_second_node(wish.faults, back)
     seed = wish.seed if wish.seed is not None else secrets.randbelow(1 << 31)
-    faults = drawn(wish.faults, wish.count or len(wish.faults), seed)
-    if any(item.ended is None for item in back.drills.of(job)[0]):  # before a twin is made for nothing
+    faults = sample_faults(wish.faults, wish.count or len(wish.faults), seed)
+    if any(item.ended is None for item in back.drills.of(job)[0]):  # checked before a baseline is submitted
         raise Conflict(f"a fire drill of job {job} goes on; wait for its end")
-    twin = _twin(row, back) if wish.twin else None
+    twin = _submit_baseline(row, back) if wish.twin else None
     back.drills.begin(job, faults, seed, twin, back.now())
     return drills(job, back).items[-1]
 
 
 @router.get("/v1/jobs/{job}/drills")
 def drills(job: str, back: Back) -> DrillList:
-    """The job's fire drills, and what came of each strike."""
+    """List the job's fire drills and the outcome of each fault."""
     row = back.queries.job(job)
     found, generations = back.drills.of(job)
-    return DrillList(items=[_view(item, generations, row, back) for item in found])
+    return DrillList(items=[_build_report(item, generations, row, back) for item in found])
 
 
-def drawn(faults: Sequence[str], count: int, seed: int) -> list[str]:
-    """Return so many faults in an order of chance, each of them before one comes again."""
-    random, order = Random(seed), list[str]()  # noqa: S311 - no secret: the same seed gives the same drill
+def sample_faults(faults: Sequence[str], count: int, seed: int) -> list[str]:
+    """Return `count` faults in random order, using every kind once before any repeats."""
+    random, order = Random(seed), list[str]()  # noqa: S311 - the order must be reproducible
     while len(order) < count:
         order += random.sample(list(faults), len(faults))
     return order[:count]
 
 
-def _twin(row: Json, back: Backend) -> str | None:
-    """Submit the same job once more, from the same start, as fast as it can: its pace is in no weight."""
+def _submit_baseline(row: Json, back: Backend) -> str | None:
+    """Clone the job from the same starting point, without `pace_ms`, which does not affect the weights."""
     changes: dict[str, Any] = {"name": f"{row['name'][:58]}-twin", "pace_ms": 0}
     if row["spec"].get("start_from"):
         step = back.queries.generations(row["id"])[0]["from_step"]
@@ -73,7 +70,7 @@ def _twin(row: Json, back: Backend) -> str | None:
     return clone(row["id"], changes, back, Response()).id
 
 
-def _refuse_alone(faults: Iterable[str], back: Backend) -> None:
+def _require_second_node(faults: Iterable[str], back: Backend) -> None:
     wrong = sorted(OF_NODES.intersection(faults))
     places = [
         node
@@ -87,9 +84,9 @@ def _refuse_alone(faults: Iterable[str], back: Backend) -> None:
         raise Problem(422, f"faults: {problem}", [{"field": "faults", "value": wrong, "problem": problem}])
 
 
-def _view(item: Drill, generations: Sequence[Generation], row: Json, back: Backend) -> DrillView:
+def _build_report(item: Drill, generations: Sequence[Generation], row: Json, back: Backend) -> DrillView:
     found = outcomes(item, generations)
-    is_exact = None if item.ended is None else _is_exact(item, row, back)
+    is_exact = None if item.ended is None else _verify_samples(item, row, back)
     is_equal = None if item.twin is None else same_weights(row, back.queries.job(item.twin))
     proofs = (is_exact,) if item.twin is None else (is_exact, is_equal)
     return DrillView(
@@ -100,14 +97,14 @@ def _view(item: Drill, generations: Sequence[Generation], row: Json, back: Backe
 
 
 def holds(found: Iterable[StrikeOutcome], phase: Phase, proofs: Sequence[bool | None]) -> bool | None:
-    """Say whether the promise was kept, as `is_kept`; a job that was cancelled right after a strike broke none."""
+    """Return the drill's verdict, ignoring faults whose recovery was cut short by cancellation."""
     if phase is Phase.CANCELLED:
         found = [outcome for outcome in found if outcome.back is not None]
     return is_kept(found, phase, proofs)
 
 
-def _is_exact(item: Drill, row: Json, back: Backend) -> bool | None:
-    """Say whether each sample was used once an epoch, by the newest checkpoint; None when none is from after it all."""
+def _verify_samples(item: Drill, row: Json, back: Backend) -> bool | None:
+    """Return whether each sample was used once per epoch, or None if no checkpoint follows the last fault."""
     rows = back.queries.checkpoints(row["id"])
     if not rows or (row["phase"] not in TERMINAL and any(rows[-1]["at"] <= strike.at for strike in item.strikes)):
         return None
@@ -121,7 +118,7 @@ def _is_exact(item: Drill, row: Json, back: Backend) -> bool | None:
 
 
 def same_weights(row: Json, twin: Json) -> bool | None:
-    """Say whether two jobs ended with the same weights; None while one goes on, was cancelled, or left no weights."""
+    """Return whether the final weights match, or None if a job is unfinished or cancelled, or the baseline has none."""
     mine, its = ((found["result"] or {}).get("weights_sha256") for found in (row, twin))
     if row["phase"] not in TERMINAL or row["phase"] == Phase.CANCELLED or not its:
         return None

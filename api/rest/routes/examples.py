@@ -1,7 +1,4 @@
-"""What can somebody train who has no job yet? An example that comes with Muster, as a job like any other.
-
-It must not know what the example computes.
-"""
+"""Endpoint that submits a bundled example as an ordinary job."""
 
 from typing import Literal
 
@@ -11,11 +8,11 @@ from api.rest.backend import Back
 from api.rest.draft import Draft
 from api.rest.problems import PROBLEMS, Problem
 from api.rest.request_limits import known_parameters
-from api.rest.routes.submit import NO_NEW_JOB, Key, submit
+from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, submit
 from api.rest.schemas import Submitted
 from service.settings import ROOT
 from workers.jobfolder import bundle, packing
-from workers.jobfolder.jobfile import fields_of
+from workers.jobfolder.jobfile import parse_job_file
 
 EXAMPLES = ROOT / "examples"
 
@@ -23,8 +20,8 @@ router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
 
 
 @router.post("/v1/examples/{name}", status_code=201, responses=NO_NEW_JOB)
-def train(name: Literal["digits"], back: Back, response: Response, idempotency_key: Key = None) -> Submitted:
-    """Submit an example with its own job.yaml."""
+def train(name: Literal["digits"], back: Back, response: Response, idempotency_key: IdempotencyKey = None) -> Submitted:
+    """Submit a bundled example."""
     folder = EXAMPLES / name
     if not (folder / "job.yaml").is_file():
         remedy = "copy it there from Muster's repository, or submit a folder of your own"
@@ -32,5 +29,5 @@ def train(name: Literal["digits"], back: Back, response: Response, idempotency_k
     digest, data = packing.pack(folder)
     back.storage.put(bundle.key(digest), data)
     back.wishes.add_bundle(digest, len(data), back.now())
-    fields = fields_of((folder / "job.yaml").read_text(encoding="utf-8"))
+    fields = parse_job_file((folder / "job.yaml").read_text(encoding="utf-8"))
     return submit(Draft.of(fields | {"bundle": digest}), back, response, idempotency_key=idempotency_key)

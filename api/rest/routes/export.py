@@ -22,7 +22,7 @@ from fastapi.responses import FileResponse
 from starlette.types import Receive, Scope, Send
 
 from api.rest.backend import Back, Backend
-from api.rest.problems import PROBLEMS, Problem, answers
+from api.rest.problems import PROBLEMS, Problem, describe_response
 from api.rest.request_limits import known_parameters
 from service.store.metrics import Series
 from workers.errors import ExportError, StorageError
@@ -33,23 +33,23 @@ from workers.weights.reading import Weights, read_weights
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
 PAGE = 50_000
-CONVERT_LIMIT = 600.0
+CONVERT_TIMEOUT_SECONDS = 600.0
 BINARY = "application/octet-stream"
-DESCRIBED = answers("application/zip", "One archive")
-WEIGHTS = answers(BINARY, "safetensors, or a MindSpore checkpoint")
+DESCRIBED = describe_response("application/zip", "A zip archive")
+WEIGHTS = describe_response(BINARY, "safetensors, or a MindSpore checkpoint")
 
 
 @router.get("/v1/jobs/{job}/export", response_class=FileResponse, responses=DESCRIBED)
 def export(
     job: str,
     back: Back,
-    ckpt: Annotated[bool, Query(description="also weights.ckpt, for MindSpore")] = False,
+    ckpt: Annotated[bool, Query(description="include weights.ckpt in MindSpore's format")] = False,
     raw: Annotated[bool, Query(description="weights as stored in the checkpoint, with slices not merged")] = False,
 ) -> FileResponse:
-    """One zip with job.json, generations, events, epochs, metrics.csv, the weights, and what a script has written."""
+    """Download a zip with the job's spec, generations, events, epochs, metrics, weights and script output files."""
     shown = jsonable_encoder(back.queries.job(job))
-    with _alone(back):
-        made = _archive(back, job, shown, has_ckpt=ckpt, raw=raw)
+    with _export_lock(back):
+        made = _write_archive(back, job, shown, has_ckpt=ckpt, raw=raw)
     return Archive(made, media_type="application/zip", filename=f"{shown['name']}-{job}.zip")
 
 
@@ -60,9 +60,9 @@ def weights(
     ckpt: Annotated[bool, Query(description="as MindSpore's .ckpt")] = False,
     network: Annotated[int | None, Query(ge=0, description="which of a script's networks, counted from 0")] = None,
 ) -> Response:
-    """The weights of a job's newest checkpoint alone, as safetensors."""
+    """Download the weights of the job's latest checkpoint, as safetensors by default."""
     shown = back.queries.job(job)
-    with _alone(back):
+    with _export_lock(back):
         found = _read_newest(back, job)
         if found is None:
             raise Problem(404, f"job {job} has saved no weights yet; `muster checkpoint {job}` asks for some")
@@ -70,13 +70,13 @@ def weights(
         if network is not None and network >= count:
             raise Problem(404, f"network is {network}, but the networks of job {job} are numbered 0 to {count - 1}")
         data = found.serialize(found.index.networks[found.index.main if network is None else network])
-        content = _converted(data) if ckpt else data
+        content = _convert_to_ckpt(data) if ckpt else data
     name = quote(f"{shown['name']}-{job}.{'ckpt' if ckpt else 'safetensors'}")
     return Response(content, 200, {"Content-Disposition": f"attachment; filename*=utf-8''{name}"}, BINARY)
 
 
 @contextmanager
-def _alone(back: Backend) -> Iterator[None]:
+def _export_lock(back: Backend) -> Iterator[None]:
     """Let one request at a time hold a job's weights in memory, and report why they cannot be exported."""
     if not back.exporting.acquire(blocking=False):
         raise Problem(503, "another archive is being made, which takes much memory; try again in a while")
@@ -89,10 +89,10 @@ def _alone(back: Backend) -> Iterator[None]:
 
 
 class Archive(FileResponse):
-    """A file that is sent from its beginning, whatever part is asked for, and then removed: each one is made anew."""
+    """A temporary file, deleted after sending. Range headers are ignored because each request builds a new file."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
+        """Send the file and delete it."""
         headers = [(name, value) for name, value in scope["headers"] if name not in (b"range", b"if-range")]
         try:
             await super().__call__({**scope, "headers": headers}, receive, send)
@@ -100,7 +100,7 @@ class Archive(FileResponse):
             Path(self.path).unlink()
 
 
-def _archive(back: Backend, job: str, shown: Any, *, has_ckpt: bool, raw: bool) -> Path:
+def _write_archive(back: Backend, job: str, shown: Any, *, has_ckpt: bool, raw: bool) -> Path:
     """Write the archive into a temporary file."""
     with tempfile.NamedTemporaryFile(prefix=f"muster-{job}-", suffix=".zip", delete=False) as file:
         made = Path(file.name)
@@ -112,7 +112,7 @@ def _archive(back: Backend, job: str, shown: Any, *, has_ckpt: bool, raw: bool) 
             archive.writestr("metrics.csv", "".join(_csv(back, job)))
             if (found := _read_newest(back, job, raw=raw)) is not None:
                 _add_weights(archive, found, has_ckpt=has_ckpt)
-            for name, path in _written(back, job, shown["spec"]):
+            for name, path in _find_output_files(back, job, shown["spec"]):
                 archive.write(path, f"files/{name}")
     except BaseException:
         made.unlink()
@@ -120,8 +120,8 @@ def _archive(back: Backend, job: str, shown: Any, *, has_ckpt: bool, raw: bool) 
     return made
 
 
-def _written(back: Backend, job: str, spec: dict[str, Any]) -> Iterator[tuple[str, Path]]:
-    """Yield the files that a script has written where it works, each with its name there."""
+def _find_output_files(back: Backend, job: str, spec: dict[str, Any]) -> Iterator[tuple[str, Path]]:
+    """Yield the relative name and path of each file that a script created or modified in its working directory."""
     place = back.storage.place(files_folder(job))
     if not spec.get("script") or not place.is_dir():
         return
@@ -164,7 +164,7 @@ def _add_weights(archive: zipfile.ZipFile, found: Weights, *, has_ckpt: bool) ->
     for name, data in found.serialize_all():
         archive.writestr(f"{name}.safetensors", data, zipfile.ZIP_STORED)
         if has_ckpt:
-            archive.writestr(f"{name}.ckpt", _converted(data), zipfile.ZIP_STORED)
+            archive.writestr(f"{name}.ckpt", _convert_to_ckpt(data), zipfile.ZIP_STORED)
 
 
 def _read_newest(back: Backend, job: str, *, raw: bool = False) -> Weights | None:
@@ -176,12 +176,12 @@ def _read_newest(back: Backend, job: str, *, raw: bool = False) -> Weights | Non
         raise Problem(503, f"{error}; try again") from error
 
 
-def _converted(data: bytes) -> bytes:
+def _convert_to_ckpt(data: bytes) -> bytes:
     with tempfile.TemporaryDirectory(prefix="muster-export-") as folder:
         source, target = Path(folder, "weights.safetensors"), Path(folder, "weights.ckpt")
         source.write_bytes(data)
         command = [sys.executable, "-m", "workers.tools.convert_ckpt", str(source), str(target)]
-        ended = subprocess.run(command, capture_output=True, text=True, timeout=CONVERT_LIMIT, check=False)
+        ended = subprocess.run(command, capture_output=True, text=True, timeout=CONVERT_TIMEOUT_SECONDS, check=False)
         if ended.returncode != 0:
             raise Problem(503, f"the weights could not be written for MindSpore: {ended.stderr.strip()[-500:]}")
         return target.read_bytes()

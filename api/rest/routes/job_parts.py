@@ -1,7 +1,4 @@
-"""What is there to see of one job beside itself: its story, its numbers, what its ranks wrote?
-
-Each path is one read of the store; long lists go on after a cursor. It must not change anything.
-"""
+"""Read-only endpoints for a job's list resources, such as ranks, events, metrics and logs."""
 
 from typing import Annotated
 
@@ -17,7 +14,7 @@ from service.store.logs import Wanted
 from service.store.metrics import Series
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
-After = Annotated[int, Query(ge=0, lt=1 << 53, description="only what has a higher id")]
+After = Annotated[int, Query(ge=0, lt=1 << 53, description="return rows after this id")]
 Step = Annotated[int | None, Query(ge=0, lt=MAX_NUMBER)]
 Number = Annotated[int | None, Query(ge=0, lt=MAX_NUMBER)]
 FLOATS = ("value", "min", "max", "mean")
@@ -25,32 +22,32 @@ FLOATS = ("value", "min", "max", "mean")
 
 @router.get("/v1/jobs/{job}/generations")
 def generations(job: str, back: Back) -> Rows:
-    """Who trained when, why it began and why it ended."""
+    """List the job's generations: their ranks, timing, and why each began and ended."""
     return Rows(items=back.queries.generations(job))
 
 
 @router.get("/v1/jobs/{job}/ranks")
 def ranks(job: str, back: Back) -> Rows:
-    """The ranks of the open generation."""
+    """List the ranks of the current generation."""
     return Rows(items=back.queries.ranks(job))
 
 
 @router.get("/v1/jobs/{job}/advice")
 def advice(job: str, back: Back) -> Rows:
-    """What would make its steps faster, by what its ranks spend them on."""
+    """List suggestions for improving throughput, based on the ranks' step time breakdown."""
     found = advise(back.queries.ranks(job), back.queries.balance(job))
     return Rows(items=[{"text": str(text), "text_parts": text.parts} for text in found])
 
 
 @router.get("/v1/jobs/{job}/newcomers")
 def newcomers(job: str, back: Back) -> Rows:
-    """Ranks that start while the others train, and what each is at; they join once they are ready."""
+    """List the ranks that are starting up to join the running job."""
     return Rows(items=back.queries.newcomers(job))
 
 
 @router.get("/v1/jobs/{job}/events")
 def events(job: str, back: Back, after: After = 0, limit: Annotated[int, Query(ge=1, le=10000)] = 1000) -> Rows:
-    """The job's story, oldest first, after an event's id."""
+    """List the job's events, oldest first."""
     return Rows(items=back.queries.events(job, after, limit))
 
 
@@ -59,14 +56,14 @@ def metrics(
     job: str,
     back: Back,
     name: str | None = None,
-    after: Annotated[int, Query(ge=-1, lt=MAX_NUMBER, description="only above this step")] = -1,
+    after: Annotated[int, Query(ge=-1, lt=MAX_NUMBER, description="return values after this step")] = -1,
     until: Step = None,
     limit: Annotated[int, Query(ge=1, le=100000)] = 10000,
     buckets: Annotated[
-        int | None, Query(ge=1, le=10000, description="least, most and mean of so many stretches")
+        int | None, Query(ge=1, le=10000, description="number of step ranges, each reduced to min, max and mean")
     ] = None,
 ) -> Rows:
-    """Metric points, one by one; or, with `buckets`, as few as a chart needs."""
+    """List metric values per step, or downsampled with `buckets`."""
     rows = back.queries.metrics(job, Series(name, after, until, limit, buckets))
     return Rows(items=[row | {key: finite(row[key]) for key in FLOATS if key in row} for row in rows])
 
@@ -77,24 +74,24 @@ def logs(
     back: Back,
     rank: Number = None,
     generation: Number = None,
-    search: Annotated[str, Query(max_length=200, description="a text within the line, in any case")] = "",
+    search: Annotated[str, Query(max_length=200, description="case-insensitive substring")] = "",
     after: After = 0,
     before: Annotated[int | None, Query(ge=0, lt=1 << 53)] = None,
-    tail: Annotated[bool, Query(description="the last lines that fit, not the first")] = False,
+    tail: Annotated[bool, Query(description="return the last matching lines")] = False,
     limit: Annotated[int, Query(ge=1, le=10000)] = 1000,
 ) -> Rows:
-    """What the job's ranks wrote, oldest first; kept when a rank, its host or its node is gone."""
+    """List the ranks' log lines, oldest first. Logs outlive their rank and node."""
     wanted = Wanted(after=after, before=before, search=search, is_newest=tail, limit=limit)
     return Rows(items=back.queries.lines(job, wanted, rank, generation))
 
 
 @router.get("/v1/jobs/{job}/checkpoints")
 def checkpoints(job: str, back: Back) -> Rows:
-    """The job's published checkpoints."""
+    """List the job's published checkpoints."""
     return Rows(items=back.queries.checkpoints(job))
 
 
 @router.get("/v1/jobs/{job}/epochs")
 def epochs(job: str, back: Back) -> Rows:
-    """The ledger of each finished epoch: the digest of the samples really fed."""
+    """List completed epochs, each with the digest of the samples it consumed."""
     return Rows(items=back.queries.epochs(job))

@@ -1,7 +1,4 @@
-"""What nodes are there, and what may an operator wish of one?
-
-A node is named by its id, its name, or how its id begins. It must not act on nodes: the controller does.
-"""
+"""Endpoints that list, drain, cordon and uncordon nodes. They record requests, which the controller applies."""
 
 from datetime import timedelta
 from typing import Annotated
@@ -16,18 +13,18 @@ from api.rest.schemas import NodeWish, Rows
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
 operators = [Depends(operators_only)]
-Node = Annotated[str, Path(max_length=200, description="id or name of a node, or how its id begins")]
+Node = Annotated[str, Path(max_length=200, description="node id, name or id prefix")]
 
 
 @router.get("/v1/nodes")
 def nodes(back: Back) -> Rows:
-    """The cluster's nodes as the controller last saw them."""
+    """List cluster nodes, as last reported by the controller."""
     return Rows(items=back.queries.nodes())
 
 
 @router.post("/v1/nodes/{node}/drain", status_code=202, dependencies=operators)
 def drain(node: Node, wish: NodeWish, back: Back) -> Rows:
-    """Let all ranks leave the node between two steps, and none come; a job without another place saves and waits."""
+    """Move all ranks off a node and cordon it. A job with no capacity elsewhere saves a checkpoint and waits."""
     now = back.now()
     by = None if wish.deadline is None else now + timedelta(seconds=wish.deadline)
     back.cordons.close(node, wish.reason, now, by, is_left=True)
@@ -36,13 +33,13 @@ def drain(node: Node, wish: NodeWish, back: Back) -> Rows:
 
 @router.post("/v1/nodes/{node}/cordon", status_code=202, dependencies=operators)
 def cordon(node: Node, wish: NodeWish, back: Back) -> Rows:
-    """Let no new rank come to the node; those that are there stay."""
+    """Stop scheduling new ranks on a node. Running ranks stay."""
     back.cordons.close(node, wish.reason, back.now())
     return nodes(back)
 
 
 @router.post("/v1/nodes/{node}/uncordon", status_code=202, dependencies=operators)
 def uncordon(node: Node, back: Back) -> Rows:
-    """Let ranks come to the node again, also one that Muster quarantined."""
+    """Allow new ranks on a cordoned, drained or quarantined node."""
     back.cordons.open(node, back.now())
     return nodes(back)

@@ -1,7 +1,7 @@
-"""How does the web page reach a browser? Its HTML, its files, and the way in.
+"""Web UI routes: HTML pages, static files and login.
 
-The pages hold no data: their modules ask the same REST API as everybody. It must not read the store, but for links that
-were used.
+Pages contain no job data; their scripts call the public REST API. The store is used only to record redeemed login
+links.
 """
 
 import importlib.resources
@@ -18,39 +18,39 @@ from fastapi.responses import FileResponse, HTMLResponse, RedirectResponse
 from fastapi.templating import Jinja2Templates
 from starlette.exceptions import HTTPException
 
-from api.rest.auth import LINK_FOR, SESSION_FOR, Doors, Role, cookie_of
+from api.rest.auth import LINK_LIFETIME, SESSION_LIFETIME, AuthConfig, Role, session_cookie_name
 from api.rest.backend import Back
-from api.rest.problems import PROBLEMS, Problem, answer
+from api.rest.problems import PROBLEMS, Problem, problem_response
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import Link
 
 WEB = Path(__file__).parents[2] / "web"
 LANGUAGES = ("en", "zh")
 MAX_FORM_BYTES = 10_000
-OWN_PATH = re.compile(r"/(\w[^\\\s]*)?")
-"""A path of this API and of no other site: browsers take `//name` and `/\\name` for one."""
+LOCAL_PATH = re.compile(r"/(\w[^\\\s]*)?")
+"""A safe redirect target. Browsers treat `//name` and `/\\name` as other sites."""
 POLICY = ("default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; frame-ancestors 'none'; "
           "base-uri 'none'; form-action 'self'")  # fmt: skip
-# Not "no-referrer": a form would then be sent from the origin "null", which nobody can tell from another site's.
+# Not "no-referrer": forms would send `Origin: null`, which is indistinguishable from a cross-site request.
 HEADERS = {"Content-Security-Policy": POLICY, "Referrer-Policy": "same-origin", "X-Content-Type-Options": "nosniff"}
 
 templates = Jinja2Templates(WEB / "templates")
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
 files = APIRouter(dependencies=[Depends(known_parameters)], include_in_schema=False)
-"""What only browsers ask for."""
+"""Browser-only routes, excluded from OpenAPI."""
 
 
-async def _doors(request: Request) -> Doors:
-    found: Doors = request.app.state.doors
+async def _auth(request: Request) -> AuthConfig:
+    found: AuthConfig = request.app.state.auth
     return found
 
 
-Way = Annotated[Doors, Depends(_doors)]
+Auth = Annotated[AuthConfig, Depends(_auth)]
 
 
 @cache
-def _words() -> dict[str, list[str]]:
-    """Return every text of the pages in each language, by a name; a file in `words/` holds those of one part."""
+def _load_translations() -> dict[str, list[str]]:
+    """Merge the UI string catalogs in `words/`."""
     found: dict[str, list[str]] = {}
     for path in sorted((WEB / "words").glob("*.json")):
         texts = json.loads(path.read_text(encoding="utf-8"))
@@ -60,10 +60,10 @@ def _words() -> dict[str, list[str]]:
     return found
 
 
-def _page(request: Request, name: str, status: int = 200, **values: Any) -> HTMLResponse:
+def _render_page(request: Request, name: str, status: int = 200, **values: Any) -> HTMLResponse:
     asked = request.cookies.get("lang") or request.headers.get("accept-language", "")[:2]
     place = LANGUAGES.index(asked) if asked in LANGUAGES else 0
-    words = {key: texts[place] for key, texts in _words().items()}
+    words = {key: texts[place] for key, texts in _load_translations().items()}
     role = getattr(request.state, "role", None)
     context = {"t": words, "lang": LANGUAGES[place], "role": role, "page": name, **values}
     return templates.TemplateResponse(request, f"{name}.html", context, status, HEADERS)
@@ -71,39 +71,39 @@ def _page(request: Request, name: str, status: int = 200, **values: Any) -> HTML
 
 @files.get("/")
 def jobs_page(request: Request) -> HTMLResponse:
-    """All jobs."""
-    return _page(request, "jobs")
+    """Render the job list."""
+    return _render_page(request, "jobs")
 
 
 @files.get("/jobs/{job}")
 def job_page(request: Request, job: str) -> HTMLResponse:
-    """One job."""
-    return _page(request, "job", job=job)
+    """Render a job's detail page."""
+    return _render_page(request, "job", job=job)
 
 
 @files.get("/cluster")
 def cluster_page(request: Request) -> HTMLResponse:
-    """The nodes, and who waits for them."""
-    return _page(request, "cluster")
+    """Render the nodes and the job queue."""
+    return _render_page(request, "cluster")
 
 
 @files.get("/compare")
-def compare_page(request: Request, job: Annotated[list[str] | None, Query(description="whom")] = None) -> HTMLResponse:
-    """Several jobs side by side; the module reads the address itself."""
-    return _page(request, "compare", jobs=job)
+def compare_page(request: Request, job: Annotated[list[str] | None, Query(description="ids")] = None) -> HTMLResponse:
+    """Render the job comparison. Its script reads the job ids from the URL."""
+    return _render_page(request, "compare", jobs=job)
 
 
 @files.get("/submit")
 def submit_page(
-    request: Request, origin: Annotated[str, Query(alias="from", description="a job to begin with")] = ""
+    request: Request, origin: Annotated[str, Query(alias="from", description="job to clone")] = ""
 ) -> HTMLResponse:
-    """A form for a new job; the module reads the address itself."""
-    return _page(request, "submit", origin=origin)
+    """Render the submission form. Its script reads the source job from the URL."""
+    return _render_page(request, "submit", origin=origin)
 
 
 @files.get("/static/{name}")
 def static(name: str) -> FileResponse:
-    """A module, a style sheet, or plotly.js out of its package."""
+    """Serve a static file, or plotly.js from the plotly package."""
     if name == "plotly.min.js":
         path = Path(str(importlib.resources.files("plotly") / "package_data" / name))
         return FileResponse(path, headers={"Cache-Control": "max-age=86400"})
@@ -114,63 +114,63 @@ def static(name: str) -> FileResponse:
 
 
 @router.post("/v1/links", status_code=201)
-def link(request: Request, doors: Way) -> Link:
-    """Make a link that opens the page once, for whoever sent the token."""
-    code = doors.sign("link", request.state.role, LINK_FOR, secrets.token_hex(8))
-    return Link(path=f"/login?code={code}", seconds=int(LINK_FOR.total_seconds()))
+def link(request: Request, auth: Auth) -> Link:
+    """Create a single-use login link for the web UI, with the caller's role."""
+    code = auth.sign("link", request.state.role, LINK_LIFETIME, secrets.token_hex(8))
+    return Link(path=f"/login?code={code}", seconds=int(LINK_LIFETIME.total_seconds()))
 
 
 async def nowhere(request: Request, error: Exception) -> Response:
-    """Answer for a path that leads nowhere: a page to a browser that looks for one, else a problem document."""
+    """Respond to an unknown path with an HTML page for browsers, or problem details otherwise."""
     assert isinstance(error, HTTPException)
     if "text/html" in request.headers.get("accept", "") and not request.url.path.startswith("/v1/"):
-        return _page(request, "nowhere", 404)
-    return answer(404, str(error.detail))
+        return _render_page(request, "nowhere", 404)
+    return problem_response(404, str(error.detail))
 
 
 @files.get("/login")
 def login_page(
     request: Request,
-    doors: Way,
+    auth: Auth,
     back: Back,
     code: Annotated[str | None, Query(max_length=300)] = None,
-    to: Annotated[str, Query(description="the page asked for before")] = "/",
+    to: Annotated[str, Query(description="page to open after login")] = "/",
 ) -> Response:
-    """Turn a link into a cookie, once; without one ask for a token."""
+    """Redeem a login link for a session cookie, or show the token form."""
     if code is None:
-        return _page(request, "login", 200, is_refused=False, to=to)
-    proven = doors.proven("link", code)
-    if proven is None or not back.wishes.use_link(proven[1], back.now()):
-        return _page(request, "login", 403, is_refused=True, to="/")
-    # Not a redirect: who comes here from another site would arrive there without the cookie.
-    return _enter(request, doors, proven[0], _page(request, "entered"))
+        return _render_page(request, "login", 200, is_refused=False, to=to)
+    verified = auth.verify("link", code)
+    if verified is None or not back.wishes.use_link(verified[1], back.now()):
+        return _render_page(request, "login", 403, is_refused=True, to="/")
+    # Not a redirect: after cross-site navigation, the browser would withhold the SameSite=Strict cookie.
+    return _start_session(request, auth, verified[0], _render_page(request, "entered"))
 
 
 @files.post("/login")
-async def login(request: Request, doors: Way) -> Response:
-    """Turn a token into a cookie."""
+async def login(request: Request, auth: Auth) -> Response:
+    """Exchange a token for a session cookie."""
     size = request.headers.get("content-length", "")
     if not size.isdecimal() or int(size) > MAX_FORM_BYTES:
         raise Problem(413, f"a form with a token has at most {MAX_FORM_BYTES} bytes")
     sent = parse_qs((await request.body()).decode("ascii", "replace"))
     to = sent.get("to", ["/"])[0]
-    role = doors.role_of_token(sent.get("token", [""])[0].strip())
+    role = auth.role_of_token(sent.get("token", [""])[0].strip())
     if role is None or role is Role.READER:
-        return _page(request, "login", 403, is_refused=True, to=to)
-    return _enter(request, doors, role, RedirectResponse(to if OWN_PATH.fullmatch(to) else "/", 303))
+        return _render_page(request, "login", 403, is_refused=True, to=to)
+    return _start_session(request, auth, role, RedirectResponse(to if LOCAL_PATH.fullmatch(to) else "/", 303))
 
 
-def _enter(request: Request, doors: Doors, role: Role, answer: Response) -> Response:
-    """Give the answer the cookie of a session."""
-    lasts, is_secure = int(SESSION_FOR.total_seconds()), request.url.scheme == "https"
-    answer.set_cookie(cookie_of(request), doors.sign("session", role, SESSION_FOR), lasts, httponly=True,
+def _start_session(request: Request, auth: AuthConfig, role: Role, answer: Response) -> Response:
+    """Set the session cookie on a response."""
+    lasts, is_secure = int(SESSION_LIFETIME.total_seconds()), request.url.scheme == "https"
+    answer.set_cookie(session_cookie_name(request), auth.sign("session", role, SESSION_LIFETIME), lasts, httponly=True,
                       samesite="strict", secure=is_secure)  # fmt: skip
     return answer
 
 
 @files.post("/logout")
 def logout(request: Request) -> Response:
-    """Forget the cookie."""
+    """Delete the session cookie."""
     answer = RedirectResponse("/login", 303)
-    answer.delete_cookie(cookie_of(request))
+    answer.delete_cookie(session_cookie_name(request))
     return answer

@@ -1,7 +1,4 @@
-"""What do a job's ranks spend their steps on? A timeline of the next steps of all of them, while the job goes on.
-
-The controller has the ranks record; here their parts become one document. It must not read what they recorded.
-"""
+"""Endpoints that profile a running job and stream the per-rank traces as one file, without parsing them."""
 
 from typing import Annotated, Any
 
@@ -24,7 +21,7 @@ DESCRIBED: dict[int | str, dict[str, Any]] = {
 
 @router.post("/v1/jobs/{job}/profile", status_code=202)
 def profile(job: str, wish: ProfileWish, back: Back) -> ProfileView:
-    """Record the next steps of a job that trains, on all of its ranks; it goes on, and its result is the same."""
+    """Profile the next steps of a running job on all ranks. The training result is unaffected."""
     back.queries.etag(job)
     made = back.profiles.begin(job, wish.steps, back.now())
     drop_old(back.storage, job)
@@ -33,7 +30,7 @@ def profile(job: str, wish: ProfileWish, back: Back) -> ProfileView:
 
 @router.get("/v1/jobs/{job}/profiles")
 def profiles(job: str, back: Back) -> ProfileList:
-    """The job's newest profiles, and which of them are complete."""
+    """List the job's recent profiles and their status."""
     back.queries.etag(job)
     return ProfileList(items=[_view(item) for item in back.profiles.of(job)[-MAX_KEPT:]])
 
@@ -43,9 +40,9 @@ def trace(
     job: str,
     number: Annotated[int, Path(ge=1, lt=1 << 31)],
     back: Back,
-    operators: Annotated[bool, Query(description="also each run of MindSpore's operators")] = True,
+    operators: Annotated[bool, Query(description="include MindSpore operator events")] = True,
 ) -> StreamingResponse:
-    """A profile as one timeline, which chrome://tracing and ui.perfetto.dev open."""
+    """Download a profile as a trace for chrome://tracing or ui.perfetto.dev."""
     back.queries.etag(job)
     parts = parts_of(back.storage, job, number, has_operators=operators)
     if not parts:

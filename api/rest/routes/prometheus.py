@@ -1,6 +1,6 @@
-"""What does Prometheus see? Figures over all jobs in OpenMetrics text, as the store has them.
+"""Prometheus endpoint: service-wide metrics in OpenMetrics format.
 
-Labels have few values (phases), whatever the number of jobs. It must not read anything but one summary.
+The only label is the job phase, so cardinality does not grow with the number of jobs.
 """
 
 from collections.abc import Iterator
@@ -11,17 +11,17 @@ from prometheus_client.openmetrics.exposition import CONTENT_TYPE_LATEST, genera
 from prometheus_client.registry import CollectorRegistry
 
 from api.rest.backend import Back
-from api.rest.problems import PROBLEMS, answers
+from api.rest.problems import PROBLEMS, describe_response
 from api.rest.request_limits import known_parameters
 from service.control.state.phases import Phase
 from service.store.summary import Summary
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
-DESCRIBED = answers("application/openmetrics-text", "Figures as text")
+DESCRIBED = describe_response("application/openmetrics-text", "Metrics in OpenMetrics format")
 
 
-class _Figures:
-    """A collector over one summary."""
+class _SummaryCollector:
+    """Exposes a store summary as Prometheus metrics."""
 
     def __init__(self, summary: Summary) -> None:
         self._summary = summary
@@ -33,21 +33,21 @@ class _Figures:
         for phase in Phase:
             jobs.add_metric([phase.value], summary.jobs.get(phase, 0))
         yield jobs
-        yield GaugeMetricFamily("muster_ranks", "Ranks of the open generations", summary.ranks)
+        yield GaugeMetricFamily("muster_ranks", "Ranks of active jobs", summary.ranks)
         yield GaugeMetricFamily("muster_nodes", "Nodes that are alive", summary.nodes)
-        yield GaugeMetricFamily("muster_goodput_ratio", "Mean goodput of the jobs that train", summary.goodput)
+        yield GaugeMetricFamily("muster_goodput_ratio", "Mean goodput of running jobs", summary.goodput)
         yield GaugeMetricFamily("muster_queue_seconds", "How long the first job in the queue has waited", summary.queue)
-        yield GaugeMetricFamily("muster_controller_age_seconds", "Since a controller last looked", summary.age)
+        yield GaugeMetricFamily("muster_controller_age_seconds", "Age of the controller's heartbeat", summary.age)
         yield CounterMetricFamily("muster_committed_steps", "Steps committed by all jobs", summary.steps)
         yield CounterMetricFamily("muster_checkpoints", "Checkpoints published", summary.checkpoints)
-        yield SummaryMetricFamily("muster_regroup_seconds", "From a plan until its members train", *summary.regroups)
-        yield SummaryMetricFamily("muster_stall_seconds", "Without a step in a regroup", *summary.stalls)
+        yield SummaryMetricFamily("muster_regroup_seconds", "Time from regroup plan to training", *summary.regroups)
+        yield SummaryMetricFamily("muster_stall_seconds", "Training stall per regroup", *summary.stalls)
 
 
 @router.get("/metrics", response_class=Response, responses=DESCRIBED)
 def figures(back: Back) -> Response:
-    """Figures for Prometheus, over all jobs; the reader's token opens this path."""
+    """Get service-wide Prometheus metrics. The reader token is sufficient."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Figures(back.queries.summary(back.now())))
+    registry.register(_SummaryCollector(back.queries.summary(back.now())))
     text: bytes = generate_latest(registry)  # type: ignore[no-untyped-call]
     return Response(text, media_type=CONTENT_TYPE_LATEST)

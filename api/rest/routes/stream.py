@@ -1,8 +1,7 @@
-"""How does a client hear of a job without asking again and again?
+"""Job updates as server-sent events (HTML Living Standard, 9.2).
 
-Server-sent events (HTML Living Standard, 9.2): `job` when it changed, `event` for each line of its story, `line` for
-what its ranks write, `end` when nothing follows. A client that comes back says where it was. It must not change
-anything.
+Event types: `job` for a status change, `event` for a history entry, `line` for a log line, and a final `end`. Clients
+resume with Last-Event-ID.
 """
 
 import asyncio
@@ -17,77 +16,76 @@ from fastapi.encoders import jsonable_encoder
 from fastapi.responses import StreamingResponse
 
 from api.rest.backend import Back, Backend
-from api.rest.problems import PROBLEMS, answers
+from api.rest.problems import PROBLEMS, describe_response
 from api.rest.request_limits import known_parameters
-from api.rest.routes.jobs import view
+from api.rest.routes.jobs import to_job_view
 from service.control.state.phases import Phase
 from service.store.logs import Wanted
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
-LAST = 2**53
-"""No database counts that far."""
+MAX_ROW_ID = 2**53
 STREAM_POLL_SECONDS = 0.25
-BEAT = 15.0
-"""Seconds after which a comment says that the stream lives, so that nobody between closes it."""
-AT_ONCE = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-"""Nobody between keeps events back: nginx would, until it has a few kilobytes."""
-DESCRIBED = answers("text/event-stream", "Events as they come")
+KEEPALIVE_SECONDS = 15.0
+"""Idle time after which a comment is sent, so that proxies keep the connection open."""
+UNBUFFERED_HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
+"""Without these, nginx holds events back until it has a few kilobytes."""
+DESCRIBED = describe_response("text/event-stream", "Server-sent events")
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """How far a client has heard: the newest event and the newest line."""
+class Cursor:
+    """The ids of the last event and log line that a client received."""
 
     event: int = 0
     line: int = 0
 
     def __str__(self) -> str:
-        """As Last-Event-ID carries it."""
+        """Format the cursor as a Last-Event-ID."""
         return f"{self.event}.{self.line}"
 
 
-def place_of(text: str | None) -> Place:
-    """Return what a Last-Event-ID says; the beginning when it is not one of ours."""
+def parse_cursor(text: str | None) -> Cursor:
+    """Parse a Last-Event-ID. An invalid one restarts from the beginning."""
     event, _, line = (text or "").partition(".")
-    is_ours = event.isdecimal() and line.isdecimal() and max(int(event), int(line)) < LAST
-    return Place(int(event), int(line)) if is_ours else Place()
+    is_ours = event.isdecimal() and line.isdecimal() and max(int(event), int(line)) < MAX_ROW_ID
+    return Cursor(int(event), int(line)) if is_ours else Cursor()
 
 
 @router.get("/v1/jobs/{job}/stream", response_class=StreamingResponse, responses=DESCRIBED)
 async def stream(
     job: str,
     back: Back,
-    lines: Annotated[bool, Query(description="also what the ranks write")] = False,
+    lines: Annotated[bool, Query(description="include log lines")] = False,
     last_event_id: Annotated[str | None, Header(max_length=60)] = None,
 ) -> StreamingResponse:
-    """The job, its events and, if asked, its ranks' output, as they come; ends with the job."""
-    await run_in_threadpool(back.queries.etag, job)  # a job that is not there is a 404, not a broken stream
-    told = _tell(back, job, place_of(last_event_id), has_lines=lines)
-    return StreamingResponse(told, media_type="text/event-stream", headers=AT_ONCE)
+    """Stream the job's status, events and optionally logs as server-sent events, until the job ends."""
+    await run_in_threadpool(back.queries.etag, job)  # respond with 404 before the stream starts
+    messages = _generate_events(back, job, parse_cursor(last_event_id), has_lines=lines)
+    return StreamingResponse(messages, media_type="text/event-stream", headers=UNBUFFERED_HEADERS)
 
 
-async def _tell(back: Backend, job: str, place: Place, *, has_lines: bool) -> AsyncIterator[str]:
+async def _generate_events(back: Backend, job: str, place: Cursor, *, has_lines: bool) -> AsyncIterator[str]:
     etag, quiet, is_over = "", 0.0, False
     while True:
         now = await run_in_threadpool(back.queries.etag, job)
-        told = []
+        messages = []
         for row in await run_in_threadpool(back.queries.events, job, place.event, 1000):
             place = replace(place, event=row["id"])
-            told.append(_message("event", row, place))
+            messages.append(_message("event", row, place))
         for row in await run_in_threadpool(_lines, back, job, place.line) if has_lines else ():
             place = replace(place, line=row["id"])
-            told.append(_message("line", row, place))
-        if is_over and not told:  # all that came before its end is told
+            messages.append(_message("line", row, place))
+        if is_over and not messages:  # the backlog has been sent
             yield _message("end", {}, place)
             return
         if now != etag:
-            shown, etag = view(await run_in_threadpool(back.queries.job, job)), now
+            shown, etag = to_job_view(await run_in_threadpool(back.queries.job, job)), now
             is_over = Phase(shown.phase).is_terminal
-            told.append(_message("job", shown, place))
-        for text in told:
+            messages.append(_message("job", shown, place))
+        for text in messages:
             yield text
-        quiet = 0.0 if told else quiet + STREAM_POLL_SECONDS
-        if quiet >= BEAT:
+        quiet = 0.0 if messages else quiet + STREAM_POLL_SECONDS
+        if quiet >= KEEPALIVE_SECONDS:
             quiet = 0.0
             yield ": still there\n\n"
         await asyncio.sleep(STREAM_POLL_SECONDS)
@@ -97,5 +95,5 @@ def _lines(back: Backend, job: str, after: int) -> list[dict[str, Any]]:
     return back.queries.lines(job, Wanted(after=after), None, None)
 
 
-def _message(kind: str, body: Any, place: Place) -> str:
+def _message(kind: str, body: Any, place: Cursor) -> str:
     return f"id: {place}\nevent: {kind}\ndata: {json.dumps(jsonable_encoder(body), allow_nan=False)}\n\n"

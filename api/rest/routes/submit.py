@@ -1,8 +1,4 @@
-"""How does a job come in? Its code folder, its spec, and, if it goes on from another job, that one's checkpoint.
-
-What cannot work is refused here, with field, value and remedy; what is repeated makes no second job. It must not start
-anything.
-"""
+"""Job submission endpoints: bundle upload, validation, cloning and idempotent job creation."""
 
 from contextlib import suppress
 from typing import Annotated, Any
@@ -11,47 +7,47 @@ import yaml
 from fastapi import APIRouter, Depends, Header, Request, Response
 from fastapi.concurrency import run_in_threadpool
 
-from api.rest.acceptance import judge
+from api.rest.acceptance import check_submission
 from api.rest.backend import Back, Backend
 from api.rest.draft import Draft
-from api.rest.problems import PROBLEMS, Problem, unacceptable
+from api.rest.problems import PROBLEMS, Problem, validation_problem
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import Bundle, Submitted, Written
 from service.control.scheduling.placement import room_for
-from service.control.spec.coercion import LEAST_MEMORY, doubts
+from service.control.spec.coercion import MIN_MEMORY_BYTES, find_param_warnings
 from service.control.spec.model import DIGEST, JobSpec
-from service.control.spec.storable import refuse_unstorable
+from service.control.spec.storable import check_storable
 from service.errors import StoreAway
 from workers.jobfolder import bundle
 from workers.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
-from workers.jobfolder.jobfile import fields_of
+from workers.jobfolder.jobfile import parse_job_file
 from workers.storage.lineage import Checkpoint, abandon, branch
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
-Key = Annotated[str | None, Header(min_length=1, max_length=255)]
-"""A text of the client's own: a submission that is tried again with it makes no second job."""
+IdempotencyKey = Annotated[str | None, Header(min_length=1, max_length=255)]
+"""A client-chosen string. Retrying a submission with the same key creates no second job."""
 NO_NEW_JOB: dict[int | str, dict[str, Any]] = {
-    200: {"model": Submitted, "description": "No new job: it was a dry run, or submitted with this key before"}
+    200: {"model": Submitted, "description": "No job was created: a dry run, or a repeated idempotency key"}
 }
 ZIP = {"required": True, "content": {"application/zip": {"schema": {"type": "string", "format": "binary"}}}}
-"""The body of an upload: its route reads it piece by piece."""
-UNTRIED = "Muster was never tried on an NPU; `muster doctor --device npu` says what holds on yours"
+"""OpenAPI request body of an upload, declared explicitly because the route streams it."""
+NPU_WARNING = "Muster was never tried on an NPU; `muster doctor --device npu` says what holds on yours"
 
 
 @router.get("/v1/schema/job")
 def schema() -> dict[str, Any]:
-    """The JSON Schema of a job's spec."""
+    """Get the JSON Schema of the job spec."""
     return JobSpec.model_json_schema()
 
 
 @router.post("/v1/yaml")
 def translate(text: Written) -> Written:
-    """Turn a job.yaml into the fields of a spec, or fields into YAML; nothing is checked or stored."""
+    """Convert a job spec between YAML and JSON, resolving aliases in YAML. Nothing is validated or stored."""
     if (text.yaml is None) == (text.spec is None):
         raise Problem(422, "give exactly one of yaml and spec")
     try:
-        fields = text.spec if text.spec is not None else fields_of(text.yaml or "")
-        refuse_unstorable(fields)
+        fields = text.spec if text.spec is not None else parse_job_file(text.yaml or "")
+        check_storable(fields)
     except ValueError as error:
         raise Problem(422, f"{'yaml' if text.spec is None else 'spec'} {error}") from error
     if text.spec is None:
@@ -63,7 +59,7 @@ def translate(text: Written) -> Written:
 
 @router.put("/v1/bundles/{digest}", status_code=201, openapi_extra={"requestBody": ZIP})
 async def put_bundle(digest: str, request: Request, back: Back) -> Bundle:
-    """Store a code folder under its SHA-256."""
+    """Upload a zipped code folder under its SHA-256."""
     if not DIGEST.fullmatch(digest):
         raise Problem(422, f"{digest!r} is not a SHA-256 in hex")
     body = bytearray()
@@ -71,24 +67,27 @@ async def put_bundle(digest: str, request: Request, back: Back) -> Bundle:
         body += piece
         if len(body) > bundle.MAX_ARCHIVE:
             raise Problem(413, f"the bundle exceeds {bundle.MAX_ARCHIVE} bytes; leave data out of the code folder")
-    await run_in_threadpool(_keep_bundle, back, digest, bytes(body))
+    await run_in_threadpool(_store_bundle, back, digest, bytes(body))
     return Bundle(digest=digest, size=len(body))
 
 
 @router.post("/v1/jobs", status_code=201, responses=NO_NEW_JOB)
 def submit(
-    spec: Draft, back: Back, response: Response, dry_run: bool = False, idempotency_key: Key = None
+    spec: Draft, back: Back, response: Response, dry_run: bool = False, idempotency_key: IdempotencyKey = None
 ) -> Submitted:
-    """Check a spec and, unless it is a dry run, store it as a new job."""
+    """Validate a spec and create a job. With `dry_run`, only validate it.
+
+    The aliases `tensor_parallel`, `pipeline_parallel`, `micro_batch_size` and `global_batch_size` are accepted.
+    """
     return _submit(spec, back, response, dry_run, idempotency_key)
 
 
 @router.post("/v1/jobs/{job}/clone", status_code=201, responses=NO_NEW_JOB)
 def clone(
     job: str, changes: dict[str, Any], back: Back, response: Response, dry_run: bool = False,
-    idempotency_key: Key = None,
+    idempotency_key: IdempotencyKey = None,
 ) -> Submitted:  # fmt: skip
-    """Submit a job's spec again, with other values for the fields in the body (null: as if not given)."""
+    """Resubmit a job's spec with the top-level fields in the body replaced. null resets a field."""
     stored = {name: value for name, value in back.queries.job(job)["spec"].items() if name != "start_from"}
     merged = drop_derived_batch_field(override_fields(stored, changes), changes)
     wanted = {name: value for name, value in merged.items() if value is not None}
@@ -98,47 +97,56 @@ def clone(
 def _submit(draft: Draft, back: Backend, response: Response, is_dry: bool, key: str | None) -> Submitted:
     spec = draft.fields
     if isinstance(spec, JobSpec) and not is_dry and key is not None and back.wishes.submitted_with(key) is not None:
-        # Tried again: what was acceptable then is not judged anew.
-        return _store(spec, back, response, key, None)
-    start, mistakes = judge(draft, back)
+        # A retry of an accepted submission skips the admission checks.
+        return _create_job(spec, back, response, key, None)
+    start, mistakes = check_submission(draft, back)
     if mistakes or not isinstance(spec, JobSpec):
-        raise unacceptable(*mistakes)
+        raise validation_problem(*mistakes)
     if is_dry:
         response.status_code = 200
-        return Submitted(id=None, spec=spec, warnings=_warnings(spec, back))
-    return _store(spec, back, response, key, start)
+        return Submitted(id=None, spec=spec, warnings=_collect_warnings(spec, back))
+    return _create_job(spec, back, response, key, start)
 
 
-def _store(spec: JobSpec, back: Backend, response: Response, key: str | None, start: Checkpoint | None) -> Submitted:
-    """Make the job, or find the one that was made with this key."""
+def _create_job(
+    spec: JobSpec, back: Backend, response: Response, key: str | None, start: Checkpoint | None
+) -> Submitted:
+    """Create the job, or return the existing job for this idempotency key."""
     job, made = back.new_id(), ""
     try:
         if start is not None:
-            # Before its row is there, so that no controller starts the job from the beginning.
+            # Branch before inserting the row, or the controller could start the job from step 0.
             branch(back.storage, start, job)
         made = back.wishes.submit(job, spec, back.now(), key)
     except StoreAway:
-        made = job  # its row may be there: rather a folder too many than a job without its start
+        made = job  # the insert may have committed, so keep the checkpoint
         raise
     finally:
         if start is not None and made != job:
             abandon(back.storage, job)
     response.headers["Location"] = f"/v1/jobs/{made}"
     response.status_code = 201 if made == job else 200
-    return Submitted(id=made, spec=spec, warnings=_warnings(spec, back))
+    return Submitted(id=made, spec=spec, warnings=_collect_warnings(spec, back))
 
 
-def _warnings(spec: JobSpec, back: Backend) -> list[str]:
-    """Say what may be meant otherwise, and why the job may wait for long."""
+def _collect_warnings(spec: JobSpec, back: Backend) -> list[str]:
+    """Return likely mistakes in the spec, and reasons why the job may stay queued."""
     asked = spec.resources.memory
     small = (
-        [f"resources.memory is {asked} bytes; write {asked}MiB if that is meant"] if 0 < asked < LEAST_MEMORY else []
+        [f"resources.memory is {asked} bytes; write {asked}MiB if that is meant"]
+        if 0 < asked < MIN_MEMORY_BYTES
+        else []
     )
-    return [*doubts(spec.params), *small, *([UNTRIED] if spec.resources.npu else []), *_too_small(spec, back)]
+    return [
+        *find_param_warnings(spec.params),
+        *small,
+        *([NPU_WARNING] if spec.resources.npu else []),
+        *_capacity_warnings(spec, back),
+    ]
 
 
-def _too_small(spec: JobSpec, back: Backend) -> list[str]:
-    """Say what the cluster is too small for as it stands: it may grow, so that is no refusal."""
+def _capacity_warnings(spec: JobSpec, back: Backend) -> list[str]:
+    """Warn if the job exceeds the cluster's total capacity. This is not an error, because the cluster may grow."""
     known = back.capacity()
     most = room_for(spec.resources, spec.least_ranks, known)
     if not known.nodes or most >= spec.least_ranks:
@@ -149,9 +157,9 @@ def _too_small(spec: JobSpec, back: Backend) -> list[str]:
     ]
 
 
-def _keep_bundle(back: Backend, digest: str, data: bytes) -> None:
+def _store_bundle(back: Backend, digest: str, data: bytes) -> None:
     if bundle.digest_of(data) != digest:
         raise Problem(422, f"the body's SHA-256 is {bundle.digest_of(data)}, not {digest}; it was changed on the way")
-    bundle.files(data)  # refuses what no rank would unpack
+    bundle.files(data)  # rejects archives that ranks could not unpack
     back.storage.put(bundle.key(digest), data)
     back.wishes.add_bundle(digest, len(data), back.now())

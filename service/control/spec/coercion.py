@@ -1,7 +1,7 @@
-"""What is meant by a value of a spec that is typed loosely?
+"""Type coercion and value checks for job spec fields.
 
-Files, forms and spreadsheets write 20 as 20.0 or "20", and 1 where text is wanted. Each function returns the plain
-value, or what it was given when it means none, for the field's type below to refuse. It must not know fields.
+Files and forms may write 20 as 20.0 or "20", or a number where a string is expected. A coercion returns the canonical
+value, or its input unchanged for the field's type to reject.
 """
 
 import json
@@ -24,25 +24,25 @@ from workers.wire.protocol import SPEEDS
 SIZE = r"[0-9]+(\.[0-9]+)? ?([kKmMgGtT][iI]?)?[bB]?"
 NUMBER = re.compile(r"[-+]?([0-9]+([.,][0-9]*)?|[.,][0-9]+)([eE][-+]?[0-9]+)?")
 POWERS = {"k": 1, "m": 2, "g": 3, "t": 4}
-LEAST_MEMORY = 1 << 20
-"""Whoever writes fewer bytes probably forgot a unit."""
+MIN_MEMORY_BYTES = 1 << 20
+"""A smaller size probably lacks its unit."""
 MAX_NAME_CHARACTERS, MAX_NAME_BYTES = 63, 200
-"""Characters of a name; bytes, since folders are named by it."""
+"""The byte limit exists because job names are used in directory names."""
 VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 MAX_VARIABLES, MAX_VARIABLE_CHARACTERS = 64, 4096
 JOINERS = str.maketrans("", "", "\u200c\u200d")
-"""What joins letters and emoji, and is not printable alone."""
+"""Zero-width joiners, which are valid in words and emoji but fail `str.isprintable`."""
 
 
-def number(value: Any) -> Any:
-    """Return the number that a text writes."""
-    found = _decimal(value) if isinstance(value, str) else None
+def to_float(value: Any) -> Any:
+    """Convert a numeric string to a float."""
+    found = _parse_decimal(value) if isinstance(value, str) else None
     return value if found is None else float(found)
 
 
-def seconds(value: Any) -> Any:
+def to_seconds(value: Any) -> Any:
     """Convert a number or a duration such as `2h` to seconds. Raises ValueError for any other string."""
-    if isinstance(parsed := number(parse_duration(value)), str):
+    if isinstance(parsed := to_float(parse_duration(value)), str):
         raise ValueError("must be a number of seconds or a duration, such as 90s, 10m, 2h or 1h30m")
     return parsed
 
@@ -52,14 +52,14 @@ def _duration_schema(**bound: int) -> WithJsonSchema:
     return WithJsonSchema({"anyOf": [plain, {"type": "string", "pattern": f"^{DURATION}$"}]})
 
 
-def whole(value: Any) -> Any:
-    """Return the whole number that a text, or a number with a point or an exponent, writes."""
-    found = _decimal(value) if isinstance(value, str | float) else None
+def to_int(value: Any) -> Any:
+    """Convert a string or float with an integral value to an int."""
+    found = _parse_decimal(value) if isinstance(value, str | float) else None
     return value if found is None or found % 1 else int(found)
 
 
-def _decimal(value: str | float) -> Decimal | None:
-    """Return the exact number, unless there is none of a usual size. ValueError for one with a comma."""
+def _parse_decimal(value: str | float) -> Decimal | None:
+    """Return the exact value, or None unless it is a finite number below 10^20. Raises ValueError for a comma."""
     if isinstance(value, str) and "," in value:
         raise ValueError("holds a comma; write 1000 without one, and 0.25 with a point")
     try:
@@ -69,41 +69,41 @@ def _decimal(value: str | float) -> Decimal | None:
     return found if found.is_finite() and found.adjusted() < 20 else None
 
 
-def text(value: Any) -> Any:
-    """Return a number or a truth as text."""
+def to_str(value: Any) -> Any:
+    """Convert a number or boolean to a string."""
     if value is None:
         raise ValueError('is empty; write "" for an empty text, or leave it out')
     return value if isinstance(value, dict | list) else as_text(value)
 
 
-def memory(value: Any) -> Any:
-    """Return the bytes of a size with a unit: 1 GB is 10^9 bytes, 1 GiB 2^30."""
+def to_bytes(value: Any) -> Any:
+    """Convert a size with a unit to bytes: 1 GB is 10^9 bytes, 1 GiB is 2^30."""
     if not isinstance(value, str) or not re.fullmatch(SIZE, value.strip()):
-        return whole(value)
+        return to_int(value)
     amount, unit = re.fullmatch(r"([0-9.]+)(.*)", value.strip().lower()).groups()  # type: ignore[union-attr]
     unit = unit.strip().removesuffix("b")
     base = 1024 if unit.endswith("i") else 1000
     return int(Decimal(amount) * base ** POWERS.get(unit[:1], 0))
 
 
-def limit(value: str) -> int:
-    """Return how many bytes a rank may take; 0 for an empty text. ValueError for no size, and where a unit lacks."""
-    found = memory(value or 0)
-    if not isinstance(found, int) or found < 0 or (value.isdecimal() and 0 < found < LEAST_MEMORY):
+def parse_memory_limit(value: str) -> int:
+    """Return a memory limit in bytes, or 0 for "". Raises ValueError for an invalid size or a missing unit."""
+    found = to_bytes(value or 0)
+    if not isinstance(found, int) or found < 0 or (value.isdecimal() and 0 < found < MIN_MEMORY_BYTES):
         raise ValueError("write a size with its unit: 2GB, 500MiB")
     return found
 
 
-def speeds(value: Any) -> str:
-    """Return speeds as the text that stands for them, also given as a list. ValueError when they are none."""
-    found = "-".join(map(str, value)) if isinstance(value, list | tuple) else str(text(value))
+def normalize_speeds(value: Any) -> str:
+    """Convert rank speeds, given as a list or a string, to the form `2-1`. Raises ValueError."""
+    found = "-".join(map(str, value)) if isinstance(value, list | tuple) else str(to_str(value))
     if not re.fullmatch(SPEEDS, found):
         raise ValueError("must be a whole number from 1 on for each rank of a copy, as 2-1")
     return found
 
 
-def name(value: str) -> str:
-    """Return a name as it is stored. ValueError when it is none."""
+def normalize_name(value: str) -> str:
+    """Strip and NFC-normalize a job name. Raises ValueError if it is invalid."""
     value = unicodedata.normalize("NFC", value.strip())
     if not 1 <= len(value) <= MAX_NAME_CHARACTERS or len(value.encode("utf-8", "replace")) > MAX_NAME_BYTES:
         raise ValueError(f"must have 1 to {MAX_NAME_CHARACTERS} characters, and at most {MAX_NAME_BYTES} bytes")
@@ -112,8 +112,8 @@ def name(value: str) -> str:
     return value
 
 
-def words(value: Any) -> Any:
-    """Return a command's words, also given as one text."""
+def split_command(value: Any) -> Any:
+    """Split a command string into arguments."""
     if not isinstance(value, str):
         return value
     return json.loads(value) if value.startswith("[") else shlex.split(value)
@@ -122,7 +122,7 @@ def words(value: Any) -> Any:
 def expand_command(fields: dict[str, Any]) -> dict[str, Any]:
     """Move the launcher options in `script` to their own fields. An invalid command is left to `check_command`."""
     with suppress(ValueError):
-        given = as_text(words(fields.get("script")))
+        given = as_text(split_command(fields.get("script")))
         if isinstance(given, list) and all(isinstance(word, str) for word in given):
             return apply_command(fields, parse_command(given))
     return fields
@@ -136,8 +136,8 @@ def check_command(value: list[str]) -> list[str]:
     return value
 
 
-def variables(value: dict[str, str]) -> dict[str, str]:
-    """Return environment variables as they are. ValueError for what no rank can be given."""
+def check_variables(value: dict[str, str]) -> dict[str, str]:
+    """Return the environment variables. Raises ValueError if one is invalid or reserved."""
     if len(value) > MAX_VARIABLES:
         raise ValueError(f"has {len(value)} variables, above {MAX_VARIABLES}; pass data through params")
     for name, text in value.items():
@@ -150,12 +150,12 @@ def variables(value: dict[str, str]) -> dict[str, str]:
     return value
 
 
-def doubts(params: dict[str, Any], path: str = "params") -> Iterator[str]:
-    """Yield what a program may take for something else than its user meant: numbers and None that are text."""
+def find_param_warnings(params: dict[str, Any], path: str = "params") -> Iterator[str]:
+    """Yield a warning for each string in `params` that looks like a number or None."""
     for key, value in params.items():
         match value:
             case dict():
-                yield from doubts(value, f"{path}.{key}")
+                yield from find_param_warnings(value, f"{path}.{key}")
             case "None":
                 yield f"{path}.{key} is the text 'None'; for no value write null"
             case str() if NUMBER.fullmatch(value):
@@ -163,30 +163,31 @@ def doubts(params: dict[str, Any], path: str = "params") -> Iterator[str]:
 
 
 MAX_NUMBER = 1 << 31
-"""All numbers are below it: a larger one fits no column of the store and no timedelta, and would fail in the
-controller's turn."""
-NonNegative = Annotated[float, Field(ge=0, lt=MAX_NUMBER, allow_inf_nan=False), BeforeValidator(number)]
-Positive = Annotated[float, Field(gt=0, lt=MAX_NUMBER, allow_inf_nan=False), BeforeValidator(number)]
-Seconds = Annotated[NonNegative, BeforeValidator(seconds), _duration_schema(minimum=0)]
-Timeout = Annotated[Positive, BeforeValidator(seconds), _duration_schema(exclusiveMinimum=0)]
-Count = Annotated[int, Field(ge=0, lt=MAX_NUMBER), BeforeValidator(whole)]
-PositiveInt = Annotated[int, Field(gt=0, lt=MAX_NUMBER), BeforeValidator(whole)]
-Shards = Annotated[int, Field(gt=0, le=1 << 16), BeforeValidator(whole)]
-"""A number of shards, so of ranks too: a rank without a shard has no work."""
-Text = Annotated[str, BeforeValidator(text)]
-Name = Annotated[Text, AfterValidator(name)]
+"""Exclusive upper bound. Larger values would overflow database columns and timedeltas in the controller."""
+HIDDEN = Field(json_schema_extra={"x-hidden": True})
+"""Marks a field that is parsed but omitted from the reference and the web form."""
+NonNegative = Annotated[float, Field(ge=0, lt=MAX_NUMBER, allow_inf_nan=False), BeforeValidator(to_float)]
+Positive = Annotated[float, Field(gt=0, lt=MAX_NUMBER, allow_inf_nan=False), BeforeValidator(to_float)]
+Seconds = Annotated[NonNegative, BeforeValidator(to_seconds), _duration_schema(minimum=0)]
+Timeout = Annotated[Positive, BeforeValidator(to_seconds), _duration_schema(exclusiveMinimum=0)]
+Count = Annotated[int, Field(ge=0, lt=MAX_NUMBER), BeforeValidator(to_int)]
+PositiveInt = Annotated[int, Field(gt=0, lt=MAX_NUMBER), BeforeValidator(to_int)]
+Shards = Annotated[int, Field(gt=0, le=1 << 16), BeforeValidator(to_int)]
+"""A micro-batch count. The bound also applies to ranks, because each needs a micro-batch."""
+Text = Annotated[str, BeforeValidator(to_str)]
+Name = Annotated[Text, AfterValidator(normalize_name)]
 Script = Annotated[
     list[Text],
-    BeforeValidator(words),
+    BeforeValidator(split_command),
     AfterValidator(check_command),
     WithJsonSchema({"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}]}),
 ]
-Speeds = Annotated[str, BeforeValidator(speeds), WithJsonSchema({"type": "string", "pattern": f"^{SPEEDS}$"})]
-Variables = Annotated[dict[str, Text], AfterValidator(variables)]
+Speeds = Annotated[str, BeforeValidator(normalize_speeds), WithJsonSchema({"type": "string", "pattern": f"^{SPEEDS}$"})]
+Variables = Annotated[dict[str, Text], AfterValidator(check_variables)]
 Bytes = Annotated[
     int,
     Field(ge=0, lt=1 << 53),
-    BeforeValidator(memory),
+    BeforeValidator(to_bytes),
     WithJsonSchema(
         {
             "anyOf": [
@@ -198,7 +199,7 @@ Bytes = Annotated[
 ]
 LossScale = Annotated[
     Literal["dynamic"] | Annotated[float, Field(ge=1, lt=MAX_NUMBER, allow_inf_nan=False)],
-    BeforeValidator(number),
+    BeforeValidator(to_float),
     WithJsonSchema(
         {
             "anyOf": [

@@ -1,7 +1,6 @@
-"""What may a user ask for?
+"""The job spec: an immutable pydantic model, its sections and its cross-field validation.
 
-One pydantic model: the job's spec, immutable after submit. Each refusal names field, value and remedy. It must not look
-at a cluster or a bundle.
+Errors name the field, the value and the remedy. Validation does not depend on the cluster or the code bundle.
 """
 
 import re
@@ -11,6 +10,7 @@ from typing import Annotated, Any, Literal, Self, get_args
 from pydantic import BeforeValidator, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
 from service.control.spec.coercion import (
+    HIDDEN,
     MAX_NUMBER,
     Count,
     Name,
@@ -21,7 +21,7 @@ from service.control.spec.coercion import (
     Text,
     Variables,
     expand_command,
-    whole,
+    to_int,
 )
 from service.control.spec.sections import (
     Backoff,
@@ -29,11 +29,11 @@ from service.control.spec.sections import (
     Compress,
     Layout,
     Limits,
-    Part,
     Precision,
     Ranks,
     Resources,
     Scaling,
+    Section,
     StartFrom,
 )
 from workers.numerics.seating import computing
@@ -45,124 +45,132 @@ FAILURES: tuple[str, ...] = get_args(FailureKind)
 
 
 def default_budgets() -> dict[str, int | None]:
-    """Return how many failures of each kind a job may have (None: any number)."""
+    """Return the default retry budget per failure kind. None means unlimited."""
     return {"USER": 1, "RANK_CRASH": 5, "MEMORY": 5, "HANG": 5, "STARTUP": 5, "NODE_LOST": 20, "PREEMPTED": None}
 
 
-OF_PROGRAMS = {"program": "", "shard_batch": 1}
-"""What programs must say, and the values that these fields have in the job of a script."""
-AS_ARGUMENTS = ("params", "epochs", "steps", "seed", "evaluate_every")
-"""What a script reads from its own arguments."""
-NOT_OF_SCRIPTS = (
+PROGRAM_FIELDS = {"program": "", "shard_batch": 1}
+"""Fields that programs require, with the placeholder values that script jobs get."""
+SCRIPT_ARGUMENT_FIELDS = ("params", "epochs", "steps", "seed", "evaluate_every")
+"""Settings that a script takes from its own command line."""
+PROGRAM_ONLY_FIELDS = (
     "program", "layout", "redundancy", "precision", "compress", "recompute", "shards", "shard_batch", "balance",
     "pace_ms",
 )  # fmt: skip
-"""What Muster could do only if it computed the steps itself."""
+"""Features that require Muster to run the training loop."""
 
 
-def _either(schema: dict[str, Any]) -> None:
-    """Say in the schema that a job has a program or a script."""
-    schema["required"] = [name for name in schema["required"] if name not in OF_PROGRAMS]
-    schema["anyOf"] = [{"required": [*OF_PROGRAMS]}, {"required": ["script"]}]
+def _require_program_or_script(schema: dict[str, Any]) -> None:
+    schema["required"] = [name for name in schema["required"] if name not in PROGRAM_FIELDS]
+    schema["anyOf"] = [{"required": [*PROGRAM_FIELDS]}, {"required": ["script"]}]
 
 
-class JobFields(Part):
-    """What a training request says, each field judged by itself."""
+class JobFields(Section):
+    """The fields of a job spec, each validated independently."""
 
-    model_config = ConfigDict(json_schema_extra=_either)
+    model_config = ConfigDict(json_schema_extra=_require_program_or_script)
 
     name: Name
-    """A name for people, of up to 63 characters; the job's id is what commands take."""
+    """Job name, up to 63 characters. CLI commands accept it in place of the job id if it is unique."""
     script: Script = []
-    """Instead of a program: `train.py` or `-m pkg.train` with arguments, or a `python` or `msrun` command line."""
+    """Script to run instead of a program: `train.py` or `-m pkg.train` with arguments, or a `python` or `msrun` command
+    line.
+    """
     program: str
-    """module:function in the code folder."""
+    """Entry point in the code folder, as module:function."""
     bundle: str
     """SHA-256 of the uploaded code folder; the CLI fills it in."""
     labels: dict[str, Text] = {}
-    """Names and values of the user's own."""
+    """User-defined key-value pairs for filtering jobs."""
     params: dict[str, Any] = {}
-    """What `build` reads from `ctx.params`."""
+    """Hyperparameters, passed to `build` as `ctx.params`."""
     ranks: Ranks = Ranks()
-    """How many rank processes."""
+    """Number of rank processes (world size) and its elastic range."""
     layout: Layout = Layout()
-    """Over how many ranks one replica of the network is spread: 1, unless the network does not fit there."""
-    redundancy: Annotated[int, Field(ge=0, le=1), BeforeValidator(whole)] = 0
-    """With 1, half of the replicas compute no shards. They only repeat each update, so that a second rank holds what a
-    lost one held, and no step is redone."""
+    """Parallelism configuration of one replica, or `auto`. Default: data parallelism only."""
+    redundancy: Annotated[int, Field(ge=0, le=1), BeforeValidator(to_int)] = 0
+    """With 1, half of the replicas are hot standbys: they apply every update but compute no micro-batches, so the loss
+    of a rank repeats no step.
+    """
     precision: Precision = Precision()
-    """In which numbers the network computes."""
+    """Mixed precision settings."""
     compress: Compress = Compress()
-    """What travels between ranks in fewer bits."""
+    """Compression of the activations and gradients sent between ranks."""
     recompute: Literal["none", "all"] | list[Text] = "none"
-    """Cells, by their names in the network, that keep no activations and compute them again for the gradients: less
-    memory, more time, the same result."""
+    """Activation recomputation (gradient checkpointing): `all`, or a list of cell names. Trades step time for memory
+    and does not change the result.
+    """
     shards: Shards | None = None
-    """Logical workers, for the whole life of the job; the global batch is shards × shard_batch. Default: ranks.max;
-    with redundancy, as many of those as compute."""
+    """Number of micro-batches per step, fixed for the life of the job. A rank with several uses gradient accumulation.
+    The global batch size is shards × shard_batch; you can set `global_batch_size` instead. Default: ranks.max,
+    excluding hot standbys.
+    """
     shard_batch: PositiveInt
-    """Samples of one shard in one step."""
+    """Micro-batch size, in samples. Alias: `micro_batch_size`."""
     epochs: PositiveInt | None = None
-    """How long to train, in passes over the dataset; or `steps`."""
+    """Training length, in passes over the dataset. Set either this or `steps`."""
     steps: PositiveInt | None = None
-    """How long to train, in optimizer updates; or `epochs`."""
+    """Training length, in optimizer steps. Set either this or `epochs`."""
     seed: Count = 0
-    """Of initial weights, the samples' order, transforms and dropout."""
+    """Random seed for weight initialization, shuffling, data transforms and dropout."""
     resources: Resources = Resources()
-    """What each rank needs."""
-    threads: Annotated[int, Field(gt=0, le=1024), BeforeValidator(whole)] = 1
+    """Resources reserved for each rank."""
+    threads: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] = 1
     """Threads per rank for matmuls and convolutions; programs use at most 4. The weights depend on this value."""
     python: Text | None = None
-    """The Python in which ranks run, with its libraries: a path that every node has, as /opt/envs/ms/bin/python, or
-    `requirements.txt`, a list in the code folder from which each node makes an environment once. Default: Muster's."""
+    """Python environment of the ranks: an interpreter path that exists on every node, such as /opt/envs/ms/bin/python,
+    or a `requirements.txt` in the code folder, which each node installs once. Default: Muster's own environment.
+    """
     environment: Variables = {}
-    """Environment variables of every rank, set as given (PATH and LD_PRELOAD too); no place for secrets."""
+    """Environment variables of every rank, set verbatim (including PATH and LD_PRELOAD). Do not put secrets here."""
     checkpoint: CheckpointPolicy = CheckpointPolicy()
-    """When to save, and how many checkpoints to keep."""
+    """Checkpoint interval and retention."""
     resume: Literal["auto", "muster", "script"] = "auto"
     """How a script continues after a restart. auto: from Muster's checkpoint if all its state can be restored,
     otherwise it is rerun. muster: from the checkpoint, even if some state is lost. script: it is always rerun."""
     evaluate_every: Count = 0
-    """Evaluate after every so many steps (0: at the end only)."""
+    """Evaluation interval, in steps. 0: evaluate only at the end."""
     budgets: dict[FailureKind, Count | None] = {}
-    """How many failures of a kind a job survives (null: any number)."""
+    """Retry budget: the number of failures of each kind that the job tolerates. null: unlimited."""
     backoff: dict[FailureKind, Backoff] = {}
-    """How long to wait before starting again after a failure of a kind: `initial` seconds, then twice as many after
-    each further one, and at most `most`."""
+    """Exponential restart backoff per failure kind: `initial` seconds, doubled after each failure, up to `most`."""
     start_from: StartFrom | None = None
-    """Go on from another job's checkpoint, with its step, optimizer and place in the data; shards and seed as there."""
+    """Resume from another job's checkpoint, including its step, optimizer state and data position. shards, shard_batch
+    and seed must match that job.
+    """
     scaling: Scaling = Scaling()
-    """When the job grows into free room; what it took beyond ranks.initial it gives back when another job waits."""
+    """Autoscaling into free capacity. Ranks beyond ranks.initial are reclaimed when another job is waiting."""
     track: list[Literal["tensorboard", "mlflow"]] = []
-    """Where the job's curves are copied while it trains: event files for TensorBoard, a run on the MLflow server."""
+    """Experiment trackers that receive metrics during training: TensorBoard event files, or an MLflow run."""
     balance: Literal["even", "measured"] = "even"
-    """How shards are dealt to ranks: evenly, or by the ranks' measured speeds. The result is the same."""
+    """Load balancing: assign micro-batches evenly, or by measured rank throughput. Does not change the result."""
     limits: Limits = Limits()
-    """How long Muster waits for a start, a step, a stop."""
-    pace_ms: NonNegative = 0
-    """Milliseconds to sleep after each shard's computation, standing for an accelerator's time."""
-    determinism: Literal["strict"] = "strict"
-    """Bitwise the same result whatever happens to the cluster."""
+    """Timeouts, in seconds or as durations such as 90s, 10m or 2h."""
+    pace_ms: Annotated[NonNegative, HIDDEN] = 0
+    """For tests and demos: milliseconds to sleep after each micro-batch, to simulate accelerator time."""
+    determinism: Annotated[Literal["strict"], HIDDEN] = "strict"
+    """Has no effect. Accepted for compatibility."""
     goal: Literal["train", "plan"] = "train"
-    """With plan one rank measures what the network's cells take, and the job ends: it then lists the layouts that its
-    ranks could have. If it may have several, a second one measures the way to another node."""
+    """With plan, the job does not train: one rank profiles the network's cells for `muster plan`. If the job allows a
+    second rank, it measures link latency and bandwidth to another node.
+    """
 
     @model_validator(mode="before")
     @classmethod
-    def _may_be_script(cls, value: Any) -> Any:
-        """Fill in what a script needs not say. It keeps its number of ranks, unless others are allowed."""
+    def _fill_script_defaults(cls, value: Any) -> Any:
+        """Fill in the program fields of a script job, and default its ranks.min to ranks.initial."""
         if not isinstance(value, dict) or not value.get("script"):
             return value
         value = expand_command(value)
         ranks = value.get("ranks")
         if isinstance(ranks, dict) and ranks.get("min") is None and ranks.get("initial") is not None:
             value = value | {"ranks": ranks | {"min": ranks["initial"]}}
-        return OF_PROGRAMS | {name: item for name, item in value.items() if item is not None}
+        return PROGRAM_FIELDS | {name: item for name, item in value.items() if item is not None}
 
     @model_validator(mode="before")
     @classmethod
-    def _plans_in_any_layout(cls, value: Any) -> Any:
-        """Leave out how the job would be spread when it trains: one rank measures the whole network."""
+    def _drop_layout_when_planning(cls, value: Any) -> Any:
+        """Ignore the layout of a planning job, in which one rank profiles the whole network."""
         if not isinstance(value, dict) or value.get("goal") != "plan":
             return value
         return {name: item for name, item in value.items() if name not in ("layout", "redundancy")}
@@ -170,7 +178,7 @@ class JobFields(Part):
     @field_validator("program")
     @classmethod
     def _program(cls, value: str, info: ValidationInfo) -> str:
-        if not value and info.data.get("script", True):  # not there: something is wrong with it, which is told
+        if not value and info.data.get("script", True):  # absent if `script` failed validation
             return value
         if not PROGRAM.fullmatch(value):
             raise ValueError("must be 'module:function', for example 'program:build'")
@@ -193,84 +201,86 @@ class JobFields(Part):
 
     @property
     def shard_count(self) -> int:
-        """The number of shards; by default the largest number of ranks that compute."""
+        """Number of micro-batches per step. Defaults to the maximum number of ranks that compute."""
         return self.shards if self.shards is not None else self.computing(self.most_ranks)
 
     def computing(self, ranks: int) -> int:
-        """Return how many of so many ranks compute shards. The others only repeat each update."""
+        """Return how many of `ranks` compute micro-batches. The rest are hot standbys."""
         return computing(ranks, self.layout.ranks, self.redundancy)
 
     @property
     def busy_ranks(self) -> int:
-        """With more ranks, some would have no shard to compute, and no update to repeat for others."""
+        """Largest rank count at which every rank computes a micro-batch or is a hot standby."""
         return max(1, self.shard_count // self.layout.optimizer) * self.layout.ranks * (1 + self.redundancy)
 
     @property
     def first_ranks(self) -> int:
-        """With how many ranks the job starts if there is room. One rank stands for one replica."""
-        if self.goal == "plan":  # a second one measures the way to another node
+        """Initial rank count if capacity allows: at least one replica."""
+        if self.goal == "plan":  # the second rank measures the link between nodes
             return min(2, self.ranks.most)
         return max(self.ranks.initial, self.layout.ranks)
 
     @property
     def least_ranks(self) -> int:
-        """With fewer ranks the job does not go on."""
+        """Minimum rank count needed to train."""
         if self.goal == "plan":
             return 1
         return max(self.ranks.min, self.layout.ranks)
 
     @property
     def most_ranks(self) -> int:
-        """The most ranks it ever has."""
+        """Maximum rank count."""
         return max(self.ranks.most, self.layout.ranks)
 
 
 class JobSpec(JobFields):
-    """A training request. The global batch is shards × shard_batch for the job's whole life, whatever the ranks."""
+    """A training job. The global batch size is shards × shard_batch, regardless of the number of ranks."""
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
-        if found := [text for _, text in misfits(self)]:
+    def _check_conflicts(self) -> Self:
+        if found := [text for _, text in find_conflicts(self)]:
             raise ValueError("; ".join(found))
         return self
 
     def in_layout(self, layout: Layout) -> Self:
-        """Return the spec with another layout, and the number of shards that the job has for its whole life."""
+        """Return a copy with another layout and the same number of micro-batches."""
         return self.model_copy(update={"layout": layout, "shards": self.shard_count})
 
     def budget(self, kind: str) -> int | None:
-        """Return how many failures of this kind end the job when exceeded (None: never)."""
+        """Return the retry budget for a failure kind, or None if it is unlimited."""
         return self.budgets.get(kind, default_budgets()[kind])  # type: ignore[call-overload, no-any-return]
 
 
-def no_replicas(ranks: int, each: int) -> str | None:
-    """Say why so many ranks make no whole replicas of `each` ranks, and which numbers do; None if they do."""
+def check_replica_multiple(ranks: int, each: int) -> str | None:
+    """Return an error with the nearest valid counts if `ranks` is not a multiple of the replica size `each`."""
     if ranks % each == 0:
         return None
     near = " or ".join(str(number) for number in (ranks - ranks % each, ranks - ranks % each + each) if number)
     return f"by the layout a replica has {each} ranks; use {near}"
 
 
-def _in_given_layout(spec: JobFields) -> JobFields:
-    """Return the spec without what Muster chooses, which suits the number of ranks."""
+def _without_auto_layout(spec: JobFields) -> JobFields:
+    """Reset an automatic layout, which adapts to any rank count."""
     return spec if spec.layout.choice == "given" else spec.model_copy(update={"layout": Layout()})
 
 
-def _length(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield that a program's length is not said, or said twice."""
+def _length_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
     if (spec.epochs is None) == (spec.steps is None):
         yield ("epochs", "steps", "script"), "give exactly one of epochs and steps"
 
 
-def _out_of_place(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield the fields that say something to programs alone, and what to do instead."""
+def _script_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield an error for each program-only field that a script job sets."""
     usual = spec.model_construct(shards=None)
-    for name in (*AS_ARGUMENTS, *NOT_OF_SCRIPTS):
+    for name in (*SCRIPT_ARGUMENT_FIELDS, *PROGRAM_ONLY_FIELDS):
         value = getattr(spec, name)
-        if value in (OF_PROGRAMS.get(name), getattr(usual, name, None)) or (name, value) == ("shards", spec.most_ranks):
+        if value in (PROGRAM_FIELDS.get(name), getattr(usual, name, None)) or (name, value) == (
+            "shards",
+            spec.most_ranks,
+        ):
             continue
         remedy = "is for programs: leave it out, or leave `script` out"
-        if name in AS_ARGUMENTS:
+        if name in SCRIPT_ARGUMENT_FIELDS:
             entry = " ".join(spec.script[: 1 if spec.script[0].endswith(".py") else 2])
             remedy = f"is the script's own affair: give it as an argument, as in `script: {entry} --{name} …`"
         yield ("script", name), f"{name} {remedy}"
@@ -283,10 +293,10 @@ def _resume_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
         yield ("start_from", "resume"), "resume is script, which ignores the checkpoint in start_from; remove one"
 
 
-def misfits(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield what does not fit together: the fields on which this rests, and what to change."""
-    spec = _in_given_layout(spec)
-    yield from _out_of_place(spec) if spec.script else _length(spec)
+def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield each cross-field error as (the fields involved, message)."""
+    spec = _without_auto_layout(spec)
+    yield from _script_conflicts(spec) if spec.script else _length_conflicts(spec)
     yield from _resume_conflicts(spec)
     low, first, most = spec.ranks.min, spec.ranks.initial, spec.ranks.most
     if low > most:
@@ -294,10 +304,10 @@ def misfits(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
     elif not low <= first <= most:
         yield ("ranks",), f"ranks.initial is {first}, outside [{low}, {most}]; choose it within min and max"
     each = spec.layout.ranks
-    # By layout.min a job may have fewer ranks than a replica. A number out of bounds is told already.
+    # layout.min permits fewer ranks than one replica. Out-of-range counts were reported above.
     least, begin = 1 if low <= (spec.layout.min or 0) else low, first if low <= first <= most else 1
     for name, ranks in (("min", least), ("initial", begin), ("max", most)):
-        if ranks > 1 and (text := no_replicas(ranks, each)) is not None:
+        if ranks > 1 and (text := check_replica_multiple(ranks, each)) is not None:
             yield ("ranks", "layout"), f"ranks.{name} is {ranks}, and {text}"
             break
     if spec.layout.min is not None and low > spec.layout.min:

@@ -8,11 +8,11 @@ from typing import Any
 
 MAX_NESTING = 64
 MAX_JSON_BYTES = 1 << 20
-"""The limit for `labels` and for `params`: they travel to every rank, and stand in every answer about the job."""
+"""Size limit of `labels` and `params`, which are sent to every rank and included in job responses."""
 
 
-def _spread(value: Any) -> tuple[int, list[Any]]:
-    """Return how deep dicts and lists are nested (at most one level beyond the limit), and the plain values in them."""
+def _flatten(value: Any) -> tuple[int, list[Any]]:
+    """Return the nesting depth, counted to at most MAX_NESTING + 1, and the scalar leaves."""
     level, depth, leaves = [value], 0, []
     while level and depth <= MAX_NESTING:
         inner = [item for item in level if isinstance(item, dict | list)]
@@ -22,9 +22,9 @@ def _spread(value: Any) -> tuple[int, list[Any]]:
     return depth, leaves
 
 
-def refuse_unstorable(value: Any) -> None:
-    """ValueError for what JSON in UTF-8 or a database column cannot carry."""
-    depth, leaves = _spread(value)
+def check_storable(value: Any) -> None:
+    """Raise ValueError unless the value can be stored as UTF-8 JSON in a database column."""
+    depth, leaves = _flatten(value)
     if depth > MAX_NESTING:
         raise ValueError(f"is nested deeper than {MAX_NESTING}; flatten it")
     if any(isinstance(leaf, int) and not -(1 << 63) <= leaf < 1 << 63 for leaf in leaves):

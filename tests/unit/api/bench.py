@@ -7,7 +7,7 @@ from typing import Any
 from starlette.testclient import TestClient
 
 from api.rest.app import create_app
-from api.rest.auth import Doors, Role
+from api.rest.auth import AuthConfig, Role
 from api.rest.backend import Backend
 from service.controller.stores import Stores
 from service.store.cordons import CordonStore
@@ -48,7 +48,7 @@ class Bench(Databases):
         )
         tokens = {Role.READER: "r" * 64, Role.USER: "u" * 64, Role.OPERATOR: "o" * 64}
         self.now = NOW
-        self.app = create_app(backend, Doors(tokens, frozenset({host}), lambda: self.now))
+        self.app = create_app(backend, AuthConfig(tokens, frozenset({host}), lambda: self.now))
         self.user, self.operator, self.reader = (self.client(token) for token in ("u" * 64, "o" * 64, "r" * 64))
         code = write(folder / "code", program="def build(ctx):\n    return 1\n")
         self.digest, self.data = packing.pack(code)

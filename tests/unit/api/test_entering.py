@@ -3,7 +3,7 @@
 import re
 from datetime import timedelta
 
-from api.rest.auth import LINK_FOR, SESSION_FOR
+from api.rest.auth import LINK_LIFETIME, SESSION_LIFETIME
 from service.settings import ROOT
 from tests.unit.api.bench import Bench
 
@@ -30,12 +30,12 @@ def test_a_link_opens_the_page_once(bench: Bench) -> None:
 def test_a_link_and_a_session_run_out(bench: Bench) -> None:
     path = bench.user.post("/v1/links").json()["path"]
     begun = bench.now
-    bench.now = begun + LINK_FOR + timedelta(seconds=1)
+    bench.now = begun + LINK_LIFETIME + timedelta(seconds=1)
     assert bench.client(None).get(path, headers=HTML).status_code == 403
     browser = bench.client(None)
     browser.post("/login", data={"token": "u" * 64}, follow_redirects=False)
     assert browser.get("/v1/jobs").status_code == 200
-    bench.now += SESSION_FOR
+    bench.now += SESSION_LIFETIME
     assert browser.get("/v1/jobs").status_code == 401
 
 

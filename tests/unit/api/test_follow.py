@@ -10,8 +10,8 @@ from typing import Any, cast
 import pytest
 from rich.console import Console
 
-from api.cli.follow import fitting, follow, follow_drill, numbers
-from api.cli.render import job_text, lasts
+from api.cli.follow import follow, follow_drill, join_to_width, progress_items
+from api.cli.render import format_duration, job_text
 from api.client import Client, MusterError, NotReachable
 from api.rest.routes.drills import holds, same_weights
 from service.control.health.drill import StrikeOutcome
@@ -131,11 +131,14 @@ def test_the_own_line_of_a_script_is_found_in_its_job_s_folder() -> None:
 def test_no_number_is_cut_in_a_narrow_terminal() -> None:
     job = JOB | {"phase": "RUNNING", "step": 2400, "steps_total": 120_000, "ranks": 2, "seconds_left": 7500.0,
                  "metrics": {"accuracy": 0.5, "loss": 0.25}}  # fmt: skip
-    assert fitting(numbers(job), 200) == "2400/120000  ranks 2  2 h 5 min left  loss 0.25  accuracy 0.5"
+    assert join_to_width(progress_items(job), 200) == "2400/120000  ranks 2  2 h 5 min left  loss 0.25  accuracy 0.5"
     starts = JOB | {"phase": "LAUNCHING", "step": 0, "steps_total": 0, "ranks": 2}
-    assert fitting(numbers(starts, ["compiling", "building", "compiling"]), 200) == "0/?  ranks 2  building  compiling"
-    assert fitting(numbers(job, ["compiling"]), 40) == "2400/120000  ranks 2  joins: compiling"
-    assert fitting(numbers(job), 30) == "2400/120000  ranks 2"
+    assert (
+        join_to_width(progress_items(starts, ["compiling", "building", "compiling"]), 200)
+        == "0/?  ranks 2  building  compiling"
+    )
+    assert join_to_width(progress_items(job, ["compiling"]), 40) == "2400/120000  ranks 2  joins: compiling"
+    assert join_to_width(progress_items(job), 30) == "2400/120000  ranks 2"
     assert "2400/120000  ranks 2" in shown(Watched(job | {"phase": "SUCCEEDED", "seconds_left": None}), 80)
 
 
@@ -143,7 +146,7 @@ def test_no_number_is_cut_in_a_narrow_terminal() -> None:
     ("seconds", "text"), [(None, None), (89.0, "89 s"), (300.0, "5 min"), (7500.0, "2 h 5 min"), (90_000.0, "1 d 1 h")]
 )
 def test_times_are_said_as_people_say_them(seconds: float | None, text: str | None) -> None:
-    assert lasts(seconds) == text
+    assert format_duration(seconds) == text
 
 
 def test_the_status_tells_what_befell_a_job_and_how_long_it_takes() -> None:

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from api.cli.render import refusal
+from api.cli.render import format_api_error
 from api.rest.draft import Draft
 from service.control.spec.model import JobSpec
-from service.control.spec.sections import Part
+from service.control.spec.sections import Section
 from tests.unit.api.bench import SPEC, Bench, Json
 
 
@@ -88,7 +88,7 @@ def test_who_goes_on_from_a_checkpoint_learns_all_that_must_be_as_there(bench: B
 
 
 NAMES = [*JobSpec.model_fields, "epoch", "batch_size", "colour", "(whole)"]
-INNER = sorted({name for part in Part.__subclasses__() for name in part.model_fields} | {"inital", "USER"})
+INNER = sorted({name for part in Section.__subclasses__() for name in part.model_fields} | {"inital", "USER"})
 PLAIN = st.none() | st.booleans() | st.integers(-2, 9) | st.floats() | st.sampled_from(["", "a", "2", "p:b", "0" * 64])
 VALUES = st.recursive(PLAIN, lambda inner: st.lists(inner, max_size=2) | st.dictionaries(st.sampled_from(INNER), inner))
 
@@ -103,7 +103,7 @@ def test_whatever_is_sent_either_is_a_spec_or_has_a_mistake(changes: Json) -> No
 def test_a_terminal_shows_each_of_several_mistakes_on_a_line_of_its_own() -> None:
     steps = {"field": "steps", "value": 0, "problem": "must be above 0"}
     whole = {"field": "(whole)", "value": None, "problem": "shards is 2; raise it"}
-    assert refusal(422, "steps is 0: must be above 0", [steps]) == "refused (422): steps is 0: must be above 0"
-    assert refusal(422, "", [steps, whole]).splitlines() == [
+    assert format_api_error(422, "steps is 0: must be above 0", [steps]) == "refused (422): steps is 0: must be above 0"
+    assert format_api_error(422, "", [steps, whole]).splitlines() == [
         "refused (422): 2 mistakes", "- steps is 0: must be above 0", "- shards is 2; raise it",
     ]  # fmt: skip

@@ -3,7 +3,7 @@
 import json
 from dataclasses import replace
 
-from api.cli.render import taken
+from api.cli.render import summarize_trace
 from service.control.decide import Decision
 from service.control.state.phases import Phase
 from tests.builders import NOW, at, host, live
@@ -83,7 +83,7 @@ def test_the_parts_of_all_ranks_are_one_timeline(bench: Bench) -> None:
     assert f"{job}-1.trace.json" in answer.headers["content-disposition"]
     events = answer.json()["traceEvents"]
     assert [event["name"] for event in events].count("MatMul") == 2
-    assert taken(events) == [{"rank": 0, "steps": 3, "whole": 20.0}, {"rank": 1, "steps": 3, "whole": 20.0}]
+    assert summarize_trace(events) == [{"rank": 0, "steps": 3, "whole": 20.0}, {"rank": 1, "steps": 3, "whole": 20.0}]
     without = bench.user.get(f"/v1/jobs/{job}/profiles/1?operators=false").json()["traceEvents"]
     assert len(without) == len(events) - 2
 

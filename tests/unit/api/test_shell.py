@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 import api.cli.__main__  # noqa: F401 - its commands belong to the app
 from api.cli import shell
 from api.cli.follow import follow_drill
-from api.cli.render import curve, drill_text, event_lines, job_row, table
+from api.cli.render import drill_text, event_lines, job_row, sparkline, table
 from api.cli.shell import app, out
 from api.client import Client, NotReachable
 from service.control.scheduling.holders import Holder, held_by
@@ -49,9 +49,9 @@ def test_modules_of_the_folder_where_it_is_called_do_not_stand_in_its_way(tmp_pa
 
 
 def test_a_curve_shows_gaps_and_a_flat_line() -> None:
-    assert curve([0.0, None, 7.0]) == "▁ █"
-    assert curve([3.0, 3.0]) == "▁▁"
-    assert curve([]) == ""
+    assert sparkline([0.0, None, 7.0]) == "▁ █"
+    assert sparkline([3.0, 3.0]) == "▁▁"
+    assert sparkline([]) == ""
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 import api.cli.__main__  # noqa: F401 - its commands belong to the app
-from api.cli.render import jobs_that_wait
+from api.cli.render import describe_interrupted_jobs
 from api.cli.shell import app
 from api.cli.starting import progress
 from api.client import Client
@@ -40,7 +40,7 @@ def job(name: str, **changes: Any) -> Json:
     ],
 )
 def test_who_stops_muster_learns_which_jobs_wait(jobs: list[Json] | None, said: list[str]) -> None:
-    text = jobs_that_wait(jobs)
+    text = describe_interrupted_jobs(jobs)
     assert [part for part in said if part not in text] == []
     assert bool(text) == bool(said)
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from pydantic import ValidationError
 
-from api.rest.hints import beyond
+from api.rest.hints import check_scale_request
 from service.control.decide import decide
 from service.control.effects import plan_of
 from service.control.lifecycle.draft import Decision
@@ -220,8 +220,8 @@ def test_a_start_takes_whole_replicas_on_as_few_nodes_as_possible() -> None:
 
 
 def test_a_wish_for_half_a_replica_is_refused_with_the_nearest_numbers() -> None:
-    assert beyond("j1", spec(**PAIRS), 3) == "by the layout a replica has 2 ranks; use 2 or 4"
-    assert beyond("j1", spec(**PAIRS), 4) is None
+    assert check_scale_request("j1", spec(**PAIRS), 3) == "by the layout a replica has 2 ranks; use 2 or 4"
+    assert check_scale_request("j1", spec(**PAIRS), 4) is None
 
 
 def test_a_rank_of_a_release_without_layouts_does_not_join() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from workers.jobfolder.ignoring import is_ignored, patterns
+from workers.jobfolder.ignoring import is_ignored, parse_patterns
 
 
 @pytest.mark.parametrize(
@@ -18,5 +18,5 @@ from workers.jobfolder.ignoring import is_ignored, patterns
     ],
 )  # fmt: skip
 def test_a_pattern_matches_as_in_git(lines: str, path: str, expected: bool | None) -> None:
-    rules = patterns(lines.splitlines())
+    rules = parse_patterns(lines.splitlines())
     assert is_ignored(rules, path.removesuffix("/"), is_folder=path.endswith("/")) is expected

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from workers.jobfolder.jobfile import changed, fields_of, left_behind, of_script, read_spec, with_field
+from workers.jobfolder.jobfile import changed, find_unbundled_paths, of_script, parse_job_file, read_spec, with_field
 
 PLAIN = "name: spiral\nparams: {rate: 0.0001, note: é}\n"
 FIELDS = {"name": "spiral", "params": {"rate": 0.0001, "note": "é"}}
@@ -49,7 +49,7 @@ def test_a_folders_job_file_may_have_another_ending(tmp_path: Path, name: str) -
     ],
 )  # fmt: skip
 def test_a_value_means_the_same_in_a_file_and_on_the_command_line(written: str, meant: Any) -> None:
-    for found in (fields_of(f"params:\n  x: {written}"), with_field({}, f"params.x={written}")):
+    for found in (parse_job_file(f"params:\n  x: {written}"), with_field({}, f"params.x={written}")):
         assert found == {"params": {"x": meant}}
         assert type(found["params"]["x"]) is type(meant)
 
@@ -57,8 +57,8 @@ def test_a_value_means_the_same_in_a_file_and_on_the_command_line(written: str, 
 def test_where_text_is_wanted_a_number_stays_as_it_is_written() -> None:
     text = "name: 007\nlabels: {version: 1.10, on: yes, 3: 4}\nenvironment:\n  DEBUG: true\n"
     found = {"name": "007", "labels": {"version": "1.10", "on": "yes", "3": "4"}, "environment": {"DEBUG": "true"}}
-    assert fields_of(text) == found
-    assert fields_of('{"name": 7, "labels": {"final": true}}') == {"name": "7", "labels": {"final": "true"}}
+    assert parse_job_file(text) == found
+    assert parse_job_file('{"name": 7, "labels": {"final": true}}') == {"name": "7", "labels": {"final": "true"}}
     assert with_field({}, "labels.version=1.10") == with_field({}, "labels={version: 1.10}") == {
         "labels": {"version": "1.10"}
     }  # fmt: skip
@@ -132,7 +132,10 @@ def test_an_argument_that_names_a_file_outside_of_the_scripts_folder_is_found(
     monkeypatch.chdir(tmp_path)
     words = ["--config", "configs/tiny.yaml", "--own=own.yaml", "--data=data.csv", "8", "x" * 5000, "\0", "", "."]
     _, folder = of_script(Path("tools/train.py"), words, 1, None)
-    assert left_behind([*words, "../data.csv", str(tmp_path / "data.csv")], folder) == ["configs/tiny.yaml", "data.csv"]
-    assert left_behind(words, of_script(Path("tools/train.py"), words, 1, Path())[1]) == []
+    assert find_unbundled_paths([*words, "../data.csv", str(tmp_path / "data.csv")], folder) == [
+        "configs/tiny.yaml",
+        "data.csv",
+    ]
+    assert find_unbundled_paths(words, of_script(Path("tools/train.py"), words, 1, Path())[1]) == []
     monkeypatch.chdir(tmp_path / "tools")
-    assert left_behind(["../data.csv", "own.yaml"], folder) == ["../data.csv"], "it stays here"
+    assert find_unbundled_paths(["../data.csv", "own.yaml"], folder) == ["../data.csv"], "it stays here"

@@ -6,7 +6,7 @@ import pytest
 
 from workers.jobfolder import packing
 from workers.jobfolder.bundle import BundleError, files
-from workers.jobfolder.packing import choose, pack
+from workers.jobfolder.packing import pack, select_files
 
 
 def folder(place: Path, **sizes: int) -> Path:
@@ -48,10 +48,10 @@ def test_what_git_ignores_goes_along_while_there_is_room(tmp_path: Path, small: 
     place = folder(tmp_path, data__words=100)
     (place / ".gitignore").write_text("data/\noutputs/\n*.log\n")
     assert "data/words" in packed(place)
-    assert choose(place).doubts() == []
+    assert select_files(place).warnings() == []
     folder(place, outputs__model=2000)
     assert packed(place) == {"program.py", ".gitignore"}
-    assert choose(place).doubts() == [
+    assert select_files(place).warnings() == [
         "left out, as .gitignore says: data/, outputs/; a line !NAME in .musterignore keeps what the program reads"
     ]
     (place / ".musterignore").write_text("!data/\n")
