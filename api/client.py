@@ -14,37 +14,36 @@ from service.settings import load_settings, read_token
 from workers.jobfolder.jobfile import changed, of_script, read_spec, with_field
 from workers.jobfolder.packing import Selection, select_files
 
+from .connection import LONG_POLL_SECONDS, Connection, MusterError, NotReachable, is_transient
+
 # Editors can resolve relative imports both in a checkout and in the installed package.
-from .answers import (
+from .responses import (
+    Advice,
+    Checkpoint,
     Drill,
     DryRun,
+    Epoch,
+    Event,
     Failure,
     Fault,
+    Generation,
     Job,
     JobOnNode,
     JobWish,
+    LayoutChoice,
+    Line,
+    Newcomer,
     Node,
     NodeWish,
     Part,
     Phase,
+    Point,
     Profile,
+    Rank,
     Result,
+    Stretch,
     Strike,
     Submission,
-)
-from .connection import LONG_POLL_SECONDS, Connection, MusterError, NotReachable, is_transient
-from .job_rows import (
-    Advice,
-    Checkpoint,
-    Epoch,
-    Event,
-    Generation,
-    LayoutChoice,
-    Line,
-    Newcomer,
-    Point,
-    Rank,
-    Stretch,
 )
 
 __all__ = [

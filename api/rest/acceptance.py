@@ -10,7 +10,7 @@ from api.rest.backend import Backend
 from api.rest.draft import Draft
 from api.rest.hints import check_npu_script
 from api.rest.mistakes import field_error
-from service.control.spec.sections import StartFrom
+from service.control.spec.model import StartFrom
 from service.errors import NotFound
 from workers.errors import ProgramError
 from workers.jobfolder import bundle

@@ -5,8 +5,7 @@ from typing import Any, get_args
 
 from pydantic import ValidationError
 
-from service.control.spec.model import JobFields, JobSpec, check_replica_multiple
-from service.control.spec.sections import Layout, Section
+from service.control.spec.model import JobFields, JobSpec, Layout, Section, check_replica_multiple
 
 
 def _find_sections(of: type[Section]) -> Iterator[tuple[str, type[Section]]]:

@@ -17,8 +17,8 @@ from pydantic import (
 
 from service.control.health.drill import Fault
 from service.control.profile import MAX_STEPS
+from service.control.spec.coercion import check_storable
 from service.control.spec.model import JobSpec
-from service.control.spec.storable import check_storable
 
 
 class ResponseModel(BaseModel):

@@ -6,7 +6,7 @@ The same inputs always yield the same effects, and applying an effect twice is h
 from dataclasses import dataclass
 
 from service.control.policies.measuring import measures
-from service.control.spec import sections as spec_parts
+from service.control.spec import model as spec_model
 from service.control.spec.model import JobSpec
 from service.control.state.job import Generation, Host, Job, Json, Snapshot
 from service.control.state.membership import running
@@ -104,7 +104,7 @@ def _layout_ahead(host: Host) -> Layout | None:
 
 
 def _told(layout: Json) -> Layout:
-    return spec_parts.Layout.model_validate(layout).told
+    return spec_model.Layout.model_validate(layout).told
 
 
 def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> list[Effect]:

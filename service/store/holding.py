@@ -6,7 +6,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection
 
 from service.control.scheduling.holders import Holder
-from service.control.spec.sections import Layout, Resources
+from service.control.spec.model import Layout, Resources
 from service.control.state.phases import OVER, HostState
 from service.store import tables as t
 

@@ -13,8 +13,7 @@ from sqlalchemy import Connection, Engine
 
 from service.control.lifecycle.draft import Decision
 from service.control.lifecycle.goodput import lived
-from service.control.spec.model import FAILURES
-from service.control.spec.sections import Resources
+from service.control.spec.model import FAILURES, Resources
 from service.control.state.job import Event, Generation, Host, PastFailure, Snapshot
 from service.control.state.observation import Node
 from service.control.state.phases import GenerationState, HostState, Phase

@@ -10,7 +10,7 @@ from sqlalchemy import Connection, Engine
 
 from service.control.lifecycle.goodput import speed, story
 from service.control.scheduling.holders import held_by, waits_for_room
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.job import Generation
 from service.control.state.phases import TRAINS, GenerationState, Phase
 from service.control.state.replicas import pieces_of

@@ -7,8 +7,7 @@ columns: one for its text, and one for its code and arguments.
 from dataclasses import fields, replace
 from typing import Any
 
-from service.control.spec.model import JobSpec
-from service.control.spec.sections import Layout
+from service.control.spec.model import JobSpec, Layout
 from service.control.state.job import Generation, Host, Job
 from service.control.state.phases import GenerationState, HostState, Phase
 from workers.messages.reason import Reason, parts_of

@@ -13,8 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import IntegrityError
 
-from service.control.spec.model import JobSpec
-from service.control.spec.sections import Layout
+from service.control.spec.model import JobSpec, Layout
 from service.control.state.job import SUBMITTED
 from service.control.state.phases import TRAINS, Phase
 from service.errors import Conflict, NotFound

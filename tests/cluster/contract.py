@@ -7,7 +7,7 @@ import msgspec
 
 from service.cluster.names import HostName
 from service.cluster.port import Cluster, Order
-from service.control.spec.sections import Resources
+from service.control.spec.model import Resources
 from service.control.state.observation import Dead, HostSeen, Reporting
 from tests.eventually import eventually
 from workers.wire.protocol import Cadence, Member, Plan, Restore, Work

@@ -5,7 +5,7 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.errors import Conflict, NotFound
 from service.store.profiles import ProfileStore
 from service.store.wishes import WishStore

@@ -16,7 +16,7 @@ from datetime import timedelta
 from pathlib import Path
 from random import Random
 
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.observation import Node
 from service.control.state.phases import TERMINAL
 from service.store.wishes import WishStore

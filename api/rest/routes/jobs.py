@@ -19,8 +19,7 @@ from api.rest.mistakes import field_error, format_errors
 from api.rest.problems import PROBLEMS, Problem, field_errors, validation_problem
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import JobList, JobView, Scale, Status, finite
-from service.control.spec.model import JobSpec
-from service.control.spec.sections import Layout
+from service.control.spec.model import JobSpec, Layout
 from service.control.state.phases import Phase
 from service.store.listing import Listing, Sort
 from workers.messages.reason import SENTENCES

@@ -15,7 +15,7 @@ from api.rest.request_limits import known_parameters
 from api.rest.schemas import Rows
 from service.control.scheduling.placement import room_of
 from service.control.spec.coercion import parse_memory_limit
-from service.control.spec.sections import Resources
+from service.control.spec.model import Resources
 from service.planning.layouts import choices, listed
 from workers.storage.lineage import survey_key
 from workers.wire.costs import Survey

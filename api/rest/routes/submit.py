@@ -14,9 +14,8 @@ from api.rest.problems import PROBLEMS, Problem, validation_problem
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import Bundle, Submitted, Written
 from service.control.scheduling.placement import room_for
-from service.control.spec.coercion import MIN_MEMORY_BYTES, find_param_warnings
+from service.control.spec.coercion import MIN_MEMORY_BYTES, check_storable, find_param_warnings
 from service.control.spec.model import DIGEST, JobSpec
-from service.control.spec.storable import check_storable
 from service.errors import StoreAway
 from workers.jobfolder import bundle
 from workers.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases

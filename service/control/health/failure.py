@@ -11,8 +11,7 @@ from datetime import timedelta
 from typing import assert_never
 
 from service.control.health.hang import WORDS, hanging, in_words
-from service.control.spec.model import JobSpec
-from service.control.spec.sections import Backoff
+from service.control.spec.model import Backoff, JobSpec
 from service.control.state.job import Generation, PastFailure, Snapshot
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from workers.messages.reason import Reason

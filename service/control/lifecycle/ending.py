@@ -8,7 +8,7 @@ from typing import Any
 from service.control.health.failure import Cause, budget_in_words, delay, find_causes, gravest, is_last, symptoms
 from service.control.health.nodes import UNREACHABLE
 from service.control.lifecycle.draft import Draft
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.job import Host
 from service.control.state.observation import Dead, Reporting
 from service.control.state.phases import GenerationState, HostState, Phase

@@ -14,7 +14,7 @@ from service.control.policies.measuring import survey_of, unknown_way
 from service.control.policies.repartition import is_steady
 from service.control.policies.scaling import MIN_STEPS_MEASURED, is_ripe, pays
 from service.control.ranks.standby import preparing
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.job import Job
 from service.planning.layouts import Choice, choices
 from workers.messages.reason import Reason, in_ranks

@@ -10,7 +10,7 @@ from service.control.policies.balance import MIN_GAIN
 from service.control.policies.scaling import is_ripe, pays, weigh_again
 from service.control.ranks.joining import newcomers
 from service.control.ranks.standby import preparing
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.job import Job
 from service.control.state.membership import report_of
 from service.control.state.observation import Reporting

@@ -14,7 +14,7 @@ from service.control.lifecycle.draft import Draft
 from service.control.ranks.standby import changing_over, prepared, prepares, preparing, why_refused
 from service.control.scheduling.allocate import Offer
 from service.control.scheduling.degraded_layout import cut_within
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.job import Generation, Host, Json
 from service.control.state.phases import HostState, Phase
 from workers.messages.reason import Reason, in_ranks

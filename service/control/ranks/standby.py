@@ -6,7 +6,7 @@ A standby is a second rank process that a host prepares for another layout or se
 from dataclasses import replace
 
 from service.control.lifecycle.draft import Draft
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.job import Generation, Host, Json
 from service.control.state.membership import why_ended, why_gone
 from service.control.state.observation import Reporting

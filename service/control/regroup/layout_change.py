@@ -18,7 +18,7 @@ from service.control.ranks.joining import newcomers, refuse
 from service.control.ranks.standby import prepared, prepares, preparing, why_refused, why_unready
 from service.control.scheduling.allocate import Offer
 from service.control.scheduling.degraded_layout import smaller
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.job import Generation, Host, Job, Json
 from service.control.state.membership import differs, forms_grid
 from service.control.state.observation import Reporting

@@ -9,7 +9,7 @@ from service.control.ranks.degraded_replica import rest_for
 from service.control.ranks.joining import waiting_for_partners
 from service.control.ranks.standby import prepared
 from service.control.regroup.change import why_changed
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.job import Generation, Json
 from service.control.state.membership import forms_grid, report_of
 from service.control.state.phases import GenerationState, Phase

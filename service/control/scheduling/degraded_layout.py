@@ -3,7 +3,7 @@
 `layout.min` is the minimum replica size. Each rank of a degraded replica holds a larger partition.
 """
 
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.job import Job
 
 

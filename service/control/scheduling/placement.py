@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 
-from service.control.spec.sections import UNIT, Resources
+from service.control.spec.model import UNIT, Resources
 from service.control.state.observation import Capacity
 
 

@@ -9,8 +9,7 @@ from datetime import datetime, timedelta
 from itertools import accumulate, pairwise
 from typing import Any
 
-from service.control.spec.model import JobSpec
-from service.control.spec.sections import Backoff, Layout, Ranks
+from service.control.spec.model import Backoff, JobSpec, Layout, Ranks
 from service.control.state.phases import GenerationState, HostState, Phase
 from workers.messages.reason import NOTHING, Reason
 from workers.numerics.sampling import deal

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.job import Generation, Host, Job
 
 Place = tuple[str, int]

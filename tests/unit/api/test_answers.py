@@ -8,7 +8,7 @@ from typing import Any, Literal, get_args, get_origin, get_overloads, get_type_h
 import msgspec
 import pytest
 
-from api import answers, job_rows
+from api import responses
 from api.client import Client
 from api.rest.schemas import DrillView, JobView
 from service.control.decide import decide
@@ -76,7 +76,7 @@ def misfits(value: Any, kind: Any, place: str = "answer") -> list[str]:
             return [f"{place} is {value}, and should have {', '.join(fields)}"]
         return [found for name in fields for found in misfits(value[name], fields[name], f"{place}.{name}")]
     if get_origin(kind) is UnionType:
-        each = [misfits(value, NoneType if one is answers.OrNone else one, place) for one in of]
+        each = [misfits(value, NoneType if one is responses.OrNone else one, place) for one in of]
         return min(each, key=len)
     if get_origin(kind) in (list, dict) and isinstance(value, get_origin(kind)):
         inner = value.items() if isinstance(value, dict) else enumerate(value)
@@ -98,28 +98,28 @@ def test_each_part_of_a_job_has_the_fields_that_the_sdk_names(client: Client, as
 
 
 def test_jobs_drills_profiles_and_nodes_have_the_fields_that_the_sdk_names(client: Client) -> None:
-    assert misfits(client.jobs(), list[answers.Job]) == []
+    assert misfits(client.jobs(), list[responses.Job]) == []
     done, broken = client.job("j1"), client.job("j2")
-    assert misfits(done["result"], answers.Result) == misfits(broken["failure"], answers.Failure) == []
+    assert misfits(done["result"], responses.Result) == misfits(broken["failure"], responses.Failure) == []
     assert [len(node["jobs"]) for node in client.nodes()] == [1]
-    assert misfits(client.nodes(), list[answers.Node]) == []
+    assert misfits(client.nodes(), list[responses.Node]) == []
     assert [len(drill["strikes"]) for drill in client.drills("j1")] == [1]
-    assert misfits(client.drills("j1"), list[answers.Drill]) == []
+    assert misfits(client.drills("j1"), list[responses.Drill]) == []
     assert [profile["steps"] for profile in client.profiles("j1")] == [5]
-    assert misfits(client.profiles("j1"), list[answers.Profile]) == []
+    assert misfits(client.profiles("j1"), list[responses.Profile]) == []
 
 
 def test_a_submission_has_an_id_and_a_dry_run_has_none(client: Client, bench: Bench) -> None:
     spec = SPEC | {"bundle": bench.upload()}
-    assert misfits(client.submit(spec), answers.Submission) == []
-    assert misfits(client.submit(spec, dry_run=True), answers.DryRun) == []
+    assert misfits(client.submit(spec), responses.Submission) == []
+    assert misfits(client.submit(spec, dry_run=True), responses.DryRun) == []
 
 
-DOCUMENTS = {answers.Job: JobView, answers.Drill: DrillView}
+DOCUMENTS = {responses.Job: JobView, responses.Drill: DrillView}
 ROWS = {
-    job_rows.Generation: tables.generations, job_rows.Event: tables.events, job_rows.Point: bulk_tables.points,
-    job_rows.Line: bulk_tables.lines, job_rows.Checkpoint: tables.checkpoints, job_rows.Epoch: tables.epochs,
-    answers.Node: tables.nodes,
+    responses.Generation: tables.generations, responses.Event: tables.events, responses.Point: bulk_tables.points,
+    responses.Line: bulk_tables.lines, responses.Checkpoint: tables.checkpoints, responses.Epoch: tables.epochs,
+    responses.Node: tables.nodes,
 }  # fmt: skip
 
 
@@ -131,16 +131,16 @@ def test_a_field_may_be_none_where_the_api_may_have_nothing(kind: Any) -> None:
         may_lack = {column.name: column.nullable for column in ROWS[kind].c}
     hints = {name: hint for name, hint in get_type_hints(kind).items() if name in may_lack}
     may_be_none = {
-        name: get_origin(hint) is UnionType and not {NoneType, answers.OrNone}.isdisjoint(get_args(hint))
+        name: get_origin(hint) is UnionType and not {NoneType, responses.OrNone}.isdisjoint(get_args(hint))
         for name, hint in hints.items()
     }
     assert may_be_none == {name: may_lack[name] for name in hints}
 
 
 def test_the_words_of_the_sdk_are_those_that_the_api_knows(bench: Bench) -> None:
-    assert set(get_args(answers.Phase)) == set(Phase)
-    assert get_args(answers.Fault) == FAULTS
-    assert set(get_args(get_type_hints(job_rows.Generation)["state"])) == set(GenerationState)
+    assert set(get_args(responses.Phase)) == set(Phase)
+    assert get_args(responses.Fault) == FAULTS
+    assert set(get_args(get_type_hints(responses.Generation)["state"])) == set(GenerationState)
     paths = bench.user.get("/v1/openapi.json").json()["paths"]
 
     def below(place: str, method: str, answer: str) -> set[str]:
@@ -149,6 +149,6 @@ def test_the_words_of_the_sdk_are_those_that_the_api_knows(bench: Bench) -> None
         words = {path.removeprefix(place) for path in found if path.startswith(place) and f"/{answer}'" in found[path]}
         return {word for word in words if "/" not in word}
 
-    assert set(get_args(answers.Part)) == below("/v1/jobs/{job}/", "get", "Rows")
-    assert {*get_args(answers.JobWish), "scale", "layout"} == below("/v1/jobs/{job}/", "post", "JobView")
-    assert set(get_args(answers.NodeWish)) == below("/v1/nodes/{node}/", "post", "Rows")
+    assert set(get_args(responses.Part)) == below("/v1/jobs/{job}/", "get", "Rows")
+    assert {*get_args(responses.JobWish), "scale", "layout"} == below("/v1/jobs/{job}/", "post", "JobView")
+    assert set(get_args(responses.NodeWish)) == below("/v1/nodes/{node}/", "post", "Rows")

@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 
 from api.cli.render import format_api_error
 from api.rest.draft import Draft
-from service.control.spec.model import JobSpec
-from service.control.spec.sections import Section
+from service.control.spec.model import JobSpec, Section
 from tests.unit.api.bench import SPEC, Bench, Json
 
 

@@ -12,8 +12,7 @@ import typer
 
 from api.cli.__main__ import app
 from service.control.health.failure import UNHURRIED
-from service.control.spec.model import JobSpec, default_budgets
-from service.control.spec.sections import Backoff
+from service.control.spec.model import Backoff, JobSpec, default_budgets
 from service.settings import ROOT
 
 Json = dict[str, Any]

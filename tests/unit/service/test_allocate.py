@@ -4,7 +4,7 @@ import time
 from dataclasses import replace
 
 from service.control.scheduling.allocate import Claim, allocate, claim_of
-from service.control.spec.sections import Resources
+from service.control.spec.model import Resources
 from service.control.state.job import Snapshot
 from service.control.state.observation import Capacity, Node
 from service.control.state.phases import Phase

@@ -9,8 +9,7 @@ import pytest
 from service.control.effects import Tell, required_effects
 from service.control.lifecycle.draft import Draft
 from service.control.policies.auto_layout import chosen
-from service.control.spec.model import JobSpec
-from service.control.spec.sections import Layout
+from service.control.spec.model import JobSpec, Layout
 from service.control.state.job import GenerationSpeed, Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.store.rows import spec_in_layout

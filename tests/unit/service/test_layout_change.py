@@ -9,7 +9,7 @@ import msgspec
 from service.control.effects import Tell, required_effects
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer
-from service.control.spec import sections as spec_parts
+from service.control.spec import model as spec_model
 from service.control.spec.model import JobSpec
 from service.control.state.job import Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
@@ -162,7 +162,7 @@ def test_a_wish_taken_back_ends_what_was_prepared() -> None:
 def test_another_layout_changes_no_number_of_shards() -> None:
     """They may follow from the number of ranks, of which a replica of two needs two."""
     state = job(spec=spec(shards=None, ranks={}))
-    assert state.in_layout(spec_parts.Layout(tensor=2)).spec.shard_count == 1
+    assert state.in_layout(spec_model.Layout(tensor=2)).spec.shard_count == 1
     row = {"spec": state.spec.model_dump(mode="json"), "layout": PAIR, "whole_layout": None}
     assert JobSpec.model_validate(spec_in_layout(row)).shard_count == 1
 
@@ -183,7 +183,7 @@ def test_a_layout_that_ranks_have_already_is_taken_without_any_change() -> None:
 
 def test_a_job_that_is_to_have_fewer_ranks_than_its_layout_takes_keeps_them_until_it_has_another_one() -> None:
     """A part of a replica would hold a part of the state."""
-    one = spec_parts.Layout().model_dump(mode="json")
+    one = spec_model.Layout().model_dump(mode="json")
     spread = running(spec=spec(ranks={"initial": 2}, layout=PAIR), desired_layout=one, desired_ranks=1)
     decision = turn(spread, live(layout=PAIR), (host(1), replace(host(2), seat=1)), new(1, 2))
     assert (decision.next, [item.next_layout for item in decision.hosts]) == (None, [one, None])

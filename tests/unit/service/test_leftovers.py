@@ -11,7 +11,7 @@ from service.control.effects import plan_of
 from service.control.lifecycle.draft import Decision
 from service.control.policies.balance import deal_shards
 from service.control.scheduling.allocate import Offer
-from service.control.spec.sections import Layout, Resources
+from service.control.spec.model import Layout, Resources
 from service.control.state.job import Generation, Host, Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.control.state.phases import Phase

@@ -9,7 +9,7 @@ import pytest
 from service.control.lifecycle.draft import Decision, Draft
 from service.control.policies.balance import unevenness
 from service.control.policies.repartition import recut
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.job import Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from tests.builders import at, host, live, report, spec

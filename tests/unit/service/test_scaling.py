@@ -10,7 +10,7 @@ from service.control.lifecycle.draft import Decision, Draft
 from service.control.policies.balance import unevenness
 from service.control.policies.scaling import Measured, expected, worth
 from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
-from service.control.spec.sections import Resources
+from service.control.spec.model import Resources
 from service.control.state.job import Generation, GenerationSpeed, Host, Job, Snapshot
 from service.control.state.observation import HostSeen, Seen
 from service.control.state.phases import Phase

@@ -12,8 +12,7 @@ from service.control.decide import decide
 from service.control.effects import Tell, required_effects, work_of
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
-from service.control.spec.model import JobSpec
-from service.control.spec.sections import Resources
+from service.control.spec.model import JobSpec, Resources
 from service.control.state.job import Generation, Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.control.state.phases import Phase

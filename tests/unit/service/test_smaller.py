@@ -9,7 +9,7 @@ from service.control.decide import decide
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer, claim_of
 from service.control.scheduling.degraded_layout import cut_for
-from service.control.spec.sections import Layout
+from service.control.spec.model import Layout
 from service.control.state.job import Job, Snapshot
 from service.control.state.observation import HostSeen, Seen
 from service.control.state.phases import GenerationState, Phase

@@ -5,8 +5,7 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from service.control.spec.model import JobSpec
-from service.control.spec.sections import CheckpointPolicy, Layout, Ranks
+from service.control.spec.model import CheckpointPolicy, JobSpec, Layout, Ranks
 from tests.builders import spec
 
 
