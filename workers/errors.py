@@ -4,6 +4,8 @@ One tree of exceptions for all of `workers`. A lost peer is one of them, althoug
 drops the step, and becomes a report (`Lost`) where the generation ends.
 """
 
+from workers.messages.reason import Reason
+
 
 class WorkerError(Exception):
     """The root of what the workers raise."""
@@ -17,7 +19,7 @@ class PeerLost(WorkerError):
     """
 
     def __init__(self, rank: int, why: str, *, is_cut: bool = False, also: tuple[int, ...] = ()) -> None:
-        super().__init__(f"rank {rank}: {why}")
+        super().__init__(Reason.of("of_rank", rank=rank, why=why))
         self.rank = rank
         self.why = why
         self.is_cut = is_cut

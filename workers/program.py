@@ -13,6 +13,8 @@ from typing import Any, Literal
 
 import numpy as np
 
+from workers.messages.reason import Reason
+
 # Relative imports resolve in editors both in a checkout and in the installed package.
 from .asset import Asset
 from .errors import ProgramError
@@ -37,9 +39,7 @@ class Evaluation:
     def __post_init__(self) -> None:
         """Validate the names. A missing comma turns a one-element tuple into a string."""
         if isinstance(self.names, str):  # type: ignore[unreachable]
-            raise ProgramError(
-                f"the names of an evaluation are {self.names!r}; write them as a tuple: ({self.names!r},)"
-            )
+            raise ProgramError(Reason.of("refused_names", names=repr(self.names), wanted=repr((self.names,))))
         for name in self.names:
             refuse_name(name)
 
@@ -77,7 +77,7 @@ class Program:
     def __post_init__(self) -> None:
         """Reject a non-positive `clip_norm`."""
         if self.clip_norm is not None and not self.clip_norm > 0:
-            raise ProgramError(f"clip_norm is {self.clip_norm}; it must be above 0, or None for no clipping")
+            raise ProgramError(Reason.of("refused_clip", limit=self.clip_norm))
 
 
 class Context:
@@ -110,10 +110,7 @@ class Context:
         available in the optimizer factory.
         """
         if self._steps is None:
-            raise ProgramError(
-                "ctx.steps is not known yet: the job counts epochs, whose length comes from the dataset; use ctx.steps "
-                "in the function that makes the optimizer"
-            )
+            raise ProgramError(Reason.of("refused_steps"))
         return self._steps
 
     @steps.setter
@@ -126,8 +123,7 @@ class Context:
         The peak rate is `base` × global batch size / `per_batch`. It does not depend on the number of ranks.
         """
         if per_batch < 1 or warmup < 0:
-            raise ProgramError(f"ctx.rate was given per_batch {per_batch} and warmup {warmup}; the first must be 1 or "
-                               "more, the second 0 or more")  # fmt: skip
+            raise ProgramError(Reason.of("refused_rate", batch=per_batch, warmup=warmup))
         full = base * self.batch / per_batch
         return [full * min(1.0, (step + 1) / max(1, warmup)) for step in range(self.steps)]
 
@@ -146,7 +142,7 @@ class Context:
         preserved.
         """
         if parts < 1:
-            raise ProgramError(f"ctx.slice cannot make {parts} parts; give 1 or more")
+            raise ProgramError(Reason.of("refused_no_parts", parts=parts))
         self.marked.append((cell, parts))
         return cell
 
@@ -154,7 +150,7 @@ class Context:
         """Return the path of a file in the job's code folder. Raise ProgramError if it is missing or outside."""
         path = (self._code / name).resolve()
         if not path.is_relative_to(self._code.resolve()) or not path.exists():
-            raise ProgramError(f"asset {name!r} is not a file in the job's code folder")
+            raise ProgramError(Reason.of("refused_asset", name=repr(name)))
         return Asset(path)
 
     def metric(self, name: str, value: float, weight: float = 1.0) -> None:
@@ -194,6 +190,5 @@ def refuse_name(name: str) -> None:
     """Raise ProgramError unless a metric name has 1 to METRIC_NAME_CHARACTERS printable characters."""
     if not (0 < len(name) <= METRIC_NAME_CHARACTERS and name.isprintable()):
         raise ProgramError(
-            f"{name[:60]!r} is no name for a metric: it has {len(name)} characters, and may have 1 to "
-            f"{METRIC_NAME_CHARACTERS}, all of them printable"
+            Reason.of("refused_metric", name=repr(name[:60]), length=len(name), most=METRIC_NAME_CHARACTERS)
         )

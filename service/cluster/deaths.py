@@ -2,6 +2,8 @@
 
 import re
 
+from workers.messages.reason import Reason
+
 FIELD = re.compile(r"(class_name|actor_id|pid|name|namespace|ip): ")
 """Prefixes of lines that only identify the actor."""
 FULL = re.compile(r"Memory usage (\d+)B exceeded threshold of .* of (\d+)B limit")
@@ -11,7 +13,7 @@ def why_dead(text: str) -> str:
     """Extract the cause from an actor death message, skipping its generic first line."""
     if full := FULL.search(text):
         used, total = (int(part) / 1e9 for part in full.groups())
-        return f"{used:.1f} of {total:.1f} GB were in use"
+        return Reason.of("heard_full", used=f"{used:.1f}", total=f"{total:.1f}")
     lines = [line.strip() for line in text.strip().splitlines() if line.strip()]
     told = [line for line in lines[1:] if not FIELD.match(line)]
     return " ".join(told or lines)[:300]

@@ -35,6 +35,7 @@ from service.cluster.ray_queries import found_actor, is_alive, listed, seen_node
 from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, Starting
 from service.errors import ClusterAway
 from workers.host.process import folder_of, mark_of
+from workers.messages.reason import Reason
 from workers.wire.protocol import Command, decode, encode
 from workers.wire.reports import Batch, HostReport, Refused
 
@@ -251,14 +252,14 @@ class RayCluster:
         with contextlib.suppress(RayError):
             ref = has_processes.options(scheduling_strategy=place).remote(mark_of(name.job, name.number))
             if not ray.get(ref, timeout=CALL_TIMEOUT_SECONDS):
-                self._see_dead(name, "its rank is gone, and it does not answer")
+                self._see_dead(name, Reason.of("rank_gone"))
 
     def _end(self, name: HostName, node: str) -> None:
         try:
             self._observations.see(name, self._ended(name, node))
         except RayError as error:
             log.warning("end failed", host=str(name), error=repr(error))
-            self._observations.see(name, Dead("its node does not answer", False, False, is_away=True))
+            self._observations.see(name, Dead(Reason.of("node_unresponsive"), False, False, is_away=True))
         finally:
             with self._lock:
                 self._ending.discard(name)
@@ -273,12 +274,12 @@ class RayCluster:
             ray.kill(handle, no_restart=True)
         if not is_swept:
             if not is_alive(node):
-                return Dead("its node is gone", True, False)
+                return Dead(Reason.of("node_gone"), True, False)
             place = NodeAffinitySchedulingStrategy(node, soft=False)
             folder = str(folder_of(self._scratch, name.job, name.number))
             ref = clear_host.options(scheduling_strategy=place).remote(mark_of(name.job, name.number), folder)
             if not ray.get(ref, timeout=CALL_TIMEOUT_SECONDS * 3):
-                return Dead("its processes cannot be killed", False, False, is_away=True)
+                return Dead(Reason.of("processes_unkillable"), False, False, is_away=True)
         return Dead("ended", False, True)
 
     def _tell(self, name: HostName, command: Command) -> None:

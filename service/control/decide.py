@@ -189,9 +189,9 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
     restored = reports[0].restored
     assert restored is not None, "a rank that trains has said what it restored"
     for note in reports[0].notes if draft.snapshot.before is None else ():  # report program notes once per job
-        draft.say("NOTE", Reason.heard(note))
+        draft.say("NOTE", Reason.recognize(note))
     for skipped in restored.skipped:
-        draft.say("CHECKPOINT_SKIPPED", Reason.heard(skipped))
+        draft.say("CHECKPOINT_SKIPPED", Reason.recognize(skipped))
     from_step, job = restored.step, draft.job
     before = draft.snapshot.before
     if before is not None and before.ended_step is not None and before.ended_step < from_step:
@@ -253,7 +253,7 @@ def _progress(draft: Draft, reports: list[RankReport]) -> None:
 def _tell_trouble(draft: Draft, reports: list[RankReport]) -> None:
     """Emit an event when the ranks become blocked, and when they recover."""
     refused = next((report.trouble for report in reports if report.trouble), "")
-    said = Reason.heard(refused) if refused else standstill(draft.live, draft.seen)
+    said = Reason.recognize(refused) if refused else standstill(draft.live, draft.seen)
     if said and draft.job.trouble != said:
         draft.say("TROUBLE", said)
     elif draft.job.trouble and not said:
@@ -272,4 +272,4 @@ def _state(seen: Seen, number: int) -> Reason:
         case Dead(why, _, _):
             return Reason.of("host_dead", host=number, why=why)
         case Unknown():
-            return Reason.of("host_is", host=number, state="not there")
+            return Reason.of("host_is", host=number, state=Reason.of("not_there"))

@@ -74,9 +74,9 @@ class BulkStore:
                 case "checkpoint":
                     _put_checkpoint(connection, job, record, now)
                 case "resume":
-                    events.append(Event("RESUME", Reason.heard(record.name)))
+                    events.append(Event("RESUME", Reason(record.name, record.name_parts)))
                 case "rerun":
-                    events.append(Event("RERUN", Reason.heard(record.name)))
+                    events.append(Event("RERUN", Reason(record.name, record.name_parts)))
                 case _:
                     pass
         return events

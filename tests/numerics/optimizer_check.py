@@ -18,6 +18,7 @@ from workers.compute.loading.building import load
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.errors import ProgramError
 from workers.local_spec import checked, read_spec, work_of
+from workers.messages.reason import Reason
 from workers.numerics.optimizer_state import migrate_optimizer_state
 from workers.profiling.cost_profile import survey
 from workers.rank.session import prepare
@@ -68,7 +69,7 @@ def compare_updates(params, layout):
         try:
             models = [prepare(work).step.model for work in works]
         except ProgramError as error:
-            return str(error)
+            return Reason.from_error(error)
     network, optimizer = make_plain(params)
     for step in range(STEPS):
         optimizer(tuple(Tensor(make_gradient(item.name, item.shape, step)) for item in optimizer.parameters))

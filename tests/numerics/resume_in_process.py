@@ -11,6 +11,7 @@ from pathlib import Path
 from tests.numerics.one_process import replace_case, step
 from workers.errors import ProgramError
 from workers.local_spec import checked, read_spec, work_of
+from workers.messages.reason import Reason, kind_of
 from workers.rank.session import prepare
 from workers.wire.activity import ActivityPage
 
@@ -28,7 +29,11 @@ def compare_runs(work, page):
     for index in range(half, work.steps):
         step(resumed, index, 3, page)
     is_equal = first.state.weights_sha256() == resumed.state.weights_sha256()
-    return "equal" if is_equal else "; ".join(first.notes) or "differs"
+    return "equal" if is_equal else "; ".join(map(describe, first.notes)) or "differs"
+
+
+def describe(reason):
+    return f"[{kind_of(reason)}] {reason}"
 
 
 def main():
@@ -39,7 +44,7 @@ def main():
         try:
             found[case] = compare_runs(replace_case(work, case), ActivityPage(Path("phase")))
         except ProgramError as error:
-            found[case] = str(error)
+            found[case] = describe(Reason.from_error(error))
     sys.stdout.write(json.dumps(found, indent=1))
 
 

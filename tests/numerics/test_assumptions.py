@@ -11,17 +11,16 @@ from service.settings import ROOT
 from tests.numerics.runs import train
 from workers.host.environment import FIXED, QUIET
 from workers.local import LocalFailed
-from workers.messages.reason import Reason, kind_of
 
 pytestmark = pytest.mark.mindspore
 FOLDER = ROOT / "tests" / "programs" / "assumptions"
 REPORTED = {
-    "RunningMaximum": "a forward pass changes largest",
-    "ClampedWeight": "a forward pass changes gain",
-    "RandomInBranch": "StandardLaplace",
-    "RandomForOneShape": "StandardLaplace",
-    "Curriculum": "the samples changed",
-    "CallCounter": "attribute calls",
+    "RunningMaximum": ("[refused_forward_changes]", " largest"),
+    "ClampedWeight": ("[refused_forward_changes]", " gain"),
+    "RandomInBranch": ("[refused_random", "StandardLaplace"),
+    "RandomForOneShape": ("[refused_random", "StandardLaplace"),
+    "Curriculum": ("[heard_samples_changed]",),
+    "CallCounter": ("[heard_python_state]", " calls"),
 }
 REPRODUCIBLE = ["Clean", "NoiseForEachShape"]
 
@@ -35,8 +34,7 @@ def outcomes(tmp_path_factory):
 
 @pytest.mark.parametrize("case", REPORTED)
 def test_a_violation_is_reported_with_its_cause(case, outcomes):
-    assert REPORTED[case] in outcomes[case]
-    assert kind_of(Reason.heard(outcomes[case])), "the message has no translation"
+    assert all(expected in outcomes[case] for expected in REPORTED[case]), outcomes[case]
 
 
 @pytest.mark.parametrize("case", REPRODUCIBLE)

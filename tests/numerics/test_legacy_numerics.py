@@ -9,7 +9,7 @@ from service.settings import ROOT
 from tests.numerics.runs import train
 from workers import local
 from workers.local_spec import work_of
-from workers.messages.reason import Reason, kind_of
+from workers.messages.reason import kind_of
 from workers.storage.checkpoint import load_newest
 from workers.storage.folder import open_storage
 
@@ -28,4 +28,4 @@ def test_weights_that_slicing_untied_stay_untied_with_a_warning(tmp_path, monkey
     saved = load_newest(open_storage(works[-1].storage), "local", 100).tensors
     expected = json.loads((ROOT / "tests/migrations/6bc8056/untied-shapes.json").read_text())
     assert {name: list(tensor.shape) for name, tensor in saved.items()} == expected
-    assert "heard_untied" in [kind_of(Reason.heard(note)) for note in ended.reports[0].notes]
+    assert "heard_untied" in [kind_of(note) for note in ended.reports[0].notes]

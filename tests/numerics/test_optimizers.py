@@ -11,7 +11,7 @@ import pytest
 from service.planning.layouts import choices
 from service.settings import ROOT
 from tests.numerics.runs import train
-from workers.messages.reason import Reason, kinds_in
+from workers.messages.reason import kinds_in
 
 pytestmark = [pytest.mark.mindspore]
 FOLDER = ROOT / "tests" / "programs" / "optimizers"
@@ -95,7 +95,7 @@ def test_layout_that_would_change_the_weights_is_refused(check, optimizer, netwo
     refusal = check("compare_updates", {"optimizer": optimizer, "network": network}, layout)
     ((field, degree),) = layout.items()
     assert re.search(f"layout.{field}={degree}: .*{reason}", str(refusal))
-    assert kinds_in(Reason.heard(refusal)) > {"heard_optimizer_layout"}, "the message and its reason are translated"
+    assert kinds_in(refusal) > {"heard_optimizer_layout"}, "the message and its reason are translated"
 
 
 @pytest.mark.parametrize(("optimizer", "prefix"), [("adam", "moment1"), ("Clip", "moment")])

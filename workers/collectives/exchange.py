@@ -18,6 +18,7 @@ from workers.collectives.memory import Borrowed, Memory
 from workers.collectives.message import FRAME, LENT, MAGIC, READS, Receiving, Sending
 from workers.collectives.port import Arrival, Parcel
 from workers.errors import PeerLost, StepAborted, WireError
+from workers.messages.reason import Reason
 from workers.wire.protocol import Plan
 
 MIN_LENT_BYTES = 1 << 15
@@ -123,14 +124,14 @@ class HostGroup:
         """See port.Group.confirm."""
         for peer in self._borrowed:
             if not self.near[peer].stands(self._generation):
-                raise PeerLost(peer, "left while its part was read")
+                raise PeerLost(peer, Reason.of("left_reading"))
 
     def look(self) -> None:
         """See port.Group.look."""
         if self._bell.why is not None:
             raise StepAborted(self._bell.why)
         for number, _ in self._ends.poll(0):
-            raise PeerLost(self._peers[number], "closed its connection")
+            raise PeerLost(self._peers[number], Reason.of("closed_connection"))
 
     def abort(self, why: str) -> None:
         """See port.Group.abort."""
@@ -177,7 +178,7 @@ class HostGroup:
         try:
             return take.arrival()
         except (OSError, WireError) as error:
-            raise PeerLost(peer, f"its memory cannot be read: {error}") from error
+            raise PeerLost(peer, Reason.of("peer_memory_unreadable", why=error)) from error
 
     def _wait_for(
         self, open_parts: dict[int, list[Sending | Receiving]], work: Iterator[None], *, has_work: bool
@@ -203,7 +204,7 @@ class HostGroup:
         """Return the peers on unresponsive nodes. Raise PeerLost if one also failed the previous check."""
         silent = {peer for peer in peers if is_silent(self.links[peer])}
         if lost := sorted(silent & before):  # several if they are on one machine
-            text = f"its machine has not answered for {SILENCE_SECONDS:g} s"
+            text = Reason.of("heard_unanswered", seconds=f"{SILENCE_SECONDS:g}")
             raise PeerLost(lost[0], text, is_cut=True, also=tuple(lost[1:]))
         return silent
 

@@ -16,6 +16,7 @@ from workers.collectives.exchange import Connections, HostGroup
 from workers.collectives.links import Bell, Handshake, Listener, Proven, answering, calling, family_of, keep_alive
 from workers.collectives.memory import NOWHERE, reach
 from workers.errors import PeerLost, StepAborted, WireError
+from workers.messages.reason import Reason
 from workers.numerics.grid import peers_of
 from workers.wire.protocol import Plan
 
@@ -81,14 +82,16 @@ class _Forming:
         while len(self.links) < len(self.peers):
             now = time.monotonic()
             if now > self.deadline:
-                raise PeerLost(min(self.peers - self.links.keys()), "did not connect in time")
+                raise PeerLost(min(self.peers - self.links.keys()), Reason.of("not_connected"))
             for peer in [peer for peer, when in self.again.items() if when <= now]:
                 del self.again[peer]
                 if peer not in self.links:
                     self._dial(peer)
             for peer, since in self.since.items():
                 if now >= since + CONNECT_TIMEOUT_SECONDS:
-                    raise PeerLost(peer, f"could not be reached within {CONNECT_TIMEOUT_SECONDS:g} s", is_cut=True)
+                    raise PeerLost(
+                        peer, Reason.of("heard_unreached", seconds=f"{CONNECT_TIMEOUT_SECONDS:g}"), is_cut=True
+                    )
             due = min(
                 [
                     self.deadline,
@@ -142,7 +145,7 @@ class _Forming:
     def _try_later(self, peer: int, code: int | None) -> None:
         """Schedule a retry. Raise PeerLost if the connection was refused."""
         if code == errno.ECONNREFUSED:  # a live member always listens
-            raise PeerLost(peer, f"nothing listens at {self.plan.members[peer].address}", is_cut=True)
+            raise PeerLost(peer, Reason.of("heard_nobody", address=self.plan.members[peer].address), is_cut=True)
         self.again[peer] = time.monotonic() + REDIAL_SECONDS
 
     def _accept(self) -> None:
@@ -206,7 +209,7 @@ class _Forming:
             is_there = False
         if not is_there:
             peer = next(rank for rank, link in self.links.items() if link is sock)
-            raise PeerLost(peer, "left while the group was forming")
+            raise PeerLost(peer, Reason.of("left_forming"))
         self.selector.unregister(sock)
 
     def _failed(self, sock: socket.socket, error: OSError | WireError) -> None:

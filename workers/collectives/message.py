@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from workers.collectives.memory import LOAN, Borrowed
 from workers.collectives.port import Arrival
 from workers.errors import WireError
+from workers.messages.reason import Reason
 
 FRAME = struct.Struct("!4sIQIQB")
 """MAGIC, generation, sequence number, header size, payload size, flags."""
@@ -70,7 +71,7 @@ class Receiving:
             except BlockingIOError:
                 return False
             if taken == 0:
-                raise ConnectionResetError("closed its connection")
+                raise ConnectionResetError(Reason.of("closed_connection"))
             while pieces and taken >= len(pieces[0]):
                 taken -= len(pieces.pop(0))
             if taken:

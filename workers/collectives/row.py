@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from workers.collectives.port import Group, Parcel
 from workers.errors import WireError
+from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import LINE, Floats, aligned_zeros
 from workers.numerics.reduction import Subtree, combine, cover
 from workers.numerics.sampling import deal, deal_by
@@ -121,7 +122,7 @@ class Row:
         added = dict(mine)
         for rank, arrival in came.items():
             if arrival.header != header:
-                raise WireError(f"rank {rank} adds sum {arrival.header.decode()}, and this rank sum {number}")
+                raise WireError(Reason.of("sum_order_mismatch", rank=rank, theirs=arrival.header.decode(), mine=number))
             for node, buffer in zip(nodes[rank], arrival.buffers, strict=True):
                 added[node] = np.frombuffer(buffer, like.dtype).reshape(like.shape)
         total = combine(parts, added, np.add)

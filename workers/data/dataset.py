@@ -13,11 +13,7 @@ import numpy as np
 
 from workers.data.parts import whole
 from workers.errors import ProgramError
-
-WANTED = (
-    "the dataset must be columns (arrays, tensors, lists, tables, or a dict of them), a mindspore.dataset, or have "
-    "__len__ and __getitem__"
-)
+from workers.messages.reason import Reason
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +28,7 @@ class Columns:
         """ProgramError for columns of different lengths."""
         lengths = [len(value) for value in self.values]
         if len(set(lengths)) != 1:
-            raise ProgramError(f"the dataset's columns have different lengths: {', '.join(map(str, lengths))}")
+            raise ProgramError(Reason.of("refused_lengths", lengths=", ".join(map(str, lengths))))
 
     def __len__(self) -> int:
         return len(self.values[0])
@@ -64,15 +60,17 @@ def take(dataset: Any) -> Any:
         return read(dataset)
     if isinstance(dataset, Mapping):
         if not dataset or not all(isinstance(part, list) or _is_column(part) for part in dataset.values()):
-            raise ProgramError(f"{WANTED}; it is a dict that holds other things")
+            raise ProgramError(Reason.of("refused_dataset", what=Reason.of("dataset_dict")))
         return Columns(tuple(map(_column, dataset.values())), tuple(map(str, dataset)))
     if _is_column(dataset):
         return Columns((_column(dataset),), is_alone=True)
     if isinstance(dataset, tuple | list) and _are_columns(dataset):
         return Columns(tuple(map(_column, dataset)))
     if not (hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")):
-        loads = "; give it the loader's .dataset, and its collate_fn as collate" if hasattr(dataset, "dataset") else ""
-        raise ProgramError(f"{WANTED}; it is of type {type(dataset).__name__}{loads}")
+        what = Reason.of(
+            "dataset_loader" if hasattr(dataset, "dataset") else "dataset_type", type=type(dataset).__name__
+        )
+        raise ProgramError(Reason.of("refused_dataset", what=what))
     return dataset
 
 

@@ -11,6 +11,7 @@ import xxhash
 from workers.data.dataset import Columns
 from workers.data.feed import Feed
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 
 SEEDED_ITEMS = 64
 MAX_HASHED_BYTES = 1 << 30
@@ -59,10 +60,7 @@ def _fold(total: "hashlib._Hash", value: Any) -> None:
         case _:
             array = np.asarray(value.asnumpy() if hasattr(value, "asnumpy") else value)
             if array.dtype == object and array.ndim == 0:
-                raise ProgramError(
-                    f"an item of the dataset holds a {type(value).__name__}, of which no content can be compared "
-                    "between ranks; give the dataset a method fingerprint() that returns a text naming its content"
-                )
+                raise ProgramError(Reason.of("refused_item", type=type(value).__name__))
             total.update(f"array|{array.dtype}|{array.shape}|".encode())
             if array.dtype == object:
                 for part in array.ravel().tolist():

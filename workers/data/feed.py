@@ -15,16 +15,13 @@ from workers.data.chance import OWN, seed_sample
 from workers.data.dataset import Columns, take
 from workers.data.parts import in_order, names_taken, stack
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import aligned_bytes
 from workers.numerics.sampling import Ids
 from workers.program import Program
 
 Array = NDArray[Any]
-UNSEEDED = (
-    "a sample is another one when it is read again: the program draws random numbers from a source of its own, or "
-    "keeps a state, and the result would depend on the ranks; draw from the rng that transform(item, rng) is given, or "
-    "from numpy.random, random or mindspore.dataset, which are seeded for each sample"
-)
+UNSEEDED = Reason.of("refused_reread")
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +65,7 @@ class Feed:
         self._first: tuple[Ids, int, tuple[Array, ...]] | None = None
         self.length = len(self.dataset)
         if self.length == 0:
-            raise ProgramError("the dataset is empty")
+            raise ProgramError(Reason.of("refused_empty"))
 
     def fetch(self, ids: Ids, epoch: int) -> Fed:
         """Return the batch of `ids`. All random numbers in it depend on (seed, epoch, index) alone."""
@@ -93,10 +90,7 @@ class Feed:
         with OWN.aside():
             again = self._read(ids, epoch)
         if not _are_equal(arrays, again.arrays):
-            raise ProgramError(
-                "the samples changed during training: the dataset, transform or collate keeps a state such as a "
-                "counter, or the data files were modified. A sample must depend only on its index and the seeded RNGs"
-            )
+            raise ProgramError(Reason.of("heard_samples_changed"))
 
     def sample(self, index: int) -> Any:
         """Return one item for the digest of the data. Ranks of all releases compare it, so its form must not change."""
@@ -119,7 +113,7 @@ class Feed:
             batch = self._ordered(self._collate(items))
         for array in batch:
             if len(array) != len(ids):
-                raise ProgramError(f"collate returned {len(array)} samples for {len(ids)} items")
+                raise ProgramError(Reason.of("refused_collated", found=len(array), wanted=len(ids)))
         return Fed(np.asarray(fed, dtype=np.int64), tuple(to_aligned(np.asarray(array)) for array in batch))
 
     def _item(self, index: int, epoch: int) -> Any:

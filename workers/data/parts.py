@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 
 Array = NDArray[Any]
 NUMBERS = "biufcV"
@@ -37,10 +38,7 @@ def in_order(parts: Mapping[str, Any], takes: Sequence[str], has_label: bool) ->
         return tuple(parts.values())
     rest = [name for name, part in parts.items() if has_label and name not in named and not _is_text(part)]
     if named != list(takes[: len(named)]) or len(rest) > 1:
-        raise ProgramError(
-            f"a sample has the parts {', '.join(parts)}, and the network takes {', '.join(takes)}: it is not clear "
-            "what goes where; return a tuple in the network's order, the label last, from transform(item, rng)"
-        )
+        raise ProgramError(Reason.of("refused_parts", parts=", ".join(parts), takes=", ".join(takes)))
     return tuple(parts[name] for name in (*named, *rest))
 
 
@@ -62,16 +60,10 @@ def stack(items: Sequence[Any], takes: Sequence[str], has_label: bool) -> tuple[
 def _stacked(column: Sequence[Any], place: int) -> Array:
     arrays = [np.asarray(value) for value in column]
     if arrays[0].dtype.kind not in NUMBERS:
-        raise ProgramError(
-            f"part {place} of a sample is {_kind(column[0])}, and a network takes numbers; make them in "
-            "transform(item, rng), or in collate(items)"
-        )
+        raise ProgramError(Reason.of("refused_part_kind", place=place, kind=_kind(column[0])))
     shapes = sorted({array.shape for array in arrays})
     if len(shapes) > 1:
-        raise ProgramError(
-            f"part {place} of the samples has different shapes ({', '.join(map(str, shapes[:3]))}); pad it "
-            "to one shape in transform(item, rng), or give a collate(items) that does"
-        )
+        raise ProgramError(Reason.of("refused_part_shape", place=place, shapes=", ".join(map(str, shapes[:3]))))
     stacked = np.stack(arrays)
     return whole(stacked) if type(column[0]) is int else stacked
 

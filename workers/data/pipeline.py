@@ -14,16 +14,17 @@ from numpy.typing import NDArray
 
 from workers.data.sources import open_source
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 
 Row = dict[str, Any]
 Ids = NDArray[np.int64]
 REFUSED = {
-    "FilterDataset": "filter() leaves no sample its index; choose them before, with sampler=ds.SubsetSampler(...)",
-    "BucketBatchByLengthDataset": "bucket_batch_by_length() makes batches of its own; pad them in collate(items)",
-    "PaddedBatchDataset": "padded_batch() makes batches of its own; pad them in collate(items)",
-    "SyncWaitDataset": "sync_wait() waits for a training loop of your own; leave it out",
-    "BatchDataset": "what follows batch() would see whole batches; put it before batch(), or into collate(items)",
-    "RepeatDataset": "repeat() is the job's affair: leave it out, and say in job.yaml how many epochs there are",
+    "FilterDataset": Reason.of("refused_filter"),
+    "BucketBatchByLengthDataset": Reason.of("refused_buckets"),
+    "PaddedBatchDataset": Reason.of("refused_padded"),
+    "SyncWaitDataset": Reason.of("refused_sync"),
+    "BatchDataset": Reason.of("refused_after_batch"),
+    "RepeatDataset": Reason.of("refused_repeat"),
 }
 
 
@@ -63,9 +64,7 @@ def read(dataset: Any) -> Pipeline:
     while isinstance(dataset, nodes.BatchDataset | nodes.ShuffleDataset) or _is_once(dataset):
         if isinstance(dataset, nodes.BatchDataset):
             if dataset.per_batch_map is not None:
-                raise ProgramError(
-                    "the dataset's batch() has a per_batch_map; give it to the program as collate(items)"
-                )
+                raise ProgramError(Reason.of("refused_per_batch"))
             drops = drops or bool(dataset.drop_remainder)
         dataset = dataset.children[0]
     return Pipeline(_rows(dataset), drops)
@@ -78,7 +77,7 @@ def _is_once(dataset: Any) -> bool:
 def _rows(dataset: Any) -> Rows:
     name = type(dataset).__name__
     if name in REFUSED and not _is_once(dataset):
-        raise ProgramError(f"the dataset cannot be read sample by sample: {REFUSED[name]}")
+        raise ProgramError(Reason.of("refused_pipeline", why=REFUSED[name]))
     below = [_rows(child) for child in dataset.children]
     match dataset:
         case nodes.MapDataset():
@@ -98,7 +97,7 @@ def _rows(dataset: Any) -> Rows:
         case nodes.ShuffleDataset() | nodes.RepeatDataset():
             return below[0]
     if below:
-        raise ProgramError(f"the dataset cannot be read sample by sample: it has a {name}")
+        raise ProgramError(Reason.of("refused_pipeline", why=Reason.of("refused_has", name=name)))
     source, chosen = open_source(dataset)
     return source if chosen is None else Chosen(source, chosen)
 
@@ -141,7 +140,7 @@ class Operated(Above):
             made = operation(*values)
             values = made if isinstance(made, tuple) else (made,)
         if len(values) != len(outputs):
-            raise ProgramError(f"map() gave {len(values)} values for the columns {', '.join(outputs)}")
+            raise ProgramError(Reason.of("refused_mapped", count=len(values), columns=", ".join(outputs)))
         new = dict(zip(outputs, values, strict=True))
         if len(outputs) != len(inputs):  # MindSpore then puts them before the remaining columns
             return new | {name: value for name, value in row.items() if name not in inputs and name not in new}

@@ -18,6 +18,7 @@ from mindspore.dataset.engine import datasets as nodes
 from numpy.typing import NDArray
 
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 
 Row = dict[str, Any]
 Ids = NDArray[np.int64]
@@ -32,9 +33,7 @@ FIXED = (ds.SequentialSampler, ds.RandomSampler, ds.SubsetSampler, ds.SubsetRand
 def open_source(dataset: Any) -> tuple[Any, Ids | None]:
     """Return a source's rows and the indices its sampler selects (None: all). Raise ProgramError if unsupported."""
     if dataset.is_sharded():
-        raise ProgramError(
-            "leave num_shards and shard_id out of the dataset: the samples are dealt to the ranks anyway"
-        )
+        raise ProgramError(Reason.of("refused_sharded"))
     if isinstance(dataset, ds.GeneratorDataset):
         rows: Any = PythonSource(dataset)
     elif not isinstance(dataset, nodes.MappableDataset):
@@ -56,10 +55,7 @@ def _chosen(sampler: Any, length: int) -> Ids | None:
         type(each).__name__ for each in chain if not isinstance(each, FIXED) or getattr(each, "replacement", False)
     ]
     if strange:
-        raise ProgramError(
-            f"the dataset has a {strange[0]}, and a job uses each sample once an epoch; leave it out, or choose "
-            "them with ds.SubsetSampler(indices), in which one may stand several times"
-        )
+        raise ProgramError(Reason.of("refused_sampler", sampler=strange[0]))
     if all(
         isinstance(each, ds.RandomSampler | ds.SequentialSampler) and not each.num_samples for each in chain
     ) and all(not getattr(each, "start_index", 0) for each in chain):
@@ -81,14 +77,9 @@ class PythonSource:
     def __init__(self, dataset: Any) -> None:
         self.source, self.names = dataset.source, dataset.column_names
         if not (hasattr(self.source, "__getitem__") and hasattr(self.source, "__len__")):
-            raise ProgramError(
-                "a generator gives its samples in one order only, and each rank needs others; give GeneratorDataset "
-                "something with __getitem__ and __len__, for example list(generator())"
-            )
+            raise ProgramError(Reason.of("refused_generator"))
         if dataset.has_batch_sampler or dataset.collate_fn is not None:
-            raise ProgramError(
-                "leave batch_sampler and collate_fn out of GeneratorDataset; give the program collate(items)"
-            )
+            raise ProgramError(Reason.of("refused_batch_sampler"))
 
     def __len__(self) -> int:
         return len(self.source)
@@ -167,7 +158,7 @@ class FileSource:
         self._wanted.waiting.put(ids.tolist())
         rows = [dict(zip(self.names, row, strict=True)) for row in self._running]
         if len(rows) != len(ids):
-            raise ProgramError(f"the dataset gave {len(rows)} samples, asked were {len(ids)}")
+            raise ProgramError(Reason.of("refused_rows", found=len(rows), wanted=len(ids)))
         self._rows = dict(zip(ids.tolist(), rows, strict=True))
 
     def row(self, index: int) -> Row:
@@ -191,10 +182,7 @@ class SequentialSource:
             if size > MAX_LOADED_BYTES or (
                 len(self.rows) == SAMPLES_MEASURED and size * length > MAX_LOADED_BYTES * SAMPLES_MEASURED
             ):
-                raise ProgramError(
-                    f"a {type(dataset).__name__} has no index, so it is read into memory, and is larger than "
-                    f"{MAX_LOADED_BYTES >> 30} GiB; write it as MindRecord, and use ds.MindDataset"
-                )
+                raise ProgramError(Reason.of("refused_large", type=type(dataset).__name__, most=MAX_LOADED_BYTES >> 30))
             self.rows.append(row)
 
     def __len__(self) -> int:

@@ -13,6 +13,7 @@ from pathlib import Path
 import psutil
 
 from workers.errors import UnfitNode
+from workers.messages.reason import Reason
 
 POLL_SECONDS = 0.5
 NPUS = "davinci[0-9]*"
@@ -25,7 +26,7 @@ def wait_free(visible: str, limit: timedelta = timedelta(seconds=30), files: Pat
     until = time.monotonic() + limit.total_seconds()
     while wanted and (found := next(_users(wanted), None)) is not None:
         if time.monotonic() > until:
-            raise UnfitNode(f"process {found} uses {', '.join(sorted(wanted))}, which Ray gave to this rank; end it")
+            raise UnfitNode(Reason.of("refused_npu_busy", pid=found, files=", ".join(sorted(wanted))))
         time.sleep(POLL_SECONDS)
 
 

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from workers.errors import ForkFailed
 from workers.host.environment import LATE
+from workers.messages.reason import Reason
 from workers.wire.forks import GROUP_FILE, PROGRAM, ROOM, SOCKET, Fork, Kind
 from workers.wire.protocol import encode
 
@@ -101,7 +102,9 @@ def fork(asked: Fork, files: Sequence[int], env: Mapping[str, str], servers: For
         except ConnectionError:
             pass
         server.close()
-    raise ForkFailed(f"MindSpore cannot be loaded here: {(place / LOG).read_text('utf-8', 'replace')[-TAIL:].strip()}")
+    raise ForkFailed(
+        Reason.of("mindspore_load_failed", why=(place / LOG).read_text("utf-8", "replace")[-TAIL:].strip())
+    )
 
 
 def _place(servers: ForkServers, early: Mapping[str, str]) -> Path:
@@ -146,5 +149,7 @@ def _start(place: Path, early: Mapping[str, str], servers: ForkServers) -> socke
         # The server daemonizes, because Ray kills the children of a host that exits.
         subprocess.run(command, cwd=place, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False)
         if (made := _connect(place)) is None:
-            raise ForkFailed(f"no fork server comes up: {(place / LOG).read_text('utf-8', 'replace')[-TAIL:].strip()}")
+            raise ForkFailed(
+                Reason.of("fork_server_failed", why=(place / LOG).read_text("utf-8", "replace")[-TAIL:].strip())
+            )
         return made

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from workers.errors import StorageError
+from workers.messages.reason import Reason
 from workers.storage.folder import Storage
 from workers.wire.reports import Health
 
@@ -30,7 +31,7 @@ MIN_RUN_SECONDS, MIN_RUNS = 0.05, 8
 def examine(folder: Path, storage: Storage, nonce: str, peer: str) -> Health:
     """Check this node. `nonce` is the value expected in storage, and `peer` is a rank's host:port or empty."""
     compute, memory, is_right = _calculate()
-    wrong = "" if is_right else "it computes wrong: a product of small whole numbers differs"
+    wrong = "" if is_right else Reason.of("computes_wrong")
     away = ""
     began = time.perf_counter()
     _write(folder / "health")
@@ -38,7 +39,7 @@ def examine(folder: Path, storage: Storage, nonce: str, peer: str) -> Health:
     try:
         wrong = wrong or _other_storage(storage, nonce)
     except StorageError as error:  # the outage may affect all nodes
-        away = str(error)
+        away = Reason.from_error(error)
     read = time.perf_counter()
     seconds = 0.0 if away else read - written  # the time of a failed read says nothing
     return Health(compute, memory, written - began, seconds, wrong, away or _unreachable(peer))
@@ -80,7 +81,7 @@ def _write(path: Path) -> None:
 def _other_storage(storage: Storage, nonce: str) -> str:
     if not nonce or storage.read("nonce") == nonce.encode():
         return ""
-    return "it sees another storage than the controller, or an old copy; mount the same one there"
+    return Reason.of("storage_mismatch")
 
 
 def _unreachable(peer: str) -> str:
@@ -90,5 +91,5 @@ def _unreachable(peer: str) -> str:
     try:
         socket.create_connection((host, int(port)), timeout=CONNECT_TIMEOUT_SECONDS).close()
     except OSError as error:
-        return f"a rank that trains cannot be reached from here, at {peer}: {error}"
+        return Reason.of("peer_unreachable", address=peer, why=error)
     return ""

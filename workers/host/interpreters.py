@@ -13,6 +13,7 @@ from workers.host.environment import environment
 from workers.host.packages.cache import ensure_environment
 from workers.host.packages.errors import UnfitPython
 from workers.host.packages.installer import NEEDED, NUMPY
+from workers.messages.reason import Reason
 from workers.storage.folder import open_storage
 from workers.storage.lineage import folder
 from workers.wire.protocol import Work
@@ -91,10 +92,7 @@ def check_imports(python: str, environ: Mapping[str, str]) -> None:
         return  # inconclusive: the caller reports the original failure
     names, errors = re.findall(r"^importing (\w+)$", ended.stdout, re.MULTILINE), EXCEPTION_LINE.findall(ended.stderr)
     if ended.returncode and names and errors:
-        raise UnfitPython(
-            f"`import {names[-1]}` fails in {python}; install compatible package versions there, or correct `python` "
-            f"or environment.PYTHONPATH: {errors[-1][:1000]}"
-        )
+        raise UnfitPython(Reason.of("heard_import_failed", name=names[-1], python=python, error=errors[-1][:1000]))
 
 
 def _check_interpreter(python: str, variables: Mapping[str, str]) -> None:
@@ -104,10 +102,14 @@ def _check_interpreter(python: str, variables: Mapping[str, str]) -> None:
         )
         found, missing = json.loads(output.stdout)
     except (OSError, ValueError, subprocess.CalledProcessError) as error:
-        raise UnfitPython(f"python is {python}, which does not run on this node: {error}") from error
+        raise UnfitPython(Reason.of("heard_python_broken", python=python, error=error)) from error
     if tuple(found) < MIN_PYTHON:
         wanted = ".".join(map(str, MIN_PYTHON))
-        raise UnfitPython(f"python is {python}, a Python {'.'.join(map(str, found))}; ranks need {wanted} or later")
+        raise UnfitPython(
+            Reason.of("heard_python_old", python=python, version=".".join(map(str, found)), wanted=wanted)
+        )
     if missing:
         command = shlex.join([python, "-m", "pip", "install", *(name for name in missing if name != "numpy"), NUMPY])
-        raise UnfitPython(f"python is {python}, which lacks {', '.join(missing)}: run `{command}` on each node")
+        raise UnfitPython(
+            Reason.of("heard_python_incomplete", python=python, packages=", ".join(missing), command=command)
+        )

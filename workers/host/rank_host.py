@@ -28,6 +28,7 @@ from workers.host.packages.errors import UnfitPython
 from workers.host.process import RankProcess, folder_of, mark_of, spawn, sweep
 from workers.host.surveying import Surveying
 from workers.jobfolder.bundle import unpack
+from workers.messages.reason import Reason
 from workers.storage.folder import open_storage
 from workers.storage.lineage import files_folder
 from workers.wire.forks import PROGRAM, SCRIPT, VISIBLE
@@ -181,7 +182,7 @@ class RankHost:
         health = examine(self._folder, open_storage(self._work.storage), self._work.nonce, self._work.peer)
         self._change(health=health)
         if health.wrong or health.apart:
-            raise UnfitNode(f"this node is not fit: {health.wrong or health.apart}")
+            raise UnfitNode(Reason.of("refused_node", why=health.wrong or health.apart))
 
     def _start(self, work: Work, folder: Path) -> KeptRank:
         try:
@@ -189,8 +190,7 @@ class RankHost:
         except UnfitPython as error:
             if has_started(work):  # the fault is this node's, so the job is retried
                 raise
-            why = str(error)
-            raise ProgramError(why) from error
+            raise ProgramError(Reason.from_error(error)) from error
         record_start(work)
         if self._is_ending:
             process.kill()
@@ -282,5 +282,5 @@ class RankHost:
 
 def _not_started(error: Exception) -> RankReport:
     kind = "user" if isinstance(error, ProgramError) else "storage"
-    failure = Failure(kind, f"the rank could not be started: {error}", "", 0)
+    failure = Failure(kind, Reason.of("heard_start_failed", why=error), "", 0)
     return RankReport(state="failed", failure=failure)

@@ -13,6 +13,7 @@ import msgspec
 from workers.collectives.links import Listener, listen
 from workers.collectives.timing import time_link
 from workers.errors import WorkerError
+from workers.messages.reason import Reason
 from workers.profiling.process import measure
 from workers.storage.folder import open_storage
 from workers.storage.lineage import survey_key
@@ -66,7 +67,7 @@ class Surveying:
                 return msgspec.json.decode(known, type=Survey)
             found = measure(python, ["--of-work"], environment, encode(work))
         except (OSError, WorkerError) as error:
-            return str(error)
+            return Reason.from_error(error)
         if isinstance(found, Survey):
             self._keep(found)
         return found

@@ -9,6 +9,8 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
+from workers.messages.reason import Reason
+
 WORD = re.compile(r"[^\W\d](?:[\w-]*[^\W_])?(?![\w-])")
 """An identifier that does not end in `_`, which excludes the prefix in f"width_{number}"."""
 BY_NAME = re.compile(r"""\bparams\b(?!\s*(?:\[|\.(?:get|pop|setdefault)\()\s*['"])""")
@@ -25,9 +27,9 @@ def notes_of(params: Mapping[str, Any], code: Path) -> Iterator[str]:
     words = set(WORD.findall(source)) - (set(params) if is_passed_on else set())
     for name in find_unused_keys(params, source):
         if meant := get_close_matches(name, words, 1, 0.8):
-            yield f"params gives {name!r}, which no file of the program names; did you mean {meant[0]!r}?"
+            yield Reason.of("heard_note_meant", given=repr(name), meant=repr(meant[0]))
         elif not is_passed_on:
-            yield f"params gives {name!r}, which no file of the program names"
+            yield Reason.of("heard_note_unnamed", given=repr(name))
 
 
 def find_unused_keys(params: Mapping[str, Any], source: str) -> Collection[str]:

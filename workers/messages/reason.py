@@ -1,121 +1,122 @@
-"""What does Muster say of jobs and nodes, for readers of any language?
+"""Structured messages: English text with a stable code and arguments.
 
-A reason is an English text: this text is stored, compared and printed. Beside it stand its parts, a kind and values,
-from which the catalogs in `catalogs/` make the same sentence in another language. Worker messages arrive as text, and
-are matched against `refusals.json` and the kinds that start with `heard_`.
+Decisions and translations use only the code and the arguments. They are serialized as `{"kind": code, "values":
+arguments}`, where an argument is a string, an integer, another message or a list of these. Ranks import this module in
+the user's Python, so it needs only the standard library.
 """
 
 import json
-import re
-from collections.abc import Mapping, Sequence
-from importlib.resources import files
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final, Self
 
+from workers.messages.legacy import parse_legacy
+
 Json = dict[str, Any]
-Value = str | int | Sequence[str]
 
-
-def _read_catalogs() -> dict[str, dict[str, tuple[str, str]]]:
-    """Return the English and Chinese message templates by catalog file name and message kind."""
-    paths = sorted(files(__package__).joinpath("catalogs").iterdir(), key=lambda path: path.name)
-    found = {path.name: json.loads(path.read_text(encoding="utf-8")) for path in paths if path.name.endswith(".json")}
-    return {name: {kind: (en, zh) for kind, (en, zh) in catalog.items()} for name, catalog in found.items()}
-
-
-CATALOGS: Final = _read_catalogs()
-REFUSALS: Final[Mapping[str, tuple[str, str]]] = CATALOGS["refusals.json"]
-SENTENCES: Final[Mapping[str, tuple[str, str]]] = {
-    kind: templates
-    for catalog in (CATALOGS["sentences.json"], *CATALOGS.values())  # wrappers of other messages must match first
-    for kind, templates in catalog.items()
+CATALOGS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
+    path.name: {code: (english, chinese) for code, (english, chinese) in json.loads(path.read_bytes()).items()}
+    for path in sorted(Path(__file__).with_name("catalogs").glob("*.json"))
 }
-"""Each kind of sentence in English and in Chinese, with its values in braces."""
-HEARD: Final[Mapping[str, re.Pattern[str]]] = {
-    kind: re.compile(re.sub(r"\\{(\w+)\\}", r"(?P<\1>.+?)", re.escape(english)), re.DOTALL)
-    for kind, (english, _) in SENTENCES.items() if kind.startswith("heard_") or kind in REFUSALS
-}  # fmt: skip
-"""Patterns of the sentences that ranks and hosts make: these arrive as text, without parts."""
-CAUSED: Final = re.compile(r"(?P<what>.+?)(?P<cause> \(\w+: .+)", re.DOTALL)
-"""How a rank's text ends when it names the error behind it."""
+SENTENCES: Final = {code: templates for catalog in CATALOGS.values() for code, templates in catalog.items()}
+"""English and Chinese templates by code."""
+ERROR_CODES: Final = tuple(
+    code for name, catalog in CATALOGS.items() if name not in ("events.json", "fragments.json") for code in catalog
+)
+"""Codes of errors and warnings, as opposed to routine events and sentence fragments."""
 
 
 class Reason(str):
-    """A text with its parts. A text without parts was written by a user or a library, and is shown as it is."""
+    """A message. `parts` holds its code and arguments, or None for free text from a user or a library.
+
+    String operations return a plain `str` without the code: nest messages as arguments instead.
+    """
 
     __slots__ = ("parts",)
     parts: Json | None
 
     def __new__(cls, text: str, parts: Json | None = None) -> Self:
-        """Make a reason of a stored text and its parts, or of a text without any."""
-        made = super().__new__(cls, text)
-        made.parts = parts
-        return made
+        """Attach a serialized code and arguments to a text."""
+        reason = super().__new__(cls, text)
+        reason.parts = parts
+        return reason
 
     @classmethod
-    def of(cls, kind: str, /, **values: Value) -> Self:
-        """Make the sentence of a kind. Values are texts, whole numbers, reasons, and lists of them."""
-        told = {name: value if isinstance(value, str | int) else "; ".join(value) for name, value in values.items()}
-        parts = {name: _parts(value) for name, value in values.items()}
-        return cls(SENTENCES[kind][0].format_map(told), {"kind": kind, "values": parts})
+    def of(cls, code: str, /, **arguments: object) -> Self:
+        """Format a catalog message. Lists are joined with semicolons, and an exception contributes its message."""
+        texts = {name: "; ".join(item) if isinstance(item, list | tuple) else item for name, item in arguments.items()}
+        values = {name: _serialize(value) for name, value in arguments.items()}
+        return cls(SENTENCES[code][0].format_map(texts), {"kind": code, "values": values})
 
     @classmethod
-    def heard(cls, text: str) -> Self:
-        """Return what a rank or its host said, with its parts if it is one of the sentences that they make."""
-        if isinstance(text, cls):
-            return text
-        for kind, form in HEARD.items():
-            if found := form.fullmatch(text):
-                return cls(
-                    text, {"kind": kind, "values": {k: _parts(cls.heard(v)) for k, v in found.groupdict().items()}}
-                )
-        if (found := CAUSED.fullmatch(text)) and (parts := parts_of(cls.heard(found["what"]))):
-            return cls(text, {"kind": "caused", "values": {"what": parts, "cause": found["cause"]}})
-        return cls(text)
+    def from_error(cls, error: BaseException) -> Self:
+        """Return an exception's message, with its code if it was raised with one."""
+        return cls(str(error), parts_of(error.args[0]) if len(error.args) == 1 else None)
+
+    @classmethod
+    def recognize(cls, text: str) -> Self:
+        """Return a reported or stored message, and recover its code if an older release wrote only the text."""
+        return cls(text, parts_of(text) or parse_legacy(str(text)))
 
     @classmethod
     def all(cls, reasons: Sequence[str]) -> Self:
-        """Join several reasons into one."""
-        return cls.of("all", reasons=reasons) if len(reasons) != 1 else cls(reasons[0], parts_of(reasons[0]))
+        """Join several messages into one."""
+        return cls.of("all", reasons=list(reasons)) if len(reasons) != 1 else cls(reasons[0], parts_of(reasons[0]))
 
 
 NOTHING: Final = Reason("")
 
 
 def parts_of(text: str) -> Json | None:
-    """Return the parts of a text, if it has some."""
+    """Return a message's serialized code and arguments, or None for free text."""
     return text.parts if isinstance(text, Reason) else None
 
 
 def kind_of(text: str) -> str:
-    """Return the kind of a sentence, "" when it has none."""
+    """Return a message's code, or "" for free text."""
     return str((parts_of(text) or {}).get("kind", ""))
 
 
 def kinds_in(text: str) -> frozenset[str]:
-    """Return the kinds of a sentence and of all within it."""
-    found, left = set[str](), list[Any]([parts_of(text)])
-    while left:
-        match left.pop():
-            case {"kind": kind, "values": values}:
-                found.add(kind)
-                left += values.values()
-            case list(items):
-                left += items
-            case _:
-                pass
-    return frozenset(found)
+    """Return the codes of a message and of all messages nested in it."""
+    return frozenset(message["kind"] for message in walk(parts_of(text)))
 
 
-def _parts(value: Value) -> Any:
-    match value:
-        case str():
-            return parts_of(value) or str(value)
-        case int():
-            return value
-        case _:
-            return [_parts(item) for item in value]
+def walk(value: Any) -> Iterator[Json]:
+    """Yield a serialized message and all messages nested in it, each after its own arguments."""
+    if isinstance(value, dict):
+        yield from walk(list(value["values"].values()))
+        yield value
+    elif isinstance(value, list):
+        for item in value:
+            yield from walk(item)
+
+
+def error_code(parts: Json | None) -> str:
+    """Return the most specific error or warning code in a serialized message, or ""."""
+    return next((message["kind"] for message in walk(parts) if message["kind"] in ERROR_CODES), "")
+
+
+def map_arguments(value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Return a serialized message with `convert` applied to each string and integer argument, at any depth."""
+    if isinstance(value, dict):
+        return value | {"values": {name: map_arguments(item, convert) for name, item in value["values"].items()}}
+    if isinstance(value, list):
+        return [map_arguments(item, convert) for item in value]
+    return None if value is None else convert(value)
+
+
+def _serialize(value: object) -> Any:
+    if isinstance(value, BaseException):
+        value = Reason.from_error(value)
+    if isinstance(value, list | tuple):
+        return [_serialize(item) for item in value]
+    if isinstance(value, str):
+        return parts_of(value) or str(value)
+    # JavaScript rounds larger integers, and MessagePack rejects those above 64 bits.
+    return value if type(value) is int and abs(value) < 2**53 else format(value)
 
 
 def in_ranks(count: int) -> Reason:
-    """Return a number of ranks in words."""
+    """Return a rank count with its unit."""
     return Reason.of("one_rank") if count == 1 else Reason.of("ranks", count=count)

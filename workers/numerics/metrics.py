@@ -6,6 +6,7 @@ Sums use float64 and the fixed tree order, so metrics do not depend on the numbe
 import math
 
 from workers.errors import LossNotFinite, PeerLost
+from workers.messages.reason import Reason
 from workers.numerics.reduction import tree_sum
 from workers.wire.headers import Header, ShardRecord
 from workers.wire.protocol import Plan
@@ -33,7 +34,7 @@ def refuse_not_finite(index: int, records: tuple[ShardRecord, ...], plan: Plan, 
     """End the step if a loss is not finite: LossNotFinite on the rank that computed it, PeerLost on the others."""
     for record in records:
         if not math.isfinite(record.loss):
-            why = f"the loss of shard {record.shard} is {record.loss} in step {index + 1}"
+            why = Reason.of("refused_loss", shard=record.shard, value=record.loss, step=index + 1)
             owner = next(member.rank for member in plan.members if member.begin <= record.shard < member.end)
             if owner == rank:
                 raise LossNotFinite(why)
@@ -43,4 +44,4 @@ def refuse_not_finite(index: int, records: tuple[ShardRecord, ...], plan: Plan, 
 def refuse_weightless(index: int, weight: float) -> None:
     """Raise LossNotFinite if the total loss weight, which divides the gradients, is zero."""
     if weight == 0:
-        raise LossNotFinite(f"the weights of all losses in step {index + 1} are zero; return a weight above zero")
+        raise LossNotFinite(Reason.of("refused_weights", step=index + 1))

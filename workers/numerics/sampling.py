@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 
 Ids = NDArray[np.int64]
 MAX_STEPS = (1 << 31) - 1
@@ -42,10 +43,7 @@ class Sampling:
     def __post_init__(self) -> None:
         """ProgramError if `drop_remainder` leaves no samples."""
         if self.length and not self.used:
-            raise ProgramError(
-                f"drop_remainder leaves nothing of {self.length} samples: a shard's batch is {self.shard_batch}; lower "
-                "shard_batch"
-            )
+            raise ProgramError(Reason.of("refused_remainder", samples=self.length, batch=self.shard_batch))
 
     @property
     def used(self) -> int:
@@ -67,7 +65,7 @@ class Sampling:
         total = steps if steps is not None else (epochs or 1) * self.steps_per_epoch
         if total > MAX_STEPS:
             raise ProgramError(
-                f"epochs is {epochs}: {total} steps with {self.length} samples, above {MAX_STEPS}; lower epochs"
+                Reason.of("refused_epochs", epochs=epochs, steps=total, samples=self.length, most=MAX_STEPS)
             )
         return total
 

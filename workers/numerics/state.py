@@ -13,6 +13,7 @@ import xxhash
 from numpy.typing import NDArray
 
 from workers.errors import DivergenceError
+from workers.messages.reason import Reason
 
 Array = NDArray[Any]
 EMPTY = b"\0" * 32
@@ -46,11 +47,12 @@ class State:
         """Write every array in place. DivergenceError when names, shapes or types are not this state's."""
         if set(tensors) != set(self.arrays):
             odd = sorted(set(tensors) ^ set(self.arrays))[:3]
-            raise DivergenceError(f"the stored state has other tensors than the program: {', '.join(odd)}")
+            raise DivergenceError(Reason.of("refused_tensors", names=", ".join(odd)))
         for name, value in tensors.items():
             mine = self.arrays[name]
             if mine.shape != value.shape or mine.dtype != value.dtype:
-                raise DivergenceError(f"{name} is {value.dtype}{value.shape} in storage, {mine.dtype}{mine.shape} here")
+                stored, expected = f"{value.dtype}{value.shape}", f"{mine.dtype}{mine.shape}"
+                raise DivergenceError(Reason.of("refused_tensor", name=name, stored=stored, mine=expected))
             mine[...] = value
 
     def copy(self) -> dict[str, Array]:

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from workers.errors import DivergenceError
+from workers.messages.reason import Reason
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +32,7 @@ def ways_of(held: Sequence[Mapping[str, int]], copies: Sequence[range]) -> dict[
     for name in sorted(sizes, key=lambda name: (-sizes[name], name)):
         there = [[rank for rank in copy if name in held[rank]] for copy in copies]
         if not all(there):
-            raise DivergenceError(f"a copy of the network lacks {name}")
+            raise DivergenceError(Reason.of("refused_lacking", name=name))
         holders = tuple(rank for ranks in there for rank in ranks)
         adder = min(holders, key=lambda rank: (load[rank], rank))
         load[adder] += sizes[name]

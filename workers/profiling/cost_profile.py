@@ -25,9 +25,10 @@ from workers.compute.optimizers.sharding import UnshardableOptimizer
 from workers.compute.pipeline_parallel.partition import last_of, samples_like, survey_cells
 from workers.error_text import summarize
 from workers.errors import WorkerError
+from workers.messages.reason import Reason
 from workers.profiling.contention import Contention, Others, crowd, measure_contention, shard_of
 from workers.profiling.interleaved_timing import time_interleaved
-from workers.profiling.process import refuse_too_large
+from workers.profiling.process import encode_error, refuse_too_large
 from workers.rank.session import prepare
 from workers.wire.costs import CellCost, Cost, Survey
 from workers.wire.forks import JOB_PYTHONPATH
@@ -62,7 +63,7 @@ def survey(work: Work, others: Others = ()) -> Survey:
     refuse_too_large(sum(item.nbytes for item in whole.model.weights))
     variants = [_compile(whole, first)]
     if whole.model.program.on_gradients is not None:
-        obstacle = "on_gradients needs all gradients on one rank. To clip by the global norm, pass clip_norm= instead"
+        obstacle = Reason.of("heard_optimizer_on_gradients")
     parts, tensor_obstacle = 1 if obstacle else whole.row.most, ""
     if parts > 1:
         first = msgspec.structs.replace(first, layout=Layout(tensor=parts))
@@ -75,7 +76,7 @@ def survey(work: Work, others: Others = ()) -> Survey:
     machine, cores = int(psutil.virtual_memory().total), len(os.sched_getaffinity(0)) if others else 0
     halved = work.precision.gradients == "bf16", work.precision.activations == "fp16"
     result = Survey(found, parts, part, process, _copied(), work.shards, cores, work.pace_seconds, machine, *halved)
-    return msgspec.structs.replace(result, sharding_obstacle=obstacle, tensor_obstacle=tensor_obstacle)
+    return msgspec.structs.replace(result, sharding_obstacle=str(obstacle), tensor_obstacle=str(tensor_obstacle))
 
 
 def _compile(step: Step, work: Work) -> Variant:
@@ -207,10 +208,11 @@ def main() -> int:
             with nullcontext(()) if asked.of_work else crowd() as others:
                 answer.write(msgspec.json.encode(survey(work, others)))
         except WorkerError as error:
-            answer.write(str(error).encode())
+            answer.write(encode_error(Reason.from_error(error)))
             return 1
         except Exception as error:  # noqa: BLE001 - the user's code may raise anything, and MindSpore writes pages
-            answer.write(summarize(f"{type(error).__name__}: {error}").partition("\n")[0].encode())
+            summary = summarize(f"{type(error).__name__}: {error}")
+            answer.write(encode_error(Reason(summary.partition("\n")[0], summary.parts)))
             return 1
         finally:
             answer.close()

@@ -1,5 +1,6 @@
 """Launcher of the cost profiler subprocess, for `muster plan` and hosts. Must not import MindSpore."""
 
+import contextlib
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -8,15 +9,12 @@ import msgspec
 import psutil
 
 from workers.errors import ProgramError
+from workers.messages.reason import Json, Reason
 from workers.wire.costs import Survey
 
 MAX_TOLD = 4000
 """Bytes of stderr to report when the profiler fails without a message."""
-TOO_LARGE = (
-    "one process measures what the network's cells take, holds all of it, and has too little memory here: say yourself "
-    "how ranks share the network, by layout.tensor and layout.stages; a transformer's config.json can be planned "
-    "without it, by `muster plan config.json --device …`"
-)
+TOO_LARGE = Reason.of("refused_too_large")
 
 
 def measure(python: str, words: Sequence[str], environment: Mapping[str, str], work: bytes = b"") -> Survey | str:
@@ -32,8 +30,17 @@ def measure(python: str, words: Sequence[str], environment: Mapping[str, str], w
     if ended.returncode == -signal.SIGKILL:  # the out-of-memory killer picks it first (see `_read_job_work`)
         return TOO_LARGE
     if ended.returncode:
-        return (ended.stdout or ended.stderr[-MAX_TOLD:]).decode(errors="replace").strip() or "it was ended"
+        with contextlib.suppress(msgspec.DecodeError):  # the process may have died before it could report
+            return Reason(*msgspec.json.decode(ended.stdout, type=tuple[str, Json | None]))
+        return (ended.stdout or ended.stderr[-MAX_TOLD:]).decode(errors="replace").strip() or Reason.of(
+            "profiler_terminated"
+        )
     return msgspec.json.decode(ended.stdout, type=Survey)
+
+
+def encode_error(reason: Reason) -> bytes:
+    """Serialize the error of a profiling process for its parent."""
+    return msgspec.json.encode((str(reason), reason.parts))
 
 
 def refuse_too_large(weights: int) -> None:

@@ -13,6 +13,7 @@ from workers.collectives.buffers import raw, settle
 from workers.collectives.port import Group, Parcel
 from workers.collectives.reduce import Reduce
 from workers.errors import DivergenceError
+from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import slices
 from workers.numerics.grid import peers_of
 from workers.numerics.seating import place_of
@@ -66,7 +67,7 @@ def agree(
     digest = b"" if len(twins) == 1 else state.digest()
     after = msgspec.structs.replace(header, step=state.step, applied=state.step, state=digest)
     if start_of(tree.talk(after), twins).behind:
-        raise DivergenceError("a copied state is not the state it was copied from")
+        raise DivergenceError(Reason.of("refused_copy"))
     return came
 
 

@@ -13,6 +13,7 @@ import xxhash
 from workers.collectives.buffers import raw, settle
 from workers.collectives.port import Group, Parcel
 from workers.errors import DivergenceError
+from workers.messages.reason import Reason
 from workers.numerics.state import Array, State
 from workers.rank.agree import StateExtras
 from workers.wire.protocol import Plan, decode, encode
@@ -65,7 +66,7 @@ def take(state: State, group: Group, givers: Sequence[int], near: Collection[int
     for giver, arrival in group.exchange({}, places).items():
         settle(arrival, places[giver])
         if _digest(places[giver]) != arrival.header:
-            raise DivergenceError(f"tensors of rank {giver} did not arrive as they were sent")
+            raise DivergenceError(Reason.of("refused_handover", rank=giver))
     group.confirm()
     extras = held[givers[0]].extras
     state.step, state.ledger, state.epoch_ledger = extras.step, extras.ledger, extras.epoch_ledger
@@ -84,7 +85,7 @@ def choose_givers(
     for name in wanted:
         having = [giver for giver, tensors in held.items() if name in tensors]
         if not having:
-            raise DivergenceError(f"in the layout before nobody held {name}")
+            raise DivergenceError(Reason.of("refused_unheld", name=name))
         # Break ties differently per receiver to spread the load.
         best = min(having, key=lambda giver: (giver not in near, load[giver], (giver - taker) % len(held)))
         asked[best].append(name)

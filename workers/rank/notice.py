@@ -10,6 +10,8 @@ import signal
 import threading
 from collections.abc import Callable
 
+from workers.messages.reason import Reason
+
 _before = threading.local()
 """Each thread's signal mask before a fork."""
 
@@ -35,7 +37,7 @@ def on_notice(tell: Callable[[str], None]) -> Callable[[], None]:
         with lock, contextlib.suppress(BlockingIOError):
             while numbers := os.read(reading, 64):
                 if signal.SIGTERM in numbers:
-                    tell("told to go by SIGTERM")
+                    tell(Reason.of("by_sigterm"))
 
     threading.Thread(target=_listen, args=(reading, deliver), name="notice", daemon=True).start()
     return deliver

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from workers.error_text import summarize
 from workers.errors import PeerLost, ProgramError, StepAborted, StorageError, WorkerError
+from workers.messages.reason import Reason
 from workers.rank.host_channel import HostChannel
 from workers.rank.notice import on_notice
 from workers.storage.folder import open_storage
@@ -120,7 +121,9 @@ def _one_generation(session: "Session", plan: Plan, listener: "Listener", channe
     try:
         return session.live(plan, listener)
     except PeerLost as error:
-        channel.say(state="parked", generation=plan.generation, lost=Lost(error.ranks, str(error), error.is_cut))
+        channel.say(
+            state="parked", generation=plan.generation, lost=Lost(error.ranks, Reason.from_error(error), error.is_cut)
+        )
     except StepAborted:
         channel.say(state="parked", generation=plan.generation, lost=None)
     return False
@@ -141,17 +144,17 @@ def _failure(error: BaseException, channel: HostChannel) -> Failure:
             kind = "step" if channel.report.state in ("training", "evaluating", "saving") else "user"
     text = "".join(traceback.format_exception(error))
     cause = error.__cause__
-    summary = str(error) if isinstance(error, WorkerError) else f"{type(error).__name__}: {error}"
+    summary = Reason.from_error(error) if isinstance(error, WorkerError) else f"{type(error).__name__}: {error}"
     if cause is not None and str(cause) not in summary and summary not in str(cause):
-        summary += f" ({type(cause).__name__}: {cause})"
+        summary = Reason.of("caused", what=summary, cause=f" ({type(cause).__name__}: {cause})")
     return failure_of(kind, summary, GONE.sub("", text), channel.report.applied)
 
 
 def failure_of(kind: str, summary: str, text: str, step: int) -> Failure:
     """Build a Failure with a truncated summary and traceback."""
     # File names may contain invalid UTF-8, which MessagePack strings cannot hold.
-    summary, text = (each.encode("utf-8", "backslashreplace").decode() for each in (summary, text))
-    return Failure(kind, summarize(summary)[:2000], text[-16000:], step)
+    text = text.encode("utf-8", "backslashreplace").decode()
+    return Failure(kind, summarize(summary), text[-16000:], step)
 
 
 def main(channel_number: int) -> int:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from workers.errors import DivergenceError
+from workers.messages.reason import Reason
 from workers.wire.headers import Header
 from workers.wire.protocol import Plan
 from workers.wire.reports import Result
@@ -111,14 +112,14 @@ def start_of(headers: Sequence[Header], column: Sequence[int] | None = None) -> 
     column = range(len(headers)) if column is None else column
     step = max(header.applied for header in headers)
     if step < 0:
-        raise DivergenceError("no member of this generation holds a state, and its plan names no checkpoint")
+        raise DivergenceError(Reason.of("refused_holders"))
     holders = [rank for rank in column if headers[rank].applied == step]
     if not holders:
-        raise DivergenceError(f"no member of this generation holds its part of step {step}")
+        raise DivergenceError(Reason.of("refused_part_lost", step=step))
     digests = {headers[rank].state for rank in holders}
     if len(digests) > 1:
         names = ", ".join(f"rank {rank}: {headers[rank].state.hex()[:12]}" for rank in holders)
-        raise DivergenceError(f"members hold different states of step {step} ({names})")
+        raise DivergenceError(Reason.of("refused_states", step=step, names=names))
     behind = tuple(rank for rank in column if headers[rank].applied != step)
     return Start(step, tuple(holders), behind)
 
@@ -133,7 +134,7 @@ def copies(start: Start, peers: Callable[[int], Container[int]]) -> Iterator[Map
         near = {rank: peers(rank) for rank in behind}
         turn = {rank: found for rank in behind if (found := tuple(each for each in holding if each in near[rank]))}
         if not turn:
-            raise DivergenceError(f"nobody who is connected with rank {behind[0]} holds its part of step {start.step}")
+            raise DivergenceError(Reason.of("refused_part_far", rank=behind[0], step=start.step))
         yield turn
         holding = tuple(sorted((*holding, *turn)))
         behind = tuple(rank for rank in behind if rank not in turn)

@@ -6,6 +6,7 @@ from typing import Never
 import msgspec
 
 from workers.errors import DivergenceError, StorageError
+from workers.messages.reason import Reason
 from workers.numerics.optimizer_state import migrate_optimizer_state
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
@@ -28,7 +29,7 @@ def restore(state: State, storage: Storage, plan: Plan, below: int, sampling: Sa
     if loaded.number:
         theirs = msgspec.convert(loaded.head["sampling"], Sampling)
         if theirs != sampling:
-            raise DivergenceError(f"the checkpoint was made with {theirs}, not {sampling}")
+            raise DivergenceError(Reason.of("refused_versions", theirs=theirs, mine=sampling))
         tensors = migrate_optimizer_state(loaded.tensors, state)
         _check_slicing(state, tensors, origins)
         if plan.layout.ranks > 1:
@@ -46,10 +47,7 @@ def _check_slicing(state: State, stored: Mapping[str, Array], origins: Origins) 
         if key in stored and stored[key].shape == state.arrays[key].shape:
             continue
         if origin.slice is not None or f"{key}.0" in stored:
-            raise DivergenceError(
-                f"the checkpoint does not hold {origin.name} with this program's shape and slicing; use the same "
-                "network and ctx.slice parts as the job that wrote it, or load that job's exported weights in build"
-            )
+            raise DivergenceError(Reason.of("heard_other_slicing", name=origin.name))
 
 
 def notes_of_class(loaded: Loaded, mine: Mapping[str, str]) -> tuple[str, ...]:
@@ -57,11 +55,11 @@ def notes_of_class(loaded: Loaded, mine: Mapping[str, str]) -> tuple[str, ...]:
     theirs = loaded.head.get("class", {})
     parts = [part for part in MACHINE if part in theirs and part in mine and theirs[part] != mine[part]]
     there, here = (", ".join(f"{part} {each[part]}" for part in parts) for each in (theirs, mine))
-    return (f"it goes on to other bits: its checkpoint was computed with {there}, and here is {here}",) if parts else ()
+    return (Reason.of("heard_note_class", there=there, here=here),) if parts else ()
 
 
 def refuse_other_start(restored: Restored | None, mine: int, theirs: int) -> Never:
     """Raise an error explaining why this rank restored a different step than its peers."""
     if restored is not None and restored.skipped:  # another try, or another node, may be able to read it
-        raise StorageError(f"only this rank cannot read step {theirs}: {'; '.join(restored.skipped)}")
-    raise DivergenceError(f"this rank restored step {mine}, the others step {theirs}")
+        raise StorageError(Reason.of("refused_alone", step=theirs, why=restored.skipped))
+    raise DivergenceError(Reason.of("refused_restored", mine=mine, theirs=theirs))

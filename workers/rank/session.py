@@ -39,6 +39,7 @@ from workers.compute.tensor_parallel.sums import drop_remote_partitions
 from workers.data.feed import Feed
 from workers.errors import ProgramError, StepAborted, WorkerError
 from workers.jobfolder.misspelling import notes_of
+from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import Floats, aligned_zeros
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import State
@@ -100,8 +101,7 @@ class Prepared:
 def prepare(work: Work, zeros: Callable[[int], Floats] = aligned_zeros, *, for_planning: bool = False) -> Prepared:
     """Build the program, allocating gradient buffers with `zeros`. Raise ProgramError if the build fails."""
     if work.npu and work.layout.tensor > 1:
-        raise ProgramError("layout.tensor is above 1, which needs functions of Python within compiled graphs, and NPUs "
-                           "run none; use layout.stages")  # fmt: skip
+        raise ProgramError(Reason.of("refused_npu_parts"))
     device = choose_device(work.threads, is_npu=work.npu > 0, pins_threads=not work.legacy_numerics)
     try:
         return _build(work, zeros, device, for_planning=for_planning)
@@ -140,8 +140,7 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
         step = Step(whole, feed, sampling, context, work.pace_seconds / work.layout.network, row)
     model = step.model
     if row.ranks > row.most == 1:
-        notes.append(f"layout.tensor is {row.ranks}, and no cell of the network has parts to share (ctx.Sum, "
-                     "ctx.slice): each of these ranks computes all of it")  # fmt: skip
+        notes.append(Reason.of("heard_note_alike", ranks=row.ranks))
     notes += compare_schedule(model.optimizer, context.steps)
     notes += compare_rate(model.optimizer, context.batch)
     state = State(model.views, model.weight_names(), others=model.others, unsharded_optimizer=model.unsharded_optimizer)

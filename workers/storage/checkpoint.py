@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from workers.errors import LossNotFinite, RestoreError, StorageError
+from workers.messages.reason import Reason
 from workers.storage.folder import Storage
 from workers.storage.lineage import Broken, Checkpoint, Seal, counting, publish, read_lineage, save_folder
 from workers.storage.tensors import is_float, pack, unpack
@@ -171,7 +172,7 @@ class Saver:
         while (why := self._attempt(save, copies, lost)) is not None:
             # Retry indefinitely: the state is in memory, and a full disk or an outage may be temporary.
             if not is_refused:
-                self._warn(f"step {save.step} cannot be saved, which is tried again until it can: {why}")
+                self._warn(Reason.of("heard_unsaved", step=save.step, why=why))
             is_refused = True
             if lost:
                 break  # the save was abandoned
@@ -204,7 +205,7 @@ def _refuse_not_finite(save: Save, tensors: Mapping[str, Array]) -> None:
     for name in sorted(save.weights & set(tensors)):
         if is_float(tensors[name]) and not np.isfinite(tensors[name]).all():
             parameter = save.origins[name]["name"] if save.origins else name
-            raise LossNotFinite(f"the parameter {parameter} is not finite after step {save.step}")
+            raise LossNotFinite(Reason.of("refused_parameter", name=parameter, step=save.step))
 
 
 def load_newest(storage: Storage, job: str, below: int) -> Loaded:
@@ -226,7 +227,7 @@ def load_newest(storage: Storage, job: str, below: int) -> Loaded:
             case Seal():
                 pass
     if skipped:
-        raise RestoreError("no checkpoint verifies: " + "; ".join(skipped))
+        raise RestoreError(Reason.of("refused_checkpoints", why=skipped))
     return Loaded(0, 0, {}, {}, ())
 
 

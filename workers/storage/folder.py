@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Protocol
 
 from workers.errors import StorageError
+from workers.messages.reason import Reason
 
 NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS, errno.EMLINK})
 """Errors of link(2) on file systems without hard links, or at their limit."""
@@ -104,7 +105,7 @@ class FolderStorage:
         except OSError as error:
             with contextlib.suppress(OSError):
                 staging.unlink()
-            raise StorageError(f"cannot write {key}: {error}") from error
+            raise StorageError(Reason.of("refused_write", key=key, why=error)) from error
         return True
 
     def copy(self, source: str, target: str) -> None:
@@ -119,7 +120,7 @@ class FolderStorage:
             if error.errno in NO_LINKS:
                 self.put(target, self._path(source).read_bytes())
                 return
-            raise StorageError(f"cannot copy {source} to {target}: {error}") from error
+            raise StorageError(Reason.of("refused_copying", source=source, target=target, why=error)) from error
 
     def read(self, key: str) -> bytes | None:
         """See Storage.read."""
@@ -132,7 +133,7 @@ class FolderStorage:
         except FileNotFoundError:
             return None
         except OSError as error:
-            raise StorageError(f"cannot read {key}: {error}") from error
+            raise StorageError(Reason.of("refused_read", key=key, why=error)) from error
 
     def digest(self, key: str) -> tuple[int, str] | None:
         """See Storage.digest."""
@@ -143,14 +144,14 @@ class FolderStorage:
         except FileNotFoundError:
             return None
         except OSError as error:
-            raise StorageError(f"cannot read {key}: {error}") from error
+            raise StorageError(Reason.of("refused_read", key=key, why=error)) from error
 
     def list(self, prefix: str) -> list[str]:
         """See Storage.list."""
 
         def refuse(error: OSError) -> None:
             if not isinstance(error, FileNotFoundError | NotADirectoryError):
-                raise StorageError(f"cannot list {prefix}: {error}") from error
+                raise StorageError(Reason.of("refused_list", key=prefix, why=error)) from error
 
         # Use strings: creating a Path for each of thousands of files is ten times slower.
         found, root = list[str](), f"{self._root}/"
@@ -179,7 +180,7 @@ class FolderStorage:
     def _path(self, key: str) -> Path:
         path = (self._root / key).resolve()
         if not path.is_relative_to(self._root):
-            raise StorageError(f"key {key!r} leaves the storage")
+            raise StorageError(Reason.of("refused_key", key=repr(key)))
         return path
 
     def _ask_anew(self, folder: Path) -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from workers.errors import StorageError
+from workers.messages.reason import Reason
 from workers.storage.folder import Storage
 
 Json = dict[str, Any]
@@ -103,7 +104,7 @@ def _entry(storage: Storage, job: str, number: int) -> Entry | None:
             return Seal(number, body["generation"], body["ended"])
         return Checkpoint(number, body["generation"], body["step"], body)
     except (ValueError, KeyError, TypeError) as error:
-        return Broken(number, f"{key(job, number)} is not a manifest: {error!r}")
+        return Broken(number, Reason.of("invalid_manifest", key=key(job, number), why=repr(error)))
 
 
 def read_lineage(storage: Storage, job: str, below: int | None = None) -> list[Entry]:
@@ -258,5 +259,5 @@ def read_result(storage: Storage, job: str) -> Json | None:
     try:
         body: Json = json.loads(data)
     except ValueError as error:
-        raise StorageError(f"{result_key(job)} is not JSON: {error}") from error
+        raise StorageError(Reason.of("refused_json", key=result_key(job), why=error)) from error
     return body

@@ -7,6 +7,7 @@ import hashlib
 from collections.abc import Iterator
 
 from workers.errors import StorageError
+from workers.messages.reason import Reason
 from workers.storage.folder import Storage
 from workers.storage.lineage import Broken, Checkpoint, Json, counting, key, read_lineage
 
@@ -21,7 +22,7 @@ def read_pieces(storage: Storage, checkpoint: Checkpoint) -> Iterator[bytes | Br
         except StorageError as error:
             data, why = None, _unless_away(storage, checkpoint, error)
         if data is None or why is not None:
-            yield Broken(checkpoint.number, f"{_in_words(checkpoint)}: {piece['key']} {why}")
+            yield Broken(checkpoint.number, _describe_damage(checkpoint, piece, why))
             return
         yield data
 
@@ -34,27 +35,27 @@ def why_broken(storage: Storage, checkpoint: Checkpoint) -> str | None:
         except StorageError as error:
             why = _unless_away(storage, checkpoint, error)
         if why is not None:
-            return f"{_in_words(checkpoint)}: {piece['key']} {why}"
+            return _describe_damage(checkpoint, piece, why)
     return None
 
 
-def _in_words(checkpoint: Checkpoint) -> str:
-    return f"checkpoint {checkpoint.number} (step {checkpoint.step})"
+def _describe_damage(checkpoint: Checkpoint, piece: Json, why: str | None) -> Reason:
+    return Reason.of("heard_skipped", number=checkpoint.number, step=checkpoint.step, key=piece["key"], why=why)
 
 
 def _why_broken(piece: Json, found: tuple[int, str] | None) -> str | None:
     """Compare a piece's size and checksum with what its manifest says."""
     if found is None:
-        return "is missing"
+        return Reason.of("missing_piece")
     if found[0] != piece["size"]:
-        return f"has {found[0]} bytes, not {piece['size']}"
-    return None if found[1] == piece["sha256"] else "has another checksum than its manifest says"
+        return Reason.of("heard_size", found=found[0], wanted=piece["size"])
+    return None if found[1] == piece["sha256"] else Reason.of("other_checksum")
 
 
 def _unless_away(storage: Storage, checkpoint: Checkpoint, error: StorageError) -> str:
     """Describe an unreadable shard. Raise StorageError during a storage outage, as the checkpoint may be intact."""
     storage.read(key(checkpoint.manifest["job"], checkpoint.number))
-    return f"cannot be read: {error}"
+    return Reason.of("heard_unreadable", why=error)
 
 
 def find(storage: Storage, job: str, step: int | None) -> Checkpoint | None:

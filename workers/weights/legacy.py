@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping
 from itertools import accumulate
 
 from workers.errors import ExportError
+from workers.messages.reason import Reason
 from workers.numerics.slices import SliceInfo
 from workers.weights.index import Origin, Origins, WeightIndex
 
@@ -63,10 +64,7 @@ def _choose_axis(name: str, shapes: Mapping[str, Shape]) -> int:
         return 0
     if bias in shapes:
         return 1
-    raise ExportError(
-        f"this checkpoint of an earlier release does not record the axis along which {name} is sliced. Resume the job "
-        "until it saves a new checkpoint, or run `muster export JOB --raw` and merge the slices (docs/guides/export.md)"
-    )
+    raise ExportError(Reason.of("export_unknown_axis", name=name))
 
 
 def infer_script_index(keys: Collection[str], *, uses_model: bool) -> WeightIndex:

@@ -8,14 +8,13 @@ from pathlib import Path
 import msgspec
 
 from workers.errors import ExportError, StorageError
+from workers.messages.reason import Reason
 from workers.storage.folder import Storage
 from workers.storage.lineage import Broken, Checkpoint, Json
 from workers.storage.tensors import RawTensor, concatenate, pack_raw, unpack_raw
 from workers.storage.verifying import read_pieces
 from workers.weights.index import Origin, Origins, WeightIndex
 from workers.weights.legacy import infer_program_index, infer_script_index
-
-RAW_REMEDY = "train the job again, or get the stored tensors with `muster export JOB --raw`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +55,7 @@ class Weights:
             keys = sorted(slices, key=lambda key: slices[key].offset)
             copies.append(concatenate([self.tensors[key] for key in keys], slices[keys[0]].axis))
             if copies[-1].shape != slices[keys[0]].shape:
-                raise ExportError(f"the checkpoint lacks slices of {name}; {RAW_REMEDY}")
+                raise ExportError(Reason.of("export_missing_slices", name=name))
         for copy in copies[1:]:
             _check_equal(name, copies[0], copy)
         return copies[0]
@@ -81,13 +80,13 @@ def read_weights(storage: Storage, checkpoint: Checkpoint, *, raw: bool = False)
 def _read_tensors(storage: Storage, checkpoint: Checkpoint, keys: Collection[str]) -> Iterator[tuple[str, RawTensor]]:
     for shard in read_pieces(storage, checkpoint):
         if isinstance(shard, Broken):
-            raise StorageError(f"the weights cannot be read: {shard.why}")
+            raise StorageError(Reason.of("heard_unreadable_weights", why=shard.why))
         yield from ((key, tensor) for key, tensor in unpack_raw(shard).items() if key in keys)
 
 
 def _check_equal(name: str, first: RawTensor, second: RawTensor) -> None:
     if first != second:
-        raise ExportError(f"the checkpoint has copies of {name} that diverged in training; {RAW_REMEDY}")
+        raise ExportError(Reason.of("export_diverged_copies", name=name))
 
 
 def _read_index(manifest: Json) -> WeightIndex:

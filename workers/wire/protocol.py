@@ -8,6 +8,8 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from workers.wire.message_codes import encode_text, pack_codes, unpack_codes
+
 MAX_FRAME = 16 << 20
 """Maximum size of a control message in bytes. Tensors use workers/collectives instead."""
 
@@ -223,14 +225,17 @@ Message = TypeVar("Message")
 
 def encode(message: Any) -> bytes:
     """Encode any message of this file."""
-    return msgspec.msgpack.encode(message)
+    if hasattr(message, "message_parts"):
+        message = pack_codes(message)
+    return msgspec.msgpack.encode(message, enc_hook=encode_text)
 
 
 def decode(kind: type[Message], data: bytes | bytearray | memoryview) -> Message:
     """Decode a message of type `kind`. Raise msgspec.ValidationError if it is oversized or of another type."""
     if len(data) > MAX_FRAME:
         raise msgspec.ValidationError(f"a message of {len(data)} bytes is above the bound of {MAX_FRAME}")
-    return msgspec.msgpack.decode(data, type=kind)
+    message = msgspec.msgpack.decode(data, type=kind)
+    return unpack_codes(message) if getattr(message, "message_parts", None) else message
 
 
 def decode_command(data: bytes) -> Command:

@@ -5,6 +5,7 @@ Hosts may run an older release than the controller, so field names must not chan
 
 import msgspec
 
+from workers.messages.reason import Json
 from workers.wire.costs import Survey
 from workers.wire.protocol import Layout
 
@@ -105,9 +106,11 @@ class RankReport(msgspec.Struct, frozen=True):
     """The latest profile that this rank has finished."""
     notes: tuple[str, ...] = ()
     """Warnings for the program's author about possibly unexpected training behaviour."""
+    message_parts: dict[str, Json] = {}
+    """Codes and arguments of the texts in this report. Set only on the wire; see `message_codes`."""
 
 
-class Record(msgspec.Struct, frozen=True, tag="record"):
+class Record(msgspec.Struct, frozen=True, tag="record", omit_defaults=True):
     """An entry for the persistent store. The meaning of `name` and `value` depends on `kind`.
 
     - 'metric': the metric's name and value.
@@ -123,6 +126,8 @@ class Record(msgspec.Struct, frozen=True, tag="record"):
     step: int
     name: str
     value: float
+    name_parts: Json | None = None
+    """Code and arguments of an event's text."""
 
 
 class Exit(msgspec.Struct, frozen=True):
@@ -213,6 +218,8 @@ class HostReport(msgspec.Struct, frozen=True):
     """Whether the host's release supports step profiling."""
     listens: str = ""
     """The address for link measurements, or empty if unsupported."""
+    message_parts: dict[str, Json] = {}
+    """Codes and arguments of the texts in this report. Set only on the wire; see `message_codes`."""
 
 
 class Batch(msgspec.Struct, frozen=True):

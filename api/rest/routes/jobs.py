@@ -22,6 +22,7 @@ from api.rest.schemas import JobList, JobView, Scale, Status, finite
 from service.control.spec.model import JobSpec, Layout
 from service.control.state.phases import Phase
 from service.store.listing import Listing, Sort
+from workers.messages.legacy import LEGACY_TEMPLATES
 from workers.messages.reason import SENTENCES
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=6)
@@ -55,7 +56,11 @@ def sentences() -> dict[str, list[str]]:
     Each message field `x` has a sibling `x_parts` with its code (`kind`) and arguments (`values`). Arguments can be
     nested messages.
     """
-    return {kind: list(texts) for kind, texts in SENTENCES.items()}
+    # Older rows hold some messages as bare text, which clients translate by its English wording.
+    legacy = {
+        f"legacy_{code}": [text, SENTENCES[code][1]] for code, text in LEGACY_TEMPLATES.items() if "{" not in text
+    }
+    return legacy | {code: list(texts) for code, texts in SENTENCES.items()}
 
 
 @router.get("/v1/jobs")

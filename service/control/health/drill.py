@@ -9,6 +9,7 @@ from typing import Literal, get_args
 from service.control.state.job import Generation, Host, Snapshot
 from service.control.state.phases import GenerationState, Phase
 from service.control.state.replicas import is_whole
+from workers.messages.reason import Reason
 
 Fault = Literal["kill", "stop", "drain", "node", "partition", "controller"]
 FAULTS: tuple[Fault, ...] = get_args(Fault)
@@ -105,13 +106,13 @@ def _why_not(fault: str, victim: int, members: Sequence[Host], each: int) -> str
     if fault in ("drain", "controller"):
         return ""
     if len(members) == 1:
-        return "it is the only rank, and holds the only copy of the state"
+        return Reason.of("only_rank")
     if fault in OF_NODES and len({host.node for host in members}) < 2:
-        return "all ranks are on one node"
+        return Reason.of("one_node")
     nodes = {host.node for host in members if host.number == victim} if fault in OF_NODES else set()
     left = {host.number for host in members if host.number != victim and host.node not in nodes}
     if not is_whole(members, left, each):
-        return "nobody else holds its part of the state"
+        return Reason.of("last_holder")
     return ""
 
 

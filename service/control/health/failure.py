@@ -1,41 +1,30 @@
-"""Why did ranks fail, and may the job try again?
+"""Failure classification and retry policy.
 
-Pure: observations of the hosts in, a kind of failure and its reason out. That a rank lost a peer (`PeerLost`) is a
-symptom and never the cause. This module must not plan.
+Pure functions of host observations and message codes. A lost peer (`PeerLost`) is a symptom, never the root cause.
 """
 
-import re
 from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import assert_never
 
-from service.control.health.hang import WORDS, hanging, in_words
+from service.control.health.hang import hanging, in_words
 from service.control.spec.model import Backoff, JobSpec
 from service.control.state.job import Generation, PastFailure, Snapshot
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
-from workers.messages.reason import Reason
+from workers.messages.reason import Reason, map_arguments, walk
 from workers.wire.reports import Exit, RankReport
 
 DONE = ("finished", "stopped")
-FROM_OUTSIDE = (
-    "signal 9 and no end record",
-    "signal 15 and no end record",
-    WORDS["stopped"],
-    WORDS["silent"],
-    WORDS["idle"],
-)
-"""Ends of the texts of failures that may come from outside: even twice at one step they are not the program's fault."""
-IN_SAVE = " in save of step "
-"""In the text of a hang during a save, which waits for the storage and not for the program."""
-UNHURRIED = Backoff(initial=5)
-"""The backoff after a full memory: what fills it rarely goes within a second, and each try costs budget."""
-RANK = re.compile(r"^rank \d+:? ")
+EXTERNAL_SIGNALS = (9, 15)
+EXTERNAL_HANGS = ("hangs_stopped", "hangs_silent", "hangs_idle")
+MEMORY_BACKOFF = Backoff(initial=5)
+"""Memory pressure rarely clears within a second, and each retry uses up budget."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """Why a rank, and with it a generation, failed."""
+    """The root cause of a rank's failure."""
 
     kind: str
     text: Reason
@@ -43,13 +32,13 @@ class Cause:
     """The step in which it happened; -1 if that is not known."""
     traceback: str = ""
     is_final: bool = False
-    """Whether another try would fail the same way."""
+    """Whether a retry would fail the same way."""
 
 
 def find_causes(
     generation: Generation, members: Iterable[int], seen: Seen, holders: Container[int] | None = None
 ) -> dict[int, Cause]:
-    """Return, by host, why members of a generation cannot go on; members that can are left out.
+    """Return the failure cause of each failed member, by host.
 
     `holders`: the hosts whose ranks hold the state, by default all members.
     """
@@ -64,18 +53,18 @@ def find_causes(
 
 
 def gravest(found: Iterable[Cause], past: Iterable[PastFailure]) -> Cause:
-    """Return the gravest cause, judged by the job's earlier failures."""
+    """Return the most severe cause, reclassified by the job's failure history."""
     order = ("USER", "STEP", "MUSTER", "STORAGE", "MEMORY", "PREEMPTED", "NODE_LOST", "HANG", "STARTUP", "RANK_CRASH")
-    return _judged(min(found, key=lambda cause: order.index(cause.kind)), tuple(past))
+    return _classify_repeat(min(found, key=lambda cause: order.index(cause.kind)), tuple(past))
 
 
 def symptoms(generation: Generation, seen: Seen) -> Reason | None:
-    """Return what parked ranks say about lost peers, or None."""
+    """Return the peer losses that parked ranks report, or None."""
     texts = []
     for rank, number in enumerate(generation.hosts):
         match seen.host(number):
             case Reporting(report) if report.rank.lost is not None and report.rank.generation == generation.number:
-                texts.append(Reason.of("lost_its_peers", rank=rank, why=Reason.heard(report.rank.lost.why)))
+                texts.append(Reason.of("lost_its_peers", rank=rank, why=Reason.recognize(report.rank.lost.why)))
             case _:
                 pass
     return Reason.all(texts) if texts else None
@@ -86,10 +75,10 @@ def _of_host(rank: int, number: int, seen: Seen, was_there: bool) -> Cause | Non
         case Reporting(report):
             return _of_rank(rank, report.rank, report.exit)
         case Dead(why, is_full=True):
-            return Cause("MEMORY", Reason.of("node_full", rank=rank, why=Reason.heard(why)), -1)
+            return Cause("MEMORY", Reason.of("node_full", rank=rank, why=Reason.recognize(why)), -1)
         case Dead(why, node_lost, _):
             kind = "NODE_LOST" if node_lost else "RANK_CRASH"
-            return Cause(kind, Reason.of("host_gone", rank=rank, why=Reason.heard(why)), -1)
+            return Cause(kind, Reason.of("host_gone", rank=rank, why=Reason.recognize(why)), -1)
         case Unknown() if was_there and number in seen.displaced:
             # Ray still lists nodes that it lost. A node it does not list belongs to a cluster that was taken down.
             return Cause("PREEMPTED", Reason.of("cluster_down", rank=rank), -1)
@@ -106,7 +95,7 @@ def _of_rank(rank: int, report: RankReport, end: Exit | None) -> Cause | None:
     if failure is not None:
         kind = {"user": "USER", "step": "STEP", "storage": "STORAGE"}.get(failure.kind, "MUSTER")
         is_final = kind in ("USER", "MUSTER")
-        text = Reason.of("of_rank", rank=rank, why=Reason.heard(failure.summary))
+        text = Reason.of("of_rank", rank=rank, why=Reason.recognize(failure.summary))
         return Cause(kind, text, failure.step, failure.traceback, is_final)
     if end is None or report.state in DONE:
         return None
@@ -118,46 +107,61 @@ def _of_rank(rank: int, report: RankReport, end: Exit | None) -> Cause | None:
     return Cause("RANK_CRASH", Reason.of("crashed", rank=rank, how=how), report.applied, end.tail)
 
 
-def _judged(cause: Cause, past: tuple[PastFailure, ...]) -> Cause:
-    """Return the cause as the job's history shows it: the same failure twice at one step is the program's fault."""
+def _classify_repeat(cause: Cause, past: tuple[PastFailure, ...]) -> Cause:
+    """Reclassify a failure that repeats at the same step as a user error."""
     again = [item for item in past if item.step == cause.step and cause.step >= 0]
-    is_same = any(RANK.sub("", item.cause) == RANK.sub("", cause.text) for item in again)
+    is_same = any(_signature(item.cause) == _signature(cause.text) for item in again)
     if cause.kind == "STEP":
         return Cause("USER", cause.text, cause.step, cause.traceback, is_final=is_same)
     if cause.kind in ("MUSTER", "STORAGE"):
         return Cause("STARTUP", cause.text, cause.step, cause.traceback, cause.is_final)
-    may_be_outside = cause.text.endswith(FROM_OUTSIDE) or IN_SAVE in cause.text
-    if cause.kind in ("RANK_CRASH", "HANG") and is_same and not may_be_outside:
+    if cause.kind in ("RANK_CRASH", "HANG") and is_same and not _may_be_external(cause.text):
         text = Reason.of("second_time", why=cause.text, step=cause.step)
         return Cause("USER", text, cause.step, cause.traceback, True)
     return cause
 
 
+def _signature(text: str) -> object:
+    """Return a failure's code and arguments without the rank, comparable across releases."""
+    parts = map_arguments(Reason.recognize(text).parts, lambda value: Reason.recognize(str(value)).parts or str(value))
+    return (parts["kind"], parts["values"] | {"rank": None}) if parts else text
+
+
+def _may_be_external(text: Reason) -> bool:
+    """Return whether a crash or hang may have an external cause, even if it repeats at the same step."""
+    return any(
+        message["kind"] in EXTERNAL_HANGS
+        or (message["kind"] == "by_signal" and int(message["values"]["number"]) in EXTERNAL_SIGNALS)
+        or (message["kind"] == "hangs_in" and message["values"]["phase"] == "save")  # blocked on the storage
+        for message in walk(text.parts)
+    )
+
+
 def within_budget(spec: JobSpec, kind: str, past: Iterable[PastFailure]) -> bool:
-    """Say whether one more failure of this kind, on top of the past ones, is allowed."""
+    """Return whether the retry budget allows one more failure of this kind."""
     budget = spec.budget(kind)
     return budget is None or sum(item.kind == kind for item in past) + 1 <= budget
 
 
 def is_last(snapshot: Snapshot, cause: Cause) -> bool:
-    """Say whether the job must not try again after this failure. Failures of a fire drill cost no budget."""
+    """Return whether this failure ends the job. Injected faults do not count against the retry budget."""
     allowed = snapshot.is_struck or within_budget(snapshot.job.spec, cause.kind, snapshot.past)
     return cause.is_final or not allowed
 
 
 def delay(spec: JobSpec, kind: str, past: Iterable[PastFailure], more: int = 0) -> timedelta:
-    """Return how long to wait before the next generation or newcomer starts.
+    """Return the exponential backoff before the next generation or joining rank starts.
 
     `more`: failures to count besides those in `past`, since they ended no generation.
     """
-    backoff = spec.backoff.get(kind, UNHURRIED if kind == "MEMORY" else Backoff())  # type: ignore[call-overload]
+    backoff = spec.backoff.get(kind, MEMORY_BACKOFF if kind == "MEMORY" else Backoff())  # type: ignore[call-overload]
     earlier = sum(item.kind == kind for item in past) + more
     # A float with a bounded exponent: a failure without a budget may happen thousands of times.
     return timedelta(seconds=min(backoff.most, backoff.initial * 2.0 ** min(earlier, 64)))
 
 
 def budget_in_words(snapshot: Snapshot, kind: str) -> Reason:
-    """Return how many failures of the kind there were, and how many are allowed."""
+    """Describe the failure count and the retry budget for this kind of failure."""
     budget = snapshot.job.spec.budget(kind)
     count = sum(item.kind == kind for item in snapshot.past) + 1
     if budget is None:

@@ -11,12 +11,7 @@ from service.control.state.observation import Reporting, Seen, Starting
 from workers.messages.reason import NOTHING, Reason
 from workers.wire.reports import Stuck
 
-WORDS = {
-    "stopped": "is stopped by a signal",
-    "idle": "uses no CPU time",
-    "busy": "finishes no part of its step",
-    "silent": "is waited for by its peers, and its host cannot be reached",
-}
+HANG_CODES = {"stopped": "hangs_stopped", "idle": "hangs_idle", "busy": "hangs_busy", "silent": "hangs_silent"}
 
 
 def hanging(generation: Generation, members: Iterable[int], seen: Seen, holders: Container[int]) -> dict[int, Stuck]:
@@ -87,5 +82,5 @@ def _evidence(
 def in_words(rank: int, stuck: Stuck) -> Reason:
     """Describe a hang. Identical hangs must yield equal reasons, because the retry policy compares them."""
     if stuck.how in ("stopped", "silent"):
-        return Reason.of("hangs", rank=rank, how=WORDS[stuck.how])
-    return Reason.of("hangs_in", rank=rank, phase=stuck.phase, step=stuck.step, how=WORDS[stuck.how])
+        return Reason.of("hangs", rank=rank, how=Reason.of(HANG_CODES[stuck.how]))
+    return Reason.of("hangs_in", rank=rank, phase=stuck.phase, step=stuck.step, how=Reason.of(HANG_CODES[stuck.how]))

@@ -73,19 +73,19 @@ def _stands(node: Node, cordons: Iterable[Cordon], now: datetime) -> Node:
         node = replace(node, closed=_because(WORDS[item.kind], item.why))
         if item.kind == DRAIN:
             times = [by for by in (item.by, node.notice.by if node.notice else None) if by is not None]
-            return replace(node, notice=Notice(_because("its node drains", item.why), min(times, default=None)))
+            return replace(node, notice=Notice(_because(Reason.of("node_drains"), item.why), min(times, default=None)))
     if node.notice is not None and not node.closed:
         return replace(node, closed=_because(WORDS[DRAIN], node.notice.why))
     return node
 
 
 def _because(what: str, why: str) -> Reason:
-    return Reason.of("because", what=what, why=why) if why else Reason(what)
+    return Reason.of("because", what=what, why=why) if why else Reason.recognize(what)
 
 
 def find_unfit(healths: Mapping[str, Health]) -> dict[str, Reason]:
     """Return the nodes that compute wrong results or are far slower than the others, with their measurements."""
-    found = {node: Reason(health.wrong) for node, health in healths.items() if health.wrong}
+    found = {node: Reason.recognize(health.wrong) for node, health in healths.items() if health.wrong}
     for part, (times, least) in SLOW_FROM.items():
         for node, health in healths.items():
             others = [getattr(other, part) for name, other in healths.items() if name != node and not other.wrong]

@@ -98,7 +98,7 @@ def _survey(draft: Draft) -> Survey | None:
         _say_once(draft, MEASURED, Reason.of("measures_cells", ranks=in_ranks(len(draft.live.hosts))))
     elif isinstance(found, str):
         now = draft.job.spec.layout.in_words
-        _say_once(draft, UNMEASURED, Reason.of("not_measured", now=now, why=Reason.heard(found)))
+        _say_once(draft, UNMEASURED, Reason.of("not_measured", now=now, why=Reason.recognize(found)))
     elif not unknown_way(draft.hosts, draft.live, draft.seen):
         return found
     return None

@@ -54,5 +54,5 @@ def _ranks(draft: Draft) -> list[RankReport]:
 
 def _why_given_up(rank: RankReport, after: Generation) -> Reason | None:
     if rank.state == "parked" and rank.generation == after.number and rank.lost is not None:
-        return Reason.heard(rank.lost.why)
+        return Reason.recognize(rank.lost.why)
     return None

@@ -45,7 +45,9 @@ def _notice_to(draft: Draft, number: int) -> Notice | None:
     found = [draft.seen.notices[number]] if number in draft.seen.notices else []
     if report is not None and report.notice:
         # A signal carries no deadline, so `limits.notice` supplies one.
-        found.append(Notice(Reason(report.notice), draft.now + timedelta(seconds=draft.job.spec.limits.notice)))
+        found.append(
+            Notice(Reason.recognize(report.notice), draft.now + timedelta(seconds=draft.job.spec.limits.notice))
+        )
     if number in draft.job.desired_leaving:
         found.append(Notice(Reason.of("operator_asks")))
     return min(found, key=lambda notice: (notice.by is None, notice.by or draft.now), default=None)

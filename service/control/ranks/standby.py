@@ -57,7 +57,7 @@ def why_refused(draft: Draft, host: Host) -> Reason | None:
     standby = standby_of(draft, host)
     if standby is None or standby.rank.failure is None or standby.rank.failure.kind != "user":
         return None
-    return Reason.heard(standby.rank.failure.summary)
+    return Reason.recognize(standby.rank.failure.summary)
 
 
 def why_unready(draft: Draft, host: Host) -> Reason | None:

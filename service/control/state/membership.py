@@ -64,7 +64,7 @@ def forms_grid(members: Sequence[int], seen: Seen) -> bool:
 def why_ended(rank: RankReport, end: Exit | None) -> Reason | None:
     """Return why a starting rank has failed or exited, or None."""
     if rank.failure is not None:
-        return Reason.heard(rank.failure.summary)
+        return Reason.recognize(rank.failure.summary)
     return None if end is None else Reason.of("process_ended")
 
 
@@ -74,7 +74,7 @@ def why_gone(sight: HostSeen) -> Reason | None:
         case Reporting(report):
             return why_ended(report.rank, report.exit)
         case Dead(why):
-            return Reason.heard(why)
+            return Reason.recognize(why)
         case _:
             return None
 
@@ -111,7 +111,9 @@ def complaints(generation: Generation, members: Iterable[int], seen: Seen) -> Co
             mine = [(number, generation.hosts[rank]) for rank in report.lost.ranks if rank < len(generation.hosts)]
             pairs += mine
             cuts += mine if report.lost.is_cut else []
-            texts.append(Reason.of("of_rank", rank=generation.hosts.index(number), why=Reason.heard(report.lost.why)))
+            texts.append(
+                Reason.of("of_rank", rank=generation.hosts.index(number), why=Reason.recognize(report.lost.why))
+            )
     if not pairs:
         return None
     silent = tuple(sorted({of for _, of in pairs} - parked))

@@ -10,6 +10,7 @@ from service.control.health.hang import standstill
 from service.control.state.job import PastFailure
 from service.control.state.observation import HostSeen, Reporting, Seen, Starting
 from tests.builders import generation, killed, live, report
+from workers.messages.reason import Reason
 from workers.wire.reports import Stuck
 
 GROUP = live(hosts=(1, 2, 3))
@@ -99,5 +100,12 @@ def test_the_same_hang_a_second_time_is_the_programs_but_for_a_signal() -> None:
     for how, kind in (("busy", "USER"), ("stopped", "HANG")):
         hosts = {1: stuck(1, "waiting"), 2: stuck(2, how), 3: report(3)}
         cause = find_causes(GROUP, GROUP.hosts, Seen(hosts))[2]
-        again = gravest([cause], [PastFailure("HANG", 7, cause.text.replace("rank 1", "rank 0"))])
+        again = gravest(
+            [cause],
+            [
+                PastFailure(
+                    "HANG", 7, Reason("", cause.text.parts | {"values": cause.text.parts["values"] | {"rank": 0}})
+                )
+            ],
+        )
         assert (again.kind, again.is_final) == (kind, kind == "USER")

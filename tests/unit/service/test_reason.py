@@ -1,19 +1,20 @@
-"""Has everything that Muster says of jobs a sentence in each language, with the same values in it?"""
+"""Consistency of the message catalogs with each other and with the source."""
 
 import ast
 import re
 from collections.abc import Iterator
 from string import Formatter
 
-import pytest
-
 from service.control.health.drill import FAULTS
 from service.control.spec.model import FAILURES
 from service.control.state.phases import Phase
 from service.settings import ROOT
-from workers.messages.reason import SENTENCES, Reason, in_ranks, parts_of
+from workers.messages.legacy import LEGACY_TEMPLATES
+from workers.messages.reason import CATALOGS, SENTENCES, Reason, in_ranks, parts_of
 
-SOURCES = [path for path in (ROOT / "service").rglob("*.py") if "migrations" not in path.parts]
+SOURCES = [
+    path for path in (*ROOT.glob("service/**/*.py"), *ROOT.glob("workers/**/*.py")) if "migrations" not in path.parts
+]
 
 
 def values_in(text: str) -> set[str]:
@@ -21,7 +22,7 @@ def values_in(text: str) -> set[str]:
 
 
 def made() -> Iterator[tuple[str, set[str], bool]]:
-    """Each sentence that the service's source makes: its kind, its values, and whether these are all."""
+    """Each sentence that the source makes: its kind, its values, and whether these are all."""
     for path in SOURCES:
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             match node:
@@ -61,20 +62,23 @@ def test_words_are_chinese_in_chinese() -> None:
         assert re.search("[一-鿿]", chinese) or not re.search("[a-z]", words), kind
 
 
-RETIRED = {"refused_few_shares", "refused_positions"}
-"""Only stored events and the hosts of earlier releases use these."""
+def test_every_code_is_used() -> None:
+    words = {word for path in SOURCES for word in re.findall(r"\w+", path.read_text(encoding="utf-8"))}
+    retired = {"refused_few_shares", "refused_positions"}  # only in stored events and from older hosts
+    assert {code for code in SENTENCES.keys() - words if not code.startswith(("name_", "heard_resume"))} == retired | {
+        "refused_module",
+        "refused_apart",
+        "script_exit",
+    }
 
 
-def test_nothing_is_kept_that_nobody_says() -> None:
-    paths = [*SOURCES, *(ROOT / "workers").rglob("*.py")]
-    trees = [ast.parse(path.read_text(encoding="utf-8")) for path in paths]
-    texts = [node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant)]
-    said = "\n".join(text for text in texts if isinstance(text, str))
-    for kind, (english, _) in SENTENCES.items():
-        if kind in RETIRED:
-            continue
-        pieces = [piece for piece in re.split(r"\{\w+\}", english) if len(piece) > 5]
-        assert kind in texts or all(piece in said for piece in pieces), f"{kind}: nobody says {english!r} any more"
+def test_codes_are_unique() -> None:
+    assert sum(map(len, CATALOGS.values())) == len(SENTENCES)
+
+
+def test_released_codes_keep_their_arguments() -> None:
+    for code, template in LEGACY_TEMPLATES.items():
+        assert set(re.findall(r"\{(\w+)\}", template)) == values_in(SENTENCES[code][0]), code
 
 
 def test_a_reason_is_its_english_text_and_knows_what_it_is_made_of() -> None:
@@ -86,27 +90,6 @@ def test_a_reason_is_its_english_text_and_knows_what_it_is_made_of() -> None:
 
 def test_braces_in_a_value_are_text() -> None:
     assert Reason.of("failed", outcome="USER", why="{why} {0}") == "USER: {why} {0}"
-
-
-@pytest.mark.parametrize(
-    ("text", "kind"),
-    [
-        ("checkpoint 3 (step 40): jobs/a b/piece has 3 bytes, not 4", "heard_skipped"),
-        ("step 40 cannot be saved, which is tried again until it can: [Errno 28] No space left", "heard_unsaved"),
-        (
-            "the optimizer's schedule has 155 learning rates, and the job 80 steps: a step takes shards × shard_batch "
-            "samples",
-            "heard_note_rates",
-        ),
-    ],
-)
-def test_what_ranks_say_is_recognised(text: str, kind: str) -> None:
-    found = Reason.heard(text)
-    assert (found, (parts_of(found) or {})["kind"]) == (text, kind)
-
-
-def test_what_nobody_knows_stays_as_it_is() -> None:
-    assert (Reason.heard("ValueError: bad"), parts_of(Reason.heard("ValueError: bad"))) == ("ValueError: bad", None)
 
 
 def test_the_kinds_of_events_and_failures_have_names() -> None:

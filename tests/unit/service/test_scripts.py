@@ -17,7 +17,7 @@ from service.control.state.job import Generation, Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.control.state.phases import Phase
 from tests.builders import DIGEST, at, capacity, failed, host, job, killed, live, report
-from workers.messages.reason import Reason, kind_of
+from workers.messages.reason import SENTENCES
 from workers.snapshot import reasons
 from workers.wire.protocol import Plan
 from workers.wire.reports import Stuck
@@ -190,4 +190,4 @@ def test_resume_policy_must_fit_the_job():
 
 @pytest.mark.parametrize("name", [name for name in vars(reasons) if name.isupper()])
 def test_resume_messages_have_translations(name):
-    assert kind_of(Reason.heard(getattr(reasons, name))) == f"heard_resume_{name.lower()}"
+    assert getattr(reasons, name) == SENTENCES[f"heard_resume_{name.lower()}"][0]

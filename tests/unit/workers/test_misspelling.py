@@ -7,7 +7,7 @@ import pytest
 
 from tests.builders import write
 from workers.jobfolder.misspelling import notes_of
-from workers.messages.reason import Reason, parts_of
+from workers.messages.reason import parts_of
 
 DIRECT = """
 def build(ctx):
@@ -34,4 +34,4 @@ PASSED_ON = "def build(ctx):\n    return make(**ctx.params)\n\ndef make(learning
 def test_a_name_that_no_file_has_is_told(program: str, params: dict[str, Any], told: list[str], tmp_path: Path) -> None:
     notes = list(notes_of(params, write(tmp_path, program=program)))
     assert [end in note for end, note in zip(told, notes, strict=True)] == [True] * len(told), notes
-    assert [note for note in notes if parts_of(Reason.heard(note)) is None] == [], "and told in Chinese too"
+    assert [note for note in notes if parts_of(note) is None] == [], "and told in Chinese too"

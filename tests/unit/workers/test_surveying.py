@@ -94,7 +94,7 @@ def test_a_network_that_is_too_large_to_be_measured_is_refused_with_what_to_do(
     refuse_too_large(500)
     with pytest.raises(ProgramError, match=r"layout\.tensor") as raised:
         refuse_too_large(501)
-    assert kind_of(Reason.heard(str(raised.value)))
+    assert kind_of(Reason.from_error(raised.value)) == "refused_too_large"
     killed = tmp_path / "python"
     killed.write_text("#!/bin/sh\nkill -9 $$\n")
     killed.chmod(0o755)

@@ -6,6 +6,7 @@ from typing import Any
 from mindspore import Tensor, nn
 
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.program import Program
 
 
@@ -39,8 +40,7 @@ def chain_of(program: Program, wish: str) -> dict[str, nn.Cell]:
     `wish` names the spec field that requires the split, for the error message.
     """
     if not is_chain(program.network):
-        raise ProgramError(f"{wish} needs an nn.SequentialCell, which can be cut between its cells, and the network is "
-                           f"a {type(program.network).__name__}; write it as one, or leave that field out")  # fmt: skip
+        raise ProgramError(Reason.of("refused_chain", wish=wish, type=type(program.network).__name__))
     if program.loss is None:
-        raise ProgramError(f"{wish} needs the loss apart from the network: give it as loss=")
+        raise ProgramError(Reason.of("refused_inner_loss", wish=wish))
     return dict(program.network.name_cells())

@@ -31,25 +31,24 @@ def _weigh(value: Any, count: int, who: str) -> tuple[Tensor, Tensor]:
             return value[0], ops.cast(value[1], ms.float32)
         for other in value[1:]:
             if _is_number(other):
-                raise TypeError(f"Muster: {who} returns {len(value)} values, and not only the first is one number. "
-                                "Return one loss, the mean over the batch, or (sum, weight)")  # fmt: skip
+                raise TypeError(f"Muster[refused_values {who} {len(value)}]")
         value = value[0]  # ignore additional outputs such as logits
     if isinstance(value, dict):
-        raise TypeError(f"Muster: {who} returns a dict; wanted is one number, the mean loss over the batch")
+        raise TypeError(f"Muster[refused_dict {who} ]")
     if not isinstance(value, Tensor):
-        raise TypeError(f"Muster: {who} returns no tensor; wanted is one number, the mean loss over the batch")
+        raise TypeError(f"Muster[refused_no_tensor {who} ]")
     if not _is_number(value):
-        raise TypeError(f"Muster: {who} gives the shape {value.shape}; wanted is one number, the mean loss over the "
-                        "batch. MindSpore's losses give it with reduction='mean'")  # fmt: skip
+        raise TypeError(f"Muster[refused_loss_shape {who} {value.shape}]")
     return value * samples, samples
 
 
 def shard_sum(program: Program, scale: float, moving: LossScale | None = None) -> Callable[..., tuple[Tensor, Tensor]]:
     """Return a function that computes a micro-batch's (loss sum, weight), with both loss scales applied."""
     network, loss = outputs_of(program.network), program.loss
-    who = f"the network {type(program.network).__name__}, which must return the loss as there is no loss=,"
+    # Compiled code cannot build a Reason. It raises the code and arguments, which `parse_graph_error` reads.
+    who = f"who_network {type(program.network).__name__}"
     if loss is not None:
-        who = f"the loss {getattr(loss, '__name__', type(loss).__name__)}"
+        who = f"who_loss {getattr(loss, '__name__', type(loss).__name__)}"
 
     def weighed(*batch: Tensor) -> tuple[Tensor, Tensor]:
         if loss is None:

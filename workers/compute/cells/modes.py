@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 from mindspore import nn
 
+from workers.messages.reason import Reason
+
 
 @dataclass(frozen=True, slots=True)
 class Modes:
@@ -30,7 +32,7 @@ class Modes:
         """Return a warning that lists the cells kept in evaluation mode, or ""."""
         tops = sorted(path for path in self.resting if not path or path.rpartition(".")[0] not in self.resting)
         named = ", ".join(path or "the network" for path in tops[:8])
-        return f"{named}: in evaluation mode while the rest trains, as build left it" if tops else ""
+        return Reason.of("heard_note_modes", cells=named) if tops else ""
 
 
 def chosen(network: nn.Cell) -> Modes:

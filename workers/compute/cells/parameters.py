@@ -7,6 +7,7 @@ import mindspore as ms
 from mindspore import Parameter, nn
 
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import Kind
 from workers.program import Program
 
@@ -26,8 +27,7 @@ def parts(program: Program) -> tuple[nn.Cell, ...]:
     """
     network, loss = program.network, program.loss
     if any(isinstance(cell, nn.TrainOneStepCell) for _, cell in network.cells_and_names()):
-        raise ProgramError("the network trains itself, as an nn.TrainOneStepCell does; Muster does that: give it the "
-                           "network, the loss and the optimizer apart, network=…, loss=…, optimizer=…")  # fmt: skip
+        raise ProgramError(Reason.of("refused_trains_itself"))
     if not isinstance(loss, nn.Cell) or loss is network:
         return (network,)
     names = {item.name: item for item in network.get_parameters()}
@@ -50,7 +50,7 @@ def buffers(cells: Sequence[nn.Cell], program: Program) -> Iterator[Buffer]:
     known = {item.name: item for part in cells for item in part.get_parameters()}
     for name in program.buffers:
         if name not in known:
-            raise ProgramError(f"buffers names {name!r}, which is no parameter of the network")
+            raise ProgramError(Reason.of("refused_buffer_unknown", name=repr(name)))
     declared = dict(program.buffers)
     for _, cell in (pair for part in cells for pair in part.cells_and_names()):
         if not cell.training or getattr(cell, "use_batch_statistics", None) is False:
@@ -60,7 +60,7 @@ def buffers(cells: Sequence[nn.Cell], program: Program) -> Iterator[Buffer]:
                 declared.setdefault(getattr(cell, kept).name, "mean")
     for name in sorted(declared):
         if known[name].requires_grad:
-            raise ProgramError(f"buffers names {name!r}, which is trainable")
+            raise ProgramError(Reason.of("refused_buffer_trained", name=repr(name)))
         if known[name].dtype != ms.float32:
-            raise ProgramError(f"buffer {name!r} is {known[name].dtype}; only float32 buffers can be reduced")
+            raise ProgramError(Reason.of("refused_buffer_type", name=repr(name), type=known[name].dtype))
         yield Buffer(known[name], declared[name])

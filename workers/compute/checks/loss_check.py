@@ -8,15 +8,13 @@ from mindspore import nn
 
 from workers.compute.engine.step import Step
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.numerics.sampling import Ids
 from workers.numerics.state import State
 
 SHARDS_LOOKED_AT = 4
 NUDGE = np.float32(2**-6)
-SUM = (
-    "the loss grows with the number of samples: it is their sum, and Muster takes it for their mean, so that gradients "
-    "are as many times as large as a shard has samples. Say reduction='mean', or return (sum, number of samples)"
-)
+SUM = Reason.of("heard_note_sum")
 
 
 def rehearse(step: Step, state: State) -> tuple[str, ...]:
@@ -61,10 +59,7 @@ def _note_of_lengths(step: Step) -> str:
         return ""
     count = len(batches[0]) - (step.model.program.loss is not None)
     inputs = ", ".join(f"Tensor(shape={[None] * array.ndim}, dtype=ms.{array.dtype})" for array in batches[0][:count])
-    return (
-        "batches have different lengths, and MindSpore compiles for each, which takes seconds. "
-        f"One graph serves all after network.set_inputs({inputs})"
-    )
+    return Reason.of("heard_note_lengths", inputs=inputs)
 
 
 def _refuse_two_losses(weight: float, then: float) -> None:
@@ -73,10 +68,7 @@ def _refuse_two_losses(weight: float, then: float) -> None:
     An integer weight is taken to be a count and may change.
     """
     if then != weight and not (weight.is_integer() and then.is_integer()):
-        raise ProgramError(
-            f"two numbers are returned as the loss, and the second ({weight:.4g}) changes with the weights as a loss "
-            "does. Two numbers mean (sum, weight). Return one loss; to train both, their sum"
-        )
+        raise ProgramError(Reason.of("refused_two_losses", weight=f"{weight:.4g}"))
 
 
 def _is_sum(step: Step) -> bool:

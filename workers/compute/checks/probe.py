@@ -17,6 +17,7 @@ from workers.compute.engine.step import Clock, Step
 from workers.data.digests import code_digest, columns_digest, data_digest
 from workers.data.feed import Feed
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import average
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State, sha256_of
@@ -43,11 +44,7 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     first = _one_shard(step, page)
     gradient = _one_shard(step, page)
     if gradient != first:
-        raise ProgramError(
-            "the same shard of the same step gave two different gradients: the program draws random numbers from a "
-            "source of its own, or keeps a state that is not a parameter; draw from the rng of transform(item, rng), "
-            "or from numpy.random or random, which are seeded for each sample"
-        )
+        raise ProgramError(Reason.of("refused_gradients"))
     if model.moving is not None:  # an overflow would skip the update and its compilation
         np.nan_to_num(model.reduced, copy=False, posinf=0.0, neginf=0.0)
     given = model.reduced.copy()
@@ -63,8 +60,7 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     model.reduced[:] = given
     step.apply()
     if sha256_of(state.arrays) != result:
-        raise ProgramError("the same gradients applied twice to the same state gave two results: on_gradients or the "
-                           "optimizer draws random numbers, or keeps a state that is not a parameter")  # fmt: skip
+        raise ProgramError(Reason.of("refused_update"))
     state.write(before)
     # Exclude the probe from the step statistics.
     step.clock = Clock()
@@ -105,14 +101,13 @@ def _changed(model: Model, before: dict[str, Array]) -> list[str]:
 def _refuse_changed_by_evaluation(model: Model, before: dict[str, Array]) -> None:
     changed = _changed(model, before)
     if changed:
-        raise ProgramError(f"an evaluation changes {', '.join(changed)}; it must leave the state as it is (a batch "
-                           "normalisation must not be made with use_batch_statistics=True)")  # fmt: skip
+        raise ProgramError(Reason.of("refused_evaluation_changes", names=", ".join(changed)))
 
 
 def _refuse_detached(model: Model) -> None:
     detached = model.road.detached()
     if detached:
-        raise ProgramError(f"the graph no longer uses the memory of {', '.join(detached)}")
+        raise ProgramError(Reason.of("refused_detached", names=", ".join(detached)))
 
 
 def numeric_class(code: Path, feed: Feed, sampling: Sampling, threads: int) -> dict[str, str]:

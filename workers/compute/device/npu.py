@@ -15,6 +15,7 @@ import mindspore as ms
 from mindspore._c_expression import MSContext
 
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.wire.forks import VISIBLE
 
 
@@ -42,8 +43,7 @@ class Ascend:
         try:
             return int(ascend.device_count())
         except RuntimeError as error:  # for example, no permission for /dev/davinci*
-            raise ProgramError(f"CANN cannot count the NPUs here; see whether this user's `npu-smi info` does: {error}"
-                               ) from error  # fmt: skip
+            raise ProgramError(Reason.of("refused_uncounted_npus", why=error)) from error
 
     def choose(self) -> None:
         """See Devices.choose."""
@@ -60,13 +60,11 @@ class Ascend:
 def choose_npu(devices: Devices, environment: Mapping[str, str] = os.environ) -> dict[str, str]:
     """Select the assigned NPU and return its numeric class entries. Raise ProgramError unless there is exactly one."""
     if (count := devices.count()) == 0:
-        raise ProgramError(
-            "resources.npu asks for an NPU, and MindSpore finds none here; start Muster where CANN's set_env.sh was "
-            "sourced, see `muster doctor --device npu`, or leave resources.npu out"
-        )
+        raise ProgramError(Reason.of("refused_no_npu"))
     if count > 1:
-        raise ProgramError(f"resources.npu gives a rank one NPU, and MindSpore sees {count}: {VISIBLE} is "
-                           f"{environment.get(VISIBLE)!r}; let Ray set it, or name one")  # fmt: skip
+        raise ProgramError(
+            Reason.of("refused_many_npus", count=count, variable=VISIBLE, value=repr(environment.get(VISIBLE)))
+        )
     devices.choose()
     return {"device": f"NPU {devices.name()}", "cann": cann_version(Path(environment.get("ASCEND_HOME_PATH", "")))}
 

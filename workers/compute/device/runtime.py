@@ -10,6 +10,7 @@ import mindspore as ms
 
 from workers.compute.device.npu import Ascend, choose_npu
 from workers.compute.device.thread_pools import pin_thread_pools
+from workers.messages.reason import Reason
 from workers.wire.protocol import THREAD_POOL
 
 
@@ -35,8 +36,8 @@ def settle() -> tuple[str, ...]:
     notes = []
     if ms.get_context("mode") != ms.GRAPH_MODE:
         ms.set_context(mode=ms.GRAPH_MODE)
-        notes.append("the program chose PYNATIVE_MODE; it is trained as a compiled graph all the same")
+        notes.append(Reason.of("note_pynative"))
     if ms.get_auto_parallel_context("parallel_mode") != ms.ParallelMode.STAND_ALONE:
         ms.reset_auto_parallel_context()
-        notes.append("the program chose a parallel mode; Muster divides the work by itself, so it is set back")
+        notes.append(Reason.of("note_parallel"))
     return tuple(notes)

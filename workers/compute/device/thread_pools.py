@@ -11,6 +11,7 @@ import platform
 import mindspore as ms
 
 from workers.compute.device.linking import LIBC, find_slots, list_regions, open_loaded, write_slot
+from workers.messages.reason import Reason
 
 MAX_THREADS = 4
 """In a larger pool, MindSpore chooses the thread count of each oneDNN kernel by timing it."""
@@ -46,10 +47,7 @@ def describe_thread_limit(threads: int) -> tuple[str, ...]:
     """Return a note for the user if a rank uses fewer threads than the spec asks for."""
     if threads <= MAX_THREADS:
         return ()
-    return (
-        f"threads is {threads}, but a rank uses {MAX_THREADS}: with more, MindSpore's results depend on timing; "
-        "add ranks to use more cores",
-    )
+    return (Reason.of("heard_thread_limit", threads=threads, limit=MAX_THREADS),)
 
 
 def _rebind_core_count(prefix: str, symbol: bytes, cores: int) -> bool:

@@ -12,6 +12,7 @@ import numpy as np
 from workers.compute.engine.model import Array, Model
 from workers.data.feed import Feed
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.numerics.sampling import Ids, deal
 from workers.program import Evaluation, Program
 from workers.wire.headers import ShardRecord
@@ -66,7 +67,7 @@ def _one_batch(model: Model, wanted: Evaluation, feed: Feed, number: int, batch:
     model.draw_anew(0, -1, number)
     values = model.evaluate(arrays)
     if len(values) != len(wanted.names):
-        raise ProgramError(f"evaluate gave {len(values)} sums for the names {wanted.names}")
+        raise ProgramError(Reason.of("refused_sums", count=len(values), names=str(wanted.names)))
     return values, len(ids)
 
 

@@ -24,6 +24,7 @@ from workers.compute.rng.dropout import Hashing, keys
 from workers.compute.rng.swapping import FUNCTIONS, swap
 from workers.compute.tensor_parallel.sliced_layers import ByOutputs, Total
 from workers.compute.tensor_parallel.sums import Sum
+from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import LINE, FlatLayout, Floats, Kind, aligned_zeros, lay_out
 from workers.numerics.loss_scale import LEAST, first, follow
 from workers.program import Program
@@ -212,11 +213,11 @@ class Model:
     def refuse_hidden(self) -> None:
         """Raise ProgramError if a compiled graph uses stateful random operators or parameters outside the state."""
         known = {item.name for _, item in self._state_parameters()} | {cell.key.name for cell in self.dropouts}
-        graphs = [("the network or its loss", graph) for graph, _ in self._graphs]
+        graphs = [(Reason.of("who_both"), graph) for graph, _ in self._graphs]
         if self._apply is not None:
-            graphs.append(("on_gradients or the optimizer", self._apply))
+            graphs.append((Reason.of("who_update"), self._apply))
         if self.program.evaluate is not None:
-            graphs += [("the evaluation", graph) for graph in self._evaluations]
+            graphs += [(Reason.of("who_evaluation"), graph) for graph in self._evaluations]
         for what, cell in graphs:
             proto = cell.get_func_graph_proto()
             if cell is self._apply:  # the guard has checked the other graphs

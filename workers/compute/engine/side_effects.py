@@ -17,6 +17,7 @@ from mindspore.train.anf_ir_pb2 import ModelProto
 from workers.compute.device.transfer import Road
 from workers.compute.rng.graph_checks import refuse_random, serialize_subgraphs
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 
 READ_ONLY = frozenset({"Load", "Depend", "UpdateState", "BatchNorm", "BatchNormGrad"})
 """An operator that writes takes the parameter itself instead of its Load. BatchNorm writes declared buffers only."""
@@ -58,7 +59,7 @@ class SideEffectGuard:
     def _inspect(self, graph: nn.Cell, known: Inspection) -> Inspection:
         proto = graph.get_func_graph_proto()
         nodes = ModelProto.FromString(proto).graph.node
-        what = "the network or its loss" if graph.training else "the evaluation"
+        what = Reason.of("who_both") if graph.training else Reason.of("who_evaluation")
         refuse_random(what, proto + serialize_subgraphs(graph, proto), self._cells)
         used = {item.name for node in nodes if node.op_type not in READ_ONLY for item in node.input}
         return Inspection(len(graph.compile_cache), known.writable | (used & self._constants.keys()))
@@ -70,10 +71,7 @@ class SideEffectGuard:
 def refuse_undeclared(changed: Sequence[str]) -> None:
     """Raise ProgramError if a forward pass changed parameters that are not buffers."""
     if changed:
-        raise ProgramError(
-            f"a forward pass changes {', '.join(changed)}, which nobody declared; name it in buffers={{...}} as "
-            "'mean', 'sum' or 'max'"
-        )
+        raise ProgramError(Reason.of("refused_forward_changes", names=", ".join(changed)))
 
 
 @contextmanager
@@ -82,10 +80,7 @@ def refuse_constant_noise() -> Iterator[None]:
     before = _read_generators()
     yield
     if _read_generators() != before:
-        raise ProgramError(
-            "construct() calls random or numpy.random. MindSpore compiles the result into a constant, which would "
-            "depend on the layout; use nn.Dropout, or draw the numbers in transform(item, rng)"
-        )
+        raise ProgramError(Reason.of("heard_constant_noise"))
 
 
 def _read_generators() -> tuple[object, ...]:
@@ -108,7 +103,4 @@ def describe_python_state(before: Mapping[str, str], after: Mapping[str, str]) -
     changed = ", ".join(name for name in before if after.get(name) != before[name])
     if not changed:
         return ()
-    return (
-        f"construct() changes the Python attribute {changed}, which is not checkpointed. If the loss depends on it, "
-        "the weights are not reproducible; make it a Parameter and declare it in buffers",
-    )
+    return (Reason.of("heard_python_state", names=changed),)

@@ -20,6 +20,7 @@ from workers.compute.engine.model import Model, ShardOutput
 from workers.compute.engine.side_effects import refuse_constant_noise
 from workers.data.chance import seed_sample
 from workers.data.feed import Fed, Feed
+from workers.messages.reason import Reason
 from workers.numerics.clipping import factor, overflows, square_sum
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.reduction import Subtree, cover
@@ -230,7 +231,7 @@ class Step:
         ids = self.sampling.ids(step, shard)
         fed = self.feed.fetch(ids, self.sampling.epoch_of(step))
         if fed.ids is not ids and not np.array_equal(fed.ids, ids):
-            raise ValueError(f"the feed gave samples {fed.ids[:4]}…, asked were {ids[:4]}…")
+            raise ValueError(Reason.of("sample_order_mismatch", found=str(fed.ids[:4]), wanted=str(ids[:4])))
         return fed
 
     def _run(

@@ -17,6 +17,7 @@ from workers.compute.tensor_parallel.sums import Sum, refuse_tied
 from workers.data.chance import rule_chance
 from workers.data.dataset import take
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.program import Context, Program
 from workers.wire.protocol import Layout
 
@@ -30,10 +31,10 @@ def load(entry: str, code: Path) -> Callable[[Context], Any]:
     try:
         module = importlib.import_module(module_name)
     except Exception as error:
-        raise ProgramError(f"the program {entry!r} does not import: {error!r}") from error
+        raise ProgramError(Reason.of("refused_import", name=repr(entry), why=repr(error))) from error
     found = getattr(module, function, None)
     if not callable(found):
-        raise ProgramError(f"the program's module {module_name!r} has no function {function!r}")
+        raise ProgramError(Reason.of("refused_function", module=repr(module_name), function=repr(function)))
     return found  # type: ignore[no-any-return]
 
 
@@ -56,9 +57,9 @@ def build(entry: str, code: Path, context: Context, row: Row) -> Program:
     try:
         program = function(context)
     except Exception as error:
-        raise ProgramError(f"{entry} raised {type(error).__name__}: {error}") from error
+        raise ProgramError(Reason.of("refused_raised", entry=entry, type=type(error).__name__, why=error)) from error
     if not isinstance(program, Program):
-        raise ProgramError(f"{entry} returned {type(program).__name__}; it must return ctx.Program(...)")
+        raise ProgramError(Reason.of("refused_returned", entry=entry, type=type(program).__name__))
     refuse_lambdas(program)
     refuse_tied(program.network)
     context.end_build()
@@ -77,8 +78,7 @@ def with_samples(program: Program) -> Program:
 def refuse_free_gradients(program: Program, layout: Layout) -> None:
     """Raise ProgramError if `on_gradients` is used in a layout where no rank has all gradients."""
     if program.on_gradients is not None and layout.ranks > 1:
-        raise ProgramError(f"on_gradients sees all gradients, and of a replica's {layout.ranks} ranks each has some; "
-                           "to clip them by their norm, give clip_norm=")  # fmt: skip
+        raise ProgramError(Reason.of("refused_free_gradients", ranks=layout.ranks))
 
 
 def refuse_lambdas(program: Program) -> None:
@@ -86,4 +86,4 @@ def refuse_lambdas(program: Program) -> None:
     sums = program.evaluate.sums if program.evaluate is not None else None
     for name, function in (("loss", program.loss), ("on_gradients", program.on_gradients), ("evaluate's sums", sums)):
         if getattr(function, "__name__", "") == "<lambda>":
-            raise ProgramError(f"{name} is a lambda, which MindSpore cannot compile reliably; define it with `def`")
+            raise ProgramError(Reason.of("refused_lambda", name=name))

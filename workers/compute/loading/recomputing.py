@@ -6,6 +6,7 @@ from mindspore import nn
 
 from workers.compute.tensor_parallel.sliced_layers import ByInputs, ByOutputs, ByRows
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 
 NONE, ALL = ("none",), ("all",)
 MOST_NAMED = 8
@@ -21,8 +22,7 @@ def recompute(network: nn.Cell, asked: str | Sequence[str]) -> None:
     if strange:
         sliced = tuple(f"{name}." for name, cell in known.items() if isinstance(cell, ByInputs | ByOutputs | ByRows))
         own = [name for name in known if not name.startswith(sliced)]
-        raise ProgramError(f"recompute names {', '.join(strange)}, and the network has no such cell; it has "
-                           f"{', '.join(own[:MOST_NAMED])} and so on")  # fmt: skip
+        raise ProgramError(Reason.of("refused_recompute", names=", ".join(strange), cells=", ".join(own[:MOST_NAMED])))
     for cell in _neighbours(network) if chosen == ALL else (known[name] for name in chosen):
         cell.recompute()
 

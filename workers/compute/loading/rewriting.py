@@ -14,6 +14,7 @@ from workers.compute.tensor_parallel.sliced_layers import ByInputs, ByOutputs, B
 from workers.compute.tensor_parallel.slicing import Cuts, find_cuts, spans_of
 from workers.compute.tensor_parallel.tracing import Layers
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.numerics.state import Array
 from workers.program import Program
 
@@ -31,15 +32,13 @@ def slice_marked(
     inputs = batch if program.loss is None else batch[:-1]
     for cell, parts in marked:
         if parts < row.ranks:
-            raise ProgramError(f"ctx.slice makes {parts} parts, and layout.tensor is {row.ranks}: make as many parts "
-                               "as ranks, or more, or lower layout.tensor")  # fmt: skip
+            raise ProgramError(Reason.of("refused_slices", parts=parts, ranks=row.ranks))
         inner = {id(item) for _, item in cell.cells_and_names()}
         known = dict(network.cells_and_names())
         layers = {path: layer for path, layer in known.items() if type(layer) in (nn.Dense, nn.Embedding)}
         wanted = {path for path, layer in layers.items() if id(layer) in inner}
         if not wanted:
-            raise ProgramError(f"ctx.slice was given a {type(cell).__name__} without an nn.Dense or nn.Embedding that "
-                               "the network has; give it the network, or a cell in it")  # fmt: skip
+            raise ProgramError(Reason.of("refused_foreign_cell", type=type(cell).__name__))
         sliced = {path for path, layer in layers.items() if any(map(get_slice_info, layer.get_parameters()))}
         wanted -= sliced  # together with a cell that was marked earlier
         if not wanted:
@@ -47,10 +46,7 @@ def slice_marked(
         shared = _find_shared(program, layers)
         cuts = find_cuts(program, layers, wanted, inputs, parts, sliced if unties else sliced | shared)
         if untied := ", ".join(sorted(shared & cuts.paths())):
-            yield (
-                f"this job began under a release whose ctx.slice untied the weights of {untied}. It continues with "
-                "untied weights; submit it again to train them tied"
-            )
+            yield (Reason.of("heard_untied", layers=untied))
         for path in sorted(cuts.paths()):
             owner, _, name = path.rpartition(".")
             put(
@@ -60,10 +56,7 @@ def slice_marked(
             )
         yield _told(wanted, cuts, parts)
         if cuts.replicated:
-            yield (
-                f"every rank holds all slices of {', '.join(sorted(cuts.replicated)[:MOST_NAMED])}: other weights "
-                "or a residual connection act between these layers; use ctx.Sum to distribute them"
-            )
+            yield (Reason.of("heard_note_replicated_slices", layers=", ".join(sorted(cuts.replicated)[:MOST_NAMED])))
 
 
 def _find_shared(program: Program, layers: Layers) -> set[str]:
@@ -88,9 +81,11 @@ def _in_parts(path: str, layer: nn.Cell, cuts: Cuts, parts: int, row: Row) -> nn
 
 
 def _told(wanted: Collection[str], cuts: Cuts, parts: int) -> str:
-    text = f"ctx.slice computes {len(cuts.paths())} layers in {parts} parts"
+    text = Reason.of("sliced_layers", count=len(cuts.paths()), parts=parts)
     whole = sorted(set(wanted) - cuts.paths())
     if not whole:
         return text
-    more = f" and {len(whole) - MOST_NAMED} more" if len(whole) > MOST_NAMED else ""
-    return f"{text}; {', '.join(whole[:MOST_NAMED])}{more} stay whole: small, or needed as a whole by other code"
+    layers = ", ".join(whole[:MOST_NAMED])
+    if len(whole) > MOST_NAMED:
+        layers = Reason.of("and_more", names=layers, count=len(whole) - MOST_NAMED)
+    return Reason.of("unsliced_layers", sliced=text, layers=layers)

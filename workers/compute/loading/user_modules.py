@@ -14,6 +14,7 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.wire.forks import JOB_PYTHONPATH
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -43,10 +44,7 @@ def _check_shadowing(entry: str) -> None:
             continue
         loaded = Path(getattr(module, "__file__", None) or "")
         if {"site-packages", "dist-packages"} & {*loaded.parts} and not loaded.is_relative_to(ROOT):
-            raise ProgramError(
-                f"environment.PYTHONPATH provides {name}, which is imported before relative entries take effect; "
-                "use an absolute path, or install it through requirements.txt"
-            )
+            raise ProgramError(Reason.of("heard_shadowed_library", name=name))
 
 
 def step_aside(code: Path) -> None:

@@ -33,6 +33,7 @@ from workers.compute.optimizers.mindir import (
     with_result_type,
 )
 from workers.compute.optimizers.primitives import PYTHON_CALLS, get_written_inputs
+from workers.messages.reason import Reason
 
 MAX_VISITS_PER_NODE = 50
 """Bounds the analysis time, which early returns under conditions can make exponential."""
@@ -74,7 +75,7 @@ def trace_update(
     try:
         interpreter.call(Closure(model.graph), [Buffer(item) for item in gradients])
     except RecursionError as error:
-        raise UntraceableGraph("deeply nested conditions") from error
+        raise UntraceableGraph(Reason.of("heard_optimizer_nesting")) from error
     return {item.ref_key: interpreter.read(buffers[item.name]) for item in parameters}
 
 
@@ -97,7 +98,7 @@ class Interpreter:
         if isinstance(value, tuple):
             return apply_operator(Operator("MakeTuple"), [self.read(item) for item in value])
         if not isinstance(value, Buffer):
-            raise UntraceableGraph("a function that is selected at run time")
+            raise UntraceableGraph(Reason.of("heard_optimizer_dispatch"))
         contents = self._memory.get(value, value.initial)
         changed = [now for alias, before in value.aliases if (now := self.read(alias)).digest != before.digest]
         return _mix(contents, *changed) if changed else contents
@@ -114,11 +115,11 @@ class Interpreter:
         if isinstance(call.function, Branch):
             return self._call_both(call.function, call.arguments)
         if not isinstance(call.function, Closure):
-            raise UntraceableGraph("a function that is selected at run time")
+            raise UntraceableGraph(Reason.of("heard_optimizer_dispatch"))
         graph, arguments = call.function.graph, (*call.function.arguments, *call.arguments)
         self._budget -= len(graph.node)
         if self._budget < 0:
-            raise UntraceableGraph("deeply nested conditions")
+            raise UntraceableGraph(Reason.of("heard_optimizer_nesting"))
         scope = ChainMap(dict(zip((item.name for item in graph.input), arguments, strict=True)), self._globals)
         tail = find_tail(graph)
         for node in (item for item in graph.node if item.op_type != "Constant"):
@@ -158,7 +159,7 @@ class Interpreter:
 
     def _compute(self, operator: Operator, inputs: Sequence[Any], *, has_side_effects: bool) -> Any:
         if operator.name in PYTHON_CALLS:
-            raise UntraceableGraph("Python code that is not compiled")
+            raise UntraceableGraph(Reason.of("heard_optimizer_python"))
         is_view = operator.name.endswith("View")
         contents = [self.read(item) for item in inputs]
         result = apply_operator(replace(operator, name=operator.name.removesuffix("View")), contents)

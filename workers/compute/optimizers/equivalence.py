@@ -16,6 +16,7 @@ from workers.compute.optimizers.dataflow import trace_update
 from workers.compute.optimizers.expressions import Expression, Shape, digest_of, find_variables
 from workers.compute.optimizers.mindir import UntraceableGraph
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
+from workers.messages.reason import Reason
 from workers.numerics.slices import SliceInfo
 
 
@@ -56,7 +57,7 @@ def compile_update(graph: nn.Cell, optimizer: nn.Optimizer, *, is_runnable: bool
             _cell_graph_executor._get_func_graph_proto(graph, graph.current_phase, "mind_ir", incremental=True)
         )
     except RuntimeError as error:
-        raise UntraceableGraph("Python code that is not compiled") from error
+        raise UntraceableGraph(Reason.of("heard_optimizer_python")) from error
 
 
 class Reference:

@@ -7,17 +7,17 @@ from mindspore import Parameter, nn
 from mindspore.nn.optim.optimizer import _IteratorLearningRate
 
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 
 
 def make(optimizer: Callable[[Sequence[Any]], Any], trainable: Sequence[Parameter]) -> nn.Optimizer:
     """Call the user's optimizer factory. Raise ProgramError unless it returns an nn.Optimizer."""
     if isinstance(optimizer, nn.Cell):
         name = type(optimizer).__name__
-        raise ProgramError(f"optimizer is {name} itself; give a function that makes it from the parameters: "
-                           f"optimizer=lambda parameters: nn.{name}(parameters, ...)")  # fmt: skip
+        raise ProgramError(Reason.of("refused_optimizer_itself", name=name, example=f"nn.{name}(parameters, ...)"))
     made = optimizer(list(trainable))
     if not isinstance(made, nn.Optimizer):
-        raise ProgramError(f"optimizer(parameters) returned {type(made).__name__}, not an nn.Optimizer")
+        raise ProgramError(Reason.of("refused_no_optimizer", type=type(made).__name__))
     _name_apart(made)
     return made
 
@@ -41,9 +41,7 @@ def trained(optimizer: nn.Optimizer, trainable: Collection[Parameter]) -> list[P
     known = {id(item) for item in trainable}
     strange = [item.name for item in optimizer.parameters if id(item) not in known]
     if strange:
-        raise ProgramError(
-            f"the optimizer has {', '.join(strange[:5])}, which the network has not among those to train"
-        )
+        raise ProgramError(Reason.of("refused_strange", names=", ".join(strange[:5])))
     return list(optimizer.parameters)
 
 
@@ -57,8 +55,13 @@ def loss_scale(optimizer: nn.Optimizer) -> float:
     """Return the optimizer's loss scale. Raise ProgramError if nested optimizers disagree."""
     found = {float(item.loss_scale) for item in _within(optimizer) if isinstance(item.loss_scale, float)}
     if len(found) > 1:
-        raise ProgramError(f"the optimizers within {type(optimizer).__name__} have the loss_scale "
-                           f"{' and '.join(str(item) for item in sorted(found))}; give all the same")  # fmt: skip
+        raise ProgramError(
+            Reason.of(
+                "refused_scales",
+                type=type(optimizer).__name__,
+                found=" and ".join(str(item) for item in sorted(found)),
+            )
+        )
     inner = found.pop() if found else 1.0
     return inner if inner != 1.0 or not isinstance(optimizer.loss_scale, float) else float(optimizer.loss_scale)
 
@@ -69,13 +72,7 @@ def compare_schedule(optimizer: nn.Optimizer, steps: int) -> tuple[str, ...]:
         len(cell.learning_rate) for _, cell in optimizer.cells_and_names() if isinstance(cell, _IteratorLearningRate)
     ]
     if min(rates, default=steps) < steps:
-        raise ProgramError(
-            f"the optimizer's schedule has {min(rates)} learning rates, one a step, and the job {steps} steps; make it "
-            "as long as the job, or the job as short"
-        )
+        raise ProgramError(Reason.of("refused_rates", rates=min(rates), steps=steps))
     if max(rates, default=steps) == steps:
         return ()
-    return (
-        f"the optimizer's schedule has {max(rates)} learning rates, and the job {steps} steps: a step takes "
-        "shards × shard_batch samples",
-    )
+    return (Reason.of("heard_note_rates", rates=max(rates), steps=steps),)

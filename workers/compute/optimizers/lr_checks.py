@@ -5,6 +5,8 @@ from collections.abc import Iterator
 from mindspore import nn
 from mindspore.nn.optim.optimizer import _IteratorLearningRate
 
+from workers.messages.reason import Reason
+
 USUAL_BATCH = 256
 PLAIN, ADAPTIVE = 0.1, 0.001
 """Typical learning rates at batch size 256 for SGD and for adaptive optimizers.
@@ -24,10 +26,8 @@ def compare_rate(optimizer: nn.Optimizer, batch: int) -> tuple[str, ...]:
     if not rate or (TOO_LOW * usual if is_plain else 0.0) <= rate <= most:
         return ()
     if is_plain:
-        return (f"the learning rate is {rate:.3g}, and a step has {batch} samples: usual is 0.1 for every 256 of them, "
-                f"which is {usual:.2g}; see ctx.rate",)  # fmt: skip
-    return (f"the learning rate is {rate:.3g}, and a step has {batch} samples: usual is 0.001 with 256 of them and "
-            f"twice that with 1024, which is {usual:.2g}",)  # fmt: skip
+        return (Reason.of("heard_note_rate", rate=f"{rate:.3g}", batch=batch, usual=f"{usual:.2g}"),)
+    return (Reason.of("heard_note_adaptive_rate", rate=f"{rate:.3g}", batch=batch, usual=f"{usual:.2g}"),)
 
 
 def _rates(optimizer: nn.Optimizer) -> Iterator[float]:

@@ -10,6 +10,7 @@ from mindspore.train.mind_ir_pb2 import AttributeProto
 
 from workers.compute.optimizers.expressions import Expression, Operator, digest_of
 from workers.errors import WorkerError
+from workers.messages.reason import Reason
 
 MONAD = object()
 """The token by which MindSpore orders side effects. The nodes of a graph are already sorted by it."""
@@ -86,7 +87,7 @@ def sort_subgraphs(model: Any) -> dict[str, int]:
     try:
         return {name: index for index, name in enumerate(TopologicalSorter(callees).static_order())}
     except CycleError as error:
-        raise UntraceableGraph("a loop whose condition is a tensor") from error
+        raise UntraceableGraph(Reason.of("heard_optimizer_loop")) from error
 
 
 def find_tail(graph: Any) -> str | None:

@@ -13,21 +13,10 @@ from workers.compute.optimizers.equivalence import Reference, compile_update
 from workers.compute.optimizers.mindir import UntraceableGraph
 from workers.compute.optimizers.restriction import Restriction, get_user_name
 from workers.compute.optimizers.unsharded import UnshardedNetwork
+from workers.messages.reason import Reason
 from workers.program import Program
 
 log = logging.getLogger(__name__)
-COUPLED = (
-    "the update of {name} depends on {other}, which the layout can place on another rank. To clip by the global norm, "
-    "turn off clipping in the optimizer and pass clip_norm= to ctx.Program"
-)
-WHOLE_TENSOR = (
-    "the update of {name} needs the whole tensor (its norm, shape or position), which ctx.slice splits. Use an "
-    "elementwise optimizer, or layout.stages instead of layout.tensor"
-)
-POSITIONAL = (
-    "the update of {name} changes when the optimizer has only some of the parameters. In the optimizer class, select "
-    "parameters and name their state by parameter name, not by position or count"
-)
 
 
 class NoOptimizer(nn.Cell):  # type: ignore[misc]
@@ -71,14 +60,18 @@ class OptimizerSearch:
             if coupling := _explain_coupling(reference, difference.name, {*map(get_user_name, held.values())}):
                 return coupling
             if difference.needs_whole_tensor:
-                return WHOLE_TENSOR.format(name=difference.name)
+                return Reason.of("heard_optimizer_whole_tensor", name=difference.name)
             is_sliced = difference.name in self._network.parameters and difference.name not in held
-            reasons.append((WHOLE_TENSOR if is_sliced else POSITIONAL).format(name=difference.name))
+            reasons.append(
+                Reason.of(
+                    "heard_optimizer_whole_tensor" if is_sliced else "heard_optimizer_positional", name=difference.name
+                )
+            )
         if reasons:
             return reasons[0]
         # Raise MindSpore's own error if the optimizer does not compile in any layout.
         compile_update(self._make_graph(self.whole), self.whole, is_runnable=True)
-        return POSITIONAL.format(name=get_user_name(updated[0]))
+        return Reason.of("heard_optimizer_positional", name=get_user_name(updated[0]))
 
     def find_obstacle(self) -> str:
         """Return why the parameters cannot be assigned to ranks freely, or "" if no reason is found."""
@@ -98,7 +91,7 @@ class OptimizerSearch:
         try:
             return Reference(self.whole, self._compile_whole(), self._network.parameters)
         except UntraceableGraph as error:
-            return f"its data flow cannot be verified, because it contains {error}. Use tensor operators instead"
+            return Reason.of("heard_optimizer_untraceable", what=error)
 
     def _compile_whole(self) -> bytes:
         try:
@@ -148,4 +141,4 @@ def _are_same(first: Sequence[Parameter], second: Sequence[Parameter]) -> bool:
 def _explain_coupling(reference: Reference, name: str, held: Collection[str]) -> str:
     """Return the refusal if a tensor's update reads a parameter that is not in `held`, otherwise an empty string."""
     other = next((each for each in reference.find_dependencies(name) if each not in held), None)
-    return "" if other is None else COUPLED.format(name=name, other=other)
+    return "" if other is None else Reason.of("heard_optimizer_coupled", name=name, other=other)

@@ -12,6 +12,7 @@ from workers.compute.optimizers.search import Candidate, OptimizerSearch
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.program import Program
 from workers.storage.checkpoint import assign
 from workers.wire.protocol import Layout
@@ -23,7 +24,7 @@ class UnshardableOptimizer(ProgramError):
     def __init__(self, layout: Layout, reason: str) -> None:
         degrees = {"tensor": layout.tensor, "stages": layout.stages, "optimizer": layout.optimizer}
         fields = ", ".join(f"layout.{name}={degree}" for name, degree in degrees.items() if degree > 1)
-        super().__init__(f"the optimizer does not support {fields}: {reason}. Data parallelism needs no change")
+        super().__init__(Reason.of("heard_optimizer_layout", fields=fields, why=reason))
         self.reason = reason
 
 

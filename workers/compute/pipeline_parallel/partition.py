@@ -19,6 +19,7 @@ from workers.compute.cells.modes import chosen
 from workers.compute.pipeline_parallel.stage_graphs import LastStage
 from workers.compute.tensor_parallel.sums import refuse_shared
 from workers.errors import ProgramError, StorageError
+from workers.messages.reason import Reason
 from workers.numerics.cuts import cut, loads_of
 from workers.numerics.schedules import Schedule, runs_of
 from workers.program import Program
@@ -68,10 +69,7 @@ def find_stages(
     has_weights = [bool([*cell.get_parameters()]) for cell in cells]
     count = layout.stages * runs_of(layout.schedule)
     if sum(has_weights) < count:
-        raise ProgramError(
-            f"the layout cuts the network into {count}, and it has {sum(has_weights)} cells with weights among its "
-            f"{len(cells)}; lower layout.stages, or write it in more cells"
-        )
+        raise ProgramError(Reason.of("refused_few_cells", stages=count, learning=sum(has_weights), cells=len(cells)))
     modes = chosen(program.network)
     modes.evaluate()
     forms, seconds = survey_cells(cells, batches)
@@ -79,7 +77,7 @@ def find_stages(
     borders = cut(seconds, has_weights, _speeds(layout) * runs_of(layout.schedule))
     storage.put(key, json.dumps(borders).encode())
     if (agreed := storage.read(key)) is None:
-        raise StorageError(f"{key} is gone, which says where the network is cut")
+        raise StorageError(Reason.of("refused_cut_gone", key=key))
     found = json.loads(agreed)
     weights = [[item for cell in cells[begin:end] for item in cell.get_parameters()] for begin, end in found]
     if isinstance(program.loss, nn.Cell):
@@ -164,8 +162,7 @@ def _numbers(given: Any) -> None:
 
 def _border(given: Any, who: str) -> Border:
     if not isinstance(given, Tensor):
-        raise ProgramError(f"{who} gives a {type(given).__name__}; between two cells that may be on different ranks "
-                           "goes one tensor")  # fmt: skip
+        raise ProgramError(Reason.of("refused_border", who=who, type=type(given).__name__))
     return given.asnumpy().dtype.name, tuple(given.shape)
 
 

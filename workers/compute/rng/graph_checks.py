@@ -10,6 +10,7 @@ from mindspore.nn.cell import _cell_graph_executor
 from mindspore.train.anf_ir_pb2 import ModelProto
 
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 
 INPUT = re.compile(r"(batch|gradients)\d+")
 """MindSpore's names for the inputs of Muster's graphs: all other parameters of a graph are real ones."""
@@ -30,12 +31,10 @@ def refuse_random(what: str, proto: bytes, cells: Sequence[nn.Cell] = ()) -> Non
     found = [name for name in STATEFUL if bytes([len(name)]) + name.encode() in proto]
     if found:
         users = [user for part in cells for user in _users(part, found)]
-        where = f" in {', '.join(users[:5])}" if users else ""
-        raise ProgramError(
-            f"{what} draws random numbers with {', '.join(found)}{where}, whose state cannot be reset. "
-            "Dropouts work, and ops.rand, randn, uniform, normal, bernoulli and randint; other numbers can be drawn in "
-            "transform(item, rng) and given to the network with the sample"
-        )
+        names = ", ".join(found)
+        if users:
+            raise ProgramError(Reason.of("refused_random_in", what=what, found=names, cells=", ".join(users[:5])))
+        raise ProgramError(Reason.of("refused_random", what=what, found=names))
 
 
 def serialize_subgraphs(graph: nn.Cell, proto: bytes) -> bytes:
@@ -64,10 +63,7 @@ def _users(network: nn.Cell, operators: Sequence[str]) -> Iterator[str]:
 def refuse_shared(proto: bytes, shared: Collection[str]) -> None:
     """Raise ProgramError if a graph uses the shared RNG keys, whose sequence would depend on the partitioning."""
     if any(item.name in shared for item in ModelProto.FromString(proto).graph.parameters):
-        raise ProgramError(
-            "the network draws random numbers by functions, as ops.dropout and ops.rand, and ctx.Sum or layout.stages "
-            "may spread it over ranks; use cells there, as nn.Dropout, which each draw by themselves"
-        )
+        raise ProgramError(Reason.of("refused_shared_draws"))
 
 
 def refuse_hidden(what: str, proto: bytes, known: Collection[str]) -> None:
@@ -75,7 +71,4 @@ def refuse_hidden(what: str, proto: bytes, known: Collection[str]) -> None:
     parameters = ModelProto.FromString(proto).graph.parameters
     hidden = [item.name for item in parameters if item.name not in known and not INPUT.fullmatch(item.name)]
     if hidden:
-        raise ProgramError(
-            f"{what} uses {', '.join(hidden)}, which is in no state that is copied and saved. If it is to be trained, "
-            "let the network hold it, or a loss that is a cell; if not, name it in extra_state=[...]"
-        )
+        raise ProgramError(Reason.of("refused_hidden", what=what, names=", ".join(hidden)))

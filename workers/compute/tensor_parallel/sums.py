@@ -12,6 +12,7 @@ from mindspore import Parameter, Tensor, nn, ops
 
 from workers.collectives.row import Row
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.numerics.reduction import Subtree, cover, split
 from workers.program import Program
 
@@ -98,15 +99,14 @@ class Sum(nn.Cell):  # type: ignore[misc]
     def __init__(self, parts: Sequence[nn.Cell], row: Row) -> None:
         super().__init__()
         if not parts or not all(isinstance(part, nn.Cell) for part in parts):
-            raise ProgramError("ctx.Sum takes a list of cells, of which each gets the same input")
+            raise ProgramError(Reason.of("refused_sum"))
         if len(parts) < row.ranks:
-            raise ProgramError(f"a ctx.Sum has {len(parts)} parts, and layout.tensor is {row.ranks}: make as many "
-                               "parts as ranks, or more, or lower layout.tensor")  # fmt: skip
+            raise ProgramError(Reason.of("refused_few_parts", parts=len(parts), tensor=row.ranks))
         refuse_shared([part.get_parameters() for part in parts])
         self.local_span = row.parts(len(parts))
         for number in range(len(parts)):
             if any(isinstance(cell, Sum) for _, cell in parts[number].cells_and_names()):
-                raise ProgramError("a ctx.Sum has a part with a ctx.Sum in it; make one sum of both")
+                raise ProgramError(Reason.of("refused_sum_in_sum"))
             self.insert_child_to_cell(str(number), parts[number])
         nodes = cover(len(parts), *row.parts(len(parts)))
         # A plain list keeps parameter names independent of the assignment of partitions.
@@ -147,8 +147,7 @@ def refuse_shared(groups: Sequence[Iterable[Parameter]]) -> None:
     for number, group in enumerate(groups):
         for item in group:
             if owners.setdefault(id(item), number) != number:
-                raise ProgramError(f"the weight {item.name} is in two cells that may be on different ranks; give each "
-                                   "its own, or put both into one cell")  # fmt: skip
+                raise ProgramError(Reason.of("refused_tied", weight=item.name))
 
 
 def refuse_tied(network: nn.Cell) -> None:

@@ -16,6 +16,7 @@ from workers.host.packages.errors import UnfitPython
 from workers.host.packages.installer import NEEDED, build_environment
 from workers.host.packages.lock import freeze
 from workers.host.packages.requirements import VARIABLE, load_requirements, read_text
+from workers.messages.reason import Reason
 
 READY: Final = "ready"
 """Marks a complete environment and holds its lock. Earlier releases left it empty."""
@@ -65,7 +66,7 @@ def _build(venv: Path, file: Path, variables: Mapping[str, str], lock: str | Non
     try:
         requirements = load_requirements(file, environ)
     except ValueError as error:
-        raise UnfitPython(f"the requirements cannot be installed: {error}") from error
+        raise UnfitPython(Reason.of("heard_install_failed", details=error)) from error
     staging = venv / f"{READY}.tmp"
     staging.write_text(build_environment(venv, requirements, lock), encoding="utf-8")
     staging.replace(venv / READY)

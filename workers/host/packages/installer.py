@@ -14,6 +14,7 @@ from workers.host.packages.errors import InstallInterrupted, UnfitPython
 from workers.host.packages.lock import apply_lock, freeze, lock_line
 from workers.host.packages.requirements import Requirements
 from workers.host.packages.reuse import add_placeholder, fill_placeholder, find_installed
+from workers.messages.reason import Reason
 
 NEEDED: Final = ("msgspec", "numpy", "psutil", "xxhash", "mindspore")
 """The packages that ranks import."""
@@ -53,7 +54,7 @@ def build_environment(venv: Path, requirements: Requirements, lock: str | None) 
         fill_placeholder(package, site, python)
     installed = freeze(venv)
     if missing := sorted({*(lock or "").splitlines()} - {*installed.splitlines()}):
-        raise UnfitPython(f"the job's locked packages are no longer available: {', '.join(missing)}")
+        raise UnfitPython(Reason.of("heard_lock_unavailable", packages=", ".join(missing)))
     return lock or installed
 
 
@@ -82,7 +83,7 @@ def _install(python: Path, requirements: Requirements, lines: Sequence[str], mod
 def _run_uv(requirements: Requirements, arguments: Sequence[str], lines: Sequence[str] = ()) -> str:
     uv = shutil.which("uv", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}")
     if uv is None:
-        raise UnfitPython("the requirements cannot be installed: this node has no uv; run `pip install uv`")
+        raise UnfitPython(Reason.of("uv_missing"))
     ended = subprocess.run(
         [uv, "--color=never", *arguments],
         input="\n".join(lines),
@@ -99,7 +100,7 @@ def _run_uv(requirements: Requirements, arguments: Sequence[str], lines: Sequenc
     details = _shorten(requirements.redact(ended.stderr)) or f"uv exited with code {ended.returncode}"
     if "not found in the package registry" in details:  # uv says the same of HTTP 401 and 403
         details += " Check the package name, and the index URL and credentials in pip's configuration."
-    raise (InstallInterrupted if is_transient else UnfitPython)(f"the requirements cannot be installed: {details}")
+    raise (InstallInterrupted if is_transient else UnfitPython)(Reason.of("heard_install_failed", details=details))
 
 
 def _shorten(output: str) -> str:
