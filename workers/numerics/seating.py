@@ -11,6 +11,33 @@ from workers.wire.protocol import Layout, Plan
 
 
 @dataclass(frozen=True, slots=True)
+class Mesh:
+    """A replica's (optimizer shard, pipeline stage, tensor partition) mesh, and one rank's coordinates in it."""
+
+    layout: Layout
+    seat: int = 0
+
+    @property
+    def tensor_rank(self) -> int:
+        """The index in the tensor-parallel group."""
+        return self.seat % self.layout.tensor
+
+    @property
+    def stage(self) -> int:
+        """The index in the pipeline-parallel group."""
+        return self.seat // self.layout.tensor % self.layout.stages
+
+    @property
+    def optimizer_rank(self) -> int:
+        """The index in the optimizer sharding group."""
+        return self.seat // self.layout.network
+
+    def get_speeds(self, stage: int) -> tuple[int, ...]:
+        """Return the relative speeds of a stage's ranks, or () if all ranks are equally fast."""
+        return self.layout.speeds[stage * self.layout.tensor : (stage + 1) * self.layout.tensor]
+
+
+@dataclass(frozen=True, slots=True)
 class Place:
     """A rank's micro-batches and communication groups in one generation."""
 
@@ -45,23 +72,23 @@ def computing(ranks: int, each: int, redundancy: int) -> int:
 def place_of(plan: Plan, rank: int) -> Place:
     """Return the communication groups of a member of the plan."""
     layout, ranks = _alike(plan, rank)
-    copy, in_copy = divmod(rank - ranks[0], layout.network)
-    stage, part = divmod(in_copy, layout.tensor)
-    first_of_copy = ranks[0] + copy * layout.network
-    first_of_stage = first_of_copy + stage * layout.tensor
-    in_replica = (rank - ranks[0]) % layout.ranks
-    first_of_replica = rank - in_replica
-    column = tuple(ranks[in_copy :: layout.network])
+    mesh = Mesh(layout, (rank - ranks[0]) % layout.ranks)
+
+    def along(index: int, size: int, stride: int) -> tuple[int, ...]:
+        return tuple(rank + (other - index) * stride for other in range(size))
+
+    column = tuple(ranks[mesh.seat % layout.network :: layout.network])
+    pipeline = along(mesh.stage, layout.stages, layout.tensor)
     return Place(
         shards=(plan.members[rank].begin, plan.members[rank].end),
         column=column,
-        twins=tuple(ranks[in_replica :: layout.ranks]),
-        sharers=tuple(range(first_of_replica + in_copy, first_of_replica + layout.ranks, layout.network)),
+        twins=tuple(ranks[mesh.seat :: layout.ranks]),
+        sharers=along(mesh.optimizer_rank, layout.optimizer, layout.network),
         ranges=tuple((plan.members[other].begin, plan.members[other].end) for other in column),
-        row=tuple(range(first_of_stage, first_of_stage + layout.tensor)),
-        before=first_of_copy + (in_copy - layout.tensor) % layout.network,
-        after=first_of_copy + (in_copy + layout.tensor) % layout.network,
-        speaks=stage == layout.stages - 1 and part == 0,
+        row=along(mesh.tensor_rank, layout.tensor, 1),
+        before=pipeline[mesh.stage - 1],
+        after=pipeline[(mesh.stage + 1) % layout.stages],
+        speaks=rank == pipeline[-1] and mesh.tensor_rank == 0,
     )
 
 

@@ -42,6 +42,7 @@ from workers.jobfolder.misspelling import notes_of
 from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import Floats, aligned_zeros
 from workers.numerics.sampling import Sampling
+from workers.numerics.seating import Mesh
 from workers.numerics.state import State
 from workers.program import Context
 from workers.rank.handover import gives, joint
@@ -114,7 +115,8 @@ def prepare(work: Work, zeros: Callable[[int], Floats] = aligned_zeros, *, for_p
 def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str], *, for_planning: bool) -> Prepared:
     code = Path(work.code)
     context = Context(work.seed, work.params, code, work.steps, work.shards * work.shard_batch)
-    row = _row_of(work, zeros)
+    mesh = Mesh(work.layout, work.seat)
+    row = Row(work.layout.tensor, mesh.tensor_rank, zeros, mesh.get_speeds(mesh.stage))
     program = build(work.entry, code, context, row)
     loss_names = record_loss_names(program)
     refuse_free_gradients(program, work.layout)
@@ -124,7 +126,7 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
     feed = Feed(program.dataset, program, work.seed)
     sampling = Sampling(feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder)
     context.steps = sampling.steps_total(work.steps, work.epochs)
-    placement = Placement(UnshardedNetwork(program), work.layout, work.seat)
+    placement = Placement(UnshardedNetwork(program), mesh)
     program = drop_remote_partitions(program)
     if context.marked:
         batch = feed.fetch(sampling.ids(0, 0), 0).arrays
@@ -148,13 +150,6 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
     origins = find_origins(model.program, model.views, loss_names)
     obstacle = OptimizerSearch(program, placement.network).find_obstacle() if for_planning else ""
     return Prepared(step, state, numbers, [*notes, *model.notes], work.is_newcomer, code, obstacle, origins)
-
-
-def _row_of(work: Work, zeros: Callable[[int], Floats]) -> Row:
-    """Create this rank's tensor-parallel group."""
-    each, seat = work.layout.tensor, work.seat % work.layout.network
-    first = seat // each * each
-    return Row(each, seat - first, zeros, work.layout.speeds[first : first + each])
 
 
 def _brought(code: Path, name: str) -> str:

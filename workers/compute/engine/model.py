@@ -27,6 +27,7 @@ from workers.compute.tensor_parallel.sums import Sum
 from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import LINE, FlatLayout, Floats, Kind, aligned_zeros, lay_out
 from workers.numerics.loss_scale import LEAST, first, follow
+from workers.numerics.seating import Mesh
 from workers.program import Program
 from workers.wire.protocol import Layout, Precision
 
@@ -70,7 +71,7 @@ class Model:
         precision: Precision | None = None,
     ) -> None:
         self._zeros = zeros
-        placement = placement or Placement(UnshardedNetwork(program), Layout())
+        placement = placement or Placement(UnshardedNetwork(program), Mesh(Layout()))
         self._parts = parts(program)
         self._modes = [chosen(part) for part in self._parts]
         self.dropouts: tuple[Hashing, ...] = swap(self._parts)
@@ -136,7 +137,7 @@ class Model:
 
         Otherwise the compiler would prune, on a rank with frozen partitions, all-reduces that its peers wait in.
         """
-        names = placement.network.find_unevenly_frozen(trained) if placement.layout.tensor > 1 else set()
+        names = placement.network.find_unevenly_frozen(trained) if placement.mesh.layout.tensor > 1 else set()
         names -= {item.parameter.name for item in self.buffers}
         found = [item for name, item in self._own_parameters() if name in names and item.is_floating_point()]
         for item in found:

@@ -13,6 +13,7 @@ from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
+from workers.numerics.seating import Mesh
 from workers.program import Program
 from workers.storage.checkpoint import assign
 from workers.wire.protocol import Layout
@@ -33,8 +34,7 @@ class Placement:
     """A rank's position in a layout, and the network that the layout partitions."""
 
     network: UnshardedNetwork
-    layout: Layout
-    seat: int = 0
+    mesh: Mesh
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ def shard_optimizer(
 
     `all_stages`: its parameters before the other pipeline stages were dropped.
     """
-    network, layout = placement.network, placement.layout
+    network, layout = placement.network, placement.mesh.layout
     search = OptimizerSearch(program, network)
     trained = frozenset(item.name for item in search.trained)
     local, frozen = _split_frozen(held, trained)
@@ -74,7 +74,7 @@ def shard_optimizer(
     is_joined = isinstance(slicewise, str)
     units = [network.parameters[name] for name in dict.fromkeys(map(get_user_name, local))] if is_joined else local
     shares = assign({item.name: item.nbytes for item in units}, layout.optimizer)
-    mine = set(shares[placement.seat // layout.network])
+    mine = set(shares[placement.mesh.optimizer_rank])
     if isinstance(slicewise, Candidate) and layout.ranks == 1:
         found = slicewise
     else:

@@ -21,12 +21,12 @@ def build_stages(
     work: Work, program: Program, feed: Feed, sampling: Sampling, row: Row, placement: Placement
 ) -> StagedModel:
     """Return this rank's pipeline stages. Raises ProgramError if the network cannot be partitioned."""
-    layout, number = work.layout, work.seat % work.layout.network // work.layout.tensor
+    layout = work.layout
     # Cell costs depend on the tensor-parallel degree.
     name = "-".join(map(str, ("cut-into", layout.stages * runs_of(layout.schedule), layout.tensor, *layout.speeds)))
     key = f"{folder(work.job)}/{name}.json"
     batches = [*_batches(program, feed, sampling)]
-    stages = find_stages(program, batches, layout, number, open_storage(work.storage), key)
+    stages = find_stages(program, batches, placement.mesh, open_storage(work.storage), key)
     return StagedModel(program, row, placement, stages, work.precision)
 
 

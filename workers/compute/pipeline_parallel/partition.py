@@ -22,9 +22,9 @@ from workers.errors import ProgramError, StorageError
 from workers.messages.reason import Reason
 from workers.numerics.cuts import cut, loads_of
 from workers.numerics.schedules import Schedule, runs_of
+from workers.numerics.seating import Mesh
 from workers.program import Program
 from workers.storage.folder import Storage
-from workers.wire.protocol import Layout
 
 Array = NDArray[Any]
 Border = tuple[str, tuple[int, ...]]
@@ -62,11 +62,12 @@ class Stage:
 
 
 def find_stages(
-    program: Program, batches: Sequence[Sequence[Array]], layout: Layout, rank: int, storage: Storage, key: str
+    program: Program, batches: Sequence[Sequence[Array]], mesh: Mesh, storage: Storage, key: str
 ) -> tuple[Stage, ...]:
-    """Return the virtual stages of pipeline rank `rank`. Raise ProgramError if the network has too few cells."""
+    """Return a rank's virtual stages. Raise ProgramError if the network has too few cells."""
     cells = list(chain_of(program, "layout.stages").values())
     has_weights = [bool([*cell.get_parameters()]) for cell in cells]
+    layout = mesh.layout
     count = layout.stages * runs_of(layout.schedule)
     if sum(has_weights) < count:
         raise ProgramError(Reason.of("refused_few_cells", stages=count, learning=sum(has_weights), cells=len(cells)))
@@ -74,7 +75,8 @@ def find_stages(
     modes.evaluate()
     forms, seconds = survey_cells(cells, batches)
     modes.train()
-    borders = cut(seconds, has_weights, _speeds(layout) * runs_of(layout.schedule))
+    speeds = [sum(mesh.get_speeds(stage)) or layout.tensor for stage in range(layout.stages)]
+    borders = cut(seconds, has_weights, speeds * runs_of(layout.schedule))
     storage.put(key, json.dumps(borders).encode())
     if (agreed := storage.read(key)) is None:
         raise StorageError(Reason.of("refused_cut_gone", key=key))
@@ -95,14 +97,8 @@ def find_stages(
             loads[number],
         )
         for number, (begin, end) in enumerate(found)
-        if number % layout.stages == rank
+        if number % layout.stages == mesh.stage
     )
-
-
-def _speeds(layout: Layout) -> list[float]:
-    """Return the combined speed of each stage's ranks."""
-    speeds, each = layout.speeds or (1,) * layout.network, layout.tensor
-    return [sum(speeds[begin : begin + each]) for begin in range(0, layout.network, each)]
 
 
 def survey_cells(
