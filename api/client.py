@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import httpx
 
-from service.control.state.phases import TERMINAL
+from service.control.state.job import TERMINAL
 from service.settings import load_settings, read_token
 from workers.jobfolder.jobfile import changed, of_script, read_spec, with_field
 from workers.jobfolder.packing import Selection, select_files

@@ -12,7 +12,7 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedCo
 from api.cli.render import display_phase, end_text, format_cell, format_duration, sanitize, stale_warning, to_local_time
 from api.client import Client
 from api.connection import MusterError, NotReachable, is_transient
-from service.control.state.phases import TERMINAL
+from service.control.state.job import TERMINAL
 
 Json = Any
 DRILL_POLL_SECONDS = 1.0

@@ -27,7 +27,7 @@ from api.cli.render import (
 )
 from api.cli.shell import ACTIVE_PHASES, AsJson, Job, command, connect, err, out, show, show_nodes
 from api.client import Client
-from service.control.state.phases import TERMINAL
+from service.control.state.job import TERMINAL
 
 JOB_COLUMNS = "id name phase ranks generation step reason"
 TOP_COLUMNS = "id name phase ranks step steps/s left loss reason"

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from api.rest.mistakes import format_errors
 from service.control.lifecycle.goodput import JOINING, STALL
-from service.control.state.phases import TERMINAL
+from service.control.state.job import TERMINAL
 
 Json = Any
 """An API response, or a table row derived from one."""

@@ -22,7 +22,7 @@ from api import VERSION
 from api.cli.render import format_api_error, list_jobs, node_row, table
 from api.client import Client, MusterError, NotReachable
 from service.control.spec.coercion import MAX_NAME_CHARACTERS
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.errors import ServiceError
 from service.settings import Settings, load_settings
 from workers.jobfolder.bundle import BundleError

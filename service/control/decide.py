@@ -32,10 +32,9 @@ from service.control.regroup.transition import regroup
 from service.control.scheduling.allocate import Offer
 from service.control.scheduling.degraded_layout import is_refusal_over, smaller
 from service.control.scripts import go_on
-from service.control.state.job import Generation, Job, Snapshot
+from service.control.state.job import Generation, GenerationState, Job, Phase, Snapshot
 from service.control.state.membership import by_new_rules, differs, entered, forms_grid, last_word, packages
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
-from service.control.state.phases import GenerationState, Phase
 from service.control.state.replicas import places_for
 from workers.messages.reason import Reason, in_ranks
 from workers.numerics.grid import is_many
@@ -106,7 +105,7 @@ def _plan(draft: Draft, nodes: tuple[str, ...], secret: str) -> None:
         draft.now,
         secret,
         shares=shares_of(job.spec, len(hosts)),
-        layout=job.spec.layout.model_dump(mode="json"),
+        layout=job.spec.layout,
     )
     reason = Reason.of("starting", ranks=in_ranks(len(nodes)), number=number)
     if len(nodes) < job.target and job.spec.goal != "plan":

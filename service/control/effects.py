@@ -6,12 +6,10 @@ The same inputs always yield the same effects, and applying an effect twice is h
 from dataclasses import dataclass
 
 from service.control.policies.measuring import measures
-from service.control.spec import model as spec_model
 from service.control.spec.model import JobSpec
-from service.control.state.job import Generation, Host, Job, Json, Snapshot
+from service.control.state.job import Generation, Host, HostState, Job, Phase, Snapshot
 from service.control.state.membership import running
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
-from service.control.state.phases import HostState, Phase
 from service.control.state.replicas import must_be_given, whole_replicas
 from workers.wire.protocol import (
     THREAD_POOL,
@@ -100,11 +98,7 @@ def required_effects(snapshot: Snapshot, seen: Seen, term: int) -> tuple[Effect,
 
 def _layout_ahead(host: Host) -> Layout | None:
     """Return the layout that a host prepares."""
-    return None if host.next_layout is None else _told(host.next_layout)
-
-
-def _told(layout: Json) -> Layout:
-    return spec_model.Layout.model_validate(layout).told
+    return None if host.next_layout is None else host.next_layout.told
 
 
 def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> list[Effect]:
@@ -242,7 +236,7 @@ def plan_of(snapshot: Snapshot, generation: Generation, term: int) -> Plan:
     return Plan(
         job.id, generation.number, term, _members(snapshot, generation), generation.secret, restore,
         generation.leaving, generation.is_closing, job.layout_in(generation).told, givers, given_in,
-        generation.is_grid, None if generation.smaller is None else _told(generation.smaller),
+        generation.is_grid, None if generation.smaller is None else generation.smaller.told,
     )  # fmt: skip
 
 

@@ -3,10 +3,9 @@
 from dataclasses import dataclass
 from datetime import datetime
 
-from service.control.state.job import Snapshot
+from service.control.state.job import Phase, Snapshot
 from service.control.state.membership import running
 from service.control.state.observation import Seen
-from service.control.state.phases import Phase
 from workers.messages.reason import NOTHING, Reason
 from workers.wire.protocol import ProfileCommand
 

@@ -12,14 +12,14 @@ from service.control.health.failure import Cause, find_causes, gravest
 from service.control.health.hang import in_words
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import PAUSED, bury, drain, fail, paused_at, say_evidence
-from service.control.policies.scaling import is_ripe
+from service.control.policies.gate import has_stabilized
 from service.control.ranks.joining import tell_missing
 from service.control.ranks.leaving import mark_leavers
 from service.control.regroup.planning import plan
 from service.control.scheduling.allocate import Offer
+from service.control.state.job import Phase
 from service.control.state.membership import last_word
 from service.control.state.observation import Reporting
-from service.control.state.phases import Phase
 from workers.messages.reason import Reason, in_ranks
 
 
@@ -90,6 +90,6 @@ def _reasons(draft: Draft, offer: Offer) -> Iterator[Reason]:
     missing = job.target - len(live.hosts)
     if missing < 0:
         yield Reason.of("less", ranks=in_ranks(-missing))
-    elif 0 < missing <= len(offer.nodes) and (job.desired_ranks is not None or is_ripe(draft, live.live_at)):
+    elif 0 < missing <= len(offer.nodes) and (job.desired_ranks is not None or has_stabilized(draft, live.live_at)):
         # Wait for stable capacity, since each rescale costs a restart. Operator requests apply immediately.
         yield Reason.of("more", ranks=in_ranks(missing))

@@ -1,9 +1,8 @@
 """Collection of a job's observations from its hosts, its nodes and storage."""
 
 from service.cluster.port import Cluster
-from service.control.state.job import Snapshot
+from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, SealSeen, Seen, Unknown
-from service.control.state.phases import Phase
 from workers.errors import StorageError
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import read_result

@@ -17,9 +17,8 @@ from service.cluster.port import Cluster, Order
 from service.control.decide import decide
 from service.control.effects import Effect, EndHost, LaunchHost, SealLineage, Tell, required_effects, work_of
 from service.control.scheduling.allocate import Claim, allocate, claim_of
-from service.control.state.job import Event, Snapshot
+from service.control.state.job import Event, Phase, Snapshot
 from service.control.state.observation import Capacity, Reporting, SealSeen
-from service.control.state.phases import Phase
 from service.controller.cache import Cache
 from service.controller.drills import FireDrills
 from service.controller.node_monitor import NodeMonitor

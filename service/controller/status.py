@@ -3,9 +3,8 @@
 from datetime import datetime, timedelta
 
 from service.clock import Every
-from service.control.state.job import Snapshot
+from service.control.state.job import TERMINAL, GenerationState, HostState, Snapshot
 from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, Seen
-from service.control.state.phases import TERMINAL, GenerationState, HostState
 from service.store.jobs import JobStore, RankRow
 
 NODES_EVERY = timedelta(seconds=2)

@@ -7,8 +7,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
 from service.control.health.drill import Drill, Strike
-from service.control.state.job import Generation
-from service.control.state.phases import OVER
+from service.control.state.job import OVER, Generation
 from service.errors import Conflict
 from service.store import tables as t
 from service.store.engine import reading, writing

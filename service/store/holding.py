@@ -7,7 +7,7 @@ from sqlalchemy import Connection
 
 from service.control.scheduling.holders import Holder
 from service.control.spec.model import Layout, Resources
-from service.control.state.phases import OVER, HostState
+from service.control.state.job import OVER, HostState
 from service.store import tables as t
 
 

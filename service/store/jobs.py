@@ -14,9 +14,8 @@ from sqlalchemy import Connection, Engine
 from service.control.lifecycle.draft import Decision
 from service.control.lifecycle.goodput import lived
 from service.control.spec.model import FAILURES, Resources
-from service.control.state.job import Event, Generation, Host, PastFailure, Snapshot
+from service.control.state.job import Event, Generation, GenerationState, Host, HostState, PastFailure, Phase, Snapshot
 from service.control.state.observation import Node
-from service.control.state.phases import GenerationState, HostState, Phase
 from service.errors import Fenced
 from service.store import tables as t
 from service.store.engine import reading, writing

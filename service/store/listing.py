@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import sqlalchemy as sa
 
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.store.tables import jobs
 
 Sort = Literal["-created", "created", "-changed", "changed", "name", "-name"]

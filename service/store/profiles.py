@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
 from service.control.profile import Profile
-from service.control.state.phases import OVER, TERMINAL, TRAINS, Phase
+from service.control.state.job import OVER, TERMINAL, TRAINS, Phase
 from service.errors import Conflict
 from service.store import tables as t
 from service.store.engine import reading, writing

@@ -11,8 +11,7 @@ from sqlalchemy import Connection, Engine
 from service.control.lifecycle.goodput import speed, story
 from service.control.scheduling.holders import held_by, waits_for_room
 from service.control.spec.model import Layout
-from service.control.state.job import Generation
-from service.control.state.phases import TRAINS, GenerationState, Phase
+from service.control.state.job import TRAINS, Generation, GenerationState, Phase
 from service.control.state.replicas import pieces_of
 from service.errors import NotFound
 from service.store import tables as t
@@ -21,7 +20,7 @@ from service.store.holding import holders, jobs_by_node
 from service.store.listing import Listing, cursor_of, select_page
 from service.store.logs import Wanted, find_lines
 from service.store.metrics import Series, find_points
-from service.store.rows import columns_of, generation_from, sentence_from, spec_in_layout
+from service.store.rows import columns_of, generation_from, layout_from, sentence_from, spec_in_layout
 from service.store.summary import Summary, summarize
 
 Rows = list[dict[str, Any]]
@@ -98,7 +97,7 @@ class Queries:
         wanted = sa.select(t.jobs.c.spec, t.jobs.c.layout, t.generations.c.hosts, t.generations.c.smaller)
         [stored] = self._rows(wanted.outerjoin(t.generations, is_live).where(t.jobs.c.id == job))
         layout = Layout.model_validate(stored["layout"] or stored["spec"].get("layout", {}))
-        smaller = None if stored["smaller"] is None else Layout.model_validate(stored["smaller"])
+        smaller = layout_from(stored["smaller"])
         pieces = [pieces_of(row["rank"], len(stored["hosts"] or ()), layout, smaller) for row in rows]
         return [row | {"stage": stage, "part": part} for row, (stage, part) in zip(rows, pieces, strict=True)]
 
@@ -258,7 +257,7 @@ def _shown(row: dict[str, Any], members: dict[str, int], lived: dict[str, list[G
     as_of = changed if is_over else max(looked, changed)
     row["spec"] = spec_in_layout(row)
     row["smaller_layout"] = None if row.pop("whole_layout") is None else row["layout"]
-    if row.pop("refused_layout") == row["desired_layout"]:
+    if layout_from(row.pop("refused_layout")) == layout_from(row["desired_layout"]):
         row["desired_layout"] = None  # the request was rejected, and the ranks keep their layout
     del row["layout"]
     return row | parts | {"ranks": members.get(row["id"], 0), "etag": f"{version}.{desired}", "as_of": as_of}

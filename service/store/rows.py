@@ -5,18 +5,26 @@ columns: one for its text, and one for its code and arguments.
 """
 
 from dataclasses import fields, replace
+from functools import lru_cache
 from typing import Any
 
 from service.control.spec.model import JobSpec, Layout
-from service.control.state.job import Generation, Host, Job
-from service.control.state.phases import GenerationState, HostState, Phase
+from service.control.state.job import Generation, GenerationState, Host, HostState, Job, Phase
 from workers.messages.reason import Reason, parts_of
 
 Row = dict[str, Any]
+LAYOUT_FIELDS = tuple(Layout.model_fields)
+_build_layout = lru_cache(maxsize=256)(Layout.model_construct)  # thousands of generations share a few layouts
 
 
 def _values(thing: Job | Generation | Host) -> Row:
-    return {field.name: getattr(thing, field.name) for field in fields(thing)}
+    values = ((field.name, getattr(thing, field.name)) for field in fields(thing))
+    return {name: value.model_dump(mode="json") if isinstance(value, Layout) else value for name, value in values}
+
+
+def layout_from(column: Row | None) -> Layout | None:
+    """Deserialize a layout column without validation, so that a row of another release cannot break job listings."""
+    return None if column is None else _build_layout(**{key: column[key] for key in LAYOUT_FIELDS if key in column})
 
 
 def columns_of(name: str, text: str) -> Row:
@@ -48,6 +56,8 @@ def job_from(row: Any) -> Job:
     values["reason"] = sentence_from(row, "reason")
     values["desired_leaving"] = tuple(row["desired_leaving"])
     values["ending"] = Phase(row["ending"]) if row["ending"] else None
+    for name in ("desired_layout", "refused_layout"):
+        values[name] = None if row[name] is None else Layout.model_validate(row[name])
     job = Job(**values)
     if row["whole_layout"] is None:
         return job
@@ -72,6 +82,7 @@ def generation_from(row: Any) -> Generation:
                "addresses": tuple(row["addresses"]), "leaving": tuple(row["leaving"]),
                "shares": tuple(row["shares"]), "why": sentence_from(row, "why"),
                "cause": sentence_from(row, "cause")}  # fmt: skip
+    values |= {name: layout_from(row[name]) for name in ("layout", "smaller")}
     return Generation(**values)
 
 
@@ -85,6 +96,7 @@ def row_of_generation(job: str, generation: Generation) -> Row:
 def host_from(row: Any) -> Host:
     """Return the host of a row."""
     values = {field.name: row[field.name] for field in fields(Host)}
+    values["next_layout"] = layout_from(row["next_layout"])
     return Host(**(values | {"state": HostState(row["state"]), "leaves": sentence_from(row, "leaves")}))
 
 

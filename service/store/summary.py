@@ -9,8 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection
 
 from service.control.lifecycle.goodput import STALL, story
-from service.control.state.job import Generation
-from service.control.state.phases import Phase
+from service.control.state.job import Generation, Phase
 from service.store import tables as t
 from service.store.rows import generation_from
 

@@ -7,7 +7,7 @@ only the text.
 import sqlalchemy as sa
 from sqlalchemy import CheckConstraint, Column, ForeignKeyConstraint, Index, MetaData, Table
 
-from service.control.state.phases import GenerationState, HostState, Phase
+from service.control.state.job import GenerationState, HostState, Phase
 from service.store.utc import Utc
 
 

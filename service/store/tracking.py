@@ -8,7 +8,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import Engine
 
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.store import tables as t
 from service.store.bulk_tables import points
 from service.store.engine import reading, writing

@@ -14,8 +14,7 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import IntegrityError
 
 from service.control.spec.model import JobSpec, Layout
-from service.control.state.job import SUBMITTED
-from service.control.state.phases import TRAINS, Phase
+from service.control.state.job import SUBMITTED, TRAINS, Phase
 from service.errors import Conflict, NotFound
 from service.store import tables as t
 from service.store.engine import reading, writing

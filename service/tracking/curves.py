@@ -13,7 +13,7 @@ from tensorboardX.event_file_writer import EventsWriter
 from tensorboardX.proto.event_pb2 import Event
 from tensorboardX.summary import scalar
 
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.store.tracking import Point, Tracked
 
 EXPERIMENT = "muster"

@@ -14,7 +14,7 @@ from typing import Protocol
 import structlog
 
 from service.clock import utc_now
-from service.control.state.phases import TERMINAL
+from service.control.state.job import TERMINAL
 from service.errors import StoreAway
 from service.settings import Settings
 from service.store.engine import open_databases

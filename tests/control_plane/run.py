@@ -20,7 +20,7 @@ from sqlalchemy import Dialect, Engine
 
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
-from service.control.state.phases import TERMINAL
+from service.control.state.job import TERMINAL
 from service.controller.reconciler import Reconciler
 from service.controller.stores import Stores
 from service.errors import ClusterAway, Conflict, Deposed

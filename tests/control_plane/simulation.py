@@ -17,8 +17,8 @@ from pathlib import Path
 from random import Random
 
 from service.control.spec.model import Layout
+from service.control.state.job import TERMINAL
 from service.control.state.observation import Node
-from service.control.state.phases import TERMINAL
 from service.store.wishes import WishStore
 from tests.builders import spec
 from tests.control_plane.happenings import happenings

@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 
 from service.clock import utc_now
 from service.control.lifecycle.draft import Decision
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from tests.e2e.served import chromium, enter, served
 from tests.unit.api.bench import Bench
 

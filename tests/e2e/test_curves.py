@@ -5,7 +5,7 @@ from pathlib import Path
 import mlflow
 import pytest
 
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.store.tracking import Point, Tracked
 from service.tracking.curves import MlflowRun
 from tests.builders import NOW

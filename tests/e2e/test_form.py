@@ -14,8 +14,8 @@ from playwright.sync_api import Browser, Dialog, Page, Route, expect
 from api.client import read_spec
 from service.clock import utc_now
 from service.control.lifecycle.draft import Decision
+from service.control.state.job import Phase
 from service.control.state.observation import Node
-from service.control.state.phases import Phase
 from service.settings import ROOT
 from service.store.jobs import RankRow
 from tests.e2e.served import chromium, enter, served

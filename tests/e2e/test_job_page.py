@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 
 from service.clock import utc_now
 from service.control.lifecycle.draft import Decision
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.settings import ROOT
 from service.store.jobs import RankRow
 from tests.e2e.served import chromium, enter, served

@@ -15,8 +15,7 @@ from api.rest.request_limits import known_parameters
 from api.rest.routes.submit import clone
 from api.rest.schemas import DrillList, DrillView, DrillWish
 from service.control.health.drill import OF_NODES, Drill, StrikeOutcome, is_kept, outcomes
-from service.control.state.job import Generation
-from service.control.state.phases import TERMINAL, Phase
+from service.control.state.job import TERMINAL, Generation, Phase
 from service.errors import Conflict
 from workers.numerics.audit import expected_ledger
 from workers.numerics.sampling import Sampling

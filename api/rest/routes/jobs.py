@@ -20,7 +20,7 @@ from api.rest.problems import PROBLEMS, Problem, field_errors, validation_proble
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import JobList, JobView, Scale, Status, finite
 from service.control.spec.model import JobSpec, Layout
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.store.listing import Listing, Sort
 from workers.messages.legacy import LEGACY_TEMPLATES
 from workers.messages.reason import SENTENCES

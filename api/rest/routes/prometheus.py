@@ -13,7 +13,7 @@ from prometheus_client.registry import CollectorRegistry
 from api.rest.backend import Back
 from api.rest.problems import PROBLEMS, describe_response
 from api.rest.request_limits import known_parameters
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.store.summary import Summary
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)

@@ -19,7 +19,7 @@ from api.rest.backend import Back, Backend
 from api.rest.problems import PROBLEMS, describe_response
 from api.rest.request_limits import known_parameters
 from api.rest.routes.jobs import to_job_view
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.store.logs import Wanted
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)

@@ -6,8 +6,7 @@ from datetime import datetime, timedelta
 from itertools import pairwise
 from typing import Literal, get_args
 
-from service.control.state.job import Generation, Host, Snapshot
-from service.control.state.phases import GenerationState, Phase
+from service.control.state.job import Generation, GenerationState, Host, Phase, Snapshot
 from service.control.state.replicas import is_whole
 from workers.messages.reason import Reason
 

@@ -6,9 +6,9 @@ from datetime import datetime
 from typing import Any
 
 from service.control.health.failure import Cause
-from service.control.state.job import Event, Generation, Host, Job, Json, Snapshot
+from service.control.spec.model import Layout
+from service.control.state.job import MOVES, Event, Generation, GenerationState, Host, HostState, Job, Phase, Snapshot
 from service.control.state.observation import Dead, Notice, Reporting, Seen, Starting, Unknown
-from service.control.state.phases import MOVES, GenerationState, HostState, Phase
 from service.errors import ForbiddenMove
 from workers.messages.reason import Reason, kinds_in
 from workers.wire.reports import RankReport
@@ -88,7 +88,7 @@ class Draft:
             self.closed.append(ended)
             self.next = None
 
-    def launch(self, generation: int, places: Sequence[tuple[str, int]], ahead: Json | None = None) -> list[Host]:
+    def launch(self, generation: int, places: Sequence[tuple[str, int]], ahead: Layout | None = None) -> list[Host]:
         """Add and return one new host per (node, seat).
 
         If `ahead` is given, the hosts are built for that upcoming layout and have no rank in the current one.

@@ -9,9 +9,8 @@ from service.control.health.failure import Cause, budget_in_words, delay, find_c
 from service.control.health.nodes import UNREACHABLE
 from service.control.lifecycle.draft import Draft
 from service.control.spec.model import Layout
-from service.control.state.job import Host
+from service.control.state.job import GenerationState, Host, HostState, Phase
 from service.control.state.observation import Dead, Reporting
-from service.control.state.phases import GenerationState, HostState, Phase
 from workers.messages.reason import Reason, in_ranks
 
 MAX_WAIT_FOR_CAUSE = timedelta(seconds=1)
@@ -129,7 +128,7 @@ def _give_up_cut(draft: Draft, cause: Cause) -> None:
     """
     reason = Reason.of("cut_refused", ranks=in_ranks(draft.job.spec.layout.ranks), why=cause.text)
     draft.say("LAYOUT", reason)
-    refused = draft.job.spec.layout.model_dump(mode="json")
+    refused = draft.job.spec.layout
     draft.job = draft.job.in_whole_layout()
     drain(draft, Phase.WAITING, "RESCALE", reason, refused_layout=refused)
 
@@ -138,7 +137,7 @@ def _go_back(draft: Draft, layout: Layout, cause: Cause) -> None:
     """Restart in the previous layout, because the requested one failed to start."""
     reason = Reason.of("layout_refused", why=cause.text)
     draft.say("LAYOUT", reason)
-    refused = draft.job.spec.layout.model_dump(mode="json")
+    refused = draft.job.spec.layout
     draft.job = draft.job.in_layout(layout)
     drain(draft, Phase.WAITING, "RESCALE", reason, refused_layout=refused)
 

@@ -10,9 +10,8 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from service.control.lifecycle.draft import Draft
+from service.control.policies.gate import MIN_STEPS_MEASURED, Proposal, can_reshard, has_stabilized, is_accepted
 from service.control.policies.measuring import survey_of, unknown_way
-from service.control.policies.repartition import is_steady
-from service.control.policies.scaling import MIN_STEPS_MEASURED, is_ripe, pays
 from service.control.ranks.standby import preparing
 from service.control.spec.model import Layout
 from service.control.state.job import Job
@@ -45,11 +44,11 @@ def chosen(draft: Draft, room: int) -> Job | None:
     `room` is the number of additional ranks that could start now.
     """
     job, layout = draft.job, draft.job.spec.layout
-    if not job.may_choose_layout or job.refused_layout is not None or not is_steady(draft):
+    if not job.may_choose_layout or job.refused_layout is not None or not can_reshard(draft):
         return None
     for host in preparing(draft):  # do not reevaluate a change in progress
-        if host.is_ahead or host.number in draft.live.whole:
-            return job.in_layout(Layout.model_validate(host.next_layout))
+        if host.next_layout is not None and (host.is_ahead or host.number in draft.live.whole):
+            return job.in_layout(host.next_layout)
     ranks = min(job.in_whole_layout().wanted, len(draft.live.hosts) + room)
     survey, step = _survey(draft), _step(draft)
     # Let full replicas join or leave first.
@@ -74,8 +73,7 @@ def chosen(draft: Draft, room: int) -> Job | None:
 
 def _is_worth_it(draft: Draft, ranks: int, step: float, best: Option) -> bool:
     """Return whether the speedup justifies the change, or the current layout needs more than `ranks` ranks."""
-    is_faster = 1 - best.seconds / step >= draft.job.spec.scaling.least_gain
-    return ranks < draft.job.spec.layout.ranks or (is_faster and pays(draft, step - best.seconds))
+    return ranks < draft.job.spec.layout.ranks or is_accepted(draft, Proposal(step, best.seconds))
 
 
 def _step(draft: Draft) -> float | None:
@@ -86,7 +84,7 @@ def _step(draft: Draft) -> float | None:
     began, steps = draft.live.live_at, draft.reached - (draft.live.from_step or 0)
     if began is None or steps < MIN_STEPS_MEASURED:
         return None
-    if any(item.steps for item in draft.snapshot.lived) and not is_ripe(draft, began):
+    if any(item.steps for item in draft.snapshot.lived) and not has_stabilized(draft, began):
         return None
     return (draft.now - began).total_seconds() / steps
 
@@ -122,7 +120,7 @@ def _is_first(draft: Draft, what: str) -> bool:
 def _options(draft: Draft, survey: Survey, ranks: int, step: float) -> Iterator[Option]:
     """Yield the candidate layouts for `ranks` ranks, with predictions calibrated against the current step time."""
     job, layout, now = draft.job, draft.job.spec.layout, len(draft.live.hosts)
-    known = {Layout.model_validate(item.layout).even.told: item.seconds / item.steps for item in draft.snapshot.lived
+    known = {item.layout.even.told: item.seconds / item.steps for item in draft.snapshot.lived
              if item.layout and item.ranks == ranks and item.steps >= MIN_STEPS_MEASURED}  # fmt: skip
     if ranks == now:
         known[layout.even.told] = step

@@ -7,15 +7,12 @@ from collections.abc import Sequence
 from statistics import median
 
 from service.control.lifecycle.draft import Draft
-from service.control.policies.scaling import is_ripe, pays, weigh_again
+from service.control.policies.gate import Proposal, has_stabilized, is_accepted, schedule_reevaluation
 from service.control.ranks.standby import preparing
 from service.control.spec.model import JobSpec
 from service.control.state.membership import report_of
 from workers.messages.reason import Reason
 from workers.numerics.sampling import deal, deal_by
-
-MIN_GAIN = 0.1
-"""The slowest rank must get faster by this share."""
 
 
 def shares_for(draft: Draft, wanted: Sequence[int]) -> tuple[int, ...]:
@@ -65,12 +62,12 @@ def unevenness(draft: Draft) -> Reason | None:
     seconds = [_seconds(draft, copy) for copy in _copies(job.spec, live.hosts)[: len(shares)]]
     if len(seconds) < 2 or min(seconds) <= 0:
         return None
-    if not is_ripe(draft, live.live_at):
+    if not has_stabilized(draft, live.live_at):
         return None
     anew = deal_by(job.spec.shard_count, seconds)
     now, then = _slowest(shares, seconds), _slowest(anew, seconds)
-    if then > now * (1 - MIN_GAIN) or not pays(draft, now - then):
-        weigh_again(draft)
+    if not is_accepted(draft, Proposal(now, then, is_rebalance=True)):
+        schedule_reevaluation(draft)
         return None
     before, after = ("-".join(map(str, counts)) for counts in (shares, anew))
     return Reason.of("dealt_anew", before=before, after=after, then=f"{then:.3g}", now=f"{now:.3g}")

@@ -6,15 +6,11 @@ A slow rank gets fewer cells or tensor partitions. regroup/layout_change.py appl
 from collections.abc import Sequence
 
 from service.control.lifecycle.draft import Draft
-from service.control.policies.balance import MIN_GAIN
-from service.control.policies.scaling import is_ripe, pays, weigh_again
-from service.control.ranks.joining import newcomers
+from service.control.policies.gate import Proposal, can_reshard, has_stabilized, is_accepted, schedule_reevaluation
 from service.control.ranks.standby import preparing
 from service.control.spec.model import Layout
 from service.control.state.job import Job
 from service.control.state.membership import report_of
-from service.control.state.observation import Reporting
-from service.control.state.phases import Phase
 
 MIN_DIFFERENCE = 0.25
 """Minimum relative deviation of a rank's speed from its layout. Partitions are rarely finer than this."""
@@ -25,33 +21,25 @@ FASTEST = 10
 def recut(draft: Draft) -> Job | None:
     """Return the job repartitioned by measured rank speeds, or None to keep the current partitioning."""
     job, layout = draft.job, draft.job.spec.layout
-    if job.spec.balance == "even" or layout.network == 1 or draft.live.smaller is not None or not is_steady(draft):
+    if job.spec.balance == "even" or layout.network == 1 or draft.live.smaller is not None or not can_reshard(draft):
         return None
-    if job.desired_layout is not None and Layout.model_validate(job.desired_layout).speeds is not None:
+    if job.desired_layout is not None and job.desired_layout.speeds is not None:
         return None  # the operator has set the speeds explicitly
     for host in preparing(draft):  # do not reevaluate a change in progress
-        if (begun := Layout.model_validate(host.next_layout)).even == layout.even:
-            return job.in_layout(begun)
-    if job.refused_layout is not None and Layout.model_validate(job.refused_layout).even == layout.even:
+        if host.next_layout is not None and host.next_layout.even == layout.even:
+            return job.in_layout(host.next_layout)
+    if job.refused_layout is not None and job.refused_layout.even == layout.even:
         return None  # an earlier repartitioning failed to start, and slightly different speeds would fail too
     found = _wanted(draft, layout)
     return None if found is None else job.in_layout(found)
 
 
-def is_steady(draft: Draft) -> bool:
-    """Say whether no change is under way, and nothing keeps the ranks from taking another layout."""
-    if draft.job.phase is not Phase.RUNNING or draft.next is not None or newcomers(draft):
-        return False
-    sights = [draft.seen.host(number) for number in draft.live.hosts]
-    return all(isinstance(sight, Reporting) and sight.report.can_prepare for sight in sights)
-
-
 def _wanted(draft: Draft, layout: Layout) -> Layout | None:
     """Return the layout for the measured speeds, if the gain justifies the change."""
     live = draft.live
-    if not is_ripe(draft, live.live_at):
+    if not has_stabilized(draft, live.live_at):
         return None
-    weigh_again(draft)
+    schedule_reevaluation(draft)
     found = _measured(draft, layout.network)
     if not found:
         return None
@@ -59,8 +47,8 @@ def _wanted(draft: Draft, layout: Layout) -> Layout | None:
     before = layout.told.speeds or (1,) * layout.network
     now, then = max(share / speed for share, speed in found), sum(shares) / sum(speeds)
     copies = len(live.hosts) // layout.network
-    saved = (now - then) * draft.job.spec.shard_count / copies
-    if then > now * (1 - MIN_GAIN) or not _differ(before, speeds) or not pays(draft, saved):
+    proposal = Proposal(now, then, repeats_per_step=draft.job.spec.shard_count / copies, is_rebalance=True)
+    if not _differ(before, speeds) or not is_accepted(draft, proposal):
         return None
     fastest = max(speeds)
     text = "-".join(str(max(1, round(FASTEST * speed / fastest))) for speed in speeds)

@@ -6,25 +6,24 @@ ranks/leaving.py move the job toward the target.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
 from statistics import median
 
 from service.control.lifecycle.draft import Draft
-from service.control.ranks.joining import newcomers
+from service.control.policies.gate import (
+    MIN_EVALUATION_INTERVAL,
+    MIN_STEPS_MEASURED,
+    Proposal,
+    Verdict,
+    estimate_stall,
+    evaluate_proposal,
+    has_stabilized,
+    is_steady,
+    schedule_reevaluation,
+)
 from service.control.scheduling.allocate import Offer
 from service.control.state.job import GenerationSpeed, Job
 from service.control.state.membership import report_of
-from service.control.state.phases import Phase
 from workers.messages.reason import Reason, in_ranks
-
-ASSUMED_STALL_SECONDS = 1.0
-"""The seconds of standstill that a change of ranks costs, until the job has measured one."""
-MIN_SAVED_PER_STALL = 4
-"""A change must save this many times the standstill that it costs, since it will probably be taken back some day."""
-MIN_WEIGHING_INTERVAL = timedelta(seconds=1)
-"""A growth that did not pay is not weighed again before this time, however little patience the job asks for."""
-MIN_STEPS_MEASURED = 20
-"""Minimum number of steps for using a generation's throughput."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,15 +63,14 @@ def follow(draft: Draft, offer: Offer) -> None:
     if offer.asked_back and have > job.own:
         less = max(job.own, have - offer.asked_back)
         _aim(draft, Aim(less, "asked back", Reason.of("asked_back", ranks=in_ranks(have - less))))
-    elif _is_steady(draft, have):
+    elif _can_rescale(draft, have):
         _weigh(draft, offer, have)
 
 
-def _is_steady(draft: Draft, have: int) -> bool:
+def _can_rescale(draft: Draft, have: int) -> bool:
     """Return whether the job runs in its full layout, with no membership change or backoff in progress."""
     is_waiting = draft.job.backs_off(draft.now) or draft.job.in_whole_layout() is not draft.job
-    is_whole = have == len(draft.live.hosts) and not newcomers(draft)
-    return draft.job.phase is Phase.RUNNING and draft.next is None and is_whole and not is_waiting
+    return is_steady(draft) and have == len(draft.live.hosts) and not is_waiting
 
 
 def _weigh(draft: Draft, offer: Offer, have: int) -> None:
@@ -82,7 +80,7 @@ def _weigh(draft: Draft, offer: Offer, have: int) -> None:
             _aim(draft, Aim(have, "room lost", Reason.of("room_lost", ranks=in_ranks(have))))
         return
     since = draft.live.live_at or draft.now
-    measured, is_old = measure(draft), is_ripe(draft, since)
+    measured, is_old = measure(draft), has_stabilized(draft, since)
     if is_old and measured and have > job.own and (aim := no_faster(job, have, measured)) is not None:
         _aim(draft, aim)
         return
@@ -93,10 +91,10 @@ def _weigh(draft: Draft, offer: Offer, have: int) -> None:
         return
     if job.room_since is None:
         draft.job = replace(job, room_since=draft.now)
-    if not is_ripe(draft, max(draft.job.room_since or draft.now, since)):
+    if not has_stabilized(draft, max(draft.job.room_since or draft.now, since)):
         return
     if measured is None:
-        draft.look_at(draft.now + MIN_WEIGHING_INTERVAL)
+        draft.look_at(draft.now + MIN_EVALUATION_INTERVAL)
     else:
         _aim(draft, worth(job, have, most, measured))
 
@@ -110,20 +108,7 @@ def _aim(draft: Draft, chosen: Aim) -> None:
     aim = chosen.ranks if chosen.ranks != job.own else None
     draft.job = replace(job, aim=aim, scaling=chosen.rule, room_since=None if is_change else draft.now)
     if not is_change:
-        weigh_again(draft)
-
-
-def is_ripe(draft: Draft, since: datetime | None) -> bool:
-    """Say whether something has lasted for the job's patience; if not, the job is looked at again when it has."""
-    ripe = (since or draft.now) + timedelta(seconds=draft.job.spec.scaling.patience)
-    if draft.now < ripe:
-        draft.look_at(ripe)
-    return draft.now >= ripe
-
-
-def weigh_again(draft: Draft) -> None:
-    """Have a change that did not pay weighed anew after the job's patience."""
-    draft.look_at(draft.now + max(MIN_WEIGHING_INTERVAL, timedelta(seconds=draft.job.spec.scaling.patience)))
+        schedule_reevaluation(draft)
 
 
 def measure(draft: Draft) -> Measured | None:
@@ -133,18 +118,7 @@ def measure(draft: Draft) -> Measured | None:
     if len(mine) < len(draft.live.hosts):
         return None
     step, shard = max(report.step_seconds for report in mine), max(report.shard_seconds for report in mine)
-    return Measured(step, shard, stall_of(draft.snapshot.lived), start_of(draft.snapshot.lived), step_by_ranks(draft))
-
-
-def pays(draft: Draft, saved: float) -> bool:
-    """Say whether so many seconds saved in each step to come are worth the standstill of a change."""
-    left = max(0, draft.job.steps_total - draft.job.step)
-    return left * saved >= MIN_SAVED_PER_STALL * stall_of(draft.snapshot.lived)
-
-
-def stall_of(lived: Sequence[GenerationSpeed]) -> float:
-    """Return the median seconds of standstill of a change in place."""
-    return median([item.stall for item in lived if item.stall > 0] or [ASSUMED_STALL_SECONDS])
+    return Measured(step, shard, estimate_stall(draft), start_of(draft.snapshot.lived), step_by_ranks(draft))
 
 
 def start_of(lived: Sequence[GenerationSpeed]) -> float:
@@ -196,17 +170,16 @@ def worth(job: Job, have: int, most: int, measured: Measured) -> Aim:
     seconds = {ranks: expected(job, have, ranks, measured) for ranks in range(have, most + 1, job.spec.layout.ranks)}
     fastest = min(seconds.values())
     ranks = min(count for count, value in seconds.items() if value <= fastest * 1.02)
-    least, faster = job.spec.scaling.least_gain, 1 - seconds[ranks] / measured.step
-    if ranks == have or faster < least:
+    proposal = Proposal(measured.step, seconds[ranks], delay_steps=measured.start / measured.step)
+    verdict, saved = evaluate_proposal(job, proposal, measured.stall), proposal.estimate_savings(job)
+    if ranks == have or verdict is Verdict.GAIN_TOO_SMALL:
         most_faster = 1 - fastest / measured.step
-        wanted = f"{least:.0%}"
+        wanted = f"{job.spec.scaling.least_gain:.0%}"
         why = Reason.of("no_gain", ranks=in_ranks(have), most=most, faster=f"{most_faster:.0%}", least=wanted)
         return Aim(have, "no gain", why)
-    left = max(0.0, job.steps_total - job.step - measured.start / measured.step)
-    saved = left * (measured.step - seconds[ranks])
-    if saved < MIN_SAVED_PER_STALL * measured.stall:
+    if verdict is Verdict.STALL_TOO_COSTLY:
         costs = {"saved": f"{saved:.1f}", "stall": f"{measured.stall:.2f}"}
         return Aim(have, "no time", Reason.of("no_time", ranks=in_ranks(have), most=ranks, **costs))
-    gains = {"patience": f"{job.spec.scaling.patience:g}", "faster": f"{faster:.0%}", "saved": f"{saved:.0f}"}
+    gains = {"patience": f"{job.spec.scaling.patience:g}", "faster": f"{proposal.gain:.0%}", "saved": f"{saved:.0f}"}
     why = Reason.of("grows", have=have, ranks=in_ranks(ranks), stall=f"{measured.stall:.2f}", **gains)
     return Aim(ranks, "grow", why)

@@ -15,11 +15,10 @@ from service.control.ranks.standby import changing_over, prepared, prepares, pre
 from service.control.scheduling.allocate import Offer
 from service.control.scheduling.degraded_layout import cut_within
 from service.control.spec.model import Layout
-from service.control.state.job import Generation, Host, Json
-from service.control.state.phases import HostState, Phase
+from service.control.state.job import Generation, Host, HostState, Phase
 from workers.messages.reason import Reason, in_ranks
 
-Seats = dict[int, tuple[Json, int]]
+Seats = dict[int, tuple[Layout, int]]
 """Layout and seat of the standby rank to prepare, by host."""
 
 
@@ -45,19 +44,19 @@ def prepare_leftovers(draft: Draft, offer: Offer) -> None:
 
 def _in_whole(others: Iterable[Host], copies: int, layout: Layout) -> Seats:
     """Return the seat changes needed for these hosts and the joining ones to form full replicas."""
-    wish, left = layout.model_dump(mode="json"), Counter(dict.fromkeys(range(layout.ranks), copies))
+    left = Counter(dict.fromkeys(range(layout.ranks), copies))
     found, without = Seats(), list[Host]()
     for host in others:
         if left[host.seat] > 0:
             left[host.seat] -= 1
         else:
             without.append(host)
-    for host in sorted(without, key=lambda host: host.next_layout != wish):  # keep existing standbys
-        seat = host.next_seat if host.next_layout == wish and host.next_seat is not None else -1
+    for host in sorted(without, key=lambda host: host.next_layout != layout):  # keep existing standbys
+        seat = host.next_seat if host.next_layout == layout and host.next_seat is not None else -1
         seat = seat if left[seat] > 0 else next((seat for seat in range(layout.ranks) if left[seat] > 0), -1)
         if seat >= 0:
             left[seat] -= 1
-            found[host.number] = wish, seat
+            found[host.number] = layout, seat
     return found
 
 
@@ -67,18 +66,18 @@ def _in_smaller(draft: Draft, others: list[Host]) -> Seats:
     copies = len(draft.live.whole) // draft.job.spec.layout.network
     if cut is None or copies >= draft.job.spec.shard_count:
         return {}
-    wish, there = cut.model_dump(mode="json"), [host.number for host in others]
-    if draft.live.smaller == wish and set(draft.live.rest) <= set(there):
+    there = [host.number for host in others]
+    if draft.live.smaller == cut and set(draft.live.rest) <= set(there):
         return {}
-    return {number: (wish, seat) for seat, number in enumerate(there[: cut.ranks])}
+    return {number: (cut, seat) for seat, number in enumerate(there[: cut.ranks])}
 
 
 def _note_refusal(draft: Draft) -> None:
     """Record a degraded layout as rejected if a standby reports that the program does not support it."""
-    whole = draft.job.spec.layout.model_dump(mode="json")
+    whole = draft.job.spec.layout
     for host in preparing(draft):
-        if host.next_layout != whole and (why := why_refused(draft, host)) is not None:
-            ranks = in_ranks(Layout.model_validate(host.next_layout).ranks)
+        if host.next_layout is not None and host.next_layout != whole and (why := why_refused(draft, host)) is not None:
+            ranks = in_ranks(host.next_layout.ranks)
             draft.say("LAYOUT", Reason.of("rest_refused", ranks=ranks, why=why))
             draft.job = replace(draft.job, refused_layout=host.next_layout)
             return
@@ -86,7 +85,7 @@ def _note_refusal(draft: Draft) -> None:
 
 def seats_by_now(draft: Draft) -> dict[int, int]:
     """Return each host's seat in a full replica: that of its ready standby, or else that of its current rank."""
-    whole = draft.job.spec.layout.model_dump(mode="json")
+    whole = draft.job.spec.layout
     return {host.number: (host.next_seat or 0) if prepared(draft, host, whole) else host.seat for host in draft.hosts}
 
 
@@ -110,7 +109,7 @@ def give_up_preparing(draft: Draft, why: Reason) -> None:
     draft.job = replace(draft.job, not_before=draft.now + wait)
 
 
-def rest_for(draft: Draft, members: Iterable[int], *, may_change: bool) -> tuple[tuple[int, ...], Json | None]:
+def rest_for(draft: Draft, members: Iterable[int], *, may_change: bool) -> tuple[tuple[int, ...], Layout | None]:
     """Return the hosts and layout of the degraded replica that accompanies `members`.
 
     With `may_change`, a newly prepared degraded replica is also considered.
@@ -120,11 +119,12 @@ def rest_for(draft: Draft, members: Iterable[int], *, may_change: bool) -> tuple
     taken, live = set(members), draft.live
     free = {host.number: host for host in draft.hosts
             if host.state is HostState.WANTED and not host.leaves and host.number not in taken}  # fmt: skip
-    whole = draft.job.spec.layout.model_dump(mode="json")
+    whole = draft.job.spec.layout
     ahead = sorted((host for host in free.values() if host.next_layout not in (None, whole) and not host.is_ahead),
                    key=lambda host: host.next_seat or 0)  # fmt: skip
     found, smaller = live.rest if free.keys() >= set(live.rest) else (), live.smaller
-    is_full = bool(ahead) and len(ahead) == Layout.model_validate(ahead[0].next_layout).ranks
-    if may_change and is_full and all(prepared(draft, host, ahead[0].next_layout) for host in ahead):
-        found, smaller = tuple(host.number for host in ahead), ahead[0].next_layout
+    layout = ahead[0].next_layout if ahead else None
+    is_full = layout is not None and len(ahead) == layout.ranks
+    if may_change and is_full and all(prepared(draft, host, layout) for host in ahead):
+        found, smaller = tuple(host.number for host in ahead), layout
     return (found, smaller) if found and len(taken) + len(found) <= draft.job.target else ((), None)

@@ -12,9 +12,8 @@ from service.control.health.failure import delay
 from service.control.lifecycle.draft import Draft
 from service.control.ranks.standby import prepared
 from service.control.scheduling.allocate import Offer
-from service.control.state.job import Host
+from service.control.state.job import Host, Phase
 from service.control.state.membership import differs, report_of, why_gone
-from service.control.state.phases import Phase
 from service.control.state.replicas import places_for
 from workers.messages.reason import Reason, in_ranks, kind_of
 
@@ -52,7 +51,7 @@ def ready_newcomers(draft: Draft) -> tuple[int, ...]:
     ready, is_waiting = [], False
     limit = timedelta(seconds=draft.job.spec.limits.start)
     rows, each = {host.number: host for host in draft.hosts}, draft.job.spec.layout.ranks
-    whole = draft.job.spec.layout.model_dump(mode="json")
+    whole = draft.job.spec.layout
     for number in newcomers(draft):
         ahead = prepared(draft, rows[number], whole)
         if ahead is None and rows[number].seat >= each:
@@ -127,7 +126,7 @@ def launch_newcomers(draft: Draft, offer: Offer) -> None:
         tell_missing(draft, -surplus, offer)
         return
     there = {*staying, *coming}
-    wish = draft.job.spec.layout.model_dump(mode="json")
+    wish = draft.job.spec.layout
     taken = [(host.node, (host.next_seat or 0) if host.next_layout == wish else host.seat)
              for host in draft.hosts if host.number in there]  # fmt: skip
     draft.launch(newest_plan.number, places_for(nodes, taken, draft.job.spec.layout.ranks))

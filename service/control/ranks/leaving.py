@@ -12,10 +12,9 @@ from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import PAUSED, drain, paused_at
 from service.control.ranks.joining import newcomers
 from service.control.scheduling.allocate import Offer
-from service.control.state.job import Generation, Host
+from service.control.state.job import Generation, Host, Phase
 from service.control.state.membership import last_word, report_of
 from service.control.state.observation import Notice, Reporting, Starting
-from service.control.state.phases import Phase
 from service.control.state.replicas import is_whole
 from workers.messages.reason import Reason, in_ranks
 

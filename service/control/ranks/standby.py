@@ -7,17 +7,17 @@ from dataclasses import replace
 
 from service.control.lifecycle.draft import Draft
 from service.control.spec.model import Layout
-from service.control.state.job import Generation, Host, Json
+from service.control.state.job import Generation, Host, HostState
 from service.control.state.membership import why_ended, why_gone
 from service.control.state.observation import Reporting
-from service.control.state.phases import HostState
 from workers.messages.reason import Reason
 from workers.wire.reports import RankReport, Standby
 
 
 def standby_of(draft: Draft, host: Host) -> Standby | None:
     """Return the host's standby rank, once the host has started it."""
-    layout, seat = Layout.model_validate(host.next_layout).told, host.next_seat or 0
+    assert host.next_layout is not None, "the host is assigned a standby"
+    layout, seat = host.next_layout.told, host.next_seat or 0
     match draft.seen.host(host.number):
         case Reporting(report) if host.is_ahead:
             return Standby(layout, seat, report.rank, report.exit)
@@ -27,7 +27,7 @@ def standby_of(draft: Draft, host: Host) -> Standby | None:
             return None
 
 
-def prepared(draft: Draft, host: Host, layout: Json | None) -> RankReport | None:
+def prepared(draft: Draft, host: Host, layout: Layout | None) -> RankReport | None:
     """Return the report of the host's standby if it is ready for `layout`.
 
     A standby that is parked after an abandoned handover also counts as ready.
@@ -68,7 +68,7 @@ def why_unready(draft: Draft, host: Host) -> Reason | None:
     return None if standby is None else why_ended(standby.rank, standby.exit)
 
 
-def prepares(draft: Draft, host: Host, layout: Json | None, seat: int | None = None) -> Host:
+def prepares(draft: Draft, host: Host, layout: Layout | None, seat: int | None = None) -> Host:
     """Return the host's row with a standby assigned, or with the assignment cleared if `layout` is None."""
     if host.is_ahead or (host.next_layout, host.next_seat) == (layout, seat):
         return host

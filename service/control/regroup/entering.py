@@ -6,9 +6,8 @@ from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.goodput import JOINING, STALL
 from service.control.ranks.degraded_replica import take_seats
 from service.control.regroup.layout_change import enter_layout
-from service.control.state.job import Generation
+from service.control.state.job import Generation, GenerationState, Phase
 from service.control.state.membership import entered, report_of
-from service.control.state.phases import GenerationState, Phase
 from workers.messages.reason import Reason
 
 

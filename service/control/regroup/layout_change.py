@@ -19,10 +19,9 @@ from service.control.ranks.standby import prepared, prepares, preparing, why_ref
 from service.control.scheduling.allocate import Offer
 from service.control.scheduling.degraded_layout import smaller
 from service.control.spec.model import Layout
-from service.control.state.job import Generation, Host, Job, Json
+from service.control.state.job import Generation, GenerationState, Host, HostState, Job
 from service.control.state.membership import differs, forms_grid
 from service.control.state.observation import Reporting
-from service.control.state.phases import GenerationState, HostState
 from service.control.state.replicas import places_for, whole_replicas
 from workers.messages.reason import Reason, in_ranks, kind_of
 from workers.wire.reports import RankReport
@@ -36,7 +35,7 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
     _take_same(draft)
     aimed = _aim(draft.job, len(_there(draft)) + len(offer.nodes))
     job = aimed or chosen(draft, len(offer.nodes)) or recut(draft)
-    wish = None if job is None else job.spec.layout.model_dump(mode="json")
+    wish = None if job is None else job.spec.layout
     _drop_others(draft, wish)
     if job is None or wish is None or _is_refused(draft, wish):
         if kind_of(draft.job.reason) in UNDER_WAY:
@@ -68,13 +67,12 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
 def _take_same(draft: Draft) -> None:
     """Adopt a requested layout that needs no resharding, such as one that pins the automatic choice."""
     job, now = draft.job, draft.job.spec.layout
-    if not job.wishes_other_layout or job.whole is not None:
+    if job.desired_layout is None or not job.wishes_other_layout or job.whole is not None:
         return
-    wish = Layout.model_validate(job.desired_layout)
-    wish = wish.model_copy(update={"speeds": wish.speeds or now.speeds})
+    wish = job.desired_layout.model_copy(update={"speeds": job.desired_layout.speeds or now.speeds})
     if wish.told == now.told:
         draft.job = replace(job, spec=job.spec.in_layout(wish))
-        draft.generation = replace(draft.live, layout=wish.model_dump(mode="json"))
+        draft.generation = replace(draft.live, layout=wish)
 
 
 def _there(draft: Draft) -> list[Host]:
@@ -92,7 +90,7 @@ def _aim(job: Job, ranks: int) -> Job | None:
     whole = replace(job.in_whole_layout(), aim=None)
     if job.wishes_other_layout:
         return whole
-    if whole.spec.layout.model_dump(mode="json") == job.refused_layout:
+    if whole.spec.layout == job.refused_layout:
         return None
     if ranks >= whole.least:
         return whole
@@ -100,7 +98,7 @@ def _aim(job: Job, ranks: int) -> Job | None:
     return cut if cut is not None and cut.spec.layout.ranks > job.spec.layout.ranks else None
 
 
-def _drop_others(draft: Draft, wish: Json | None) -> None:
+def _drop_others(draft: Draft, wish: Layout | None) -> None:
     """Cancel standbys for any other layout. ranks/degraded_replica.py manages hosts outside full replicas."""
     draft.doom(*(host.number for host in draft.hosts if host.is_ahead and host.next_layout != wish))
     draft.hosts = tuple(
@@ -109,7 +107,7 @@ def _drop_others(draft: Draft, wish: Json | None) -> None:
     )  # fmt: skip
 
 
-def _is_refused(draft: Draft, wish: Json) -> bool:
+def _is_refused(draft: Draft, wish: Layout) -> bool:
     """Reject the layout if a standby reports that the program does not support it. Return whether it was rejected."""
     for host in preparing(draft):
         if (why := why_refused(draft, host)) is not None:
@@ -118,7 +116,7 @@ def _is_refused(draft: Draft, wish: Json) -> bool:
     return False
 
 
-def _refuse(draft: Draft, wish: Json, why: Reason) -> None:
+def _refuse(draft: Draft, wish: Layout, why: Reason) -> None:
     """Keep the current layout, and record the rejected one so that it is not retried."""
     draft.say("LAYOUT", Reason.of("layout_refused", why=why))
     draft.job = replace(draft.job, refused_layout=wish)
@@ -144,7 +142,7 @@ def _ended(draft: Draft) -> tuple[int, Reason] | None:
     return None
 
 
-def _launch_ahead(draft: Draft, offer: Offer, there: Sequence[Host], most: int, wish: Json) -> list[Host]:
+def _launch_ahead(draft: Draft, offer: Offer, there: Sequence[Host], most: int, wish: Layout) -> list[Host]:
     """Launch the additional hosts that the new layout needs, as far as capacity allows."""
     if len(there) >= most:
         return []
@@ -152,17 +150,17 @@ def _launch_ahead(draft: Draft, offer: Offer, there: Sequence[Host], most: int, 
         draft.look_at(draft.job.not_before)
         return []
     nodes = offer.nodes[: most - len(there)]
-    each = Layout.model_validate(wish).ranks
+    each = wish.ranks
     taken = places_for([host.node for host in there], (), each)
     return draft.launch(draft.live.number, places_for(nodes, taken, each), ahead=wish)
 
 
-def _deal_seats(draft: Draft, numbers: Sequence[int], wish: Json) -> None:
+def _deal_seats(draft: Draft, numbers: Sequence[int], wish: Layout) -> None:
     """Distribute the new layout's seats evenly over these hosts, and clear the standbys of all others."""
-    each = Layout.model_validate(wish).ranks
+    each = wish.ranks
     hosts = {host.number: host for host in draft.hosts if host.number in numbers}
     seats = dict[int, int]()
-    is_recut = Layout.model_validate(wish).even == draft.job.spec.layout.even  # speeds are per seat
+    is_recut = wish.even == draft.job.spec.layout.even  # speeds are per seat
     for host in sorted(hosts.values(), key=lambda host: not host.is_ahead):
         # Keep an existing standby, unless the loss of a host has made its seat oversubscribed.
         seat = host.seat if is_recut and host.next_seat is None else host.next_seat
@@ -199,7 +197,7 @@ def _hand_over(draft: Draft, job: Job, secret: Callable[[], str]) -> Reason | No
     draft.next = Generation(
         draft.next_number, GenerationState.PLANNED, members, why, draft.now, secret(),
         addresses=tuple(ready[number].address for number in members), is_in_place=True, leaving=leaving,
-        shares=shares_of(job.spec, len(members)), layout=job.spec.layout.model_dump(mode="json"),
+        shares=shares_of(job.spec, len(members)), layout=job.spec.layout,
         is_grid=forms_grid(members, draft.seen),
     )  # fmt: skip
     draft.say("REGROUP", Reason.of("planned", number=draft.next_number, why=why))

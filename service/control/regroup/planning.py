@@ -1,18 +1,17 @@
 """Planning of the next generation: member selection, addresses and the reason for the change."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from service.control.lifecycle.draft import Draft
 from service.control.policies.balance import shares_for
-from service.control.ranks.degraded_replica import rest_for
+from service.control.ranks.degraded_replica import rest_for, seats_by_now
 from service.control.ranks.joining import waiting_for_partners
 from service.control.ranks.standby import prepared
-from service.control.regroup.change import why_changed
 from service.control.spec.model import Layout
-from service.control.state.job import Generation, Json
+from service.control.state.job import Generation, GenerationState, Phase
 from service.control.state.membership import forms_grid, report_of
-from service.control.state.phases import GenerationState, Phase
+from service.control.state.replicas import Bounds, chosen_replicas
 from workers.messages.reason import Reason, in_ranks
 
 
@@ -30,7 +29,7 @@ def plan(
     `why` overrides the reason derived from the membership change. `is_broken` means that the live ranks lost peers.
     """
     rest, smaller = ((), None) if is_closing else rest_for(draft, members, may_change=not is_broken)
-    everybody, layout = (*members, *rest), draft.job.spec.layout.model_dump(mode="json")
+    everybody, layout = (*members, *rest), draft.job.spec.layout
     addresses = _addresses(draft, dict.fromkeys(members, layout) | dict.fromkeys(rest, smaller))
     if not all(addresses):
         return  # wait until every joining rank has reported to this controller
@@ -49,7 +48,8 @@ def plan(
 
 def save_by_rest(draft: Draft, secret: Callable[[], str], why: Reason) -> None:
     """Checkpoint from the degraded replica when it alone holds the full state. The job then restarts."""
-    each, smaller = draft.job.spec.layout.ranks, Layout.model_validate(draft.live.smaller)
+    each, smaller = draft.job.spec.layout.ranks, draft.live.smaller
+    assert smaller is not None, "the generation has a degraded replica"
     draft.doom(*(number for number in draft.wanted() if number not in draft.live.rest))
     draft.hosts = tuple(
         replace(host, seat=host.seat - each) if host.number in draft.live.rest else host for host in draft.hosts
@@ -66,7 +66,7 @@ def _leaving(draft: Draft, members: tuple[int, ...]) -> tuple[int, ...]:
     return tuple(sorted(here - set(members) - set(waiting_for_partners(draft, here, members))))
 
 
-def _addresses(draft: Draft, members: Mapping[int, Json | None]) -> tuple[str, ...]:
+def _addresses(draft: Draft, members: Mapping[int, Layout | None]) -> tuple[str, ...]:
     """Return the address of each member's rank or ready standby for the given layout.
 
     A live rank keeps its address while its host is unresponsive, because its peers will report if it is lost.
@@ -76,3 +76,46 @@ def _addresses(draft: Draft, members: Mapping[int, Json | None]) -> tuple[str, .
              for number, layout in members.items()]  # fmt: skip
     return tuple(known.get(number, "") if rank is None else rank.address
                  for number, rank in zip(members, ranks, strict=True))  # fmt: skip
+
+
+def chosen(draft: Draft, staying: Sequence[int], ready: Sequence[int], least: int) -> tuple[int, ...]:
+    """Select the next generation's members, in the order of `staying`, then `ready`.
+
+    Evicted hosts are kept only as far as the minimum `least` requires. At least one member must be live, because
+    joining ranks and members of an abandoned plan hold no state.
+    """
+    asked, job, holders = draft.asked(), draft.job, draft.live.hosts
+    layout = job.spec.layout
+    if layout.ranks > 1:
+        seats = seats_by_now(draft)
+        stays, leaves = ([n for n in (*staying, *ready) if (n in asked) is is_asked] for is_asked in (False, True))
+        bounds = Bounds(layout.ranks, least, min(job.target, job.spec.busy_ranks))
+        return chosen_replicas(stays, leaves, holders, seats, bounds)
+    free = [number for number in (*staying, *ready) if number not in asked]
+    is_held = any(number in holders and number not in asked for number in staying)
+    needed = max(least - len(free), 0 if is_held else 1)
+    kept = sorted((number for number in staying if number in asked), key=lambda number: number not in holders)[:needed]
+    most = min(job.target, job.spec.busy_ranks - len(kept))
+    among = {*free[:most], *kept}
+    return tuple(number for number in (*staying, *ready) if number in among)
+
+
+def why_changed(draft: Draft, members: tuple[int, ...], leaving: tuple[int, ...]) -> Reason:
+    """Describe a membership change: the lost, joining and leaving ranks."""
+    lost = [number for number in draft.live.hosts if number not in (*members, *leaving)]
+    joined = [number for number in members if number not in draft.live.hosts]
+    parts = []
+    if lost:
+        ranks = ", ".join(str(draft.live.hosts.index(number)) for number in lost)
+        parts.append(Reason.of("without", ranks=ranks, why=draft.live.outcome or "lost"))
+    if joined:
+        parts.append(Reason.of("more", ranks=in_ranks(len(joined))))
+    asked = draft.asked()
+    for number in leaving:
+        if number in asked and number in draft.live.hosts:
+            leaves = next(host.leaves for host in draft.hosts if host.number == number)
+            parts.append(Reason.of("leaves", rank=draft.live.hosts.index(number), why=leaves))
+    less = sum(number not in asked for number in leaving)
+    if less:
+        parts.append(Reason.of("less", ranks=in_ranks(less)))
+    return Reason.all(parts or [Reason.of("lost_each_other")])

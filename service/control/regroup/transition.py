@@ -22,13 +22,11 @@ from service.control.ranks.joining import (
 )
 from service.control.ranks.leaving import dismiss_leavers, mark_leavers, reason_to_close
 from service.control.regroup.layout_change import change_layout, give_up
-from service.control.regroup.next_members import chosen
-from service.control.regroup.planning import plan, save_by_rest
+from service.control.regroup.planning import chosen, plan, save_by_rest
 from service.control.scheduling.allocate import Offer
-from service.control.state.job import Generation
+from service.control.state.job import Generation, Phase
 from service.control.state.membership import complaints, largest_connected, report_of
 from service.control.state.observation import HostSeen, Reporting, Starting
-from service.control.state.phases import Phase
 from service.control.state.replicas import is_whole, whole_replicas
 from workers.messages.reason import Reason, in_ranks
 

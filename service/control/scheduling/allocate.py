@@ -12,9 +12,8 @@ from datetime import datetime
 from service.control.scheduling.degraded_layout import fewest
 from service.control.scheduling.placement import Room, room_for, room_of
 from service.control.spec.model import UNIT, Resources
-from service.control.state.job import Host, Snapshot
+from service.control.state.job import TRAINS, Host, HostState, Phase, Snapshot
 from service.control.state.observation import Capacity
-from service.control.state.phases import TRAINS, HostState, Phase
 from workers.messages.reason import NOTHING, Reason
 
 GIB = 1 << 30

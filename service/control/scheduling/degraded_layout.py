@@ -26,9 +26,9 @@ def fewest(job: Job) -> int:
 
 def is_refusal_over(job: Job) -> bool:
     """Return whether a rejected layout may be retried, because a different one has been requested since."""
-    if job.refused_layout in (None, job.desired_layout):
+    if job.refused_layout is None or job.refused_layout == job.desired_layout:
         return False
-    refused, whole = Layout.model_validate(job.refused_layout), job.in_whole_layout().spec.layout
+    refused, whole = job.refused_layout, job.in_whole_layout().spec.layout
     if refused.choice == "auto" and job.may_choose_layout:
         return False  # Muster would choose it again
     return refused.even != whole.even and not _is_cut(refused, whole)
@@ -48,7 +48,7 @@ def cut_within(job: Job, ranks: int) -> Layout | None:
     """Return a degraded layout for at most `ranks` ranks, or None if there is none."""
     whole = job.spec.layout
     if job.refused_layout is not None:
-        refused = Layout.model_validate(job.refused_layout)
+        refused = job.refused_layout
         if _is_cut(refused, whole):  # the program does not support this size, but may support a smaller one
             ranks = min(ranks, refused.ranks - 1)
     return cut_for(whole, ranks) if whole.min is not None and whole.min <= ranks < whole.ranks else None

@@ -6,16 +6,65 @@ optimizer shards. A seat is a rank's index within its replica.
 
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from enum import StrEnum
 from itertools import accumulate, pairwise
 from typing import Any
 
 from service.control.spec.model import Backoff, JobSpec, Layout, Ranks
-from service.control.state.phases import GenerationState, HostState, Phase
 from workers.messages.reason import NOTHING, Reason
 from workers.numerics.sampling import deal
 
 Json = dict[str, Any]
 SUBMITTED = Reason.of("submitted")
+
+
+class Phase(StrEnum):
+    """The lifecycle phase of a job."""
+
+    WAITING = "WAITING"
+    LAUNCHING = "LAUNCHING"
+    RUNNING = "RUNNING"
+    REGROUPING = "REGROUPING"
+    DRAINING = "DRAINING"
+    SUCCEEDED = "SUCCEEDED"
+    FAILED = "FAILED"
+    CANCELLED = "CANCELLED"
+
+    @property
+    def is_terminal(self) -> bool:
+        """Whether the job has ended."""
+        return self in TERMINAL
+
+
+TERMINAL = frozenset({Phase.SUCCEEDED, Phase.FAILED, Phase.CANCELLED})
+OVER = [phase.value for phase in TERMINAL]
+"""The terminal phases as column values."""
+TRAINS = (Phase.RUNNING, Phase.REGROUPING)
+"""Phases in which the ranks hold the training state in memory."""
+MOVES: dict[Phase, frozenset[Phase]] = {
+    Phase.WAITING: frozenset({Phase.LAUNCHING, *TERMINAL}),
+    Phase.LAUNCHING: frozenset({Phase.RUNNING, Phase.DRAINING}),
+    Phase.RUNNING: frozenset({Phase.REGROUPING, Phase.DRAINING}),
+    Phase.REGROUPING: frozenset({Phase.RUNNING, Phase.DRAINING}),
+    Phase.DRAINING: frozenset({Phase.WAITING, *TERMINAL}),
+    **dict.fromkeys(TERMINAL, frozenset[Phase]()),
+}
+
+
+class GenerationState(StrEnum):
+    """PLANNED until its members report that they train, then LIVE until it has ENDED."""
+
+    PLANNED = "PLANNED"
+    LIVE = "LIVE"
+    ENDED = "ENDED"
+
+
+class HostState(StrEnum):
+    """A WANTED host is launched if missing, a DOOMED host is being terminated, and a GONE host has exited."""
+
+    WANTED = "WANTED"
+    DOOMED = "DOOMED"
+    GONE = "GONE"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +86,7 @@ class Host:
     """The job's step when the eviction notice arrived."""
     seat: int = 0
     """Rank index within the replica. In a degraded replica it is offset by the size of a full replica."""
-    next_layout: Json | None = None
+    next_layout: Layout | None = None
     """The layout for which the host prepares a standby rank."""
     next_seat: int | None = None
     """The seat of the standby rank."""
@@ -82,9 +131,9 @@ class Generation:
     """Hosts of the previous generation that exit gracefully when this one starts."""
     shares: tuple[int, ...] = ()
     """Number of micro-batches per data-parallel replica; empty for an even split."""
-    layout: Json | None = None
+    layout: Layout | None = None
     """Parallelism configuration; None in rows of earlier releases (see `Job.layout_in`)."""
-    smaller: Json | None = None
+    smaller: Layout | None = None
     """Layout of the degraded replica, if any: the last replica, with fewer ranks than the others."""
     is_grid: bool = False
     """Whether the ranks use hierarchical all-reduce instead of a full mesh."""
@@ -103,7 +152,7 @@ class Generation:
     @property
     def whole(self) -> tuple[int, ...]:
         """The hosts of the full replicas."""
-        return self.hosts if self.smaller is None else self.hosts[: -Layout.model_validate(self.smaller).ranks]
+        return self.hosts if self.smaller is None else self.hosts[: -self.smaller.ranks]
 
     @property
     def rest(self) -> tuple[int, ...]:
@@ -138,7 +187,7 @@ class Job:
     desired_paused: bool = False
     desired_save: int | None = None
     """Requests a checkpoint at this step or later."""
-    desired_layout: Json | None = None
+    desired_layout: Layout | None = None
     """The most recently requested layout; None means the layout in the spec."""
     phase: Phase = Phase.WAITING
     reason: Reason = SUBMITTED
@@ -160,7 +209,7 @@ class Job:
     """The autoscaler's target rank count; None means the spec's initial count."""
     whole: JobSpec | None = None
     """The spec with the full layout, while the job runs degraded for lack of capacity; otherwise None."""
-    refused_layout: Json | None = None
+    refused_layout: Layout | None = None
     """A layout that failed to start. It is not retried until a different one is requested."""
     room_since: datetime | None = None
     """When capacity for more ranks became available."""
@@ -195,24 +244,24 @@ class Job:
 
     def layout_in(self, generation: Generation) -> Layout:
         """Return a generation's layout, falling back to the spec for rows of earlier releases."""
-        return self.spec.layout if generation.layout is None else Layout.model_validate(generation.layout)
+        return generation.layout or self.spec.layout
 
     @property
     def wishes_other_layout(self) -> bool:
         """Whether a different layout has been requested and has not been rejected."""
-        if self.desired_layout in (None, self.refused_layout):
+        if self.desired_layout is None or self.desired_layout == self.refused_layout:
             return False
-        return not Layout.model_validate(self.desired_layout).allows((self.whole or self.spec).layout)
+        return not self.desired_layout.allows((self.whole or self.spec).layout)
 
     @property
     def may_choose_layout(self) -> bool:
         """Whether the job uses automatic parallelism (`layout: auto`)."""
-        return (self.desired_layout or {"choice": self.spec.layout.choice}).get("choice") == "auto"
+        return (self.desired_layout or self.spec.layout).choice == "auto"
 
     def in_whole_layout(self) -> "Job":
         """Return the job in its most recently requested layout, without degradation."""
-        if self.wishes_other_layout:
-            return self.in_layout(Layout.model_validate(self.desired_layout))
+        if self.desired_layout is not None and self.wishes_other_layout:
+            return self.in_layout(self.desired_layout)
         return self if self.whole is None else self.in_layout(self.whole.layout)
 
     def in_layout(self, layout: Layout) -> "Job":
@@ -273,7 +322,7 @@ class GenerationSpeed:
     """Seconds for which training stalled before the generation started."""
     start: float
     """Startup time of the joining ranks in seconds; 0 if none joined."""
-    layout: Json | None = None
+    layout: Layout | None = None
     """Parallelism configuration; None in rows of earlier releases."""
     parts: frozenset[str] = frozenset()
     """The keys of `Generation.seconds`."""

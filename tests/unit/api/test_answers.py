@@ -15,8 +15,8 @@ from service.control.decide import decide
 from service.control.health.drill import FAULTS, Strike
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer
+from service.control.state.job import GenerationState, Phase
 from service.control.state.observation import Node, Seen
-from service.control.state.phases import GenerationState, Phase
 from service.store import bulk_tables, tables
 from service.store.drills import DrillStore
 from service.store.jobs import RankRow

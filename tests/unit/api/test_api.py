@@ -10,8 +10,8 @@ import sqlalchemy as sa
 
 from api.rest import request_limits
 from service.control.lifecycle.draft import Decision
+from service.control.state.job import Phase
 from service.control.state.observation import Node
-from service.control.state.phases import Phase
 from service.store import tables
 from service.store.engine import writing
 from service.store.jobs import JobStore, RankRow

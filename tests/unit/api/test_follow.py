@@ -15,7 +15,7 @@ from api.cli.render import format_duration, job_text
 from api.client import Client, MusterError, NotReachable
 from api.rest.routes.drills import holds, same_weights
 from service.control.health.drill import StrikeOutcome
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from tests.builders import NOW
 from tests.unit.api.bench import Bench
 from tests.unit.api.still import JOB, client_of_a_still_job

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.store.queries import Queries
 from tests.builders import at
 from tests.unit.api.bench import Bench, Json

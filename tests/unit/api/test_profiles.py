@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from api.cli.render import summarize_trace
 from service.control.decide import Decision
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from tests.builders import NOW, at, host, live
 from tests.unit.api.bench import Bench
 from workers.messages.reason import NOTHING, Reason

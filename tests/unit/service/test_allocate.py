@@ -5,9 +5,8 @@ from dataclasses import replace
 
 from service.control.scheduling.allocate import Claim, allocate, claim_of
 from service.control.spec.model import Resources
-from service.control.state.job import Snapshot
+from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import Capacity, Node
-from service.control.state.phases import Phase
 from tests.builders import at, capacity, host, job, live, spec
 
 

@@ -77,7 +77,7 @@ def test_a_layout_that_is_no_faster_stays() -> None:
     assert choice(job(steps=100))[0] is None, "nearly done"
     assert choice(job(scaling={"least_gain": 0.3}))[0] is None, "less than is asked for"
     assert choice(job(layout={}))[0] is None, "not left to Muster"
-    assert choice(replace(job(), desired_layout=Layout().model_dump(mode="json")))[0] is None, "not any more"
+    assert choice(replace(job(), desired_layout=Layout()))[0] is None, "not any more"
 
 
 def test_job_with_a_coupled_optimizer_keeps_its_layout():
@@ -100,7 +100,7 @@ def test_what_needs_too_much_memory_is_left_out_and_named() -> None:
 
 def test_what_was_measured_counts_more_than_what_is_expected() -> None:
     """The job has had this layout, and it was slower."""
-    before = GenerationSpeed(4, 100, 3000.0, 0.1, 0.0, Layout(tensor=2).model_dump(mode="json"))
+    before = GenerationSpeed(4, 100, 3000.0, 0.1, 0.0, Layout(tensor=2))
     assert choice(job(), lived=(before,))[0] is None
     assert choice(job(), lived=(replace(before, seconds=1500.0),))[0] is not None
 
@@ -181,7 +181,7 @@ def test_it_is_told_once_a_generation_why_a_layout_stays() -> None:
 
 def test_ranks_prepare_the_chosen_layout_while_they_train() -> None:
     decision = turn(job(), live(hosts=(1, 2, 3, 4)), tuple(host(n) for n in range(1, 5)), seen(), now=LATER)
-    assert [Layout.model_validate(item.next_layout).tensor for item in decision.hosts] == [2, 2, 2, 2]
+    assert [item.next_layout.tensor for item in decision.hosts] == [2, 2, 2, 2]
     assert sorted(item.next_seat or 0 for item in decision.hosts) == [0, 0, 1, 1]
 
 
@@ -209,7 +209,7 @@ def test_a_chosen_layout_that_cannot_start_is_not_tried_again(rank: RankReport, 
     ]
     later = again(again(refused, seen(), now=at(2402)), seen(), now=at(2403))
     assert [item.next_layout for item in later.hosts] == [None] * 4
-    given = replace(later.job, desired_layout=Layout(tensor=4).model_dump(mode="json"))
+    given = replace(later.job, desired_layout=Layout(tensor=4))
     assert again(replace(later, job=given), seen(), now=at(2404)).job.refused_layout is None, "another wish"
 
 
@@ -227,12 +227,12 @@ def test_ranks_of_a_chosen_layout_that_do_not_take_over_cost_no_restart() -> Non
         sights[item.number] = beside(sights[item.number], standby)
     planned = again(begun, sights, now=at(2401))
     assert planned.next is not None
-    assert (planned.next.layout or {})["tensor"] == 2
+    assert planned.next.layout.tensor == 2
     late = again(planned, sights, now=at(2500))
     assert late.next is not None
     assert (late.next.number, late.next.hosts, late.next.is_closing) == (3, (1, 2, 3, 4), False)
     assert (late.next.layout, late.job.refused_layout) == (
-        begun.job.spec.layout.model_dump(mode="json"),
+        begun.job.spec.layout,
         planned.next.layout,
     )
     assert str(late.events[0].text) == (
@@ -243,7 +243,7 @@ def test_ranks_of_a_chosen_layout_that_do_not_take_over_cost_no_restart() -> Non
 def test_a_layout_that_is_left_to_muster_later_is_stored_so_that_the_job_can_be_read() -> None:
     """It suits the ranks there are, and not those with which the job began."""
     begun = job(layout={}, resources={"memory": "400MB"}, shards=8, ranks={"initial": 4, "max": 6})
-    later = replace(begun, desired_layout=Layout(choice="auto").model_dump(mode="json"), aim=6)
+    later = replace(begun, desired_layout=Layout(choice="auto"), aim=6)
     layout, _ = choice(later, seen(6, takes(8)))
     assert layout is not None
     assert layout.ranks == 6

@@ -6,9 +6,8 @@ from service.control.decide import decide
 from service.control.health.nodes import QUARANTINE, QUARANTINE_FOR, Cordon, standing
 from service.control.lifecycle.clock_jumps import begun_by
 from service.control.scheduling.allocate import Offer
-from service.control.state.job import Snapshot
+from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import Node, Seen
-from service.control.state.phases import Phase
 from tests.builders import NOW, at, generation, host, job, live, report
 
 HOUR = timedelta(hours=1)

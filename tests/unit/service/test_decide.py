@@ -12,9 +12,8 @@ from service.control.health.nodes import UNREACHABLE
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
 from service.control.spec.model import Resources
-from service.control.state.job import Generation, Host, Job, PastFailure, Snapshot
+from service.control.state.job import Generation, GenerationState, Host, HostState, Job, PastFailure, Phase, Snapshot
 from service.control.state.observation import Dead, HostSeen, SealSeen, Seen, Starting
-from service.control.state.phases import GenerationState, HostState, Phase
 from tests.builders import at, capacity, failed, generation, host, job, killed, live, report, spec
 from workers.wire.reports import Lost, Restored
 

@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from service.control.health.drill import Drill, Fault, Strike, is_over, next_strike, outcomes
-from service.control.state.job import Snapshot
-from service.control.state.phases import GenerationState, Phase
+from service.control.state.job import GenerationState, Phase, Snapshot
 from service.errors import Conflict
 from service.store.cordons import CordonStore
 from service.store.drills import DrillStore

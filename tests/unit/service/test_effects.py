@@ -3,9 +3,8 @@
 from dataclasses import replace
 
 from service.control.effects import EndHost, LaunchHost, SealLineage, Tell, required_effects, work_of
-from service.control.state.job import Generation, Host, Job, Snapshot
+from service.control.state.job import Generation, Host, HostState, Job, Phase, Snapshot
 from service.control.state.observation import Dead, HostSeen, Seen, Starting
-from service.control.state.phases import HostState, Phase
 from tests.builders import generation, host, job, live, report, spec
 from workers.wire.protocol import Plan, Restore, SaveCommand
 

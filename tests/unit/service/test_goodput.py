@@ -5,8 +5,7 @@ from typing import Any
 import pytest
 
 from service.control.lifecycle.goodput import Story, speed, story
-from service.control.state.job import Generation
-from service.control.state.phases import GenerationState
+from service.control.state.job import Generation, GenerationState
 from tests.builders import at, generation, live
 from workers.messages.reason import Reason, in_ranks
 

@@ -11,8 +11,8 @@ from service.control.decide import decide
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer
 from service.control.scheduling.holders import Holder, held_by, waits_for_room
+from service.control.state.job import Phase
 from service.control.state.observation import Capacity, Node, Reporting, Seen
-from service.control.state.phases import Phase
 from service.controller.status import StatusWriter
 from service.store.engine import reading, writing
 from service.store.holding import holders

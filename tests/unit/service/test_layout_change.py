@@ -11,17 +11,15 @@ from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer
 from service.control.spec import model as spec_model
 from service.control.spec.model import JobSpec
-from service.control.state.job import Job, Snapshot
+from service.control.state.job import Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
-from service.control.state.phases import Phase
 from service.store.rows import spec_in_layout
 from tests.builders import at, host, job, killed, live, report, spec
 from tests.unit.service.test_regroup import again, parked, running, states, trains, turn
 from workers.wire.protocol import Layout, Plan, Prepare
 from workers.wire.reports import Failure, RankReport, Standby
 
-PAIR: dict[str, Any] = {"choice": "given", "tensor": 2, "stages": 1, "schedule": "1f1b", "optimizer": 1, "min": None,
-                        "speeds": None}  # fmt: skip
+PAIR = spec_model.Layout(tensor=2)
 HALVES = Layout(tensor=2)
 ONE = Offer(("b",), "")
 
@@ -138,7 +136,7 @@ def test_ranks_that_cannot_take_over_leave_the_state_where_it_is() -> None:
     decision = again(taken_over(), {1: parked(1, 3, 2), 2: ready(2, 1)})
     assert decision.next is not None
     assert (decision.next.number, decision.next.is_closing) == (3, True)
-    assert decision.next.layout == PAIR | {"tensor": 1}
+    assert decision.next.layout == spec_model.Layout()
     late = again(taken_over(), {1: ready(1, 0), 2: ready(2, 1)}, now=at(1000))
     assert late.next is not None
     assert late.next.is_closing
@@ -163,13 +161,13 @@ def test_another_layout_changes_no_number_of_shards() -> None:
     """They may follow from the number of ranks, of which a replica of two needs two."""
     state = job(spec=spec(shards=None, ranks={}))
     assert state.in_layout(spec_model.Layout(tensor=2)).spec.shard_count == 1
-    row = {"spec": state.spec.model_dump(mode="json"), "layout": PAIR, "whole_layout": None}
+    row = {"spec": state.spec.model_dump(mode="json"), "layout": PAIR.model_dump(), "whole_layout": None}
     assert JobSpec.model_validate(spec_in_layout(row)).shard_count == 1
 
 
 def test_a_layout_that_ranks_have_already_is_taken_without_any_change() -> None:
     """As when an operator wants to keep what Muster chose."""
-    chosen = PAIR | {"choice": "auto", "min": 1}
+    chosen = {"tensor": 2, "choice": "auto", "min": 1}
     spread = running(
         spec=spec(ranks={"initial": 2}, layout=chosen), probe={"result of seat 0": "p"}, desired_layout=PAIR
     )
@@ -177,13 +175,13 @@ def test_a_layout_that_ranks_have_already_is_taken_without_any_change() -> None:
     decision = turn(spread, live(layout=chosen), seats, new(1, 2))
     assert (decision.next, decision.hosts, decision.events) == (None, seats, ())
     assert decision.generation is not None
-    assert (decision.job.spec.layout.model_dump(mode="json"), decision.generation.layout) == (PAIR, PAIR)
+    assert (decision.job.spec.layout, decision.generation.layout) == (PAIR, PAIR)
     assert (decision.job.wishes_other_layout, decision.job.probe) == (False, spread.probe)
 
 
 def test_a_job_that_is_to_have_fewer_ranks_than_its_layout_takes_keeps_them_until_it_has_another_one() -> None:
     """A part of a replica would hold a part of the state."""
-    one = spec_model.Layout().model_dump(mode="json")
+    one = spec_model.Layout()
     spread = running(spec=spec(ranks={"initial": 2}, layout=PAIR), desired_layout=one, desired_ranks=1)
     decision = turn(spread, live(layout=PAIR), (host(1), replace(host(2), seat=1)), new(1, 2))
     assert (decision.next, [item.next_layout for item in decision.hosts]) == (None, [one, None])

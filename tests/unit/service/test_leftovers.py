@@ -12,9 +12,8 @@ from service.control.lifecycle.draft import Decision
 from service.control.policies.balance import deal_shards
 from service.control.scheduling.allocate import Offer
 from service.control.spec.model import Layout, Resources
-from service.control.state.job import Generation, Host, Job, Snapshot
+from service.control.state.job import Generation, Host, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
-from service.control.state.phases import Phase
 from service.control.state.replicas import pieces_of
 from tests.builders import at, job, killed, live, report, spec
 from tests.unit.service.test_layout_change import of_new
@@ -22,12 +21,11 @@ from workers.wire import protocol
 from workers.wire.reports import Failure, RankReport, Standby
 
 PAIR = Layout(tensor=2, min=1)
-ALONE: dict[str, Any] = Layout(min=1).model_dump(mode="json")
-WHOLE: dict[str, Any] = PAIR.model_dump(mode="json")
+ALONE = Layout(min=1)
 
 
 def running(**changes: Any) -> Job:
-    wanted = spec(layout=WHOLE, ranks={"initial": 4, "min": 1, "max": 4})
+    wanted = spec(layout=PAIR, ranks={"initial": 4, "min": 1, "max": 4})
     return job(
         Phase.RUNNING, generation=1, next_host=5, step=7, spec=wanted, numeric_class={"device": "CPU"}, **changes
     )
@@ -69,7 +67,7 @@ def three_left() -> tuple[Generation, tuple[Host, ...]]:
 
 def mixed() -> tuple[Generation, tuple[Host, ...]]:
     """The same once 3 trains as a replica of its own."""
-    return live(hosts=(1, 2, 3), smaller=ALONE, layout=WHOLE), hosts(0, 1, 2)
+    return live(hosts=(1, 2, 3), smaller=ALONE, layout=PAIR), hosts(0, 1, 2)
 
 
 def test_who_lacks_a_partner_prepares_to_train_alone() -> None:
@@ -95,7 +93,7 @@ def test_who_lacks_a_partner_on_an_npu_waits_for_one() -> None:
 
 
 def test_who_lacks_a_partner_takes_part_in_another_layout() -> None:
-    wish = Layout().model_dump(mode="json")
+    wish = Layout()
     seen = trains(1, 2) | trains(3, state="parked", lived=1)
     decision = turn(*three_left(), seen, state=running(desired_layout=wish))
     assert [host.next_layout for host in decision.hosts] == [wish] * 3
@@ -111,12 +109,12 @@ def test_it_prepares_its_part_again_when_there_is_room_for_the_other() -> None:
     current, there = mixed()
     decision = turn(current, there, trains(1, 2, 3), room=1)
     alone, new = decision.hosts[2:]
-    assert (alone.next_layout, {alone.next_seat, new.seat}) == (WHOLE, {0, 1})
+    assert (alone.next_layout, {alone.next_seat, new.seat}) == (PAIR, {0, 1})
 
 
 def test_two_replicas_that_lack_the_same_part_make_one() -> None:
     decision = turn(live(hosts=(1, 2)), hosts(0, 1, 0, 0), trains(1, 2) | trains(3, 4, state="parked", lived=1))
-    assert [(host.next_layout, host.next_seat) for host in decision.hosts[2:]] == [(None, None), (WHOLE, 1)]
+    assert [(host.next_layout, host.next_seat) for host in decision.hosts[2:]] == [(None, None), (PAIR, 1)]
 
 
 def test_who_alone_holds_all_saves_it() -> None:
@@ -139,7 +137,7 @@ def test_a_program_that_cannot_be_cut_so_is_not_asked_again() -> None:
 
 
 def test_replicas_compute_as_many_shards_as_they_have_time_for() -> None:
-    measured = spec(layout=WHOLE, ranks={"initial": 4, "max": 8}, balance="measured", shards=12)
+    measured = spec(layout=PAIR, ranks={"initial": 4, "max": 8}, balance="measured", shards=12)
     assert deal_shards(measured, [2, 2, 1], [0.0] * 3) == (5, 5, 2)
     assert deal_shards(measured, [2, 2, 1], [0.1, 0.2, 0.0]) == (7, 3, 2), "the last one counts as usual, for one rank"
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.store.engine import Schema, migrate, open_engine, reading
 from service.store.jobs import JobStore
 from service.store.listing import Listing

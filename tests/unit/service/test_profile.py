@@ -6,9 +6,8 @@ import msgspec
 import pytest
 
 from service.control.profile import Ask, Over, Profile, next_of
-from service.control.state.job import Snapshot
+from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
-from service.control.state.phases import Phase
 from tests.builders import NOW, host, job, killed, live, report
 from workers.messages.reason import kind_of
 from workers.wire.protocol import ProfileCommand

@@ -7,7 +7,7 @@ from string import Formatter
 
 from service.control.health.drill import FAULTS
 from service.control.spec.model import FAILURES
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.settings import ROOT
 from workers.messages.legacy import LEGACY_TEMPLATES
 from workers.messages.reason import CATALOGS, SENTENCES, Reason, in_ranks, parts_of

@@ -9,7 +9,6 @@ import pytest
 from service.control.lifecycle.draft import Decision, Draft
 from service.control.policies.balance import unevenness
 from service.control.policies.repartition import recut
-from service.control.spec.model import Layout
 from service.control.state.job import Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from tests.builders import at, host, live, report, spec
@@ -75,7 +74,7 @@ def ready(decision: Decision, **changes: Any) -> dict[int, HostSeen]:
     for number, sight in stages(0.1, 0.3).items():
         assert isinstance(sight, Reporting)
         cut, seat = decision.hosts[number - 1].next_layout, decision.hosts[number - 1].next_seat
-        assert (cut or {})["speeds"] == "10-3"
+        assert cut.speeds == "10-3"
         assert seat == decision.hosts[number - 1].seat, "the speeds are those of the ranks in these places"
         values = {"state": "ready", "address": f"x:{number}", "numeric_class": {"device": "CPU"}}
         rank = RankReport(**values | changes)
@@ -93,7 +92,7 @@ def begun() -> Decision:
 def test_ranks_for_the_new_cut_take_over_while_the_job_trains() -> None:
     decision = again(begun(), ready(begun()), now=at(75))
     assert decision.next is not None
-    assert Layout.model_validate(decision.next.layout).speeds == "10-3"
+    assert decision.next.layout.speeds == "10-3"
     assert decision.next.why == "its network is cut anew by the measured speeds of its ranks, which are 10-3"
 
 

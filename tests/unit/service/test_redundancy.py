@@ -12,9 +12,8 @@ from service.control.policies.balance import deal_shards, shares_of
 from service.control.policies.scaling import Measured, expected
 from service.control.scheduling.allocate import Offer, allocate, claim_of
 from service.control.spec.model import JobSpec
-from service.control.state.job import Host, Job, Snapshot
+from service.control.state.job import Host, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
-from service.control.state.phases import Phase
 from tests.builders import at, capacity, job, killed, live, report, spec
 
 PAIRS: dict[str, Any] = {"redundancy": 1, "layout": {"tensor": 2}, "ranks": {"initial": 4, "min": 2}}

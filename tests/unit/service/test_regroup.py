@@ -12,10 +12,9 @@ from service.control.decide import decide
 from service.control.effects import Tell, required_effects
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer
-from service.control.state.job import Generation, Host, Job, PastFailure, Snapshot
+from service.control.state.job import Generation, GenerationState, Host, HostState, Job, PastFailure, Phase, Snapshot
 from service.control.state.membership import largest_connected
 from service.control.state.observation import Dead, HostSeen, Notice, Seen, Starting
-from service.control.state.phases import GenerationState, HostState, Phase
 from tests.builders import at, failed, generation, host, job, killed, live, report, spec
 from workers.wire.protocol import SaveCommand
 from workers.wire.reports import Exit, Lost, Stuck

@@ -12,10 +12,9 @@ from service.control.effects import plan_of
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer
 from service.control.spec.model import JobSpec
-from service.control.state.job import Generation, Host, Job, Snapshot
+from service.control.state.job import Generation, GenerationState, Host, Job, Phase, Snapshot
 from service.control.state.membership import differs
 from service.control.state.observation import HostSeen, Seen
-from service.control.state.phases import GenerationState, Phase
 from service.control.state.replicas import Place, places_for, whole_replicas
 from tests.builders import at, job, killed, live, report, spec
 from workers.messages.reason import Reason
@@ -182,7 +181,7 @@ def test_who_alone_holds_a_part_gives_it_to_a_newcomer_if_there_is_room() -> Non
 @pytest.mark.parametrize("is_told", [True, False], ids=["of this release", "of one that stored no layout with it"])
 def test_a_part_that_did_not_change_hands_is_saved(is_told: bool) -> None:
     state, current, hosts = only_replica()
-    layout = state.spec.layout.model_dump(mode="json")
+    layout = state.spec.layout
     current = replace(current, layout=layout if is_told else None)
     seen: dict[int, HostSeen] = {1: report(1), 2: report(2), 3: report(3, "ready", generation=0, told=0)}
     hosts = (hosts[0], replace(hosts[1], leaves=Reason("it is told to go")), Host(3, 1, "a", seat=1))

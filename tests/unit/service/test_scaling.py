@@ -11,9 +11,8 @@ from service.control.policies.balance import unevenness
 from service.control.policies.scaling import Measured, expected, worth
 from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
 from service.control.spec.model import Resources
-from service.control.state.job import Generation, GenerationSpeed, Host, Job, Snapshot
+from service.control.state.job import Generation, GenerationSpeed, Host, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
-from service.control.state.phases import Phase
 from tests.builders import at, capacity, host, job, live, report, spec
 
 PACE = {"step_seconds": 0.4, "shard_seconds": 0.1}

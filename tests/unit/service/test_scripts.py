@@ -13,9 +13,8 @@ from service.control.effects import Tell, required_effects, work_of
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
 from service.control.spec.model import JobSpec, Resources
-from service.control.state.job import Generation, Job, Snapshot
+from service.control.state.job import Generation, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
-from service.control.state.phases import Phase
 from tests.builders import DIGEST, at, capacity, failed, host, job, killed, live, report
 from workers.messages.reason import SENTENCES
 from workers.snapshot import reasons

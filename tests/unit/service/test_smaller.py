@@ -10,9 +10,8 @@ from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer, claim_of
 from service.control.scheduling.degraded_layout import cut_for
 from service.control.spec.model import Layout
-from service.control.state.job import Job, Snapshot
+from service.control.state.job import GenerationState, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
-from service.control.state.phases import GenerationState, Phase
 from tests.builders import at, failed, job, spec
 from tests.unit.service.test_layout_change import new
 
@@ -58,7 +57,7 @@ def test_a_job_with_little_room_starts_with_a_smaller_replica() -> None:
     decision = turn(waiting(), room("abc"))
     assert decision.generation is not None
     assert (decision.job.phase, len(decision.hosts)) == (Phase.LAUNCHING, 3)
-    assert (decision.generation.layout or {})["stages"] == 3
+    assert decision.generation.layout.stages == 3
     assert decision.events[0].text.startswith("a replica has 4 ranks, and there is room for fewer")
 
 
@@ -90,7 +89,7 @@ def test_it_grows_to_a_whole_replica_while_it_trains() -> None:
     assert turn(trains, room(""), new(1, 2, 3)).hosts == trains.hosts
     grows = turn(trains, room("d"), new(1, 2, 3))
     assert [host.next_seat for host in grows.hosts] == [0, 1, 2, 3]
-    assert (grows.hosts[-1].is_ahead, (grows.hosts[0].next_layout or {})["tensor"]) == (True, 2)
+    assert (grows.hosts[-1].is_ahead, grows.hosts[0].next_layout.tensor) == (True, 2)
 
 
 def test_the_least_ranks_of_a_job_may_be_those_of_a_smaller_replica() -> None:

@@ -4,8 +4,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from service.control.lifecycle.draft import Decision
+from service.control.state.job import HostState, Phase
 from service.control.state.observation import Seen, Starting
-from service.control.state.phases import HostState, Phase
 from service.controller.status import StatusWriter
 from service.store.jobs import JobStore
 from service.store.lease import new_term

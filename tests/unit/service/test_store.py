@@ -15,9 +15,8 @@ from sqlalchemy.exc import IntegrityError
 
 from service.control.health.nodes import find_deadly
 from service.control.lifecycle.draft import Decision
-from service.control.state.job import Event, Generation, Host, Job
+from service.control.state.job import Event, Generation, GenerationState, Host, HostState, Job, Phase
 from service.control.state.observation import Node
-from service.control.state.phases import GenerationState, HostState, Phase
 from service.errors import Conflict, Deposed, Fenced, NotFound
 from service.store import tables as t
 from service.store.bulk import BulkStore
@@ -479,3 +478,13 @@ def test_a_node_that_cost_three_jobs_a_rank_is_found_until_somebody_opens_it_aga
     cordons.close("a", "", at(3))
     cordons.open("a", at(4))
     assert find_deadly(cordons.fates(at(5))) == {}
+
+
+def test_rejected_layout_of_an_earlier_release_stays_rejected(bench):
+    bench.submit()
+    with writing(bench.engine) as connection:
+        connection.execute(sa.update(t.jobs).values(desired_layout={"tensor": 2}, refused_layout={"tensor": 2}))
+    before = bench.jobs.load("j1")
+    after = bench.commit(before, replace(before.snapshot.job, step=1))
+    assert not after.snapshot.job.wishes_other_layout
+    assert bench.queries.job("j1")["desired_layout"] is None

@@ -3,8 +3,8 @@
 import pytest
 
 from service.control.effects import work_of
+from service.control.state.job import Phase
 from service.control.state.membership import differs
-from service.control.state.phases import Phase
 from tests.builders import job
 from workers.messages.reason import kind_of
 from workers.wire.reports import RankReport

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from service.control.lifecycle.draft import Decision
-from service.control.state.phases import Phase
+from service.control.state.job import Phase
 from service.store.bulk import BulkStore
 from service.store.jobs import JobStore
 from service.store.lease import new_term
