@@ -1,4 +1,4 @@
-"""Does the comparison claim only what the jobs' results prove? In Chromium, without a cluster."""
+"""Browser tests of the job comparison page, without a cluster."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -35,4 +35,4 @@ def test_jobs_without_weights_are_not_said_to_have_the_same(tmp_path: Path) -> N
         expect(page.locator("#verdict")).to_be_empty()
         page.goto(f"{url}/compare?{'&'.join(f'job={job}' for job in (*plans, *trained))}")
         expect(page.locator("#compared tbody tr")).to_have_count(10)
-        expect(page.locator("#verdict")).to_contain_text("these 8 jobs are the same")
+        expect(page.locator("#verdict")).to_contain_text("these 8 jobs are bitwise identical")

@@ -1,4 +1,4 @@
-"""Does the form take a job as people write it, and say what is wrong? In Chromium, without a cluster."""
+"""Browser tests of the job submission form, without a cluster."""
 
 import os
 import re
@@ -113,6 +113,10 @@ def test_a_folder_gives_the_same_job_as_from_the_command_line(
         "data/words",
         "data/deep/x",
         "data/deep/y",
+        "data/deep/outputs/re-included",
+        "data/deep/X",
+        "数据 1.txt",
+        "__proto__",
         "outputs/model",
         "env/pyvenv.cfg",
         "env/lib/a.py",
@@ -121,9 +125,9 @@ def test_a_folder_gives_the_same_job_as_from_the_command_line(
         (code / name).parent.mkdir(parents=True, exist_ok=True)
         (code / name).write_text("")
     (code / ".musterignore").write_text("outputs/\n/data/*\n!/data/deep\n", encoding="utf-16")
-    (code / "data/deep/.musterignore").write_text("x\n")
-    press(page, "Check only")
-    expect(page.locator("#folder-trouble")).to_have_text("Choose the folder with your program.")
+    (code / "data/deep/.musterignore").write_text("x\n!outputs/\n")
+    press(page, "Validate")
+    expect(page.locator("#folder-trouble")).to_have_text("Choose the folder that contains your training code.")
     page.locator("#folder").set_input_files(code)
     expect(page.get_by_label("rate", exact=True)).to_have_value("1.0")
     expect(page.locator("#folder-trouble")).to_be_hidden()
@@ -144,19 +148,19 @@ def test_check_names_field_and_fix_and_opens_the_section(page: Page, site: tuple
     page.get_by_text("Checkpoints and evaluation").click()
     keep.fill("0")
     page.get_by_text("Checkpoints and evaluation").click()
-    press(page, "Check only")
+    press(page, "Validate")
     told = page.locator("#answer li")
-    expect(told).to_have_text([re.compile(r"params.rate.*0\.25"), re.compile("checkpoint.keep.*1 or more")])
+    expect(told).to_have_text([re.compile(r"params.rate.*0\.25"), re.compile("checkpoint.keep.*at least 1")])
     expect(page.get_by_label("rate", exact=True)).to_be_focused()
     expect(keep).to_be_visible()
     keep.fill("")
     page.get_by_label("rate", exact=True).fill("1e-4")
     page.get_by_label("ranks.min", exact=True).fill("3")
-    press(page, "Check only")
-    expect(told).to_have_text([re.compile("ranks.min.*2 or less")])
+    press(page, "Validate")
+    expect(told).to_have_text([re.compile("ranks.min.*at most 2")])
     page.get_by_label("ranks.min", exact=True).fill("")
     page.get_by_label("program", exact=True).fill("program:make")
-    press(page, "Check only")
+    press(page, "Validate")
     expect(told).to_have_text([re.compile("program.*does not define 'make'")])
     page.get_by_label("program", exact=True).fill("program:build")
     press(page, "Submit")
@@ -167,13 +171,13 @@ def test_check_names_field_and_fix_and_opens_the_section(page: Page, site: tuple
 def test_values_are_added_and_removed_by_keyboard(page: Page, site: tuple[Bench, str], tmp_path: Path) -> None:
     page.locator("#folder").set_input_files(folder(tmp_path / "mixed"))
     page.get_by_role("button", name="Remove salt").press("Enter")
-    page.get_by_role("button", name="Add a value").first.press("Enter")
+    page.get_by_role("button", name="Add entry").first.press("Enter")
     for text in ("momentum", "0.9"):
         page.keyboard.type(text)
         page.keyboard.press("Tab")
     page.get_by_label("steps", exact=True).fill("12")
     expect(page.get_by_label("epochs", exact=True)).to_have_value("")
-    page.get_by_text("Labels, curves and other fields").click()
+    page.get_by_text("Labels, tracking and other fields").click()
     page.get_by_label("tensorboard").check()
     press(page, "Submit")
     spec = stored(page, site[0])
@@ -190,7 +194,7 @@ def test_a_script_takes_the_place_of_a_program(page: Page, site: tuple[Bench, st
     page.get_by_label("script", exact=True).fill("train.py --rate 0.1")
     expect(page.get_by_label("program", exact=True)).to_have_value("")
     page.get_by_label("epochs", exact=True).fill("3")
-    press(page, "Check only")
+    press(page, "Validate")
     expect(page.locator("#answer li")).to_have_text([re.compile("epochs.*give it as an argument")])
     page.get_by_label("epochs", exact=True).fill("")
     press(page, "Submit")
@@ -210,7 +214,7 @@ def test_a_job_runs_again_with_another_value_and_the_same_code(page: Page, site:
     jobs.commit(stored_job, Decision(failed, None, ()), utc_now())
     page.goto(f"{url}/submit?from={first}")
     expect(page.locator("#origin")).to_contain_text("the loss is NaN")
-    expect(page.locator("h1")).to_contain_text("Run job again")
+    expect(page.locator("h1")).to_contain_text("Edit and rerun job")
     expect(page.get_by_label("ranks.max", exact=True)).to_have_value("4")
     expect(page.get_by_label("checkpoint.keep", exact=True)).to_have_value("", timeout=1), "a default is not repeated"
     page.get_by_label("rate", exact=True).fill("0.1")
@@ -258,15 +262,15 @@ def test_a_folder_that_is_too_large_leaves_out_what_git_ignores_or_names_its_lar
     with (code / "images.npy").open("wb") as file:
         os.truncate(file.fileno(), bundle.MAX_BYTES)
     page.locator("#folder").set_input_files(code)
-    expect(page.locator("#folder-trouble")).to_contain_text("the largest: images.npy (64 MiB)")
-    press(page, "Check only")
+    expect(page.locator("#folder-trouble")).to_contain_text("Largest files: images.npy (64 MiB)")
+    press(page, "Validate")
     expect(page.locator("#answer")).to_contain_text(".musterignore")
     (code / ".gitignore").write_text("*.npy\n")
     page.locator("#folder").set_input_files(code)
-    expect(page.locator("#left")).to_contain_text("Left out, since .gitignore names it")
+    expect(page.locator("#left")).to_contain_text("Excluded by .gitignore")
     expect(page.locator("#folder-trouble")).to_be_hidden()
-    press(page, "Check only")
-    expect(page.locator("#answer")).to_contain_text("This job can be submitted.")
+    press(page, "Validate")
+    expect(page.locator("#answer")).to_contain_text("The job is valid")
 
 
 def test_a_check_waits_for_the_job_file_of_the_folder_that_was_just_chosen(page: Page, tmp_path: Path) -> None:
@@ -274,11 +278,11 @@ def test_a_check_waits_for_the_job_file_of_the_folder_that_was_just_chosen(page:
     page.route("**/v1/yaml", held.append)
     with page.expect_request("**/v1/yaml"):
         page.locator("#folder").set_input_files(folder(tmp_path / "mixed"))
-    press(page, "Check only")
+    press(page, "Validate")
     page.wait_for_timeout(200)  # the check has begun
     held[0].continue_()
     page.unroute("**/v1/yaml")
-    expect(page.locator("#answer")).to_contain_text("This job can be submitted.")
+    expect(page.locator("#answer")).to_contain_text("The job is valid")
 
 
 @pytest.mark.parametrize(("language", "theme", "width"), [("en", "light", 1280), ("zh-CN", "dark", 390)])
@@ -315,7 +319,7 @@ def test_the_cluster_page_says_which_job_uses_a_node_and_who_waits(page: Page, s
     big = page.locator("section", has_text="big-machine")
     expect(big).to_contain_text("4 of 8 reserved · 3.8 in use")
     expect(big.locator("li")).to_have_text(re.compile("trains.*2 ranks.*CPU 3.8 · Memory 3 GiB"))
-    expect(page.locator("section", has_text="lab-2")).to_contain_text("takes no new ranks")
+    expect(page.locator("section", has_text="lab-2")).to_contain_text("unschedulable")
     expect(page.locator("#waits li", has=page.locator(f"a[href$='{waits}']"))).to_contain_text("submitted")
     found = Axe().run(page)
     assert found.violations_count == 0, found.generate_report()

@@ -1,4 +1,4 @@
-"""What can an operator change on a job's page? In Chromium, without a cluster."""
+"""Browser tests of the job page, without a cluster."""
 
 import re
 from dataclasses import replace
@@ -26,14 +26,26 @@ def test_an_operator_changes_the_layout_on_the_jobs_page(tmp_path: Path) -> None
         page = enter(browser.new_page(locale="en"), bench.operator, url)
         job = bench.submit(layout={"stages": 2}, ranks={"initial": 4, "max": 4}).json()["id"]
         page.goto(f"{url}/jobs/{job}")
-        page.get_by_role("button", name="Layout").click()
+        page.get_by_role("button", name="Parallelism").click()
         field = page.locator("dialog input[type=text]")
         expect(field).to_have_value("stages=2")
         field.fill("tensor=2, stages=2")
-        page.get_by_role("button", name="Yes").click()
+        page.get_by_role("button", name="Confirm").click()
         expect(page.locator("#events")).to_contain_text("tensor=2, stages=2")
         wished = bench.user.get(f"/v1/jobs/{job}").json()["desired_layout"]
         assert (wished["tensor"], wished["stages"]) == (2, 2)
+
+
+def test_a_paused_job_is_shown_as_paused(tmp_path: Path) -> None:
+    with served(tmp_path) as (bench, url), chromium() as browser:
+        page = enter(browser.new_page(locale="en"), bench.user, url)
+        job = bench.submit().json()["id"]
+        bench.user.post(f"/v1/jobs/{job}/pause")
+        for path in ("/", f"/jobs/{job}"):
+            page.goto(url + path)
+            expect(page.locator(".pill")).to_have_text("paused")
+        page.get_by_role("button", name="Resume").click()
+        expect(page.locator(".pill")).to_have_text("waiting")
 
 
 def test_a_profile_is_asked_for_drawn_and_downloaded_on_the_jobs_page(tmp_path: Path) -> None:
@@ -42,19 +54,19 @@ def test_a_profile_is_asked_for_drawn_and_downloaded_on_the_jobs_page(tmp_path: 
         job = running(bench)
         page.goto(f"{url}/jobs/{job}")
         page.get_by_role("button", name="Profile").click()
-        expect(page.locator("#profile-state")).to_have_text("5 steps are being recorded…")
+        expect(page.locator("#profile-state")).to_have_text("Profiling 5 steps…")
         for rank, host in ((0, 1), (1, 2)):
             marks = [Mark(10.0, Activity.FETCH), Mark(10.1, Activity.COMPUTE), Mark(10.4, Activity.IDLE)]
             clock = clock_events(host, rank, [Made(7, 10.0, 10.4, {"whole": 0.4})], marks)
             put_part(bench.storage, job, 1, host, {"muster": clock})
         end(bench, job)
-        drawing = page.get_by_role("img", name="Step 7 of 2 ranks, by what each was at")
+        drawing = page.get_by_role("img", name="Time breakdown of step 7 on 2 ranks")
         expect(drawing.locator("rect")).to_have_count(4)
         expect(page.locator("#profile p")).to_have_text(re.compile("fetch 100 ms.*compute 300 ms"))
         (ROOT / ".artefacts").mkdir(exist_ok=True)
         page.locator("#profiled").screenshot(path=ROOT / ".artefacts" / "profile.png")
         with page.expect_download() as download:
-            page.get_by_role("link", name="Download the timeline").click()
+            page.get_by_role("link", name="Download trace").click()
         assert download.value.suggested_filename == f"{job}-1.trace.json"
 
 
@@ -90,12 +102,12 @@ def test_the_page_of_a_script_says_what_its_promise_is(tmp_path: Path) -> None:
         trains = replace(stored.snapshot.job, phase=Phase.LAUNCHING, step=5, steps_total=10)
         jobs.commit(stored, Decision(trains, None, ()), utc_now())
         page.goto(f"{url}/jobs/{job}")
-        expect(page.locator("#story")).to_contain_text("steps since its newest checkpoint are made again")
+        expect(page.locator("#story")).to_contain_text("steps since the latest checkpoint are repeated")
         expect(page.locator("#facts")).to_contain_text("Epoch")
         expect(page.locator("#facts")).not_to_contain_text("Samples")
         drawn = """async (phase) => {
-          const { bar } = await import("/static/muster.js");
-          return bar({ step: 5, steps_total: 0, phase }).at(-1).position;
+          const { progressBar } = await import("/static/muster.js");
+          return progressBar({ step: 5, steps_total: 0, phase }).at(-1).position;
         }"""
         assert [page.evaluate(drawn, phase) for phase in ("RUNNING", "SUCCEEDED")] == [0, 1], "nobody knows its length"
 
@@ -106,7 +118,7 @@ def test_a_wish_that_is_refused_is_answered_in_the_pages_language(tmp_path: Path
         job = bench.submit(layout={"stages": 2}, ranks={"initial": 4, "max": 4}).json()["id"]
         page.goto(f"{url}/jobs/{job}")
         for text, said in (("tensr=2", "是否想写 tensor？"), ("tensor=3", "layout：只有新作业才能这样设置")):
-            page.get_by_role("button", name="布局").click()
+            page.get_by_role("button", name="并行策略").click()
             page.locator("dialog input[type=text]").fill(text)
             page.get_by_role("button", name="确定").click()
             expect(page.locator("#notice")).to_contain_text(said)
@@ -120,13 +132,13 @@ def test_a_browser_whose_clock_is_wrong_does_not_take_what_it_shows_for_old(tmp_
         page.add_init_script("const real = Date.now; Date.now = () => real() + 3600e3;")
         enter(page, bench.user, url)
         look = """async (seconds) => {
-          const { ask, tellAge } = await import("/static/muster.js");
-          await ask("/v1/jobs");
-          tellAge({ phase: "RUNNING", as_of: new Date(new Date() - 1000 * seconds).toISOString() });
+          const { request, warnIfStale } = await import("/static/muster.js");
+          await request("/v1/jobs");
+          warnIfStale({ phase: "RUNNING", as_of: new Date(new Date() - 1000 * seconds).toISOString() });
           return document.getElementById("notice").textContent;
         }"""
         assert page.evaluate(look, 1) == ""
-        assert "No controller has looked for 5 min" in page.evaluate(look, 300)
+        assert "No controller update for 5 min" in page.evaluate(look, 300)
 
 
 def test_a_drill_whose_twin_was_cancelled_does_not_go_on_for_ever(tmp_path: Path) -> None:
@@ -143,5 +155,5 @@ def test_a_drill_whose_twin_was_cancelled_does_not_go_on_for_ever(tmp_path: Path
                  "ended": "2026-12-09T15:39:36Z", "faults": ["kill"]}  # fmt: skip
         page.route("**/drills", lambda route: route.fulfill(json={"items": [drill]}))
         page.goto(f"{url}/jobs/{job}")
-        expect(page.locator("#drills tbody")).to_contain_text("nothing was proven")
-        expect(page.locator("#story")).not_to_contain_text("not compared")
+        expect(page.locator("#drills tbody")).to_contain_text("inconclusive")
+        expect(page.locator("#story")).not_to_contain_text("comparison pending")

@@ -1,4 +1,4 @@
-"""Can a person submit a job from the page, watch it, kill it, scale it and see its end? In Debian's Chromium."""
+"""Browser tests of the web UI on a real cluster: submit, monitor, kill a rank, rescale and finish a job."""
 
 import os
 import re
@@ -64,7 +64,7 @@ def test_a_job_from_the_form_to_its_end(muster: Muster, page: Page, tmp_path: Pa
     text = page.locator("#text")
     expect(text).to_have_value(re.compile("from-the-page"))  # before, it is the file as it came
     text.fill(text.input_value().replace("epochs: 10", "epochs: 120") + "pace_ms: 50\n")
-    page.get_by_role("button", name="Check only").click()
+    page.get_by_role("button", name="Validate").click()
     expect(page.locator("#answer")).to_contain_text("can be submitted")
     hold_accessible(page, "submit")
     page.get_by_role("button", name="Submit").click()
@@ -75,24 +75,24 @@ def test_a_job_from_the_form_to_its_end(muster: Muster, page: Page, tmp_path: Pa
     os.kill(muster.client.rows(job, "ranks")[1]["pid"], signal.SIGKILL)
     expect(page.locator("#events")).to_contain_text("RANK_CRASH")
     expect(page.locator("#marks")).to_contain_text("Ranks: 2 → 1")
-    expect(page.locator("#story")).to_contain_text("1 fault · 0 rescales · 0 steps redone")
+    expect(page.locator("#story")).to_contain_text("1 fault · 0 rescales · 0 steps repeated")
     expect(page.locator("#id")).to_have_text(job)
     page.get_by_role("button", name="Scale").click()
     page.locator("dialog input[type=number]").fill("3")
-    page.get_by_role("button", name="Yes").click()
-    expect(page.locator("#facts")).to_contain_text("asked for: 3", timeout=3_000)
+    page.get_by_role("button", name="Confirm").click()
+    expect(page.locator("#facts")).to_contain_text("target: 3", timeout=3_000)
     expect(page.locator("#ranks tbody tr")).to_have_count(3, timeout=3 * LIMIT)
     expect(page.locator("#timeline svg")).to_be_visible()
     expect(page.locator(".chart .plotly").first).to_be_visible()
-    page.get_by_role("button", name="Fire drill").click()
-    page.get_by_role("button", name="Yes").click()
+    page.get_by_role("button", name="Fault drill").click()
+    page.get_by_role("button", name="Confirm").click()
     expect(page.locator("#drills tbody tr").first).to_be_visible(timeout=LIMIT)
     hold_accessible(page, "job-running")
     expect(page.locator("#name")).to_contain_text("succeeded", timeout=5 * LIMIT)
     expect(page.locator("#facts")).to_contain_text("weights_sha256")
     expect(page.locator("#facts")).to_contain_text("120 / 120")
-    expect(page.locator("#drills")).to_contain_text("promise kept")
-    expect(page.locator("#story")).to_contain_text("each sample used once an epoch")
+    expect(page.locator("#drills")).to_contain_text("passed")
+    expect(page.locator("#story")).to_contain_text("each sample used exactly once per epoch")
     with page.expect_download() as saved:
         page.locator("#actions").get_by_role("link", name="Download weights").click()
     assert saved.value.suggested_filename == f"from-the-page-{job}.safetensors"
@@ -117,16 +117,16 @@ def hear_of_a_late_twin(page: Page, job: str) -> None:
 
     page.route("**/drills", answer)
     page.reload()
-    expect(page.locator("#story")).to_contain_text("weights not compared")
-    expect(page.locator("#story")).to_contain_text("same weights as its undisturbed twin")
+    expect(page.locator("#story")).to_contain_text("baseline comparison pending")
+    expect(page.locator("#story")).to_contain_text("weights match the baseline run")
     page.unroute("**/drills")
 
 
 def look_at_curves(page: Page, job: str) -> None:
     """The axes as the reader wants them, and the same for whom the link is sent to."""
     loss = page.locator(".chart").first
-    page.get_by_label("Logarithmic").check()
-    page.get_by_label("Over time").check()
+    page.get_by_label("Log scale").check()
+    page.get_by_label("Time axis").check()
     expect(loss).to_contain_text("Time (")
     page.get_by_label("Smoothing").fill("0.6")
     page.reload()
@@ -161,12 +161,12 @@ def test_what_is_not_there_is_said_once(muster: Muster, page: Page) -> None:
     page.on("request", lambda request: asked.append(request.url))
     base = str(muster.client._http.base_url).rstrip("/")
     page.goto(f"{base}/jobs/nothere")
-    expect(page.locator("h1")).to_have_text("No such job")
+    expect(page.locator("h1")).to_have_text("Job not found")
     before = len(asked)
     page.wait_for_timeout(1500)  # a page that goes on asking does so each second
     assert len(asked) == before
     page.goto(f"{base}/nowhere")
-    expect(page.locator("h1")).to_have_text("Nothing here")
+    expect(page.locator("h1")).to_have_text("Page not found")
 
 
 @pytest.mark.parametrize("width", [1280, 390], ids=["wide", "phone"])
@@ -204,8 +204,8 @@ def test_a_token_typed_in_opens_the_page(muster: Muster, page: Page) -> None:
 
 
 STORY = """async ([job, drills]) => {
-  const { storyLine } = await import("/static/story.js");
-  return storyLine(job, drills).map(({ text }) => text).slice(3);
+  const { summarizeHistory } = await import("/static/history.js");
+  return summarizeHistory(job, drills).map(({ text }) => text).slice(3);
 }"""
 
 
@@ -213,15 +213,15 @@ STORY = """async ([job, drills]) => {
     ("drills", "claim"),
     [
         ([], []),  # nothing is proven, nothing is claimed
-        ([{"twin": None, "each_sample_once": True}], ["each sample used once an epoch"]),
+        ([{"twin": None, "each_sample_once": True}], ["each sample used exactly once per epoch"]),
         (
             [{"twin": "t1", "equals_twin": None, "each_sample_once": True}],
-            ["weights not compared with its undisturbed twin yet"],
+            ["baseline comparison pending"],
         ),
-        ([{"twin": "t1", "equals_twin": True}], ["same weights as its undisturbed twin"]),
+        ([{"twin": "t1", "equals_twin": True}], ["weights match the baseline run"]),
         (
             [{"twin": "t1", "equals_twin": True}, {"twin": "t2", "equals_twin": False}],
-            ["OTHER WEIGHTS than its undisturbed twin"],
+            ["WEIGHTS DIFFER from the baseline run"],
         ),
     ],
 )
@@ -231,10 +231,10 @@ def test_a_jobs_story_claims_what_is_proven(page: Page, drills: list[dict[str, o
 
 
 PURE = """async () => {
-  const { clockOf, ownLine, smooth } = await import("/static/story.js");
-  const { lasts } = await import("/static/muster.js");
+  const { stepClock, findUserFrame, smooth } = await import("/static/history.js");
+  const { formatDuration } = await import("/static/muster.js");
   const at = (second) => new Date(1e12 + 1000 * second).toISOString();
-  const clock = clockOf([
+  const clock = stepClock([
     { live_at: at(0), ended_at: at(10), from_step: 0, ended_step: 100 },
     { live_at: at(70), ended_at: null, from_step: 100, ended_step: null },
   ], { step: 200, as_of: at(80) });
@@ -245,7 +245,7 @@ PURE = """async () => {
   return {
     clock: [0, 50, 100, 150, 200].map(clock),
     smooth: smooth([4, null, 4, 0], 0.5).map((value) => value && value.toFixed(2)),
-    own: ownLine(text), lasts: [5, 89, 600, 12000, 200000].map(lasts),
+    own: findUserFrame(text), lasts: [5, 89, 600, 12000, 200000].map(formatDuration),
   };
 }"""
 

@@ -1,19 +1,20 @@
-// How are metrics drawn over the steps, or over time? In one chart for each metric, with the curves of all jobs.
+// Plotly charts of metrics by step or time: one chart per metric, one curve per job.
 
-import { el, short, words } from "./muster.js";
-import { smooth } from "./story.js";
+import { words } from "./i18n.js";
+import { el, formatNumber } from "./muster.js";
+import { smooth } from "./history.js";
 import { view } from "./view.js";
 
 const SYMBOLS = { lost: "x", left: "circle-open", came: "triangle-up", restarted: "square" };
 const UNITS = [["day", 86400], ["hour", 3600], ["minute", 60], ["second", 1]];
-/** Above this number of marks only their symbols are drawn, since their upright lines would hide the curve. */
+/** Beyond this many markers, vertical lines would hide the curve, so only the symbols are drawn. */
 const MAX_DRAWN_MARKS = 30;
 const charts = new Map();
 // Adding a chart makes the others narrower: each is redrawn in its new width.
 const widths = new ResizeObserver((entries) => entries.forEach(({ target }) => target.data && Plotly.Plots.resize(target)));
 const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
-function place(name) {
+function chartFor(name) {
   if (!charts.has(name)) {
     const chart = el("div", { className: "chart", role: "img" });
     document.getElementById("charts").append(el("section", { className: "card" }, el("h2", {}, name), chart));
@@ -23,11 +24,11 @@ function place(name) {
   return charts.get(name);
 }
 
-/** Draw a chart. `make` returns {traces, axis, told, isLog, lines}; it is called again when the theme or the view changes. */
+/** Draw a chart. `make` returns {traces, axis, summary, isLog, lines} and is called again when the theme or chart options change. */
 function draw(name, make) {
-  const known = place(name);
-  known.make = make;
-  const { traces, axis, told, isLog = false, lines = [] } = make();
+  const entry = chartFor(name);
+  entry.make = make;
+  const { traces, axis, summary, isLog = false, lines = [] } = make();
   const grid = { gridcolor: color("line"), zeroline: false, automargin: true };
   const layout = {
     margin: { l: 52, r: 12, t: 12, b: 36 }, showlegend: false, paper_bgcolor: "transparent", plot_bgcolor: "transparent",
@@ -35,8 +36,8 @@ function draw(name, make) {
     xaxis: { ...grid, title: { text: axis } }, yaxis: { ...grid, type: isLog ? "log" : "linear" },
     shapes: lines.map((x) => ({ type: "line", x0: x, x1: x, yref: "paper", y0: 0, y1: 1, line: { width: 1, dash: "dot", color: color("soft") } })),
   };
-  known.chart.setAttribute("aria-label", `${name}: ${told}`);
-  Plotly.react(known.chart, traces, layout, { displayModeBar: false });
+  entry.chart.setAttribute("aria-label", `${name}: ${summary}`);
+  Plotly.react(entry.chart, traces, layout, { displayModeBar: false });
 }
 
 /** Return the horizontal axis: steps, or times in the unit that fits the longest job. */
@@ -49,7 +50,7 @@ function scaleOf(lines) {
   return { axis: `${words.time} (${name})`, of: (line, step) => line.clock(step) / size };
 }
 
-/** Return one job's curve. Every other curve is dashed, since those of equal jobs cover each other exactly. */
+/** Return one job's traces. Alternate curves are dashed because bitwise-identical jobs overlap exactly. */
 function curve(line, scale, isAlone, index) {
   const x = line.points.map((point) => scale.of(line, point.step)), ink = color(line.tone);
   const mean = line.points.map((point) => point.mean), y = smooth(mean, view.smooth);
@@ -65,24 +66,24 @@ function curve(line, scale, isAlone, index) {
     { x, y, mode: x.length > 1 ? "lines" : "markers", line: { color: ink, width: 2, dash: index % 2 ? "dash" : "solid" }, name: line.label, hovertemplate: `%{y:.4g}<extra>${line.label}</extra>` },
     {
       x: kept.map((mark) => scale.of(line, mark.step)), y: near, mode: "markers", hovertemplate: "%{text}<extra></extra>",
-      text: kept.map((mark) => wrapped(`${words.step} ${mark.step}: ${mark.text}`)),
+      text: kept.map((mark) => wrapText(`${words.step} ${mark.step}: ${mark.text}`)),
       marker: { size: 9, color: kept.map((mark) => color(mark.kind === "lost" ? "bad" : "ink")), symbol: kept.map((mark) => SYMBOLS[mark.kind]), line: { width: 1.5 } },
     },
   ];
 }
 
-/** Break a text into lines, and take out HTML's characters: Plotly does neither. */
-const wrapped = (text) => text.replace(/[<>&]/g, " ").replace(/(.{40,60}?)([ ，；。])/g, "$1$2<br>");
+/** Wrap hover text and strip HTML characters, since Plotly does neither. */
+const wrapText = (text) => text.replace(/[<>&]/g, " ").replace(/(.{40,60}?)([ ，；。])/g, "$1$2<br>");
 
-/** Draw a chart for each metric. `metrics`: by name, a list with {label, tone, points, marks, clock} of each job. */
+/** Draw one chart per metric. `metrics` maps each name to one {label, tone, points, marks, clock} per job. */
 export function drawCurves(metrics) {
   // The loss comes first, since every job has one.
   for (const [name, lines] of Object.entries(metrics).sort(([one], [other]) => (other === "loss") - (one === "loss"))) {
     draw(name, () => {
       const scale = scaleOf(lines), isAlone = lines.length === 1;
-      const told = lines.map((line) => `${line.label} ${short(line.points.at(-1).mean)}`).join(", ");
+      const summary = lines.map((line) => `${line.label} ${formatNumber(line.points.at(-1).mean)}`).join(", ");
       const marked = isAlone && lines[0].marks.length <= MAX_DRAWN_MARKS ? lines[0].marks.map((mark) => scale.of(lines[0], mark.step)) : [];
-      return { traces: lines.flatMap((line, index) => curve(line, scale, isAlone, index)), axis: scale.axis, told, isLog: view.isLog, lines: marked };
+      return { traces: lines.flatMap((line, index) => curve(line, scale, isAlone, index)), axis: scale.axis, summary, isLog: view.isLog, lines: marked };
     });
   }
 }
@@ -94,22 +95,22 @@ export function byName(points) {
   return found;
 }
 
-/** Draw the steps per second of each generation that trained, as a bar as wide as the number of its steps. */
+/** Draw each generation's throughput as a bar that spans its steps. */
 export function drawThroughput(generations, job) {
-  const made = (item) => (item.ended_step ?? job.step) - item.from_step;
-  const lived = generations.filter((item) => item.live_at && made(item) > 0);
-  if (!lived.length) return;
-  const pace = lived.map((item) => (1000 * made(item)) / (new Date(item.ended_at ?? job.as_of) - new Date(item.live_at)));
+  const stepCount = (item) => (item.ended_step ?? job.step) - item.from_step;
+  const started = generations.filter((item) => item.live_at && stepCount(item) > 0);
+  if (!started.length) return;
+  const throughput = started.map((item) => (1000 * stepCount(item)) / (new Date(item.ended_at ?? job.as_of) - new Date(item.live_at)));
   draw(words.throughput, () => ({
-    axis: words.step, told: pace.map(short).join(", "), traces: [{
-      type: "bar", x: lived.map((item) => item.from_step + made(item) / 2), width: lived.map(made), y: pace,
-      text: lived.map((item) => `${item.hosts.length}`), textposition: "inside", insidetextfont: { color: color("card") },
-      customdata: lived.map((item) => `${item.hosts.length} ${words.ranks}`),
+    axis: words.step, summary: throughput.map(formatNumber).join(", "), traces: [{
+      type: "bar", x: started.map((item) => item.from_step + stepCount(item) / 2), width: started.map(stepCount), y: throughput,
+      text: started.map((item) => `${item.hosts.length}`), textposition: "inside", insidetextfont: { color: color("card") },
+      customdata: started.map((item) => `${item.hosts.length} ${words.ranks}`),
       hovertemplate: "%{y:.3g}/s<br>%{customdata}<extra></extra>", marker: { color: color("busy"), line: { width: 1, color: color("card") } },
     }],
   }));
 }
 
-const again = () => charts.forEach((known, name) => known.make && draw(name, known.make));
-document.addEventListener("theme", again);
-document.addEventListener("view", again);
+const redraw = () => charts.forEach((entry, name) => entry.make && draw(name, entry.make));
+document.addEventListener("theme", redraw);
+document.addEventListener("view", redraw);

@@ -1,9 +1,10 @@
-// Which jobs run on each node, with how much of it, and which jobs wait for room?
+// Cluster page: resource usage per node and job, and the queue of waiting jobs.
 
-import { ask, confirm, el, fill, lasts, notice, now, once, patch, poll, role, when, words } from "./muster.js";
+import { fill, words } from "./i18n.js";
+import { confirm, el, formatDuration, notice, now, once, patch, poll, request, role, timestamp } from "./muster.js";
 import { say } from "./say.js";
 
-const GIB = 2 ** 30, OLD = 10;
+const GIB = 2 ** 30, STALE_SECONDS = 10;
 const NAMES = { CPU: "CPU", memory: words.node_memory };
 const sum = (items, value) => items.reduce((total, item) => total + (value(item) ?? 0), 0);
 const digits = (amount) => String(Number(amount.toPrecision(amount < 100 ? 2 : 3)));
@@ -13,33 +14,33 @@ const nameOf = ({ name }) => (name === "127.0.0.1" ? words.node_here : name);
 const usedOf = (job) => ({ CPU: job.cpu, memory: job.memory });
 
 /** Show one resource of a node: how much of it is reserved, and how much is used, if that is measured. */
-function level(node, name) {
+function resourceGauge(node, name) {
   const total = node.total[name], reserved = sum(node.jobs, (job) => job.resources[name]), used = sum(node.jobs, (job) => usedOf(job)[name]);
   const part = (text, value) => fill(text, { part: bare(name, value), amount: amount(name, value), total: amount(name, total) });
-  const told = [reserved ? part(words.node_reserved, reserved) : null, used ? part(reserved ? words.node_used : words.node_used_of, used) : null];
-  const text = told.filter(Boolean).join(" · ") || part(words.node_all_free, total), title = NAMES[name] ?? name;
+  const labels = [reserved ? part(words.node_reserved, reserved) : null, used ? part(reserved ? words.node_used : words.node_used_of, used) : null];
+  const text = labels.filter(Boolean).join(" · ") || part(words.node_all_free, total), title = NAMES[name] ?? name;
   return el("div", { className: "level" }, el("b", {}, title), el("span", {}, text),
     el("progress", { max: total || 1, value: Math.min(total, reserved || used), "aria-label": `${title}: ${text}` }));
 }
 
 /** Show one job's share of a node: what it uses, or what is reserved for it until that is measured. */
-function share(job) {
+function jobUsage(job) {
   const amounts = job.memory ? usedOf(job) : job.resources;
-  const told = Object.entries(amounts).filter(([, value]) => value).map(([name, value]) => `${NAMES[name] ?? name} ${amount(name, value)}`);
+  const labels = Object.entries(amounts).filter(([, value]) => value).map(([name, value]) => `${NAMES[name] ?? name} ${amount(name, value)}`);
   const ranks = fill(job.ranks === 1 ? words.node_rank : words.node_ranks, { count: job.ranks });
-  return el("li", {}, el("a", { href: `/jobs/${job.job}` }, job.name), el("span", {}, ranks), el("small", {}, told.join(" · ")));
+  return el("li", {}, el("a", { href: `/jobs/${job.job}` }, job.name), el("span", {}, ranks), el("small", {}, labels.join(" · ")));
 }
 
-/** Return the button that drains or opens a node. It stays when the node changes, so its dataset says what a click does. */
-function wish({ id, name, closed, is_alive: isAlive }) {
+/** Return the drain or uncordon button. `patch` reuses it across updates, so the action is read from its dataset. */
+function nodeButton({ id, name, closed, is_alive: isAlive }) {
   if (role !== "operator" || !isAlive) return null;
   const what = closed ? "uncordon" : "drain", text = words[`node_${what}`];
   const made = el("button", { "data-what": what, "aria-label": `${text}: ${nameOf({ name })}` }, text);
   made.addEventListener("click", () => once(made, async () => {
-    const asked = made.dataset.what;
-    if (asked === "drain" && !(await confirm(words.node_sure_drain))) return;
+    const action = made.dataset.what;
+    if (action === "drain" && !(await confirm(words.node_confirm_drain))) return;
     try {
-      await ask(`/v1/nodes/${id}/${asked}`, { method: "POST", body: {} });
+      await request(`/v1/nodes/${id}/${action}`, { method: "POST", body: {} });
       await refresh();
     } catch (error) {
       notice(error.message);
@@ -50,30 +51,30 @@ function wish({ id, name, closed, is_alive: isAlive }) {
 
 function card(node) {
   const state = !node.is_alive ? "gone" : node.closed ? "closed" : "open";
-  const jobs = node.jobs.length ? el("ul", {}, ...node.jobs.map(share)) : el("p", { className: "hint" }, words.node_free);
+  const jobs = node.jobs.length ? el("ul", {}, ...node.jobs.map(jobUsage)) : el("p", { className: "hint" }, words.node_free);
   return el("section", { className: "card node", "data-key": node.id },
     el("div", { className: "head" }, el("h2", { title: node.id }, nameOf(node)), el("span", { className: `pill ${state}` }, words[`node_${state}`])),
     node.closed ? el("p", { className: "why" }, say(node.closed, node.closed_parts)) : null,
-    ...(node.is_alive ? [...Object.keys(node.total).sort().map((name) => level(node, name)), jobs] : []), wish(node));
+    ...(node.is_alive ? [...Object.keys(node.total).sort().map((name) => resourceGauge(node, name)), jobs] : []), nodeButton(node));
 }
 
 function waiting(job) {
   return el("li", { "data-key": job.id }, el("a", { href: `/jobs/${job.id}` }, job.name), el("span", {}, say(job.reason, job.reason_parts)),
-    el("small", {}, words.node_since, " ", when(job.created)));
+    el("small", {}, words.node_since, " ", timestamp(job.created)));
 }
 
 function show(id, made, none) {
-  const place = document.getElementById(id);
-  patch(place, made.length ? made : [el(place.tagName === "UL" ? "li" : "p", { className: "hint" }, none)]);
+  const container = document.getElementById(id);
+  patch(container, made.length ? made : [el(container.tagName === "UL" ? "li" : "p", { className: "hint" }, none)]);
 }
 
-let wasOld = false;
+let wasStale = false;
 
 async function refresh() {
-  const [nodes, jobs] = await Promise.all([ask("/v1/nodes"), ask("/v1/jobs?phase=WAITING&sort=created&limit=200")]);
+  const [nodes, jobs] = await Promise.all([request("/v1/nodes"), request("/v1/jobs?phase=WAITING&sort=created&limit=200")]);
   const age = Math.max(0, ...nodes.items.map((node) => (now() - new Date(node.seen)) / 1000));
-  if (age > OLD || wasOld) notice(age > OLD ? fill(words.away, { age: lasts(age) }) : null);
-  wasOld = age > OLD;
+  if (age > STALE_SECONDS || wasStale) notice(age > STALE_SECONDS ? fill(words.stale, { age: formatDuration(age) }) : null);
+  wasStale = age > STALE_SECONDS;
   show("nodes", nodes.items.map(card), words.node_none);
   show("waits", jobs.jobs.map(waiting), words.node_nothing_waits);
 }

@@ -1,17 +1,18 @@
-// How do several jobs differ? A table has a column for each field that differs, and for each result; charts have the curves of all.
+// Comparison page: a table of results and differing spec fields, and overlaid metric charts.
 
-import { ask, bar, cell, el, fill, lasts, now, number, patch, pill, poll, rows, short, TERMINAL, words } from "./muster.js";
+import { fill, words } from "./i18n.js";
+import { cell, el, formatDuration, formatNumber, now, number, patch, poll, progressBar, request, rows, statusBadge, TERMINAL } from "./muster.js";
 import { byName, drawCurves } from "./charts.js";
-import { clockOf, marks } from "./story.js";
-import { offerView } from "./view.js";
+import { stepClock, marks } from "./history.js";
+import { showChartOptions } from "./view.js";
 
 const ids = [...new Set(new URLSearchParams(location.search).getAll("job"))];
 const TONES = ["accent", "warn", "plum", "busy", "bad", "ink", "idle", "good"];
 const toneOf = (index) => TONES[index % TONES.length];
-const NAMELESS = ["name", "labels", "bundle", "pace_ms", "track"];
-const place = (name) => document.getElementById(name);
+const NOT_COMPARED = ["name", "labels", "bundle", "pace_ms", "track"];
+const byId = (name) => document.getElementById(name);
 
-/** Return a spec's fields that are set, by their paths; those of `params` by their names alone. */
+/** Flatten a spec to its non-null fields, keyed by dotted path. Entries of `params` have no prefix. */
 export function flat(value, prefix = "") {
   if (value === null) return {};
   if (typeof value !== "object" || Array.isArray(value)) return { [prefix]: JSON.stringify(value) };
@@ -19,14 +20,14 @@ export function flat(value, prefix = "") {
 }
 
 /** Return which fields differ between specs, `params` first, and which are the same. */
-export function sorted(specs) {
+export function diffSpecs(specs) {
   const all = specs.map((spec) => ({ ...flat(spec.params ?? {}), ...flat({ ...spec, params: {} }) }));
-  const names = [...new Set(all.flatMap(Object.keys))].filter((name) => name && !NAMELESS.includes(name.split(".")[0]));
+  const names = [...new Set(all.flatMap(Object.keys))].filter((name) => name && !NOT_COMPARED.includes(name.split(".")[0]));
   const differs = (name) => new Set(all.map((fields) => fields[name])).size > 1;
   return { all, differ: names.filter(differs), same: names.filter((name) => !differs(name)) };
 }
 
-/** Say whether the digests prove that the jobs' final weights are the same. Plans and some scripts have no digest. */
+/** Report whether the final weights are identical. Plans and some scripts have no digest and are skipped. */
 export function verdict(jobs) {
   const ended = jobs.filter((job) => job.result?.weights_sha256), digests = new Set(ended.map((job) => job.result.weights_sha256));
   if (ended.length < 2) return "";
@@ -38,51 +39,51 @@ const plain = (text) => (text === undefined ? "–" : text.replace(/^"(.*)"$/, "
 function head(names, metrics) {
   // The weights come before the columns that may be many, so that a narrow window still shows them. Long names may break after . and _.
   const columns = [words.name, words.progress, words.weights, ...names, ...metrics, words.took_head];
-  const broken = (name) => name.split(/(?<=[._])/).flatMap((part) => [part, el("wbr")]);
-  patch(document.querySelector("#compared thead"), [el("tr", {}, ...columns.map((name) => el("th", { scope: "col" }, ...broken(name))))]);
+  const withBreaks = (name) => name.split(/(?<=[._])/).flatMap((part) => [part, el("wbr")]);
+  patch(document.querySelector("#compared thead"), [el("tr", {}, ...columns.map((name) => el("th", { scope: "col" }, ...withBreaks(name))))]);
 }
 
-function took(lived) {
-  const first = lived.find((item) => item.live_at), last = lived.at(-1);
-  return first ? lasts((new Date(last.ended_at ?? now()) - new Date(first.live_at)) / 1000) : "–";
+function took(started) {
+  const first = started.find((item) => item.live_at), last = started.at(-1);
+  return first ? formatDuration((new Date(last.ended_at ?? now()) - new Date(first.live_at)) / 1000) : "–";
 }
 
 function show(found) {
-  const jobs = found.map(({ job }) => job), { all, differ, same } = sorted(jobs.map((job) => job.spec));
+  const jobs = found.map(({ job }) => job), { all, differ, same } = diffSpecs(jobs.map((job) => job.spec));
   const metrics = [...new Set(jobs.flatMap((job) => Object.keys(job.metrics)))].sort();
   const isOtherCode = new Set(jobs.map((job) => job.spec.bundle)).size > 1;
   head([...differ, ...(isOtherCode ? [words.code] : [])], metrics);
   rows("compared", found.map(({ job, generations }, index) => [
     el("td", { className: "who" }, el("i", { className: "swatch", style: `background:var(--${toneOf(index)})` }), el("a", { href: `/jobs/${job.id}` }, job.name), el("small", {}, job.id)),
-    cell(el("div", {}, pill(job.phase)), ...bar(job)), cell(el("code", {}, job.result?.weights_sha256.slice(0, 12) || "–")),
+    cell(el("div", {}, statusBadge(job)), ...progressBar(job)), cell(el("code", {}, job.result?.weights_sha256.slice(0, 12) || "–")),
     ...differ.map((name) => cell(plain(all[index][name]))),
     ...(isOtherCode ? [cell(el("code", {}, job.spec.bundle.slice(0, 8)))] : []),
-    ...metrics.map((name) => number(short(job.metrics[name]))), cell(took(generations)),
+    ...metrics.map((name) => number(formatNumber(job.metrics[name]))), cell(took(generations)),
   ]));
-  place("verdict").textContent = verdict(jobs);
-  patch(place("same"), same.map((name) => el("li", {}, el("b", {}, name), ` ${plain(all[0][name])}`)));
+  byId("verdict").textContent = verdict(jobs);
+  patch(byId("same"), same.map((name) => el("li", {}, el("b", {}, name), ` ${plain(all[0][name])}`)));
 }
 
-async function look(id) {
+async function fetchJob(id) {
   const path = `/v1/jobs/${encodeURIComponent(id)}`;
-  const [job, generations, points] = await Promise.all([ask(path), ask(`${path}/generations`), ask(`${path}/metrics?buckets=400`)]);
+  const [job, generations, points] = await Promise.all([request(path), request(`${path}/generations`), request(`${path}/metrics?buckets=400`)]);
   return { job, generations: generations.items, metrics: byName(points.items) };
 }
 
 async function refresh() {
-  const found = await Promise.all(ids.map(look));
+  const found = await Promise.all(ids.map(fetchJob));
   show(found);
   const curves = {};
   found.forEach(({ job, generations, metrics }, index) => {
-    const line = { label: job.name, tone: toneOf(index), marks: marks(generations), clock: clockOf(generations, job) };
+    const line = { label: job.name, tone: toneOf(index), marks: marks(generations), clock: stepClock(generations, job) };
     Object.entries(metrics).forEach(([name, points]) => (curves[name] ??= []).push({ ...line, points }));
   });
   drawCurves(curves);
   return found.every(({ job }) => TERMINAL.includes(job.phase)) ? "done" : null;
 }
 
-if (ids.length < 2) place("verdict").textContent = words.compare_how;
+if (ids.length < 2) byId("verdict").textContent = words.compare_how;
 else {
-  offerView(place("view"));
+  showChartOptions(byId("view"));
   poll(refresh, 3);
 }

@@ -1,6 +1,7 @@
-// How do a spec's numbers pass through the browser unchanged? 1.0 stays 1.0, and no digit is lost.
+// Lossless JSON for job specs: 1.0 stays a float, and large integers keep every digit.
 
-import { Refused, words } from "./muster.js";
+import { words } from "./i18n.js";
+import { ApiError } from "./muster.js";
 
 /** Parse JSON; a number that JavaScript would write differently is kept as its text. */
 function parse(text) {
@@ -10,24 +11,24 @@ function parse(text) {
   });
 }
 
-/** Return a number that is written as in `text`: 1.0 and 1e4 are no integers, as in YAML 1.2. */
+/** Parse a numeric literal and preserve its type: 1.0 and 1e4 are floats, as in YAML 1.2. */
 export function exact(text) {
-  const value = Number(text), isWhole = !/[.e]/i.test(text);
-  if (!JSON.rawJSON || (isWhole ? Number.isSafeInteger(value) : !Number.isInteger(value))) return value;
-  return JSON.rawJSON(isWhole ? String(BigInt(text)) : `${BigInt(value)}.0`);
+  const value = Number(text), isInteger = !/[.e]/i.test(text);
+  if (!JSON.rawJSON || (isInteger ? Number.isSafeInteger(value) : !Number.isInteger(value))) return value;
+  return JSON.rawJSON(isInteger ? String(BigInt(text)) : `${BigInt(value)}.0`);
 }
 
 export const isNumber = (value) => typeof value === "number" || (JSON.isRawJSON?.(value) ?? false);
-export const isPart = (value) => typeof value === "object" && value !== null && !Array.isArray(value) && !isNumber(value);
+export const isMapping = (value) => typeof value === "object" && value !== null && !Array.isArray(value) && !isNumber(value);
 
-/** Return the kind of a value, by the names that the page has for kinds. */
+/** Return a value's type, as used in the `kind_*` UI strings. */
 export function kindOf(value) {
   if (isNumber(value)) return "number";
   if (Array.isArray(value)) return "list";
   return { string: "text", boolean: "flag" }[typeof value] ?? (value === null ? "nothing" : "mapping");
 }
 
-/** POST to the API, or GET without a body. Refused with the API's reason, and `errors`, a list of {field, value, problem}. */
+/** Call the API with lossless numbers: GET without a body, PUT for bytes, otherwise POST. Throws ApiError. */
 export async function call(path, body, headers = {}) {
   const isBytes = body instanceof Uint8Array, method = isBytes ? "PUT" : body === undefined ? "GET" : "POST";
   const type = { "Content-Type": isBytes ? "application/zip" : "application/json" };
@@ -36,11 +37,11 @@ export async function call(path, body, headers = {}) {
   try {
     answer = await fetch(path, { method, headers: { ...type, ...headers }, body: sent });
   } catch {
-    throw new Refused({ status: 0, detail: words.offline });
+    throw new ApiError({ status: 0, detail: words.offline });
   }
   if (answer.status === 401) location.assign("/login");
   const found = parse(await answer.text());
-  if (!answer.ok) throw new Refused(found);
+  if (!answer.ok) throw new ApiError(found);
   return found;
 }
 

@@ -1,19 +1,20 @@
-// What can a user do who has no job yet? Train the example, by one click.
+// One-click submission of the digits example, offered while there are no jobs.
 
-import { ask, el, once, words } from "./muster.js";
+import { words } from "./i18n.js";
+import { el, once, request } from "./muster.js";
 
-/** Fill an element with the offer, and show it. */
-export function offerExample(place) {
+/** Render the example button in `container`. */
+export function offerExample(container) {
   const button = el("button", { type: "button", className: "strong" }, words.example_train);
-  const trouble = el("p", { className: "bad", role: "alert" });
+  const errorText = el("p", { className: "bad", role: "alert" });
   button.addEventListener("click", () => once(button, async () => {
     try {
-      const made = await ask("/v1/examples/digits", { method: "POST" });
+      const made = await request("/v1/examples/digits", { method: "POST" });
       location.assign(`/jobs/${made.id}`);
     } catch (error) {
-      trouble.textContent = error.message;
+      errorText.textContent = error.message;
     }
   }));
-  place.replaceChildren(el("p", {}, words.example_how), button, trouble);
-  place.hidden = false;
+  container.replaceChildren(el("p", {}, words.example_how), button, errorText);
+  container.hidden = false;
 }

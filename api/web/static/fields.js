@@ -1,74 +1,73 @@
-// How is one field of a job shown and read? What is wrong with its value is said beside it.
+// Form inputs for single spec fields, with inline validation errors.
 
-import { el, fill, words } from "./muster.js";
-import { Trouble, readNumber } from "./reading.js";
+import { fill, words } from "./i18n.js";
+import { el } from "./muster.js";
+import { FieldError, readNumber } from "./validation.js";
 
 let count = 0;
 
 const isCommand = (value) => Array.isArray(value) && value.length > 0 && value.every((word) => /^[\w./=:,+-]+$/.test(word));
-export const written = (value) => (value === undefined ? "" : typeof value === "string" ? value : isCommand(value) ? value.join(" ") : JSON.stringify(value));
+export const formatValue = (value) => (value === undefined ? "" : typeof value === "string" ? value : isCommand(value) ? value.join(" ") : JSON.stringify(value));
 
-/** Make a field. `read` returns its value, undefined if it is empty, and throws a Trouble for an invalid one. `label`: a text, or
- * an element in which it can be written.
- */
+/** A labelled input. `read` returns its value (undefined if empty) or throws FieldError. `label` is a string or an editable element. */
 export class Field {
   constructor({ path, label, input, hint = "", read, around = (inner) => inner }) {
     const id = `field-${(count += 1)}`, isGroup = input.tagName === "FIELDSET";
     Object.assign(this, { path, input, read });
-    this.trouble = el("p", { className: "trouble", id: `${id}-trouble`, hidden: true });
+    this.errorText = el("p", { className: "trouble", id: `${id}-trouble`, hidden: true });
     this.hint = el("small", { id: `${id}-hint` }, hint);
     input.id = id;
     input.setAttribute("aria-describedby", `${id}-trouble ${id}-hint`);
     if (isGroup) input.prepend(el("legend", {}, label));
     const title = typeof label === "string" ? el("label", { for: id }, label) : label;
-    this.node = el("div", { className: "field" }, isGroup ? null : title, around(input), this.trouble, this.hint);
-    input.addEventListener("input", () => this.tell(""));
-    input.addEventListener("change", () => this.look());
+    this.node = el("div", { className: "field" }, isGroup ? null : title, around(input), this.errorText, this.hint);
+    input.addEventListener("input", () => this.showError(""));
+    input.addEventListener("change", () => this.validate());
   }
 
   get name() {
     return this.path.join(".");
   }
 
-  tell(problem) {
-    this.trouble.hidden = !problem;
-    this.trouble.textContent = problem;
+  showError(problem) {
+    this.errorText.hidden = !problem;
+    this.errorText.textContent = problem;
     if (problem) this.input.setAttribute("aria-invalid", "true");
     else this.input.removeAttribute("aria-invalid");
   }
 
-  /** Show at once whether the value can be read. */
-  async look() {
+  /** Validate the current value and update the inline error. */
+  async validate() {
     try {
       await this.read();
-      this.tell("");
+      this.showError("");
     } catch (error) {
-      this.tell(error.message);
+      this.showError(error.message);
     }
   }
 }
 
 function textField(leaf, value) {
-  const { path, type, pattern, normal, isNeeded, hint } = leaf, isText = type === "string";
-  const placeholder = normal === undefined || normal === null ? "" : fill(words.form_default, { value: normal });
-  const input = el("input", { value: written(value), placeholder, inputMode: isText ? "text" : "decimal", autocomplete: "off", required: isNeeded });
+  const { path, type, pattern, defaultValue, isRequired, hint } = leaf, isText = type === "string";
+  const placeholder = defaultValue === undefined || defaultValue === null ? "" : fill(words.form_default, { value: defaultValue });
+  const input = el("input", { value: formatValue(value), placeholder, inputMode: isText ? "text" : "decimal", autocomplete: "off", required: isRequired });
   const read = async () => {
     const text = input.value.trim();
-    if (text === "" && isNeeded) throw new Trouble(words.form_needed);
+    if (text === "" && isRequired) throw new FieldError(words.form_needed);
     if (text === "") return undefined;
     return isText || (pattern && new RegExp(pattern).test(text)) ? text : readNumber(text, leaf);
   };
   return new Field({ path, label: path.join("."), input, hint, read });
 }
 
-function choiceField({ path, enum: choices, normal, hint }, value) {
-  const options = [...new Set([...choices, value ?? normal])];
+function choiceField({ path, enum: choices, defaultValue, hint }, value) {
+  const options = [...new Set([...choices, value ?? defaultValue])];
   const input = el("select", {}, ...options.map((choice) => el("option", {}, String(choice))));
-  input.value = value ?? normal;
-  return new Field({ path, label: path.join("."), input, hint, read: async () => (input.value === normal ? undefined : input.value) });
+  input.value = value ?? defaultValue;
+  return new Field({ path, label: path.join("."), input, hint, read: async () => (input.value === defaultValue ? undefined : input.value) });
 }
 
-/** Make a field with a few choices. An unknown value in a job file stays a choice, so that the API can refuse it. */
+/** Create a checkbox group. Unknown values from a job file are kept so that the API can reject them. */
 function listField({ path, items, hint }, value) {
   const there = [value ?? []].flat(), options = [...new Set([...items.enum, ...there])];
   const boxes = options.map((option) => el("input", { type: "checkbox", value: option, checked: there.includes(option) }));
@@ -80,8 +79,8 @@ function listField({ path, items, hint }, value) {
   return new Field({ path, label: path.join("."), input, hint, read });
 }
 
-/** Make the field for a part of the schema that is no mapping. */
-export function fieldOf(leaf, value) {
+/** Create the input for a schema leaf that is not a mapping. */
+export function createField(leaf, value) {
   if (leaf.enum) return choiceField(leaf, value);
   return leaf.items ? listField(leaf, value) : textField(leaf, value);
 }

@@ -1,23 +1,24 @@
-// How does a spec become a form, and the form a spec? Fields that the form does not know stay in the spec, for the API to judge.
+// Two-way conversion between a job spec and the form. Unknown fields pass through for the API to validate.
 
-import { el, fill, words } from "./muster.js";
-import { isPart } from "./exact.js";
-import { fieldOf } from "./fields.js";
+import { fill, words } from "./i18n.js";
+import { el } from "./muster.js";
+import { isMapping } from "./exact.js";
+import { createField } from "./fields.js";
 import { Mapping } from "./mapping.js";
-import { get, groups, ofPrograms, put } from "./schema.js";
+import { get, groups, programFields, put } from "./schema.js";
 
 const OPEN = ["params", "training", "ranks"];
 
 export class Form {
-  constructor(place, schema) {
-    Object.assign(this, { place, groups: groups(schema), ofPrograms: ofPrograms(schema), parts: [], base: {} });
+  constructor(container, schema) {
+    Object.assign(this, { container, groups: groups(schema), programFields: programFields(schema), parts: [], base: {} });
   }
 
   /** Show the fields of a spec. */
   show(spec) {
     this.base = spec;
     this.parts = [];
-    this.place.replaceChildren(...this.groups.map((group) => this.draw(group)));
+    this.container.replaceChildren(...this.groups.map((group) => this.draw(group)));
     this.pair("epochs", "steps");
     this.pair("program", "script");
   }
@@ -26,7 +27,7 @@ export class Form {
     const heading = `group-${name}`, isAlone = leaves.length === 1;
     const made = leaves.map((leaf) => {
       const value = get(this.base, leaf.path);
-      return leaf.type === "object" ? new Mapping(leaf, value, isAlone ? heading : null) : fieldOf(leaf, value);
+      return leaf.type === "object" ? new Mapping(leaf, value, isAlone ? heading : null) : createField(leaf, value);
     });
     this.parts.push(...made);
     const [free, plain] = [true, false].map((is) => made.filter((part) => part instanceof Mapping === is).map(({ node }) => node));
@@ -35,48 +36,48 @@ export class Form {
     const title = el("h2", { id: heading }, words[heading.replace("-", "_")]);
     if (OPEN.includes(name)) return el("section", { className: "group" }, title, ...inner);
     const set = leaves.filter(({ path }) => get(this.base, path) !== undefined).length;
-    const told = set ? el("span", { className: "set" }, fill(words.form_set, { count: set })) : null;
-    return el("details", { className: "group" }, el("summary", {}, title, told), ...inner);
+    const badge = set ? el("span", { className: "set" }, fill(words.form_set, { count: set })) : null;
+    return el("details", { className: "group" }, el("summary", {}, title, badge), ...inner);
   }
 
   get fields() {
     return this.parts.flatMap((part) => part.fields ?? [part]);
   }
 
-  /** Let two fields exclude each other: writing into one empties the other. */
+  /** Make two fields mutually exclusive: typing in one clears the other. */
   pair(...names) {
     const both = names.map((name) => this.fields.find(({ path }) => path.join(".") === name));
     both.forEach(({ input }, index) => input.addEventListener("input", () => {
       const other = both[1 - index];
       if (input.value) other.input.value = "";
-      other.tell("");
+      other.showError("");
     }));
   }
 
   /** Read every field; return the spec, and a list of {field, problem} for invalid ones. */
   async read() {
     const found = await Promise.allSettled(this.fields.map((field) => field.read()));
-    const cleared = this.parts.filter((part) => part instanceof Mapping && isPart(get(this.base, part.path)));
+    const cleared = this.parts.filter((part) => part instanceof Mapping && isMapping(get(this.base, part.path)));
     let spec = cleared.reduce((rest, { path }) => put(rest, path, undefined), this.base);
-    const troubles = [];
+    const invalid = [];
     const isScript = this.named("script").input.value.trim() !== "";
     this.fields.forEach((field, index) => {
-      const isSpared = isScript && this.ofPrograms.includes(field.name) && !field.input.value.trim();
-      const { status, value, reason } = isSpared ? { value: undefined } : found[index];
-      field.tell(status === "rejected" ? reason.message : "");
-      if (status === "rejected") troubles.push({ field, problem: reason.message });
+      const isOptional = isScript && this.programFields.includes(field.name) && !field.input.value.trim();
+      const { status, value, reason } = isOptional ? { value: undefined } : found[index];
+      field.showError(status === "rejected" ? reason.message : "");
+      if (status === "rejected") invalid.push({ field, problem: reason.message });
       else spec = put(spec, field.path, value);
     });
-    // In the order of the job file, so that its author recognises the YAML.
+    // Preserve the key order of the job file.
     const names = new Set([...Object.keys(this.base), ...Object.keys(spec)]);
-    return { spec: Object.fromEntries([...names].filter((name) => name in spec).map((name) => [name, spec[name]])), troubles };
+    return { spec: Object.fromEntries([...names].filter((name) => name in spec).map((name) => [name, spec[name]])), invalid };
   }
 
   /** Mark invalid fields; return a list of {field, name, problem}, where `field` is missing if the form has none of that name. */
   mark(problems) {
     return problems.map(([name, problem]) => {
       const field = this.named(name);
-      field?.tell(problem);
+      field?.showError(problem);
       return { field, name, problem };
     });
   }

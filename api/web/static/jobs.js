@@ -1,14 +1,15 @@
-// Which jobs are there, and how are they doing? The table updates itself, and jobs can be ticked in it to compare them.
+// Job list page, with live updates, filters and selection for comparison.
 
-import { ask, bar, cell, el, fill, lasts, number, percent, pill, poll, rows, short, tellAge, TERMINAL, when, words } from "./muster.js";
+import { fill, words } from "./i18n.js";
+import { cell, el, formatDuration, formatNumber, number, percent, poll, progressBar, request, rows, statusBadge, TERMINAL, timestamp, warnIfStale } from "./muster.js";
 import { offerExample } from "./example.js";
 import { say } from "./say.js";
 
 const PHASES = ["WAITING", "LAUNCHING", "RUNNING", "REGROUPING", "SUCCEEDED", "FAILED", "CANCELLED"];
 const PAGE = 50;
-const wanted = { phase: null, text: "", limit: PAGE };
+const filters = { phase: null, text: "", limit: PAGE };
 const chosen = new Set();
-const place = (name) => document.getElementById(name);
+const byId = (name) => document.getElementById(name);
 let hasOffer = false;
 
 function ranksOf(job) {
@@ -24,56 +25,57 @@ function line(job) {
   return [
     cell(tick),
     el("td", { className: "who" }, el("a", { href: `/jobs/${job.id}` }, job.name), el("small", {}, job.id)),
-    cell(pill(job.phase), el("small", { className: "why", title: reason }, reason)),
-    cell(...bar(job), left === null ? null : el("small", {}, fill(words.left, { time: lasts(left) }))),
-    number(ranksOf(job)), number(short(job.steps_per_second)), number(percent(job.goodput)), cell(when(job.created)),
+    cell(statusBadge(job), el("small", { className: "why", title: reason }, reason)),
+    cell(...progressBar(job), left === null ? null : el("small", {}, fill(words.left, { time: formatDuration(left) }))),
+    number(ranksOf(job)), number(formatNumber(job.steps_per_second)), number(percent(job.goodput)), cell(timestamp(job.created)),
   ];
 }
 
 async function refresh() {
-  const query = new URLSearchParams({ limit: wanted.limit, text: wanted.text });
-  if (wanted.phase) query.set("phase", wanted.phase);
-  const found = await ask(`/v1/jobs?${query}`), isAll = !wanted.phase && !wanted.text;
+  const query = new URLSearchParams({ limit: filters.limit, text: filters.text });
+  if (filters.phase) query.set("phase", filters.phase);
+  const found = await request(`/v1/jobs?${query}`), isAll = !filters.phase && !filters.text;
   rows("jobs", found.jobs.map(line), found.jobs.map((job) => job.id));
-  place("empty").hidden = found.jobs.length > 0;
-  place("empty").textContent = isAll ? words.no_jobs : words.none_fit;
-  place("example").hidden = !isAll || found.jobs.length > 0;
-  if (!place("example").hidden && !hasOffer) offerExample(place("example"));
-  hasOffer ||= !place("example").hidden;
-  place("more").hidden = found.next === null;
+  byId("empty").hidden = found.jobs.length > 0;
+  byId("empty").textContent = isAll ? words.no_jobs : words.no_matches;
+  byId("example").hidden = !isAll || found.jobs.length > 0;
+  if (!byId("example").hidden && !hasOffer) offerExample(byId("example"));
+  hasOffer ||= !byId("example").hidden;
+  byId("more").hidden = found.next === null;
   const live = found.jobs.find((job) => !TERMINAL.includes(job.phase));
-  if (live) tellAge(live);
+  if (live) warnIfStale(live);
 }
 
 /** Show the link to the comparison once two jobs are ticked. */
 function showChosen() {
-  place("compare").hidden = chosen.size < 2;
-  place("compare").textContent = fill(words.compare_these, { count: chosen.size });
-  place("compare").href = `/compare?${new URLSearchParams([...chosen].map((id) => ["job", id]))}`;
+  byId("compare").hidden = chosen.size < 2;
+  byId("compare").textContent = fill(words.compare_these, { count: chosen.size });
+  byId("compare").href = `/compare?${new URLSearchParams([...chosen].map((id) => ["job", id]))}`;
 }
 
 const chips = [null, ...PHASES].map((phase) => {
-  const chip = el("button", { type: "button", "aria-pressed": String(phase === wanted.phase) }, phase ? words[phase] : words.all);
+  const label = phase === "WAITING" ? words.waiting_or_paused : words[phase ?? "all"];
+  const chip = el("button", { type: "button", "aria-pressed": String(phase === filters.phase) }, label);
   chip.addEventListener("click", () => {
-    wanted.phase = phase;
+    filters.phase = phase;
     chips.forEach((other) => other.setAttribute("aria-pressed", String(other === chip)));
     refresh();
   });
   return chip;
 });
-place("phases").append(...chips);
-place("jobs").addEventListener("change", ({ target }) => {
+byId("phases").append(...chips);
+byId("jobs").addEventListener("change", ({ target }) => {
   if (target.checked) chosen.add(target.value);
   else chosen.delete(target.value);
   showChosen();
 });
-place("text").addEventListener("input", (event) => {
-  wanted.text = event.target.value;
+byId("text").addEventListener("input", (event) => {
+  filters.text = event.target.value;
   refresh();
 });
-place("filters").addEventListener("submit", (event) => event.preventDefault());
-place("more").addEventListener("click", () => {
-  wanted.limit = Math.min(1000, wanted.limit * 2);
+byId("filters").addEventListener("submit", (event) => event.preventDefault());
+byId("more").addEventListener("click", () => {
+  filters.limit = Math.min(1000, filters.limit * 2);
   refresh();
 });
 poll(refresh, 1.5);

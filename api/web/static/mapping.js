@@ -1,9 +1,10 @@
-// How does a user edit a mapping with names of their own, as `params`? Each value has a field, which keeps the value's kind.
+// Editor for key-value fields such as `params`. Each entry preserves the type of its value.
 
-import { el, fill, words } from "./muster.js";
-import { kindOf, isPart } from "./exact.js";
-import { Field, written } from "./fields.js";
-import { Trouble, readAny, readNumber } from "./reading.js";
+import { fill, words } from "./i18n.js";
+import { el } from "./muster.js";
+import { kindOf, isMapping } from "./exact.js";
+import { Field, formatValue } from "./fields.js";
+import { FieldError, readAny, readNumber } from "./validation.js";
 
 function entryOf(value) {
   if (typeof value === "boolean") {
@@ -11,7 +12,7 @@ function entryOf(value) {
     input.value = String(value);
     return input;
   }
-  const text = written(value);
+  const text = formatValue(value);
   return text.includes("\n") ? el("textarea", { rows: 4 }, text) : el("input", { value: text, autocomplete: "off" });
 }
 
@@ -25,7 +26,7 @@ export class Mapping {
     more.addEventListener("click", () => this.add().focus());
     this.node = el("div", { className: "mapping", role: "group", "aria-labelledby": id, "aria-describedby": `${id}-hint` },
       heading ? null : el("span", { className: "title", id }, leaf.path.join(".")), el("small", { id: `${id}-hint` }, leaf.hint), this.list, more);
-    if (isPart(value)) Object.entries(value).forEach(([name, inner]) => this.add(name, inner));
+    if (isMapping(value)) Object.entries(value).forEach(([name, inner]) => this.add(name, inner));
   }
 
   /** Add a field; without `name` it has an input for the name, too. Return the input that should get the focus. */
@@ -33,11 +34,11 @@ export class Mapping {
     const input = entryOf(value), initial = input.value, isNew = name === undefined;
     const key = isNew ? this.keyInput() : null, remove = el("button", { type: "button", className: "remove" }, "×");
     const read = async () => {
-      const text = input.value, said = isNew ? key.value.trim() : name;
-      field.path = [...this.path, said];
-      if (isNew && !said && !text.trim()) return undefined;
-      if (!said) throw new Trouble(words.form_unnamed);
-      if (this.fields.some((other) => other !== field && other.path.at(-1) === said)) throw new Trouble(fill(words.form_twice, { name: said }));
+      const text = input.value, entryName = isNew ? key.value.trim() : name;
+      field.path = [...this.path, entryName];
+      if (isNew && !entryName && !text.trim()) return undefined;
+      if (!entryName) throw new FieldError(words.form_unnamed);
+      if (this.fields.some((other) => other !== field && other.path.at(-1) === entryName)) throw new FieldError(fill(words.form_twice, { name: entryName }));
       const found = !isNew && text === initial ? value : await this.valueOf(text, value);
       if (this.leaf.additionalProperties === true) field.hint.textContent = words[`kind_${kindOf(found)}`];
       return found;
@@ -45,12 +46,12 @@ export class Mapping {
     const around = (inner) => el("div", { className: "row" }, inner, remove);
     const field = new Field({ path: [...this.path, name ?? ""], label: key ?? name, input, read, around });
     if (isNew) input.setAttribute("aria-label", words.form_value);
-    key?.addEventListener("input", () => field.tell(""));
+    key?.addEventListener("input", () => field.showError(""));
     remove.setAttribute("aria-label", fill(words.form_remove, { name: name ?? "" }).trim());
     remove.addEventListener("click", () => this.drop(field));
     this.fields.push(field);
     this.list.append(field.node);
-    if (!isNew) field.look();
+    if (!isNew) field.validate();
     return key ?? input;
   }
 
@@ -63,7 +64,7 @@ export class Mapping {
   async valueOf(text, before) {
     const inner = this.leaf.additionalProperties;
     if (inner.type === "string") return text;
-    if (typeof before !== "string" && text.trim() === "") throw new Trouble(words.form_needed);
+    if (typeof before !== "string" && text.trim() === "") throw new FieldError(words.form_needed);
     return inner.type === "number" ? readNumber(text.trim(), inner) : readAny(text, before);
   }
 

@@ -1,34 +1,33 @@
-// What do all pages share? Requests to the API, words, small elements, and polling that reports failures.
+// Helpers shared by all pages: API requests, DOM updates, formatting, polling, dialogs and the theme.
 
-import { inOneText } from "./refusals.js";
+import { fill, formatProblem, words } from "./i18n.js";
 
-export const words = JSON.parse(document.getElementById("words").textContent);
 export const role = document.body.dataset.role;
 export const TERMINAL = ["SUCCEEDED", "FAILED", "CANCELLED"];
 
-export class Refused extends Error {
+export class ApiError extends Error {
   constructor(problem) {
-    super(inOneText(problem));
+    super(formatProblem(problem));
     this.status = problem.status;
     this.errors = problem.errors ?? [];
   }
 }
 
-let ahead = 0;
+let clockOffset = 0;
 
-/** Return the API's time in milliseconds, by which ages are told: the browser's clock may be wrong. */
-export const now = () => Date.now() + ahead;
+/** Return the server time in milliseconds. The browser's clock may be wrong. */
+export const now = () => Date.now() + clockOffset;
 
-/** Send a request to the API; return the answer's JSON, or null if nothing has changed since `etag`. Refused with the API's reason. */
-export async function ask(path, { method = "GET", body, headers = {} } = {}) {
+/** Send an API request and return the response JSON, or null for 304 Not Modified. Throws ApiError. */
+export async function request(path, { method = "GET", body, headers = {} } = {}) {
   const isPlain = body !== undefined && !(body instanceof Uint8Array);
   if (isPlain) headers = { "Content-Type": "application/json", ...headers };
-  const answer = await fetch(path, { method, headers, body: isPlain ? JSON.stringify(body) : body });
-  ahead = (Date.parse(answer.headers.get("Date")) || Date.now()) - Date.now();
-  if (answer.status === 304) return null;
-  if (answer.status === 401) location.assign(`/login?to=${encodeURIComponent(location.pathname + location.search)}${location.hash}`);
-  const found = await answer.json();
-  if (!answer.ok) throw new Refused(found);
+  const response = await fetch(path, { method, headers, body: isPlain ? JSON.stringify(body) : body });
+  clockOffset = (Date.parse(response.headers.get("Date")) || Date.now()) - Date.now();
+  if (response.status === 304) return null;
+  if (response.status === 401) location.assign(`/login?to=${encodeURIComponent(location.pathname + location.search)}${location.hash}`);
+  const found = await response.json();
+  if (!response.ok) throw new ApiError(found);
   return found;
 }
 
@@ -44,50 +43,51 @@ export function el(name, properties = {}, ...children) {
   return made;
 }
 
-export const pill = (phase) => el("span", { className: `pill ${phase}` }, words[phase]);
-export const fill = (text, values) => text.replace(/\{(\w+)\}/g, (_, name) => values[name]);
+/** Return the status to display. The API reports a paused job as WAITING. */
+export const statusOf = (job) => (job.phase === "WAITING" && job.desired_paused ? "PAUSED" : job.phase);
+export const statusBadge = (job) => el("span", { className: `pill ${statusOf(job)}` }, words[statusOf(job)]);
 export const percent = (share) => (share === null ? "–" : `${(100 * share).toFixed(1)} %`);
-export const short = (value) => (value === null || value === undefined ? "–" : Number(value.toPrecision(4)).toString());
+export const formatNumber = (value) => (value === null || value === undefined ? "–" : Number(value.toPrecision(4)).toString());
 
 const clock = new Intl.DateTimeFormat(document.documentElement.lang, { dateStyle: "short", timeStyle: "medium" });
-export const when = (text) => el("time", { datetime: text }, clock.format(new Date(text)));
+export const timestamp = (text) => el("time", { datetime: text }, clock.format(new Date(text)));
 
 const UNITS = [["day", 86400, 172800], ["hour", 3600, 5400], ["minute", 60, 90], ["second", 1, 0]];
 
-/** Return a length of time in the reader's language: "40 sec", "12 min", "3 hr 20 min". */
-export function lasts(seconds) {
-  const place = UNITS.findIndex(([, , from]) => seconds >= from);
-  const told = (unit, amount) => new Intl.NumberFormat(document.documentElement.lang, { style: "unit", unit, unitDisplay: "short" }).format(amount);
-  const [unit, size] = UNITS[Math.max(0, place)], [less, smaller] = UNITS[place + 1] ?? [];
-  if (place > 1 || !less) return told(unit, Math.round(seconds / size));
+/** Format a duration in the UI language: "40 sec", "12 min", "3 hr 20 min". */
+export function formatDuration(seconds) {
+  const index = UNITS.findIndex(([, , from]) => seconds >= from);
+  const format = (unit, amount) => new Intl.NumberFormat(document.documentElement.lang, { style: "unit", unit, unitDisplay: "short" }).format(amount);
+  const [unit, size] = UNITS[Math.max(0, index)], [less, smaller] = UNITS[index + 1] ?? [];
+  if (index > 1 || !less) return format(unit, Math.round(seconds / size));
   const rest = Math.floor((seconds % size) / smaller);
-  return told(unit, Math.floor(seconds / size)) + (rest ? ` ${told(less, rest)}` : "");
+  return format(unit, Math.floor(seconds / size)) + (rest ? ` ${format(less, rest)}` : "");
 }
 
-export function bar(job) {
+export function progressBar(job) {
   const text = `${job.step} / ${job.steps_total || "?"}`;
   const share = job.steps_total ? job.step / job.steps_total : Number(job.phase === "SUCCEEDED");
   const line = el("progress", { max: 1, value: share, "aria-label": text });
   return [el("span", { className: "number" }, text), line];
 }
 
-/** Make the children of a place equal to new ones, and leave equal ones alone, so that focus and selection stay.
- * A child with `data-key` is found again wherever it stood. What stays keeps its old listeners. */
-export function patch(place, made) {
+/** Update a container's children in place, preserving focus and selection.
+ * Children with `data-key` are matched by key. Reused nodes keep their existing listeners. */
+export function patch(container, made) {
   const wanted = made.filter((child) => child !== null && child !== undefined)
     .map((child) => (child instanceof Node ? child : document.createTextNode(child)));
-  const known = new Map([...place.children].map((child) => [child.dataset.key, child]));
+  const known = new Map([...container.children].map((child) => [child.dataset.key, child]));
   wanted.forEach((child, index) => {
-    const before = place.childNodes[index] ?? null, key = child.dataset?.key;
+    const before = container.childNodes[index] ?? null, key = child.dataset?.key;
     const old = key ? known.get(key) : before;
-    if (!old) return place.insertBefore(child, before);
-    if (old !== before) place.insertBefore(old, before);
-    return renew(old, child);
+    if (!old) return container.insertBefore(child, before);
+    if (old !== before) container.insertBefore(old, before);
+    return patchNode(old, child);
   });
-  while (place.childNodes.length > wanted.length) place.lastChild.remove();
+  while (container.childNodes.length > wanted.length) container.lastChild.remove();
 }
 
-function renew(old, child) {
+function patchNode(old, child) {
   if (old.isEqualNode(child)) return;
   if (old.nodeName !== child.nodeName || old.nodeType !== Node.ELEMENT_NODE) {
     old.replaceWith(child);
@@ -98,7 +98,7 @@ function renew(old, child) {
   patch(old, [...child.childNodes]);
 }
 
-/** Fill a table's body; `keys` name the rows where they may change places. */
+/** Fill a table body. `keys` identify rows that may be reordered. */
 export function rows(id, cells, keys = []) {
   patch(document.querySelector(`#${id} tbody`), cells.map((row, index) => el("tr", { "data-key": keys[index] }, ...row)));
 }
@@ -107,41 +107,41 @@ export const cell = (...children) => el("td", {}, ...children);
 export const number = (value) => el("td", { className: "number" }, String(value));
 
 export function notice(text) {
-  const place = document.getElementById("notice");
-  place.hidden = !text;
-  place.textContent = text ?? "";
+  const container = document.getElementById("notice");
+  container.hidden = !text;
+  container.textContent = text ?? "";
 }
 
-let toldAge = null;
+let staleNotice = null;
 
-/** Show a notice if no controller has looked at the cluster for a while; other notices stay. */
-export function tellAge(job) {
+/** Warn if the controller has not updated the job recently. Clears only its own notice. */
+export function warnIfStale(job) {
   const age = (now() - new Date(job.as_of)) / 1000;
-  const text = age > 10 && !TERMINAL.includes(job.phase) ? fill(words.away, { age: lasts(age) }) : null;
-  if (text || (toldAge && document.getElementById("notice").textContent === toldAge)) notice(text);
-  toldAge = text;
+  const text = age > 10 && !TERMINAL.includes(job.phase) ? fill(words.stale, { age: formatDuration(age) }) : null;
+  if (text || (staleNotice && document.getElementById("notice").textContent === staleNotice)) notice(text);
+  staleNotice = text;
 }
 
-/** Call `act` again and again while the page is visible; show a failure until it works again. */
+/** Call `act` periodically while the page is visible, until it returns "done". Errors are shown until a call succeeds. */
 export async function poll(act, seconds) {
-  let told = null;
+  let lastError = null;
   for (;;) {
     if (!document.hidden) {
       try {
         const outcome = await act();
-        if (told !== null && document.getElementById("notice").textContent === told) notice(null);
-        told = null;
+        if (lastError !== null && document.getElementById("notice").textContent === lastError) notice(null);
+        lastError = null;
         if (outcome === "done") return;
       } catch (error) {
-        told = error instanceof Refused ? error.message : words.offline;
-        notice(told);
+        lastError = error instanceof ApiError ? error.message : words.offline;
+        notice(lastError);
       }
     }
     await new Promise((resolve) => setTimeout(resolve, 1000 * seconds));
   }
 }
 
-/** Ignore clicks on a button while an earlier one is being handled, which would do everything twice. */
+/** Disable a button while its handler runs, to prevent double submission. */
 export async function once(button, act) {
   button.disabled = true;
   try {
@@ -151,12 +151,12 @@ export async function once(button, act) {
   }
 }
 
-/** Ask in a dialog. Return null if it was left, else true, the number (or text) that was put in, or {isTicked} if `tick` labels a checkbox. */
+/** Show a modal dialog. Resolves to null if dismissed; otherwise to the input's value, {isTicked} for a checkbox, or true. */
 export function confirm(text, input, tick) {
   const dialog = document.getElementById("ask");
   dialog.querySelector("#ask-text").textContent = text;
-  const place = dialog.querySelector("#ask-input"), field = place.querySelector("input"), ticked = dialog.querySelector("#ask-tick");
-  place.hidden = !input;
+  const container = dialog.querySelector("#ask-input"), field = container.querySelector("input"), ticked = dialog.querySelector("#ask-tick");
+  container.hidden = !input;
   Object.assign(field, { type: "number", min: "", max: "", ...input });
   ticked.hidden = !tick;
   ticked.lastElementChild.textContent = tick ?? "";
@@ -164,28 +164,28 @@ export function confirm(text, input, tick) {
   dialog.showModal();
   return new Promise((resolve) => {
     dialog.addEventListener("close", () => {
-      const said = tick ? { isTicked: ticked.querySelector("input").checked } : input ? (field.type === "number" ? field.valueAsNumber : field.value) : true;
-      resolve(dialog.returnValue === "yes" ? said : null);
+      const result = tick ? { isTicked: ticked.querySelector("input").checked } : input ? (field.type === "number" ? field.valueAsNumber : field.value) : true;
+      resolve(dialog.returnValue === "yes" ? result : null);
     }, { once: true });
   });
 }
 
-function paint() {
+function applyTheme() {
   const isDark = matchMedia("(prefers-color-scheme: dark)").matches;
   document.documentElement.dataset.theme = localStorage.theme ?? (isDark ? "dark" : "light");
   document.dispatchEvent(new Event("theme"));
 }
-paint();
-matchMedia("(prefers-color-scheme: dark)").addEventListener("change", paint);
+applyTheme();
+matchMedia("(prefers-color-scheme: dark)").addEventListener("change", applyTheme);
 document.getElementById("theme").addEventListener("click", () => {
   localStorage.theme = document.documentElement.dataset.theme === "dark" ? "light" : "dark";
-  paint();
+  applyTheme();
 });
 document.getElementById("language").addEventListener("click", () => {
   const other = document.documentElement.lang === "en" ? "zh" : "en";
   document.cookie = `lang=${other}; path=/; max-age=31536000; samesite=strict`;
   location.reload();
 });
-// On the login page, keep the part of the wanted address behind the #, which no server sees: it says how to draw curves.
-const asked = document.querySelector("input[name=to]");
-if (asked) asked.value += location.hash;
+// Carry the URL fragment (the chart options) through sign-in, since the server never sees it.
+const returnTo = document.querySelector("input[name=to]");
+if (returnTo) returnTo.value += location.hash;

@@ -1,6 +1,7 @@
-// What do the ranks spend a step on? A lane for each rank, with what it was at in one step of the newest profile.
+// Step time breakdown: one lane per rank for the median step of the latest profile.
 
-import { ask, el, fill, patch, short, words } from "./muster.js";
+import { fill, words } from "./i18n.js";
+import { el, formatNumber, patch, request } from "./muster.js";
 import { say } from "./say.js";
 import { svg } from "./timeline.js";
 
@@ -8,7 +9,7 @@ const LANE = 24, EDGE = 8, LABEL = 60, AXIS = 18;
 const TONES = { fetch: "#a15c00", compute: "#0f766e", send: "#1d4ed8", gather: "#7e22ce", apply: "#9d174d", compile: "#475569", evaluate: "#3f6212", save: "#155e75" };
 let drawn = null, events = [];
 
-/** Return the step of typical length, as {name, lanes}; each lane is {rank, begin, end, parts}. Pure. */
+/** Return the step of median duration as {name, lanes}; each lane is {rank, begin, end, parts}. */
 export function typicalStep(found) {
   const ranks = new Map(found.filter((item) => item.name === "process_sort_index").map((item) => [item.pid, item.args.sort_index]));
   const steps = found.filter((item) => item.cat === "step"), parts = found.filter((item) => item.cat === "part");
@@ -22,15 +23,15 @@ export function typicalStep(found) {
   return { name, lanes: lanes.sort((one, other) => one.rank - other.rank) };
 }
 
-const milliseconds = (time) => `${short(time / 1000)} ms`;
+const milliseconds = (time) => `${formatNumber(time / 1000)} ms`;
 
-function draw(place) {
+function draw(container) {
   const { name, lanes } = typicalStep(events);
-  if (!lanes.length) return place.replaceChildren();
-  const width = Math.max(240, place.clientWidth), height = lanes.length * LANE + AXIS;
+  if (!lanes.length) return container.replaceChildren();
+  const width = Math.max(240, container.clientWidth), height = lanes.length * LANE + AXIS;
   const first = Math.min(...lanes.map((lane) => lane.begin)), last = Math.max(...lanes.map((lane) => lane.end));
   const x = (time) => LABEL + ((time - first) / (last - first)) * (width - LABEL - EDGE);
-  const drawing = svg("svg", { width, height, role: "img", "aria-label": fill(words.profile_told, { step: name.split(" ")[1], ranks: lanes.length }) });
+  const drawing = svg("svg", { width, height, role: "img", "aria-label": fill(words.profile_label, { step: name.split(" ")[1], ranks: lanes.length }) });
   lanes.forEach((lane, index) => {
     const y = index * LANE;
     drawing.append(svg("text", { x: EDGE, y: y + 14 }, `rank ${lane.rank}`), svg("line", { x1: x(lane.begin), x2: x(lane.end), y1: y + 10, y2: y + 10, class: "lane" }));
@@ -41,20 +42,20 @@ function draw(place) {
   const sums = new Map();
   lanes.flatMap((lane) => lane.parts).forEach((part) => sums.set(part.name, (sums.get(part.name) ?? 0) + part.dur / lanes.length));
   const legend = [...sums].map(([part, time]) => el("span", {}, el("i", { className: "swatch", style: `background:${TONES[part]}` }), `${say(part)} ${milliseconds(time)}`));
-  return place.replaceChildren(drawing, el("p", { className: "downloads" }, ...legend));
+  return container.replaceChildren(drawing, el("p", { className: "downloads" }, ...legend));
 }
 
-/** Show the newest of a job's profiles, and say how far it is. */
+/** Show the latest profile, or its progress while it is being recorded. */
 export async function showProfile(profiles, path) {
-  const newest = profiles.at(-1), place = document.getElementById("profile");
+  const newest = profiles.at(-1), container = document.getElementById("profile");
   document.getElementById("profiled").hidden = !newest;
   if (!newest) return;
   const link = el("a", { href: `${path}/profiles/${newest.id}`, download: true }, words.download_profile);
   patch(document.getElementById("profile-state"), newest.ended ? [say(newest.said, newest.said_parts), " ", link] : [fill(words.profiling, newest)]);
   if (newest.ended && drawn !== newest.id) {
     drawn = newest.id;
-    events = await ask(`${path}/profiles/${newest.id}?operators=false`).then((found) => found.traceEvents, () => []);  // without any part there is nothing to draw
-    draw(place);
+    events = await request(`${path}/profiles/${newest.id}?operators=false`).then((found) => found.traceEvents, () => []);  // fails if no rank wrote a trace
+    draw(container);
   }
 }
 

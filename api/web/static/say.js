@@ -1,33 +1,33 @@
-// How are the service's sentences shown in the page's language? This must not add sentences: service/control has them all.
+// Localization of service messages, using the catalogs served at /v1/sentences.
 
-const sentences = document.documentElement.lang === "zh" ? await load() : {};
-/** Translations of sentences without values, by their English text: those of earlier releases and of ranks have no parts. */
-const fixed = new Map(Object.values(sentences).filter(([english]) => !english.includes("{")));
+const catalog = document.documentElement.lang === "zh" ? await load() : {};
+/** Translations of messages without arguments, keyed by English text, for messages that carry no code. */
+const fixed = new Map(Object.values(catalog).filter(([english]) => !english.includes("{")));
 
-/** Values that are never translated, since users chose them: a job may be called "save", and a node "storage". */
+/** Arguments that hold user-chosen names are never translated: a job may be called "save". */
 const NAMES = new Set(["name", "node", "job", "jobs"]);
 
 async function load() {
   try {
-    const answer = await fetch("/v1/sentences");
-    return answer.ok ? await answer.json() : {};
+    const response = await fetch("/v1/sentences");
+    return response.ok ? await response.json() : {};
   } catch {
-    return {};  // show English sentences rather than no page
+    return {};  // fall back to English
   }
 }
 
-function tell(value) {
-  if (Array.isArray(value)) return value.map(tell).join("；");
+function render(value) {
+  if (Array.isArray(value)) return value.map(render).join("；");
   if (typeof value !== "object") return fixed.get(value) ?? `${value}`;
-  return sentences[value.kind][1].replace(/\{(\w+)\}/g, (_, name) => (
-    NAMES.has(name) ? value.values[name] : tell(value.values[name])));
+  return catalog[value.kind][1].replace(/\{(\w+)\}/g, (_, name) => (
+    NAMES.has(name) ? value.values[name] : render(value.values[name])));
 }
 
-/** Return a sentence of the service in the page's language. `parts`: the field beside it in REST, as `reason_parts`. */
+/** Return a service message in the UI language. `parts` holds its code and arguments, as in `reason_parts`. */
 export function say(text, parts = null) {
   try {
-    return tell(parts ?? text ?? "");
+    return render(parts ?? text ?? "");
   } catch {
-    return text;  // the kind of sentence is of another release
+    return text;  // a message code from another release
   }
 }

@@ -1,10 +1,10 @@
-// Which fields does a job have, and where are they in the form? Pure: a schema and a spec in, paths and values out.
+// Derivation of the form's fields and groups from the JSON Schema of the job spec.
 
-import { words } from "./muster.js";
-import { isPart } from "./exact.js";
+import { words } from "./i18n.js";
+import { isMapping } from "./exact.js";
 
-/** Fields without an input: uploading sets the first, and the others have no choice yet. Values in a job file are sent as they are. */
-const HIDDEN = ["bundle", "determinism", "resources.gpu", "resources.npu"];
+/** Fields without an input: set by the upload, fixed, unsupported, or for tests only. Values from a job file pass through. */
+const HIDDEN = ["bundle", "determinism", "resources.gpu", "pace_ms"];
 /** The groups of the form, the most used first. Fields in no group go into the last one. */
 const GROUPS = {
   top: ["name", "program", "script"],
@@ -20,10 +20,10 @@ const GROUPS = {
 
 export const get = (part, path) => path.reduce((inner, name) => inner?.[name], part);
 
-/** Return a copy of a spec's part with a value set. undefined removes the value, and a part that becomes empty. */
+/** Return a copy of `part` with the value at `path` set. undefined deletes the key and any section left empty. */
 export function put(part, path, value) {
   if (value === undefined && get(part, path) === undefined) return part;
-  const [name, ...inner] = path, copy = { ...(isPart(part) ? part : {}) };
+  const [name, ...inner] = path, copy = { ...(isMapping(part) ? part : {}) };
   const made = inner.length ? put(copy[name], inner, value) : value;
   if (made === undefined || (value === undefined && Object.keys(made).length === 0)) delete copy[name];
   else copy[name] = made;
@@ -31,17 +31,17 @@ export function put(part, path, value) {
 }
 
 /** Return the fields that a job needs unless it runs a script. */
-export const ofPrograms = (schema) => schema.anyOf[0].required;
+export const programFields = (schema) => schema.anyOf[0].required;
 
-/** Return all plain fields of a schema, also those within parts, each with its path, type and bounds. */
+/** Return the schema's leaf fields, each with its path, type and bounds. */
 function leaves(schema, defs, outer = []) {
   return Object.entries(schema.properties).flatMap(([name, property]) => {
     const option = (property.anyOf ?? [property]).find((each) => each.type !== "null");
     const found = option.$ref ? defs[option.$ref.split("/").pop()] : { ...property, ...option }, path = [...outer, name];
     if (found.properties) return leaves(found, defs, path);
-    const isNeeded = outer.length === 0 && [...schema.required, ...ofPrograms(schema)].includes(name);
+    const isRequired = outer.length === 0 && [...schema.required, ...programFields(schema)].includes(name);
     const pattern = found.type === "string" ? undefined : property.anyOf?.find(({ type }) => type === "string")?.pattern;
-    return [{ ...found, path, pattern, isNeeded, normal: property.default, hint: words[`hint_${path.join(".")}`] ?? property.description }];
+    return [{ ...found, path, pattern, isRequired, defaultValue: property.default, hint: words[`hint_${path.join(".")}`] ?? property.description }];
   });
 }
 
@@ -58,10 +58,10 @@ export function groups(schema) {
 const same = (one, other) => Number(one?.rawJSON ?? one) === Number(other?.rawJSON ?? other) || JSON.stringify(one) === JSON.stringify(other);
 
 /** Remove values that equal the default, so that only what the user chose is shown. */
-export function chosen(schema, spec) {
+export function withoutDefaults(schema, spec) {
   const all = leaves(schema, schema.$defs);
-  return all.reduce((found, { path, normal }) => {
+  return all.reduce((found, { path, defaultValue }) => {
     const value = get(found, path);
-    return value === null || (normal !== undefined && same(value, normal)) ? put(found, path, undefined) : found;
+    return value === null || (defaultValue !== undefined && same(value, defaultValue)) ? put(found, path, undefined) : found;
   }, spec);
 }

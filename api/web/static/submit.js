@@ -1,12 +1,12 @@
-// How is a job submitted from a browser? By a form or the same as YAML, with its code; or as another job with changes.
+// Job submission page: edit a new or cloned spec as a form or YAML, upload the code and submit.
 
-import { ask, el, fill, once, words } from "./muster.js";
+import { fill, translateError, words } from "./i18n.js";
+import { el, once, request } from "./muster.js";
 import { call } from "./exact.js";
 import { Form, reveal, visit } from "./form.js";
-import { misfits } from "./reading.js";
-import { translated } from "./refusals.js";
+import { findConflicts } from "./validation.js";
 import { say } from "./say.js";
-import { chosen } from "./schema.js";
+import { withoutDefaults } from "./schema.js";
 import { offerExample } from "./example.js";
 import * as code from "./code.js";
 
@@ -14,30 +14,30 @@ const sheet = document.getElementById("new");
 const [answer, text] = ["answer", "text"].map((id) => document.getElementById(id));
 const tabs = ["form", "yaml"].map((name) => document.getElementById(`tab-${name}`));
 const isYaml = () => tabs[1].getAttribute("aria-selected") === "true";
-const schema = await ask("/v1/schema/job"), form = new Form(document.getElementById("form"), schema);
+const schema = await request("/v1/schema/job"), form = new Form(document.getElementById("form"), schema);
 form.show({ name: "", program: "program:build" });
-/** The id of the job to run again, if there is one. */
+/** The job being cloned, or null. */
 const origin = await originOf(new URLSearchParams(location.search).get("from"));
 
-/** Show the result of a check or submission. Each trouble is {field, name, problem}, and links to its field if it has one. */
-function tell(message, troubles = [], isBad = true) {
-  const lines = troubles.map(({ field, name, problem }) => {
-    const way = field ? el("button", { type: "button", className: "way" }, field.name) : el("b", {}, name ?? "");
-    if (field) way.addEventListener("click", () => visit(field));
-    return el("li", {}, way, ` ${problem}`);
+/** Show a validation or submission result. Each of `invalid` is {field, name, problem} and links to its field, if any. */
+function showResult(message, invalid = [], isBad = true) {
+  const lines = invalid.map(({ field, name, problem }) => {
+    const link = field ? el("button", { type: "button", className: "way" }, field.name) : el("b", {}, name ?? "");
+    if (field) link.addEventListener("click", () => visit(field));
+    return el("li", {}, link, ` ${problem}`);
   });
   answer.className = isBad ? "bad" : "";
   answer.replaceChildren(message, ...(lines.length ? [el("ul", {}, ...lines)] : []));
 }
 
 /** Show which job will run again, and why it failed, if it did. */
-function introduce(job) {
-  const place = document.getElementById("origin"), [before, after] = words.form_from_how.split("{job}");
+function showOrigin(job) {
+  const container = document.getElementById("origin"), [before, after] = words.form_from_how.split("{job}");
   document.getElementById("title").textContent = fill(words.form_from, { name: job.name });
   document.getElementById("folder-how").textContent = words.form_from_folder;
-  place.replaceChildren(el("p", {}, before, el("a", { href: `/jobs/${job.id}` }, job.id), after));
-  if (job.phase === "FAILED") place.append(el("p", {}, words.form_from_failed), el("pre", { className: "bad" }, say(job.reason, job.reason_parts)));
-  place.hidden = false;
+  container.replaceChildren(el("p", {}, before, el("a", { href: `/jobs/${job.id}` }, job.id), after));
+  if (job.phase === "FAILED") container.append(el("p", {}, words.form_from_failed), el("pre", { className: "bad" }, say(job.reason, job.reason_parts)));
+  container.hidden = false;
 }
 
 /** Load the job to run again, put its spec into the form, and return it; null if there is none. */
@@ -45,39 +45,39 @@ async function originOf(id) {
   if (!id) return null;
   try {
     const job = await call(`/v1/jobs/${encodeURIComponent(id)}`), { bundle, start_from, ...spec } = job.spec;
-    introduce(job);
-    form.show(chosen(schema, spec));
+    showOrigin(job);
+    form.show(withoutDefaults(schema, spec));
     return job;
   } catch (error) {
-    tell(error.message);
+    showResult(error.message);
     return null;
   }
 }
 
-let taken = null, isUnsent = false;
-/** Settled once the folder that was chosen last is in the form. */
-let taking = Promise.resolve();
+let loadedFiles = null, isUnsent = false;
+/** Resolves when the most recently selected folder has been loaded into the form. */
+let loading = Promise.resolve();
 
 /** Put the folder's job file into the form, once, unless the form has another job's spec. */
-async function take() {
+async function loadFolder() {
   const { files } = code.field.input;
-  if (!files.length || files === taken) return;
-  taken = files;
+  if (!files.length || files === loadedFiles) return;
+  loadedFiles = files;
   try {
     const yaml = await code.choose(files);
     if (yaml === null || origin) return;
     form.show((await call("/v1/yaml", { yaml })).spec);
     text.value = yaml;
-    tell("");
+    showResult("");
   } catch (error) {
-    tell(error.message);
+    showResult(error.message);
   }
 }
 
-/** Return the spec as the form or the YAML has it now, and what is wrong with it. A folder's job file comes first. */
+/** Return the active editor's spec and its errors, after any pending job file has loaded. */
 async function read() {
-  await taking;
-  if (isYaml()) return { spec: (await call("/v1/yaml", { yaml: text.value })).spec, troubles: [] };
+  await loading;
+  if (isYaml()) return { spec: (await call("/v1/yaml", { yaml: text.value })).spec, invalid: [] };
   return form.read();
 }
 
@@ -89,57 +89,57 @@ async function send(spec, isDry) {
   return call(`/v1/jobs/${origin.id}/clone?dry_run=${isDry}`, { ...Object.fromEntries(dropped), ...spec, ...bundle }, key);
 }
 
-/** Mark the fields that the API refused. For an error about several fields the first one in its text is marked. */
-function marked(errors) {
+/** Mark the fields that the API rejected. A cross-field error marks the first field it mentions. */
+function markErrors(errors) {
   const firstOf = (problem) => problem.match(/\w+(\.\w+)*/g)?.find((word) => word.split(".")[0] in schema.properties) ?? "";
   const nameOf = ({ field, problem }) => (field.startsWith("(") ? firstOf(problem) : field);
-  const named = errors.map((error) => [nameOf(error), translated(error.problem)]);
+  const named = errors.map((error) => [nameOf(error), translateError(error.problem)]);
   if (isYaml()) return named.map(([name, problem]) => ({ name, problem }));
   return form.mark(named).map((each) => (each.name === "bundle" ? { ...each, field: code.field } : each));
 }
 
-function refuse(message, troubles) {
-  tell(message, troubles);
-  const fields = troubles.map(({ field }) => field).filter(Boolean);
+function showErrors(message, invalid) {
+  showResult(message, invalid);
+  const fields = invalid.map(({ field }) => field).filter(Boolean);
   fields.forEach(reveal);
   if (fields.length) visit(fields[0]);
 }
 
-/** Check or submit the job, or one that only measures it: all refuse the same things. */
+/** Validate the spec, then submit it, or only do a dry run if `isDry`. */
 async function attempt(isDry, changes = {}) {
   try {
-    const { spec: written, troubles } = await read(), spec = { ...written, ...changes };
-    if (!isYaml()) troubles.push(...form.mark(misfits(spec, troubles.map(({ field }) => field.name))));
+    const { spec: edited, invalid } = await read(), spec = { ...edited, ...changes };
+    if (!isYaml()) invalid.push(...form.mark(findConflicts(spec, invalid.map(({ field }) => field.name))));
     if (!origin && !code.isChosen()) {
-      code.field.tell(words.form_need_folder);
-      troubles.unshift({ field: code.field, problem: words.form_need_folder });
+      code.field.showError(words.form_need_folder);
+      invalid.unshift({ field: code.field, problem: words.form_need_folder });
     }
-    if (troubles.length) return refuse(words.form_wrong, troubles);
-    tell(words.form_sending, [], false);
+    if (invalid.length) return showErrors(words.form_wrong, invalid);
+    showResult(words.form_sending, [], false);
     const made = await send(spec, isDry);
     if (made.id) {
       isUnsent = false;
       return location.assign(`/jobs/${made.id}`);
     }
-    return tell(words.form_acceptable, made.warnings.map((text) => ({ problem: translated(text) })), false);
+    return showResult(words.form_acceptable, made.warnings.map((text) => ({ problem: translateError(text) })), false);
   } catch (error) {
-    const troubles = marked(error.errors ?? []);
-    return refuse(troubles.length ? words.form_wrong : error.message, troubles);
+    const invalid = markErrors(error.errors ?? []);
+    return showErrors(invalid.length ? words.form_wrong : error.message, invalid);
   }
 }
 
 /** Switch between form and YAML. Fields may be missing, but invalid ones stop the switch, which would lose them. */
-async function turn(tab) {
+async function switchTab(tab) {
   if (tab.getAttribute("aria-selected") === "true") return;
   try {
-    const { spec, troubles } = await read(), wrong = troubles.filter(({ field }) => field.input.value);
-    if (wrong.length) return refuse(words.form_wrong, wrong);
+    const { spec, invalid } = await read(), wrong = invalid.filter(({ field }) => field.input.value);
+    if (wrong.length) return showErrors(words.form_wrong, wrong);
     if (isYaml()) form.show(spec);
     else text.value = (await call("/v1/yaml", { spec })).yaml;
   } catch (error) {
-    return tell(error.message);
+    return showResult(error.message);
   }
-  tell("");
+  showResult("");
   for (const other of tabs) {
     other.setAttribute("aria-selected", String(other === tab));
     other.tabIndex = other === tab ? 0 : -1;
@@ -148,23 +148,23 @@ async function turn(tab) {
 }
 
 tabs.forEach((tab, index) => {
-  tab.addEventListener("click", () => turn(tab));
+  tab.addEventListener("click", () => switchTab(tab));
   tab.addEventListener("keydown", (event) => {
     if (event.key.startsWith("Arrow")) tabs[1 - index].focus();
   });
 });
-const takeNext = () => (taking = taking.then(take));
-code.field.input.addEventListener("change", takeNext);
+const queueLoad = () => (loading = loading.then(loadFolder));
+code.field.input.addEventListener("change", queueLoad);
 document.getElementById("check").addEventListener("click", (event) => once(event.target, () => attempt(true)));
 document.getElementById("plan").addEventListener("click", (event) => once(event.target, () => attempt(false, { goal: "plan" })));
 for (const kind of ["input", "change"]) sheet.addEventListener(kind, () => { isUnsent = true; });
-// A page cannot choose a folder again by itself, so the user is asked before another page or language loses the choice.
+// Browsers cannot restore a folder selection, so confirm before leaving the page.
 addEventListener("beforeunload", (event) => { if (isUnsent) event.preventDefault(); });
 sheet.addEventListener("submit", (event) => {
   event.preventDefault();
   once(event.submitter, () => attempt(false));
 });
 
-await takeNext(); // the user may have chosen a folder before the listener was there
-const { jobs } = await ask("/v1/jobs?limit=1");
+await queueLoad(); // the user may have chosen a folder before the listener was there
+const { jobs } = await request("/v1/jobs?limit=1");
 if (!jobs.length) offerExample(document.getElementById("example"));

@@ -1,7 +1,7 @@
-// How is a text file decoded, whatever encoding its editor used?
+// Text file decoding with encoding detection.
 
-import { fill, words } from "./muster.js";
-import { Trouble } from "./reading.js";
+import { fill, words } from "./i18n.js";
+import { FieldError } from "./validation.js";
 
 /** How one of a file's first two lines declares an encoding (PEP 263). */
 const CODING = /^#.*?coding[:=]\s*([-\w.]+)/;
@@ -13,12 +13,12 @@ function encodingOf([first, second], text) {
   return text.split("\n", 2).map((line) => line.match(CODING)?.[1]).find(Boolean) ?? "utf-8";
 }
 
-/** Return a file's text. Trouble if its encoding is not known. */
-export async function textOf(file) {
+/** Decode a file. Throws FieldError if its encoding cannot be detected. */
+export async function decodeFile(file) {
   const data = new Uint8Array(await file.arrayBuffer());
   try {
     return new TextDecoder(encodingOf(data, new TextDecoder("latin1").decode(data)), { fatal: true }).decode(data);
   } catch {
-    throw new Trouble(fill(words.form_encoding, { file: file.name }));
+    throw new FieldError(fill(words.form_encoding, { file: file.name }));
   }
 }

@@ -1,6 +1,7 @@
-// Which ranks trained when, and on which machine? Each rank has a lane; one that replaces a lost rank takes over its lane.
+// SVG timeline of ranks, grouped by node. A replacement rank reuses the lane of the failed rank.
 
-import { fill, lasts, words } from "./muster.js";
+import { fill, words } from "./i18n.js";
+import { formatDuration } from "./muster.js";
 import { say } from "./say.js";
 
 const LANE = 24, HEAD = 22, EDGE = 8;
@@ -14,12 +15,12 @@ export function svg(name, attributes, ...children) {
   return made;
 }
 
-/** Return what each rank process trained, as {node, parts} with a part for each generation, in the order in which they joined. */
+/** Return each rank process in join order as {node, parts}, with one segment per generation. */
 function processes(generations, now) {
   const found = new Map();
-  generations.filter((item) => item.live_at).forEach((item, index, lived) => {
+  generations.filter((item) => item.live_at).forEach((item, index, started) => {
     const begin = new Date(item.live_at).getTime(), end = item.ended_at ? new Date(item.ended_at).getTime() : now;
-    const after = lived[index + 1];
+    const after = started[index + 1];
     item.hosts.forEach((host, rank) => {
       const stays = !item.ended_at || (after && after.hosts.includes(host));
       const isLost = !stays && !["FINISHED", "RESCALE", "PAUSED", ""].includes(item.outcome) && !(after?.leaving ?? []).includes(host);
@@ -32,8 +33,8 @@ function processes(generations, now) {
   return [...found.values()];
 }
 
-/** Return each machine's lanes: as many as it had ranks at the same time. */
-function machines(generations, now) {
+/** Return each node's lanes, one per concurrent rank. */
+function lanesByNode(generations, now) {
   const found = new Map();
   for (const { node, parts } of processes(generations, now)) {
     const lanes = found.get(node) ?? [], free = lanes.find((lane) => lane.at(-1).end <= parts[0].begin + 500);
@@ -44,14 +45,14 @@ function machines(generations, now) {
   return found;
 }
 
-function told(part) {
+function describeSegment(part) {
   const how = part.how ? ` ${fill(part.how === "lost" ? words.was_lost : words.has_left, { why: part.why })}` : "";
-  return `${words.generation} ${part.generation}, rank ${part.rank}, ${lasts((part.end - part.begin) / 1000)}.${how}`;
+  return `${words.generation} ${part.generation}, rank ${part.rank}, ${formatDuration((part.end - part.begin) / 1000)}.${how}`;
 }
 
-function drawPart(part, x, y) {
+function drawSegment(part, x, y) {
   const width = Math.max(2, x(part.end) - x(part.begin) - 1), fill = TONES[part.rank % TONES.length];
-  const made = [svg("rect", { x: x(part.begin), y: y - 8, width, height: 16, rx: 3, fill }, svg("title", {}, told(part)))];
+  const made = [svg("rect", { x: x(part.begin), y: y - 8, width, height: 16, rx: 3, fill }, svg("title", {}, describeSegment(part)))];
   if (width > 18) made.push(svg("text", { x: x(part.begin) + 5, y: y + 4, style: "fill:#fff" }, `${part.rank}`));
   const at = x(part.end);
   if (part.how === "lost") made.push(svg("path", { d: `M${at - 5} ${y - 5}l10 10m0-10l-10 10`, class: "lost" }));
@@ -59,23 +60,23 @@ function drawPart(part, x, y) {
   return made;
 }
 
-/** Draw the timeline as wide as its place, so that also a phone shows the newest part. */
-export function drawTimeline(place, generations, now) {
-  const found = machines(generations, now), lanes = [...found.values()].flat();
+/** Draw the timeline at the container's width, so that it fits small screens. */
+export function drawTimeline(container, generations, now) {
+  const found = lanesByNode(generations, now), lanes = [...found.values()].flat();
   if (!lanes.length) return;
-  const width = Math.max(240, place.clientWidth), height = found.size * HEAD + lanes.length * LANE + 18;
+  const width = Math.max(240, container.clientWidth), height = found.size * HEAD + lanes.length * LANE + 18;
   const first = Math.min(...lanes.map((lane) => lane[0].begin)), last = Math.max(...lanes.flat().map((part) => part.end), first + 1000);
   const x = (time) => EDGE + ((time - first) / (last - first)) * (width - 2 * EDGE);
-  const drawing = svg("svg", { width, height, role: "img", "aria-label": fill(words.timeline_told, { lanes: lanes.length, nodes: [...found.keys()].join(", ") }) });
+  const drawing = svg("svg", { width, height, role: "img", "aria-label": fill(words.timeline_label, { lanes: lanes.length, nodes: [...found.keys()].join(", ") }) });
   let y = 0;
   for (const [node, own] of found) {
     drawing.append(svg("text", { x: EDGE, y: y + 14, class: "machine" }, node));
     y += HEAD;
     for (const lane of own) {
-      drawing.append(svg("line", { x1: EDGE, x2: width - EDGE, y1: y + 8, y2: y + 8, class: "lane" }), ...lane.flatMap((part) => drawPart(part, x, y + 8)));
+      drawing.append(svg("line", { x1: EDGE, x2: width - EDGE, y1: y + 8, y2: y + 8, class: "lane" }), ...lane.flatMap((part) => drawSegment(part, x, y + 8)));
       y += LANE;
     }
   }
-  drawing.append(svg("text", { x: EDGE, y: y + 12 }, "0"), svg("text", { x: width - EDGE, y: y + 12, "text-anchor": "end" }, lasts((last - first) / 1000)));
-  place.replaceChildren(drawing);
+  drawing.append(svg("text", { x: EDGE, y: y + 12 }, "0"), svg("text", { x: width - EDGE, y: y + 12, "text-anchor": "end" }, formatDuration((last - first) / 1000)));
+  container.replaceChildren(drawing);
 }

@@ -1,32 +1,33 @@
-// How does the reader want the curves? The choice is in the address, behind the #, so that a shared link shows the same.
+// Chart options, stored in the URL fragment so that shared links reproduce the view.
 
-import { el, words } from "./muster.js";
+import { words } from "./i18n.js";
+import { el } from "./muster.js";
 
-const asked = new URLSearchParams(location.hash.slice(1));
-const share = Number(asked.get("smooth"));
+const options = new URLSearchParams(location.hash.slice(1));
+const share = Number(options.get("smooth"));
 
 /** `x`: step or time; `isLog`: whether the vertical axis is logarithmic; `smooth`: the weight of earlier values, below 1. */
 export const view = {
-  x: asked.get("x") === "time" ? "time" : "step", isLog: asked.has("log"), smooth: share > 0 && share < 1 ? share : 0,
+  x: options.get("x") === "time" ? "time" : "step", isLog: options.has("log"), smooth: share > 0 && share < 1 ? share : 0,
 };
 
-function keep() {
-  const said = [view.x === "time" ? "x=time" : "", view.isLog ? "log" : "", view.smooth ? `smooth=${view.smooth}` : ""].filter(Boolean).join("&");
-  history.replaceState(null, "", `${location.pathname}${location.search}${said ? `#${said}` : ""}`);
+function saveOptions() {
+  const fragment = [view.x === "time" ? "x=time" : "", view.isLog ? "log" : "", view.smooth ? `smooth=${view.smooth}` : ""].filter(Boolean).join("&");
+  history.replaceState(null, "", `${location.pathname}${location.search}${fragment ? `#${fragment}` : ""}`);
   document.dispatchEvent(new Event("view"));
 }
 
-/** Show the controls for these choices in a place. */
-export function offerView(place) {
+/** Render the chart option controls. */
+export function showChartOptions(container) {
   const time = el("input", { type: "checkbox", id: "view-time" }), log = el("input", { type: "checkbox", id: "view-log" });
   const smooth = el("input", { type: "range", id: "view-smooth", min: "0", max: "0.98", step: "0.02" });
   Object.assign(time, { checked: view.x === "time" });
   Object.assign(log, { checked: view.isLog });
   smooth.value = view.smooth;
-  time.addEventListener("change", () => { view.x = time.checked ? "time" : "step"; keep(); });
-  log.addEventListener("change", () => { view.isLog = log.checked; keep(); });
-  smooth.addEventListener("input", () => { view.smooth = smooth.valueAsNumber; keep(); });
-  place.replaceChildren(
+  time.addEventListener("change", () => { view.x = time.checked ? "time" : "step"; saveOptions(); });
+  log.addEventListener("change", () => { view.isLog = log.checked; saveOptions(); });
+  smooth.addEventListener("input", () => { view.smooth = smooth.valueAsNumber; saveOptions(); });
+  container.replaceChildren(
     el("label", {}, time, words.by_time), el("label", {}, log, words.log_axis), el("label", {}, words.smooth, smooth),
   );
 }

@@ -76,7 +76,7 @@ def test_after_the_login_comes_the_page_that_was_asked_for_and_no_other_sites(be
 
 def test_a_path_that_leads_nowhere_is_a_page_to_a_browser_and_a_problem_to_a_program(bench: Bench) -> None:
     page = bench.user.get("/nowhere", headers=HTML)
-    assert (page.status_code, "No page has this address" in page.text) == (404, True)
+    assert (page.status_code, "Page not found" in page.text) == (404, True)
     for path, headers in (("/nowhere", {}), ("/v1/nowhere", HTML)):
         answer = bench.user.get(path, headers=headers)
         assert (answer.status_code, answer.json()["title"]) == (404, "Not found")

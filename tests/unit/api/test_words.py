@@ -14,7 +14,7 @@ from tests.unit.api.bench import Bench
 from tests.unit.api.test_profiles import running
 from workers.jobfolder import packing
 
-HIDDEN = {"bundle", "determinism", "resources.gpu", "resources.npu"}
+HIDDEN = {"bundle", "determinism", "resources.gpu", "pace_ms"}
 
 
 def words(part: str = "submit") -> dict[str, list[str]]:

@@ -1,0 +1,70 @@
+// Job action buttons, selected by job phase and user role.
+
+import { words } from "./i18n.js";
+import { confirm, el, notice, once, request, role, TERMINAL } from "./muster.js";
+
+/** Run an API call and show its error, if any. */
+async function attempt(act) {
+  try {
+    await act();
+    notice(null);
+  } catch (error) {
+    notice(error.message);
+  }
+}
+
+function button(text, act, className = "") {
+  const made = el("button", { className }, text);
+  made.addEventListener("click", () => once(made, act));
+  return made;
+}
+
+const link = (text, href, properties = {}) => el("a", { className: "button", href, ...properties }, text);
+
+async function scale(job, send) {
+  const { min, max, initial } = job.spec.ranks;
+  const ranks = await confirm(words.confirm_scale, { min, max: max ?? initial, value: job.desired_ranks ?? (job.ranks || initial) });
+  if (ranks !== null) await send("scale", { ranks });
+}
+
+/** Format a layout as "tensor=2, stages=2" or "auto". */
+export const formatLayout = ({ choice, ...layout }) => choice === "auto" ? choice
+  : Object.entries(layout).filter(([, value]) => ![1, "1f1b", null].includes(value)).map((part) => part.join("=")).join(", ");
+
+async function changeLayout(job, send) {
+  const entered = await confirm(words.confirm_layout, { type: "text", value: formatLayout(job.desired_layout ?? job.spec.layout ?? {}) });
+  if (entered === null) return;
+  const parts = entered.replace(/^\s*auto\s*$/, "choice=auto").split(/[,，\s]+/).filter(Boolean).map((part) => part.split("="));
+  await send("layout", Object.fromEntries(parts.map(([name, value]) => [name, /^\d+$/.test(value) ? Number(value) : value])));
+}
+
+async function drill(path) {
+  const options = await confirm(words.confirm_drill, null, words.with_baseline);
+  if (options !== null) await attempt(() => request(`${path}/drill`, { method: "POST", body: { faults: ["kill", "stop", "drain"], twin: options.isTicked } }));
+}
+
+const rerun = (path) => attempt(async () => {
+  const headers = { "Idempotency-Key": crypto.randomUUID() };
+  location.assign(`/jobs/${(await request(`${path}/clone`, { method: "POST", body: {}, headers })).id}`);
+});
+
+/** Return the buttons for a job. `show` is called with the job as the API returns it after a click; `latest` returns the newest one. */
+export function actions(job, { path, hasCheckpoint, show, latest }) {
+  const send = (what, body) => attempt(async () => show(await request(`${path}/${what}`, { method: "POST", body })));
+  const confirmThen = (text, what) => async () => ((await confirm(text)) ? send(what) : null);
+  const changed = link(words.clone_changed, `/submit?from=${encodeURIComponent(job.id)}`);
+  const saved = hasCheckpoint ? link(words.download, `${path}/weights`, { download: true }) : null;
+  // A user error would recur with the same spec, so offer only "Edit and rerun".
+  if (TERMINAL.includes(job.phase)) return [job.failure?.kind === "USER" ? null : button(words.clone, () => rerun(path)), changed, saved].filter(Boolean);
+  const isOperator = role === "operator", trains = ["RUNNING", "REGROUPING"].includes(job.phase);
+  return [
+    isOperator && job.spec.shards !== 1 ? button(words.scale, () => scale(latest(), send)) : null,
+    isOperator && job.desired_ranks !== null ? button(words.unpin, () => send("scale", { ranks: "auto" })) : null,
+    isOperator && formatLayout(job.desired_layout ?? job.spec.layout ?? {}) ? button(words.layout, () => changeLayout(latest(), send)) : null,
+    job.desired_paused ? button(words.resume, () => send("resume")) : button(words.pause, confirmThen(words.confirm_pause, "pause")),
+    isOperator && job.phase === "RUNNING" && !job.spec.script?.length ? button(words.drill, () => drill(path)) : null,
+    trains && !job.spec.script?.length ? button(words.profile, () => attempt(() => request(`${path}/profile`, { method: "POST", body: {} }))) : null,
+    trains ? button(words.checkpoint, () => send("checkpoint")) : null,
+    changed, button(words.cancel, confirmThen(words.confirm_cancel, "cancel"), "danger"),
+  ].filter(Boolean);
+}

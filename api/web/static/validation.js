@@ -1,0 +1,66 @@
+// Parsing and validation of form input. Numbers are checked against the schema; other values are parsed as YAML.
+
+import { fill, words } from "./i18n.js";
+import { exact, isNumber, readYaml } from "./exact.js";
+
+const NUMERAL = /^[+-]?(\d[\d_]*(\.\d*)?|\.\d+)(e[+-]?\d+)?$/i;
+const COMMA = /^[+-]?\d+(,\d+)+$/;
+
+/** An error in a field's value; its message is in the page's language. */
+export class FieldError extends Error {}
+
+/** JSON Schema bounds: keyword, violation test, message key, and offset to the nearest valid integer. */
+const BOUNDS = [
+  ["minimum", (value, bound) => value < bound, "form_least", 0],
+  ["exclusiveMinimum", (value, bound) => value <= bound, "form_above", 1],
+  ["maximum", (value, bound) => value > bound, "form_most", 0],
+  ["exclusiveMaximum", (value, bound) => value >= bound, "form_below", -1],
+];
+const INCLUSIVE = { form_above: "form_least", form_below: "form_most" };
+
+/** Parse a number and check it against the schema's bounds. */
+export function readNumber(text, schema) {
+  if (COMMA.test(text)) throw new FieldError(words.form_comma);
+  const value = NUMERAL.test(text) ? Number(text.replaceAll("_", "")) : NaN, isInteger = schema.type === "integer";
+  if (!Number.isFinite(value) || (isInteger && !Number.isInteger(value))) {
+    throw new FieldError(isInteger ? words.form_whole : words.form_number);
+  }
+  for (const [name, isBeyond, messageKey, next] of BOUNDS) {
+    if (!isBeyond(value, schema[name])) continue;
+    const text = isInteger ? INCLUSIVE[messageKey] ?? messageKey : messageKey;
+    throw new FieldError(fill(words[text], { value: schema[name] + (isInteger ? next : 0) }));
+  }
+  return value;
+}
+
+/** Parse a value of any type. A string stays a string; a number becomes a string only if quoted. */
+export async function readAny(text, before) {
+  if (typeof before === "string") return text;
+  if (COMMA.test(text)) throw new FieldError(words.form_comma);
+  if (NUMERAL.test(text.trim())) return exact(text.trim().replaceAll("_", ""));
+  let value;
+  try {
+    value = await readYaml(text);
+  } catch (error) {
+    throw new FieldError(error.status === 422 ? words.form_unreadable : error.message);
+  }
+  if (isNumber(before) && typeof value === "string" && !/^["']/.test(text)) throw new FieldError(words.form_was_number);
+  return value;
+}
+
+const LENGTH = ["epochs", "steps"], MOST = ["ranks.initial", "ranks.max"], RANKS = ["ranks.min", ...MOST];
+
+/** Check cross-field constraints and return [field name, problem] pairs. Checks that involve `unread` fields are skipped. */
+export function findConflicts({ script, epochs, steps, shards, ranks, layout, redundancy }, unread = []) {
+  const { initial = 1, min = 1, max } = ranks ?? {}, maxRanks = max ?? initial, { tensor = 1, stages = 1 } = layout ?? {};
+  const minShards = Math.ceil(maxRanks / (tensor * stages * (redundancy ? 2 : 1))); // one micro-batch per active data-parallel replica
+  const checks = [
+    ["epochs", LENGTH, !script && (epochs ?? null) === null && (steps ?? null) === null, "form_how_long"],
+    ["ranks.min", RANKS, min > maxRanks, "form_most", maxRanks],
+    ["ranks.initial", RANKS, initial > maxRanks, "form_most", maxRanks],
+    ["ranks.initial", RANKS, initial < min && min <= maxRanks, "form_least", min],
+    ["shards", ["shards", ...MOST], shards < minShards, "form_shards", minShards],
+  ];
+  return checks.filter(([, names, isBroken]) => isBroken && !names.some((name) => unread.includes(name)))
+    .map(([name, , , text, value]) => [name, fill(words[text], { value })]);
+}
