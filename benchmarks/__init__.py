@@ -1,1 +1,1 @@
-"""How fast is Muster, beside its peers, in one run? `python -m benchmarks.NAME [--check] [--full]`."""
+"""Benchmarks of Muster and its peers. Run one with `python -m benchmarks.NAME [--check] [--full]`."""

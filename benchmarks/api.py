@@ -1,7 +1,7 @@
-"""How fast does the API answer with 10,000 jobs and 10 million metric points, and how fast does the store take them in?
+"""API latency and metric ingestion throughput with 10,000 jobs and 10 million metric points.
 
-A real API process over SQLite files, or over a PostgreSQL that this starts (`--postgres`), asked by `hey` (Debian's
-package), a client in Go that costs little. No ranks and no controller run.
+The load generator `hey` (a Debian package) queries a real API process backed by SQLite, and with --full also by
+PostgreSQL. No ranks or controller run.
 """
 
 import argparse
@@ -39,7 +39,7 @@ from workers.wire.reports import Record
 
 JOBS, POINTS = 10_000, 10_000_000
 LONG = 1_000_000
-"""Points of one long series, the one that charts are asked of."""
+"""Number of points in the series used for chart queries."""
 BATCH = 5000
 SERIES = sa.text("""
     WITH RECURSIVE steps(step) AS (SELECT 1 UNION ALL SELECT step + 1 FROM steps WHERE step < :count)
@@ -50,7 +50,7 @@ SERIES = sa.text("""
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What hey saw: requests a second, seconds at the 99th percentile, answers by status."""
+    """Results from `hey`: requests per second, p99 latency in seconds, and response counts by status."""
 
     rate: float
     p99: float
@@ -58,7 +58,7 @@ class Load:
 
 
 def hey(url: str, token: str, seconds: int, expected: int, *words: str) -> Load:
-    """Ask one URL for so many seconds; each answer must have the expected status."""
+    """Load one URL for `seconds`. Every response must have the expected status."""
     command = ["hey", "-z", f"{seconds}s", "-H", f"Authorization: Bearer {token}", *words, url]
     text = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     rate, late = re.search(r"Requests/sec:\s+([\d.]+)", text), re.search(r"99%+ in ([\d.]+) secs", text)
@@ -70,7 +70,7 @@ def hey(url: str, token: str, seconds: int, expected: int, *words: str) -> Load:
 
 
 def fill(settings: Settings) -> None:
-    """Store the jobs, each with a generation and events, and the points."""
+    """Populate the databases with jobs, generations and metric points."""
     engine, bulk = open_engine(settings.database_url), open_engine(settings.metrics_url, "OFF")
     migrate(engine, "truth")
     migrate(bulk, "bulk")
@@ -95,7 +95,7 @@ def fill(settings: Settings) -> None:
             count = LONG if name == names[0] else each
             connection.execute(SERIES, {"job": name, "count": count})
             sum_up(connection, name, ["loss"], (1, count))
-    if settings.database:  # its own would come in the middle of what is measured
+    if settings.database:  # otherwise autovacuum would run during the measurement
         with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
             connection.exec_driver_sql("VACUUM ANALYZE")
     engine.dispose()
@@ -104,7 +104,7 @@ def fill(settings: Settings) -> None:
 
 @contextmanager
 def serving(settings: Settings) -> Iterator[psutil.Process]:
-    """The API's process over these settings."""
+    """Run an API process with the given settings."""
     command = [sys.executable, "-m", "service", "api", "--home", str(settings.home)]
     process = subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(ROOT)})
     try:
@@ -121,12 +121,12 @@ def serving(settings: Settings) -> Iterator[psutil.Process]:
 def _answers(client: Client) -> bool:
     try:
         return client.jobs(limit=1) is not None
-    except Exception:  # noqa: BLE001 - it starts
+    except Exception:  # noqa: BLE001 - the API is still starting
         return False
 
 
 def ingest(settings: Settings) -> float:
-    """Return how many points a second the controller's store takes over, of a job that trains."""
+    """Return the metric ingestion throughput, in points per second."""
     engine, bulk = open_engine(settings.database_url), open_engine(settings.metrics_url, "NORMAL")
     store = BulkStore(engine, bulk, new_term(engine, "benchmark", utc_now()))
     batches = [
@@ -142,7 +142,7 @@ def ingest(settings: Settings) -> float:
 
 
 def chart(client: Client) -> list[float]:
-    """Return the seconds of asking for a chart of the long series."""
+    """Return the latencies of chart queries on the long series, in seconds."""
     seconds = []
     for _ in range(10):
         began = time.perf_counter()
@@ -153,7 +153,7 @@ def chart(client: Client) -> list[float]:
 
 
 def measure(settings: Settings, report: Report, name: str) -> None:
-    """Ask everything of one database, and hold it against the goals."""
+    """Run all measurements against one database and report the goals."""
     fill(settings)
     token = (settings.home / "user.token").read_text()
     rate = ingest(settings)
@@ -183,13 +183,13 @@ def measure(settings: Settings, report: Report, name: str) -> None:
 
 
 def main() -> int:
-    """Measure SQLite, and PostgreSQL if asked for."""
+    """Measure SQLite, and with --full also PostgreSQL."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="exit 1 when a stated goal is missed")
     parser.add_argument("--full", action="store_true", help="PostgreSQL as well")
     chosen = parser.parse_args()
     if shutil.which("hey") is None:
-        sys.stdout.write("hey is not there: apt-get install hey\n")
+        sys.stdout.write("hey is not installed: apt-get install hey\n")
         return 2
     columns = ("database", "polls/s", "CPU ms", "p99 ms", "list ms", "chart ms", "points/s", "submits/s")
     report = Report("api", columns)

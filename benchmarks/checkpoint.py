@@ -1,4 +1,4 @@
-"""For how long does a save stop training, beside mindspore.save_checkpoint, and how much does its write slow?"""
+"""Checkpoint blocking time and background-write slowdown, compared with sync and async mindspore.save_checkpoint."""
 
 import multiprocessing
 import sys
@@ -14,7 +14,7 @@ WIDTH = 1024
 
 
 def measure(channel: Connection, megabytes: int, repeats: int) -> None:
-    """In a process of its own: seconds blocked a save for each way, a step's seconds without and beside a write."""
+    """Send the blocking time of each save method, and step times with and without a background write, in seconds."""
     import mindspore as ms
     import numpy as np
     from mindspore import Parameter, Tensor, nn
@@ -93,7 +93,7 @@ def main() -> int:
         "until durable ms",
         "save_checkpoint ms",
         "async ms",
-        "step beside a write",
+        "step time during a write",
     )
     report = Report("checkpoint", columns)
     for name, megabytes in SIZES.items():
@@ -110,6 +110,9 @@ def main() -> int:
             f"× {slower:.2f}",
         )
         report.figures[name] = mid | {"slow_down": slower}
+        for key, mode in (("plain", "synchronous"), ("async", "asynchronous")):
+            goal = f"{name}: blocks no longer than MindSpore's {mode} save ({mid[key]:.0f} ms)"
+            report.goal(goal, mid["Muster"], mid["Muster"] <= mid[key])
     return report.end(chosen.check)
 
 

@@ -1,6 +1,6 @@
-"""What does it cost in held-out loss to send gradients in half as many bytes, and what does rounding cost in time?
+"""Effect of bf16 gradient compression on held-out loss, and the time spent rounding.
 
-The examples, each with several seeds: what one seed gives differs by more from what the next gives.
+Losses are averaged over seeds, because the variation between seeds exceeds the effect of compression.
 """
 
 import sys
@@ -18,18 +18,18 @@ from workers.numerics.rounding import round_off
 
 EXAMPLES = Path(__file__).parent.parent / "examples"
 SEEDS = {"digits": 4, "topics_gpt": 1}
-"""How many for each example; three times as many with --full."""
+"""Number of seeds per example; tripled by --full."""
 
 
 def held_out(name: str, seed: int, gradients: str) -> float:
-    """Return the held-out loss of an example at its end."""
+    """Train an example and return its final held-out loss."""
     fields = read_spec(EXAMPLES / name)[0] | {"seed": seed, "compress": {"gradients": gradients}}
     with tempfile.TemporaryDirectory(prefix="muster-compress-") as folder:
         return run_local(fields, EXAMPLES / name, 1, Path(folder), servers=SERVERS).result.evaluation["eval_loss"]
 
 
 def rounding_ms(size: int) -> float:
-    """Return how long it takes to round so many gradients."""
+    """Return the time to round `size` gradient values, in milliseconds."""
     values, times = np.ones(size, np.float32), []
     for _ in range(9):
         began = time.perf_counter()

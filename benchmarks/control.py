@@ -1,8 +1,7 @@
-"""How soon does the controller decide about one job while 1,000 others train, and how large does it grow?
+"""Controller decision latency and memory usage with 1,000 running jobs.
 
-The real reconciler over real SQLite files, and the tests' fake cluster, whose ranks only count: what is measured is the
-control plane alone. Ranks are killed at random moments; the clock runs from the kill until the job's next generation is
-committed.
+The real reconciler and SQLite store run against the tests' fake cluster, which isolates the control plane. Latency is
+measured from a random rank kill until the job's next generation is committed.
 """
 
 import random
@@ -45,7 +44,7 @@ TICK = timedelta(seconds=0.1)
 
 
 class Watched(JobStore):
-    """Tells when a job's next generation is committed: whoever asked the database would slow down what is measured."""
+    """A store that timestamps new generations, because polling the database would distort the measurement."""
 
     def __init__(self, engine: Engine, term: int) -> None:
         super().__init__(engine, term)
@@ -60,7 +59,7 @@ class Watched(JobStore):
 
 
 class Plane:
-    """A controller over a fake cluster with many jobs of so many ranks."""
+    """A controller on a fake cluster, with `jobs` jobs of `ranks` ranks each."""
 
     def __init__(self, folder: Path, jobs: int, ranks: int = 2) -> None:
         self.engine = open_engine(f"sqlite:///{folder / 'muster.db'}")
@@ -84,7 +83,7 @@ class Plane:
         self.reconciler = Reconciler(stores, self.cluster, utc_now, lambda: "ab" * 32, ThreadPoolExecutor(1))
         self.names = [f"job{index:04d}" for index in range(jobs)]
         wishes = WishStore(self.engine)
-        # No checkpoints: the fake's own would cost the controller's process its disk's time.
+        # Disable checkpoints: the fake cluster would write them from the controller's process.
         never = {"every_steps": 1_000_000, "every_seconds": 0}
         counts = {"initial": ranks, "min": 1, "max": ranks}
         endless = spec(steps=1_000_000, shards=ranks, ranks=counts, checkpoint=never, budgets={"RANK_CRASH": None})
@@ -92,29 +91,29 @@ class Plane:
             wishes.submit(name, endless, utc_now())
 
     def start(self) -> None:
-        """Turn until every job trains."""
+        """Reconcile until every job is running."""
         while self.training() < len(self.names):
             self.world.advance()
             self.reconciler.turn(self.cluster.wait(timedelta(0)))
 
     def training(self) -> int:
-        """How many jobs train."""
+        """Return the number of running jobs."""
         with reading(self.engine) as connection:
             return connection.scalar(sa.select(sa.func.count()).where(t.jobs.c.phase == "RUNNING")) or 0
 
     def run(self, is_over: threading.Event) -> None:
-        """The controller's loop, as in its process, while every job makes a step or two a second."""
+        """Run the reconcile loop while every job advances by one or two steps per second."""
         moved = 0.0
         while not is_over.is_set():
-            with self.moving:  # a death meanwhile would be swallowed with the steps
+            with self.moving:  # otherwise a concurrent kill would be discarded with the step notifications
                 woken = self.cluster.wait(timedelta(0))
                 if time.monotonic() - moved > 1:
-                    # Steps are no news: the controller comes for them when it has time.
+                    # Step progress does not wake the controller; it is polled.
                     self.world.advance()
                     self.cluster.wait(timedelta(0))
                     moved = time.monotonic()
             self.reconciler.turn(woken)
-            # A host's news ends the wait, as Ray's listeners do.
+            # A host event ends the wait, as it does with Ray.
             self.news.wait(self.reconciler.pause(TICK).total_seconds())
             self.news.clear()
 

@@ -1,6 +1,6 @@
-"""In which versions of MindSpore do ranks train, and to the same weights as in Muster's own?
+"""Compatibility with MindSpore versions: whether each trains and reproduces the default version's weights.
 
-Each gets an environment of its own, as a job with `python: requirements.txt` does.
+Each version is installed in its own environment, as for a job with `python: requirements.txt`.
 """
 
 import sys
@@ -18,18 +18,20 @@ from workers.local_spec import LocalFailed, read_spec
 
 DIGITS = ROOT / "examples" / "digits"
 VERSIONS = ("2.7.0", "2.7.1", "2.7.2", "2.8.0", "2.9.0", "2.10.0")
-"""Those that the package index has for this Python."""
+"""The releases available for this Python version."""
+IDENTICAL = ("2.9.0", "2.10.0")
+"""The releases documented to produce the same weights as the default environment."""
 STEPS = {"epochs": None, "steps": 40}
 
 
 def weights(python: str, scratch: Path) -> str:
-    """Return the hash of what two ranks train in a Python."""
+    """Train on two ranks with the given interpreter and return the weights hash."""
     servers = ForkServers(scratch, timedelta(seconds=1), python)
     return run_local(read_spec(DIGITS) | STEPS, DIGITS, 2, scratch, servers=servers).result.weights_sha256
 
 
 def trial(version: str, scratch: Path, own: str) -> tuple[str, str]:
-    """Say whether ranks train with a version, and whether the weights are those of Muster's own."""
+    """Return whether `version` trains, and either the error or whether its weights hash equals `own`."""
     code = scratch / version
     code.mkdir()
     (code / "requirements.txt").write_text(f"mindspore=={version}\n")
@@ -37,17 +39,21 @@ def trial(version: str, scratch: Path, own: str) -> tuple[str, str]:
         found = weights(interpreter("requirements.txt", code, scratch), code)
     except (WorkerError, LocalFailed) as error:
         return "no", str(error).strip().partition("\n")[0][:100]
-    return "yes", "the same" if found == own else "others"
+    return "yes", "identical" if found == own else "different"
 
 
 def main() -> int:
-    """Try each version."""
+    """Test each version."""
     chosen = options(__doc__)
     report = Report("environments", ("MindSpore", "trains", "weights"))
     with tempfile.TemporaryDirectory(prefix="muster-environments-") as folder:
         own = weights(sys.executable, Path(folder))
         for version in VERSIONS:
-            report.row(version, *trial(version, Path(folder), own))
+            trains, outcome = trial(version, Path(folder), own)
+            report.row(version, trains, outcome)
+            report.goal(f"MindSpore {version} trains", trains, trains == "yes")
+            if version in IDENTICAL:
+                report.goal(f"MindSpore {version} produces identical weights", outcome, outcome == "identical")
     return report.end(chosen.check)
 
 

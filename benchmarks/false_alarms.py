@@ -1,6 +1,6 @@
-"""Is a healthy rank ever blamed? Evaluations, saves and compilations, with both cores loaded by others.
+"""False positives of hang detection during evaluation, checkpointing and compilation under CPU contention.
 
-Job after job for five minutes, or an hour with --full; a generation that ends otherwise than with its job is an alarm.
+Jobs run back to back for five minutes, or an hour with --full. Any generation that ends early is a false alarm.
 """
 
 import subprocess
@@ -14,7 +14,7 @@ from benchmarks.service import DIGITS, Service, running
 
 MINUTES, FULL = 5.0, 60.0
 LOAD = 4
-"""Processes that compute without a pause, on two cores."""
+"""Number of busy-loop processes, sized for two cores."""
 RANKS = 2
 
 
@@ -31,7 +31,7 @@ def loaded() -> Iterator[None]:
 
 
 def one_job(service: Service, number: int) -> list[str]:
-    """Train with more evaluations and saves than steps between them; return what was said of lost ranks."""
+    """Train with frequent evaluations and checkpoints, and return the reported failures."""
     job = service.submit(
         DIGITS, name=f"calm-{number}", ranks={"initial": RANKS, "min": 1, "max": RANKS}, shards=4, shard_batch=16,
         epochs=6, seed=number, evaluate_every=7, checkpoint={"every_steps": 5, "every_seconds": 0},

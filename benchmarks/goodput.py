@@ -1,8 +1,8 @@
-"""How much of what the live ranks could do is done while ranks are killed at random?
+"""Goodput under random rank failures.
 
-One paced job of four ranks, at least one, loses a random rank every so many seconds (Poisson) for minutes. Time stands
-still while at least one rank lives and no step is committed beyond the usual gap of the membership. What the live ranks
-could do is told by undisturbed stretches of at least two seconds of the same number of ranks in the same run.
+A paced job with one to four ranks loses random ranks in a Poisson process. Stall time is time beyond a normal step
+during which a rank is alive but no step commits. Attainable throughput for each rank count comes from the same run's
+fault-free intervals of at least two seconds.
 """
 
 import argparse
@@ -25,13 +25,13 @@ from benchmarks.service import DIGITS, Json, Service, running
 PACE_MS = 50
 RANKS, SHARDS = 4, 8
 STRETCH = 2.0
-"""Seconds from which a stretch without a kill, loss or join tells a rate."""
+"""Minimum length of an interval used to estimate throughput, in seconds."""
 SAVE_EVERY = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Seconds with so many live members; `is_calm`: nothing happened within, so it tells a rate."""
+    """An interval with a constant rank count. `is_calm` marks those usable for estimating throughput."""
 
     begin: float
     end: float
@@ -41,7 +41,7 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What one run came to: seconds; shares of them; kills; the age of the newest checkpoint at its oldest."""
+    """Results of a run. `still` is the stalled fraction; `done` and `raw` relate to attainable and peak rates."""
 
     seconds: float
     still: float
@@ -54,7 +54,7 @@ class Run:
 
 
 def run(service: Service, mean: float, minutes: float, seed: int) -> Run:
-    """Train for so long while ranks are killed; then measure."""
+    """Train for `minutes`, killing a rank every `mean` seconds on average."""
     draw = random.Random(seed)
     job = service.submit(
         DIGITS, ranks={"initial": RANKS, "min": 1, "max": RANKS}, shards=SHARDS, shard_batch=4, steps=1_000_000,
@@ -71,7 +71,7 @@ def run(service: Service, mean: float, minutes: float, seed: int) -> Run:
         live = _live(service, job)
         ranks = live or ranks
         if time.time() >= due and live:
-            with suppress(ProcessLookupError):  # it left in the moment between
+            with suppress(ProcessLookupError):  # the rank has just exited
                 os.kill(draw.choice(live)["pid"], signal.SIGKILL)
             kills.append(time.time())
             due = time.time() + draw.expovariate(1 / mean)
@@ -85,7 +85,7 @@ def run(service: Service, mean: float, minutes: float, seed: int) -> Run:
 
 
 def _live(service: Service, job: str) -> list[Json]:
-    """The live generation's ranks whose processes are there."""
+    """Return the current generation's ranks whose processes exist."""
     rows: list[Json] = service.client.rows(job, "ranks")
     return [row for row in rows if row["pid"] and Path(f"/proc/{row['pid']}").exists()]
 
@@ -95,7 +95,7 @@ def _seconds(text: str) -> float:
 
 
 def spans_of(rows: Sequence[Json], kills: Sequence[float], begin: float, end: float) -> list[Span]:
-    """Cut the time at each kill and each generation; a killed member does not live until the next generation."""
+    """Split the run into intervals at every kill and generation start."""
     lives = [(_seconds(row["live_at"]), row) for row in rows if row["live_at"] is not None]
     cuts = sorted({begin, end, *(at for at, _ in lives), *kills})
     spans = []
@@ -109,7 +109,7 @@ def spans_of(rows: Sequence[Json], kills: Sequence[float], begin: float, end: fl
 
 
 def rates_of(spans: Sequence[Span], times: dict[int, float]) -> dict[int, float]:
-    """Steps a second by number of ranks, over all calm spans, each from its first whole step on."""
+    """Return steps per second by rank count, from the complete steps of fault-free intervals."""
     steps, seconds = dict.fromkeys(range(1, RANKS + 1), 0), dict.fromkeys(range(1, RANKS + 1), 0.0)
     for span in spans:
         inside = sorted(at for at in times.values() if span.begin <= at <= span.end)
@@ -122,7 +122,7 @@ def rates_of(spans: Sequence[Span], times: dict[int, float]) -> dict[int, float]
 def measure(
     rows: Sequence[Json], kills: Sequence[float], times: dict[int, float], redone: int, saves: list[float]
 ) -> Run:
-    """Hold what was committed against what the live ranks could do."""
+    """Compare the committed steps with the attainable throughput of the live ranks."""
     begin, end = min(times.values()), max(times.values())
     spans = spans_of(rows, kills, begin, end)
     rates = rates_of(spans, times)
@@ -143,14 +143,14 @@ def measure(
 
 
 def main() -> int:
-    """Run with both means, and hold the shares against the goals."""
+    """Run at both failure rates and report the goals."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true", help="exit 1 when a stated goal is missed")
     parser.add_argument("--full", action="store_true", help="ten minutes each, as the goals are stated for")
     parser.add_argument("--seed", type=int, default=1)
     chosen = parser.parse_args()
     minutes = 10.0 if chosen.full else 2.0
-    columns = ("kills every", "kills", "still %", "of what they could %", "raw %", "redone", "oldest save s")
+    columns = ("kills every", "kills", "stalled %", "of attainable %", "raw %", "redone", "oldest save s")
     report = Report("goodput", columns)
     with running(cpus=8) as service:
         for mean, still, least in ((60.0, 0.01, 0.98), (15.0, 0.05, 0.95)):
@@ -161,8 +161,9 @@ def main() -> int:
                 "still": got.still, "done": got.done, "raw": got.raw, "kills": got.kills, "rates": got.rates,
                 "seconds": got.seconds, "redone": got.redone, "oldest_save": got.oldest_save,
             }  # fmt: skip
-            report.goal(f"every {mean:g} s: standing still ≤ {still:.0%}", 100 * got.still, got.still <= still)
-            report.goal(f"every {mean:g} s: ≥ {least:.0%} of what they could", 100 * got.done, got.done >= least)
+            report.goal(f"every {mean:g} s: stall time ≤ {still:.0%}", 100 * got.still, got.still <= still)
+            report.goal(f"every {mean:g} s: ≥ {least:.0%} of attainable steps", 100 * got.done, got.done >= least)
+            report.goal(f"every {mean:g} s: committed steps redone: 0", got.redone, got.redone == 0)
             word = f"every {mean:g} s: a checkpoint younger than three save periods"
             report.goal(word, got.oldest_save, got.oldest_save <= 3 * SAVE_EVERY)
     return report.end(chosen.check)

@@ -1,4 +1,4 @@
-"""How are bare rank processes started for a benchmark? Without Ray, host, channel or reports: only a formed group."""
+"""Launcher for a bare process group, without Ray, hosts or reporting."""
 
 import multiprocessing
 import secrets
@@ -31,10 +31,10 @@ def _member(rank: int, body: Body, args: tuple[Any, ...], channel: Connection, h
 def run_group(
     count: int, shards: int, body: Body, *args: Any, is_apart: bool = False, is_light: bool = False
 ) -> list[Any]:
-    """Run `body(group, plan, *args)` in so many processes of one group; return their results in rank order.
+    """Run `body(group, plan, *args)` on `count` ranks and return the results in rank order.
 
-    `is_apart`: each has an address of its own and reads nobody's memory, as on nodes of their own. `is_light`: they
-    share the memory of what this process has loaded, so that there can be hundreds.
+    `is_apart` simulates separate nodes: each rank has its own address and no shared memory. `is_light` forks instead of
+    spawning, so that hundreds of ranks fit in memory.
     """
     context = multiprocessing.get_context("fork" if is_light else "spawn")
     channels, processes = [], []

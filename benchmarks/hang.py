@@ -1,6 +1,6 @@
-"""How long from SIGSTOP of a rank to the next new committed step, at default settings?
+"""Hang recovery time: from SIGSTOP of a rank to the next committed step, with default timeouts.
 
-The clock is outside and reads the ranks' phase pages; each rank is stopped in turn, and a replacement is waited for.
+An external observer reads the ranks' activity pages. Ranks are suspended in turn, each after the last was replaced.
 """
 
 import os
@@ -19,13 +19,13 @@ LIMIT = 120.0
 
 
 def one_stop(service: Service, job: str, rank: int) -> tuple[float, float]:
-    """Stop a rank at any time of a step; return the seconds until it was left out, and until the next new step."""
+    """Suspend a rank at a random time. Return the seconds until its exclusion and until the next committed step."""
     pages = Pages(service, job)
     victim, others = pages.ranks[rank], [row["host"] for row in pages.ranks if row["rank"] != rank]
     time.sleep(random.random() * PACE_MS / 1000 * 2)
     os.kill(victim["pid"], signal.SIGSTOP)
     stopped, wall = time.perf_counter(), time.time()
-    # The others may still apply the step whose parts the victim had sent: only the one after it needs a new group.
+    # Peers may still apply a step whose gradients the victim has sent; only the next one needs a new group.
     target = max([*pages.steps(others), *pages.steps([victim["host"]])]) + 2
     back = pages.wait(others, target) - stopped
     generations = service.client.rows(job, "generations")
@@ -43,7 +43,7 @@ def wait_whole(service: Service, job: str) -> None:
 
 
 def main() -> int:
-    """Stop the ranks of a paced job, one after another."""
+    """Suspend the ranks of a paced job in turn."""
     chosen = options(__doc__)
     count = 20 if chosen.full else 6
     report = Report("hang", ("job", "stops", "left out after s", "committed step after s", "p95", "longest"))
@@ -64,8 +64,8 @@ def main() -> int:
     left = median([item[0] for item in found])
     report.row(f"{RANKS} ranks, paced {PACE_MS} ms", count, left, median(back), p95(back), max(back))
     report.figures["stops"] = {"left_out": left, "back": back}
-    report.goal("progress again: median ≤ 4 s", median(back), median(back) <= 4)
-    report.goal("progress again: p95 ≤ 6 s", p95(back), p95(back) <= 6)
+    report.goal("hang recovery: median ≤ 4 s", median(back), median(back) <= 4)
+    report.goal("hang recovery: p95 ≤ 6 s", p95(back), p95(back) <= 6)
     report.goal("committed steps redone: 0", redone, redone == 0)
     return report.end(chosen.check)
 

@@ -1,7 +1,8 @@
-"""How much faster is a network on two ranks that share its parts, or its stages, beside PyTorch on the same work?
+"""Speedup of tensor and pipeline parallelism on two ranks, compared with PyTorch on the same GPT.
 
-Two cores carry no more busy ranks than that. So in further runs cells hardly compute, and a pause as long as the GPT's
-time on one rank stands for an accelerator. Stages are then held against what theory leaves of a pipeline.
+Two cores cannot run more busy ranks, so the paced runs use tiny cells and sleep to simulate accelerator time. Pipeline
+efficiency is compared with the theoretical bound in two settings: a fixed 240 ms sleep of which only the sleep counts
+as useful time, and an easier one that sleeps for the GPT's measured micro-batch time and also counts graph time.
 """
 
 import sys
@@ -24,11 +25,12 @@ SPEC: dict[str, Any] = {"name": "spread", "program": "program:build", "shards": 
 LAYOUTS: dict[str, dict[str, int]] = {"one rank": {}, "tensor 2": {"tensor": 2}, "stages 2": {"stages": 2}}
 PEERS = {"one rank": ("whole", 1), "tensor 2": ("whole", 2), "stages 2": ("staged", 2)}
 GOALS = {"tensor 2": 1.35, "stages 2": 1.3}
-MOST_IN_REDUCES = 0.05
+MAX_REDUCE_SHARE = 0.05
+FIXED_SLEEP_MS = 240
 
 
 def train(code: Path, layout: dict[str, Any], **changes: Any) -> list[dict[str, float]]:
-    """Return how long each rank was busy with what in a step, in seconds."""
+    """Train and return each rank's step time breakdown, in seconds."""
     ranks = layout.get("tensor", 1) * layout.get("stages", 1)
     with tempfile.TemporaryDirectory() as folder:
         ended = run_local(SPEC | {"layout": layout} | changes, code, ranks, Path(folder))
@@ -36,31 +38,31 @@ def train(code: Path, layout: dict[str, Any], **changes: Any) -> list[dict[str, 
 
 
 def ours(code: Path, layout: dict[str, Any], **changes: Any) -> float:
-    """Return the seconds of a step, as the slowest rank has them."""
+    """Return the step time of the slowest rank, in seconds."""
     return max(seconds["step_whole"] for seconds in train(code, layout, **changes))
 
 
 def peers(how: str, ranks: int) -> float:
-    """Return the seconds of a step in PyTorch."""
+    """Return PyTorch's step time, in seconds."""
     found = run_torch(PEER, ranks, ["--how", how, "--count", str(SPEC["shards"])], timedelta(minutes=5))
     return median(found["seconds"])
 
 
 def apart(rounds: int) -> float:
-    """Return the seconds of a step of two jobs at once, apart from each other: what the cores allow."""
+    """Return the step time of two independent concurrent jobs, which bounds the speedup on these cores."""
     with ThreadPoolExecutor(2) as pool:
         return median([max(pool.map(lambda _: ours(GPT, {}), range(2))) for _ in range(rounds)])
 
 
 def by_itself(report: Report, parts: int, name: str) -> float:
-    """Return the seconds of a step with so many of the two parts, and what is outside of them, on one rank."""
+    """Return the single-rank step time with only `parts` of the two tensor partitions."""
     seconds = ours(GPT, {}, params={"parts": parts}, steps=6)
     report.row(name, 1000 * seconds / SPEC["shards"], "-", "-", "-")
     return seconds
 
 
-def beside_the_peer(report: Report, rounds: int) -> float:
-    """Compare the gains of two ranks; return the seconds that a shard takes one."""
+def compare_with_torch(report: Report, rounds: int) -> float:
+    """Compare two-rank speedups with PyTorch. Return the single-rank micro-batch time, in seconds."""
     mine = {name: median([ours(GPT, layout) for _ in range(rounds)]) for name, layout in LAYOUTS.items()}
     theirs = {name: median([peers(*how) for _ in range(rounds)]) for name, how in PEERS.items()}
     for name, seconds in mine.items():
@@ -76,42 +78,56 @@ def beside_the_peer(report: Report, rounds: int) -> float:
             report.figures["outside of parts"] = by_itself(report, 0, "what is outside of the parts") / seconds
         if name in GOALS:
             report.goal(f"{name}: at least {GOALS[name]} × one rank", gain, gain >= GOALS[name])
-            report.goal(f"{name}: at least PyTorch's gain, {peer_gain:.2f}", gain, gain >= peer_gain)
+            report.goal(f"{name}: at least PyTorch's speedup, {peer_gain:.2f}", gain, gain >= peer_gain)
     return mine["one rank"] / float(SPEC["shards"])
 
 
 def pipeline(report: Report, pause: float, stages: int, shards: int, schedule: str = "1f1b") -> None:
-    """Hold the share of the time in which ranks compute, cells and pauses, against what theory leaves of a pipeline."""
+    """Compare pipeline efficiency with the theoretical bound, counting graph time and sleep as useful."""
     layout = {"stages": stages, "schedule": schedule}
     ranks = train(CHAIN, layout, shards=shards, steps=8, pace_ms=1000 * pause)
     share = mean((rank["step_graph"] + rank["step_paced"]) / rank["step_whole"] for rank in ranks)
     theory = shards / (shards + (stages - 1) / (RUNS if schedule == "interleaved" else 1))
     name = f"paced, {stages} stages, {shards} shards, {schedule}"
-    report.row(name, 1000 * max(rank["step_whole"] for rank in ranks) / shards, share, "-", theory)
+    report_efficiency(report, name, 1000 * max(rank["step_whole"] for rank in ranks) / shards, share, theory)
+
+
+def pipeline_with_fixed_sleep(report: Report, stages: int, shards: int) -> None:
+    """Compare 1F1B efficiency with the theoretical bound, counting only the nominal sleep as useful."""
+    micro_batch_ms = 1000 * ours(CHAIN, {"stages": stages}, shards=shards, steps=8, pace_ms=FIXED_SLEEP_MS) / shards
+    name = f"{FIXED_SLEEP_MS} ms sleep only, {stages} stages, {shards} micro-batches, 1f1b"
+    share = FIXED_SLEEP_MS / stages / micro_batch_ms
+    report_efficiency(report, name, micro_batch_ms, share, shards / (shards + stages - 1))
+
+
+def report_efficiency(report: Report, name: str, micro_batch_ms: float, share: float, theory: float) -> None:
+    """Report a pipeline's efficiency and its goal."""
+    report.row(name, micro_batch_ms, share, "-", theory)
     report.figures[name] = {"efficiency": share, "theory": theory}
-    report.goal(f"{name}: at least 0.95 × {theory:.2f}", share, share >= 0.95 * theory)
+    report.goal(f"{name}: efficiency at least 0.95 × {theory:.2f}", share, share >= 0.95 * theory)
 
 
 def reduces(report: Report, pause: float) -> None:
-    """Show for how much of its time a rank adds with the other one, and waits for it, where they share parts."""
+    """Measure the fraction of a step spent in tensor-parallel all-reduce, including waiting."""
     runs = [train(SUMS, {"tensor": 2}, steps=8, pace_ms=1000 * pause) for _ in range(3)]
     share = median([mean(rank["step_row"] / rank["step_whole"] for rank in ranks) for ranks in runs])
     step = median([ranks[0]["step_whole"] for ranks in runs])
     report.row("paced, tensor 2: share of reduces", 1000 * step / SPEC["shards"], share, "-", "-")
     report.figures["reduces"] = share
-    report.goal(f"reduces of tensor 2: at most {MOST_IN_REDUCES:.0%} of a step", share, share <= MOST_IN_REDUCES)
+    report.goal(f"tensor 2: all-reduce at most {MAX_REDUCE_SHARE:.0%} of a step", share, share <= MAX_REDUCE_SHARE)
 
 
 def main() -> int:
-    """Measure and hold against the goals."""
+    """Run the benchmark and report its goals."""
     chosen = options(__doc__)
     python()
     report = Report("layouts", ("layout", "ms a micro-batch", "gain", "PyTorch ms", "its gain, or theory"))
-    pause = beside_the_peer(report, 3 if chosen.full else 1)
+    pause = compare_with_torch(report, 3 if chosen.full else 1)
     reduces(report, pause)
     for stages in (2, 4):
         for shards in (4, 8, 16):
             pipeline(report, pause, stages, shards)
+            pipeline_with_fixed_sleep(report, stages, shards)
     pipeline(report, pause, 4, 8, "interleaved")
     return report.end(chosen.check)
 

@@ -1,8 +1,7 @@
-"""How much memory does a rank take at most, from its start to its end, in one layout and another?
+"""Peak memory per rank under tensor parallelism, pipeline parallelism and optimizer state sharding (ZeRO-1).
 
-The state has 400 MB: weights, and two values for each of them that Adam keeps. Beside it stands a formula: while a
-checkpoint is written, each value of the state is there four times (in use, in MindSpore's pool, as a copy to be saved,
-in the file being made), and for its gradients a step needs four more for each weight.
+The weights and Adam's two moments total 400 MB. The estimate assumes four copies of this state during a checkpoint
+(live, MindSpore's pool, snapshot and serialized file), plus four gradient buffers per weight.
 """
 
 import sys
@@ -21,16 +20,16 @@ CODE = ROOT / "benchmarks" / "programs" / "wide"
 BLOCKS = 8
 MB = 1 << 20
 WEIGHTS = BLOCKS * 4 * 1024 * 1024 * 4 / MB
-"""The megabytes of the weights; Adam keeps twice as many."""
+"""Size of the weights, in MB."""
 STATES, GRADIENTS, COPIES = 2, 4, 4
-"""For each weight: what Adam keeps, and what a step needs; and how often each value of the state is in memory."""
+"""Adam moments per weight, gradient buffers per weight, and copies of the state."""
 LAYOUTS: dict[str, dict[str, int]] = {
     "one rank": {}, "2 × 2": {"tensor": 2, "stages": 2}, "optimizer over 2": {"optimizer": 2},
 }  # fmt: skip
 
 
 class Peaks(threading.Thread):
-    """Watches the ranks that this process starts. VmHWM is the most that a process ever had."""
+    """Monitor of the peak resident memory (VmHWM) of child processes."""
 
     def __init__(self) -> None:
         super().__init__(daemon=True)
@@ -38,7 +37,7 @@ class Peaks(threading.Thread):
         self.is_over = threading.Event()
 
     def run(self) -> None:
-        """Look every 20 ms."""
+        """Sample every 20 ms."""
         me = psutil.Process()
         while not self.is_over.wait(0.02):
             for child in me.children(recursive=True):
@@ -51,7 +50,7 @@ class Peaks(threading.Thread):
 
 
 def peak(blocks: int, layout: dict[str, int]) -> float:
-    """Return the megabytes of the rank that takes most."""
+    """Return the highest peak memory of any rank, in MB."""
     ranks = layout.get("tensor", 1) * layout.get("stages", 1) * layout.get("optimizer", 1)
     spec: dict[str, Any] = {"name": "wide", "program": "program:build", "shards": 2, "shard_batch": 8, "steps": 3,
                             "params": {"blocks": blocks}, "layout": layout}  # fmt: skip
@@ -65,13 +64,13 @@ def peak(blocks: int, layout: dict[str, int]) -> float:
 
 
 def formula(layout: dict[str, int]) -> float:
-    """Return the megabytes that a rank needs beyond a bare process."""
+    """Estimate a rank's memory above that of a bare process, in MB."""
     share = WEIGHTS / layout.get("tensor", 1) / layout.get("stages", 1)
     return share * (COPIES * (1 + STATES / layout.get("optimizer", 1)) + GRADIENTS)
 
 
 def main() -> int:
-    """Measure and hold against the goals."""
+    """Run the benchmark and report its goals."""
     chosen = options(__doc__)
     report = Report("memory", ("layout", "MB a rank beyond a bare one", "by the formula"))
     bare = peak(0, {})
@@ -81,9 +80,9 @@ def main() -> int:
     report.figures = found | {"bare": bare}
     whole = found["one rank"]
     share = found["2 × 2"] / whole
-    report.goal("2 × 2: at most 35 % of one rank's", share, share <= 0.35)
+    report.goal("2 × 2: at most 35 % of single-rank memory", share, share <= 0.35)
     saved = (whole - found["optimizer over 2"]) / (STATES * WEIGHTS)
-    report.goal("optimizer over 2: at least 40 % of its states' memory less", saved, saved >= 0.4)
+    report.goal("ZeRO-1 on 2 ranks: saves at least 40 % of the optimizer state size", saved, saved >= 0.4)
     return report.end(chosen.check)
 
 

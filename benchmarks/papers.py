@@ -1,7 +1,7 @@
-"""What do papers say of steps and memory on accelerators, and what does the planner say of the same?
+"""Comparison of the planner's step time and memory predictions with published accelerator measurements.
 
-The figures and their sources are in public/papers.json. No share of a speed is fitted to them, but the form of the
-planner's formula was chosen among about ten with these tables in view.
+The data and its sources are in public/papers.json. No efficiency coefficient is fitted to it, but the form of the cost
+model was selected from about ten candidates with these tables in view.
 """
 
 import json
@@ -14,12 +14,12 @@ from service.planning.transformer import Transformer
 
 PUBLIC = Path(__file__).parent / "public"
 WORDS = 51200
-"""The vocabulary of all published models."""
+"""Vocabulary size of all the published models."""
 GIB = 1 << 30
 ZERO_BUBBLE = {"zb1p": 1 / 3, "zb2p": 0.0}
-"""The share of 1F1B's bubble that is left by schedules which Muster does not have, as their authors count."""
+"""Pipeline bubble of the zero-bubble schedules relative to 1F1B, according to their authors. Muster lacks them."""
 Factors = dict[str, list[float]]
-"""By which factor each predicted figure is too large, by table."""
+"""Ratios of predicted to published values, by table."""
 
 
 def rows(table: str) -> list[dict[str, Any]]:
@@ -29,7 +29,7 @@ def rows(table: str) -> list[dict[str, Any]]:
 
 
 def steps(cluster: Cluster) -> Factors:
-    """Hold the times of steps against the published ones."""
+    """Compare predicted and published step times."""
     found = {
         f"Megatron-LM, 1.7 to 1008 billion weights, {name}": [_megatron(row, most, cluster) for row in rows("megatron")]
         for name, most in (("if 1F1B", 1), ("if interleaved", 128))
@@ -44,7 +44,7 @@ def steps(cluster: Cluster) -> Factors:
 
 
 def _megatron(row: dict[str, Any], most: int, cluster: Cluster) -> float:
-    """The table does not say how many samples a shard has, nor how many runs a stage: the fastest count."""
+    """Return predicted / published step time. Micro-batch size and virtual stages are unpublished: use the fastest."""
     layers, hidden, batch, stages = row["layers"], row["hidden"], row["batch"], row["stages"]
     model = Transformer(layers, hidden, row["heads"], WORDS, 2048)
     copies = row["devices"] // row["tensor"] // stages
@@ -62,7 +62,7 @@ def _megatron(row: dict[str, Any], most: int, cluster: Cluster) -> float:
 
 
 def recomputed(row: dict[str, Any], recompute: Any) -> tuple[Transformer, Spread, Cut]:
-    """The authors measured selective recomputation together with sequence parallelism, and the others without."""
+    """Return a row's configuration. The authors enabled sequence parallelism only with selective recomputation."""
     model = Transformer(row["layers"], row["hidden"], row["heads"], WORDS, 2048)
     shards = row["batch"] // row["samples"]
     spread = Spread(row["tensor"], row["stages"], 1, row["samples"], shards, recompute == "selective")
@@ -86,7 +86,7 @@ def _scheduled(row: dict[str, Any], name: str, cluster: Cluster) -> float:
 
 
 def peaks() -> Factors:
-    """Hold what a device needs against what was measured, and what the authors of Megatron-LM computed."""
+    """Compare predicted device memory with measured peaks and with the Megatron-LM authors' calculations."""
     measured = [memory(*_piped(row, 4 * row["stages"], row["runs"])) / row["gigabytes"] / 1e9 for row in rows("peaks")]
     computed = list[float]()
     for row in rows("recomputation"):

@@ -1,8 +1,8 @@
-"""How near do the planner's steps on accelerators come to measured ones?
+"""Accuracy of the planner's accelerator cost model against published step times.
 
-vTrain's measurements (github.com/VIA-Research/vTrain at f8dda84, MIT licence) are 1,440 on one node of eight A100, and
-109 on 8 to 64 such nodes. What devices reach of their stated speeds is fitted to the first ones only. The others, and
-those of papers.py, were in view when the form of the formula was chosen, so a new table may be met less well.
+vTrain (github.com/VIA-Research/vTrain at f8dda84, MIT license) provides 1,440 measurements on one node of eight A100s
+and 109 on 8 to 64 nodes. Efficiency coefficients are fitted to the single-node data only. The multi-node data and
+papers.py informed the form of the model, so errors on unseen data may be larger.
 """
 
 import csv
@@ -23,18 +23,18 @@ from service.planning.spread import Cut, Spread, memory, spreads
 from service.planning.transformer import Transformer
 
 NETWORK = 100e9
-"""The bytes a second of each node's network: 800 Gbit/s."""
+"""Network bandwidth per node, in bytes per second (800 Gbit/s)."""
 GPT3 = Transformer(layers=96, hidden=12288, heads=96, words=WORDS, length=2048)
 FEW = 20
-"""With fewer rows an order says little."""
+"""Subsets with no more rows than this are too small for a rank correlation."""
 LARGE = 1024, 2048
-"""So many devices and samples are planned for at once."""
+"""Device count and global batch size of the search benchmark."""
 Measured = tuple[Transformer, Spread, float]
-"""A model, how it was spread, and the seconds of a step."""
+"""A model, its parallelism configuration, and the measured step time in seconds."""
 
 
 def on_a100(reached: Reached = REACHED) -> Cluster:
-    """Return the devices of the published measurements."""
+    """Return the cluster used in the published measurements."""
     return Cluster(devices()["A100"], NETWORK, reached)
 
 
@@ -54,7 +54,7 @@ def _measured(row: dict[str, str]) -> Measured:
 
 
 def errors(rows: Sequence[Measured], reached: Reached) -> list[float]:
-    """Return by which factor each predicted step is too long."""
+    """Return the ratio of predicted to measured step time for each row."""
     cluster = on_a100(reached)
     return [
         step_seconds(model, spread, Cut.even(model, spread.stages, "full"), cluster) / seconds
@@ -63,15 +63,16 @@ def errors(rows: Sequence[Measured], reached: Reached) -> list[float]:
 
 
 def fitted(rows: Sequence[Measured]) -> Reached:
-    """Return what the devices reached; a few rows that are far off have little say."""
+    """Fit the efficiency coefficients, with a loss that is robust to outliers."""
     first = np.log([2e6, 0.6, 0.003, 0.03])
     found = least_squares(lambda x: np.log(errors(rows, Reached(*np.exp(x)))), first, loss="soft_l1", f_scale=0.05)
     return Reached(*(float(value) for value in np.exp(found.x)))
 
 
 def of_own_curves(rows: Sequence[Measured]) -> float:
-    """Return the rank correlation that is reached if each layout has a curve of its own, fitted to these very rows: a
-    shard takes so long, and so much longer for each sample. What is missing to 1, no smooth rule explains.
+    """Return the rank correlation of per-layout linear fits of micro-batch time to micro-batch size.
+
+    The fits are in-sample, so the result indicates the best that a smooth cost model can reach.
     """
     layouts, times = [(of.tensor, of.stages) for _, of, _ in rows], np.array([seconds for _, _, seconds in rows])
     slots = np.array([[of.shards + of.stages - 1] for _, of, _ in rows]) / times[:, None]
@@ -84,7 +85,7 @@ def of_own_curves(rows: Sequence[Measured]) -> float:
 
 
 def model_rows(report: Report, rows: Sequence[Measured], reached: Reached) -> None:
-    """Say how well the layouts of one model are ordered."""
+    """Report how well the planner ranks one model's parallelism configurations."""
     model = rows[0][0]
     name = f"{model.layers * model.products / 1e9:.3g} billion weights"
     order, slower = _ordered(report, name, rows, reached)
@@ -96,7 +97,7 @@ def model_rows(report: Report, rows: Sequence[Measured], reached: Reached) -> No
 
 
 def _ordered(report: Report, name: str, rows: Sequence[Measured], reached: Reached) -> tuple[float, float]:
-    """Return the rank correlation, and by how many percent the chosen layout is slower than the best."""
+    """Return the rank correlation, and the slowdown of the selected configuration over the best, in percent."""
     off, times = errors(rows, reached), [seconds for _, _, seconds in rows]
     guessed = [factor * seconds for factor, seconds in zip(off, times, strict=True)]
     order, slower = float(spearmanr(guessed, times)[0]), 100 * (times[int(np.argmin(guessed))] / min(times) - 1)
@@ -117,7 +118,7 @@ def _is_refused(model: Transformer, of: Spread, _: float) -> bool:
 
 
 def searches(report: Report) -> None:
-    """Say how long planning takes, and how much slower the steps are that quicker searches find."""
+    """Report the planning time, and the step time penalty of the heuristic searches."""
     cluster = on_a100()
     began = time.process_time()
     plans(GPT3, cluster, *LARGE)
@@ -127,12 +128,12 @@ def searches(report: Report) -> None:
     best = [(stages, stages.step(deal)) for stages in found if (deal := SEARCHES["dynamic"](stages))]
     for name in ("greedy", "genetic"):
         dealt = [(stages.step(deal), least) for stages, least in best if (deal := SEARCHES[name](stages))]
-        show(report, f"{name} search, beside the best cuts", [seconds / least for seconds, least in dealt])
+        show(report, f"{name} search, relative to the optimum", [seconds / least for seconds, least in dealt])
         report.figures[name] = {"found": len(dealt), "of": len(best), "worst": max(a / b for a, b in dealt)}
 
 
 def main() -> int:
-    """Fit, predict, and hold against the goals."""
+    """Fit the cost model, evaluate it and report the goals."""
     chosen = options(__doc__)
     columns = "measured on", "figures", "mean error %", "median %", "rank correlation", "of own curves", "chosen %"
     report = Report("planner", columns)
@@ -151,7 +152,7 @@ def main() -> int:
     searches(report)
     names = "idle", "moved", "floor", "more"
     same = max(abs(getattr(REACHED, name) / getattr(reached, name) - 1) for name in names)
-    report.goal("`muster plan` counts with what is fitted here, within 2 %", 100 * same, same <= 0.02)
+    report.goal("`muster plan` uses the coefficients fitted here, within 2 %", 100 * same, same <= 0.02)
     report.figures["reached"] = {name: getattr(reached, name) for name in reached.__slots__}
     return report.end(chosen.check)
 

@@ -1,9 +1,7 @@
-"""How near do the planner's steps of a program here come to those of real ranks, in ten layouts?
+"""Predicted versus measured step time of `examples/topics_gpt` in ten parallelism configurations.
 
-Once as the ranks share this machine's cores, and once with pauses as long as a shard takes an accelerator: then more
-ranks than cores train as if each had a device of its own. The program is the GPT of `examples/topics_gpt`.
-A shared machine may be half as fast a minute later: without pauses, the cells are measured before and after each
-layout.
+Each runs twice: on shared cores, and with sleeps that simulate one accelerator per rank. Because the speed of a shared
+machine can halve within a minute, unpaced runs are profiled both before and after each configuration.
 """
 
 import os
@@ -39,14 +37,14 @@ LAYOUTS: dict[str, tuple[int, dict[str, Any]]] = {
     "tensor 2, 2 copies": (4, {"tensor": 2}),
     "stages 2, 2 copies, optimizer 2": (4, {"stages": 2, "optimizer": 2}),
 }
-"""How many ranks there are, and the spec's layout."""
+"""Rank count and `layout` field, by configuration name."""
 USUAL = {"tensor": 1, "stages": 1, "schedule": "1f1b", "optimizer": 1}
 PAUSE_MS = 400
 NEAR = 0.1
 
 
 def surveyed(pause_ms: int) -> Survey:
-    """Measure the program's cells, as `muster plan` does."""
+    """Profile the cost of the program's cells, as `muster plan` does."""
     changes = *CHANGES, f"pace_ms={pause_ms}"
     words = [str(GPT), *(f"--set={change}" for change in changes)]
     found = measure(sys.executable, words, os.environ | {"PYTHONPATH": str(ROOT)})
@@ -55,7 +53,7 @@ def surveyed(pause_ms: int) -> Survey:
 
 
 def predicted(survey: Survey, ranks: int, layout: dict[str, Any]) -> float:
-    """Return the seconds that a step should take."""
+    """Return the predicted step time, in seconds."""
     wanted = USUAL | layout
     return next(
         choice.seconds
@@ -65,7 +63,7 @@ def predicted(survey: Survey, ranks: int, layout: dict[str, Any]) -> float:
 
 
 def measured(ranks: int, layout: dict[str, Any], servers: ForkServers, steps: int, pause_ms: int) -> float:
-    """Return the seconds that a step takes the slowest of real ranks."""
+    """Return the measured step time of the slowest rank, in seconds."""
     fields = read_spec(GPT, CHANGES) | {"layout": layout, "steps": steps, "pace_ms": pause_ms}
     with tempfile.TemporaryDirectory() as folder:
         ended = run_local(fields, GPT, ranks, Path(folder), servers=servers)
@@ -81,7 +79,7 @@ def misjudged(found: dict[str, tuple[float, float]]) -> Iterator[str]:
 
 
 def compare(report: Report, name: str, steps: int, pause_ms: int) -> None:
-    """Hold all layouts against real ranks."""
+    """Compare predicted and measured step times for all configurations."""
     found = dict[str, tuple[float, float]]()
     surveys = [surveyed(pause_ms)]
     with tempfile.TemporaryDirectory() as folder:
@@ -102,7 +100,7 @@ def compare(report: Report, name: str, steps: int, pause_ms: int) -> None:
 
 
 def main() -> int:
-    """Survey, predict, train, and compare."""
+    """Run the comparison with and without pacing."""
     chosen = options(__doc__)
     report = Report("predicted", ("ranks", "layout", "number", "predicted ms", "measured ms", "quotient"))
     times = 3 if chosen.full else 1

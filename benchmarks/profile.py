@@ -1,7 +1,7 @@
-"""What does a profile cost the steps that follow it?
+"""Residual slowdown of training steps after the profiler has run.
 
-Two processes compute the steps of one program in turns, a second each. One of them has recorded a profile before each
-round: so neither the machine's drift counts, nor how one process differs from another.
+Two processes alternate one-second runs of the same program, which cancels drift in machine speed. One of them records a
+profile before each round.
 """
 
 import multiprocessing
@@ -20,7 +20,7 @@ ROUNDS, TURN_SECONDS, RECORDED = 20, 1.0, 5
 
 
 def step_of(code: Path) -> Callable[[], object]:
-    """Build a program, and return what computes a shard and applies its gradients."""
+    """Build a program and return a function that runs one micro-batch and applies its gradients."""
     from workers.local_spec import checked, work_of
     from workers.profiling.contention import shard_of
     from workers.rank.session import prepare
@@ -31,15 +31,15 @@ def step_of(code: Path) -> Callable[[], object]:
     return lambda: (shard(), step.model.apply())
 
 
-def be_one(code: Path, told: Connection) -> None:
-    """Compute for a while whenever it is asked, after a profile if that is wanted; answer with the median step."""
+def run_worker(code: Path, channel: Connection) -> None:
+    """On each request, optionally record a profile, then run steps and reply with the median step time."""
     from workers.compute.device.profiler import Operators
 
     os.environ |= environment_of(code)
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
         step = step_of(code)
-        while (is_profiled := told.recv()) is not None:
+        while (is_profiled := channel.recv()) is not None:
             if is_profiled:
                 operators = Operators()
                 operators.begin()
@@ -52,19 +52,19 @@ def be_one(code: Path, told: Connection) -> None:
                 began = time.perf_counter()
                 step()
                 took.append(time.perf_counter() - began)
-            told.send(median(took[2:]))
+            channel.send(median(took[2:]))
 
 
 def quotients(code: Path, rounds: int) -> list[float]:
-    """Return, for each round, how many times as long steps take after a profile.
+    """Return each round's ratio of profiled to unprofiled step time.
 
-    The two processes change places after half of the rounds, before which neither has recorded anything.
+    After half of the rounds, both processes are restarted with swapped roles to cancel ordering effects.
     """
     context = multiprocessing.get_context("spawn")
     found = list[float]()
     for first in (True, False):
         ends = [context.Pipe() for _ in range(2)]
-        processes = [context.Process(target=be_one, args=(code, far), daemon=True) for _, far in ends]
+        processes = [context.Process(target=run_worker, args=(code, far), daemon=True) for _, far in ends]
         for process in processes:
             process.start()
         for number in range(-2, rounds // 2):
@@ -81,7 +81,7 @@ def quotients(code: Path, rounds: int) -> list[float]:
 
 
 def main() -> int:
-    """Measure and hold against the goal."""
+    """Run the benchmark and report its goal."""
     chosen = options(__doc__)
     report = Report("profile", ("model", "steps after a profile take longer by %"))
     for name, code in (("mlp", MLP), ("digits", DIGITS)):

@@ -1,7 +1,7 @@
-"""How long from kill -9 of a rank to the next new committed step, by an outside clock, and where does it go?
+"""Recovery time from SIGKILL of a rank to the next committed step, broken down by phase.
 
-The clock reads the ranks' phase pages, which say how many steps each has applied: committed is what all members have.
-Half of the kills come at any time of a step, half are aimed at the reduce and at apply.
+An external observer reads the ranks' activity pages. A step is committed once all members have applied it. Half of the
+kills occur at a random time; the rest target the all-reduce and the optimizer update.
 """
 
 import os
@@ -25,20 +25,20 @@ PARTS = ("detect and decide", "form", "copy", "first step")
 AIMED = (Activity.SEND, Activity.GATHER, Activity.APPLY)
 PACE_MS = 50
 GAPS = 12
-"""Undisturbed steps of the new membership, of which the usual gap is the median."""
+"""Number of steps after recovery over which the median step time is measured."""
 EARLY = (4, 12)
-"""The steps at which paced ranks are killed: before the epoch's tail, whose batch of another shape compiles anew."""
+"""Step range for paced kills. It ends before the epoch's last batch, whose different shape triggers recompilation."""
 LIMIT = 60.0
 SPREAD: Json = {"code": ROOT / "tests" / "programs" / "spread", "layout": {"tensor": 2, "stages": 2},
                 "resources": {"cpu": 0.25}}  # fmt: skip
 """A job of two replicas."""
 AWAY = 2.0
-"""Seconds for which the controller is stopped."""
+"""Duration of the controller outage, in seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """One kill: seconds to the next new committed step beyond the usual gap, its parts, and the steps redone."""
+    """One kill: recovery time beyond a normal step, its phases in seconds, and the repeated steps."""
 
     beyond: float
     gap: float
@@ -48,7 +48,7 @@ class Kill:
 
 
 class Pages:
-    """The phase pages of a job's ranks, as an outside process sees them."""
+    """External reader of the activity pages of a job's ranks."""
 
     def __init__(self, service: Service, job: str) -> None:
         scratch = load_settings(service.home).scratch
@@ -58,11 +58,11 @@ class Pages:
         }
 
     def steps(self, hosts: Sequence[int]) -> list[int]:
-        """Return how many steps each of these has applied."""
+        """Return the number of steps applied on each host."""
         return [read_activity(self.paths[host])[1] for host in hosts]
 
     def wait(self, hosts: Sequence[int], step: int) -> float:
-        """Wait until all of these have applied `step` steps; return when. TimeoutError."""
+        """Return the time at which all hosts have applied `step` steps. Raises TimeoutError."""
         until = time.perf_counter() + LIMIT
         while min(self.steps(hosts)) < step:
             if time.perf_counter() > until:
@@ -74,9 +74,9 @@ class Pages:
 def one_kill(
     service: Service, ranks: int, at: int, aim: Activity | None, pace: float, *, is_alone: bool = False, **other: Json
 ) -> Kill:
-    """Kill the last rank that computes around a step, at any time of it or in the phase aimed at.
+    """Kill the last active rank after step `at`, during activity `aim` or at a random time.
 
-    `is_alone`: the controller is stopped meanwhile, and the clock runs from its return.
+    With `is_alone`, the controller is suspended during the kill, and timing starts when it resumes.
     """
     plain = {"code": DIGITS, "ranks": {"initial": ranks, "min": 1, "max": ranks}, "shards": ranks}
     job = service.submit(**plain | other, shard_batch=16, steps=2000, pace_ms=pace, seed=7)
@@ -113,12 +113,12 @@ def one_kill(
 
 
 def _victim(ranks: Sequence[Json]) -> tuple[Json, list[int]]:
-    """Return the last rank that computes, and the hosts that go on at once without it."""
+    """Return the last active rank, and the hosts that can continue immediately without it."""
     busy = [row for row in ranks if row["first_shard"] < row["end_shard"]]
     victim = busy[-1]
-    if len(busy) < len(ranks):  # the last of those that only repeat updates holds what it does, and replaces it
+    if len(busy) < len(ranks):  # the last hot standby holds the same partition and takes over
         staying = [*busy[:-1], ranks[-1]]
-    else:  # the rest of its replica, which computes the same shards, waits for a new partner
+    else:  # the rest of the victim's replica waits for a replacement
         staying = [row for row in busy if row["first_shard"] != victim["first_shard"]]
     return victim, [row["host"] for row in staying]
 
@@ -134,7 +134,7 @@ def _second_generation(service: Service, job: str) -> Json:
 
 
 def add(report: Report, name: str, runs: Sequence[Kill]) -> list[float]:
-    """Add a line about some kills; return the seconds beyond the usual gap."""
+    """Add a row for a series of kills. Return their recovery times beyond a normal step, in seconds."""
     beyond = [run.beyond for run in runs]
     parts = [median([run.parts[index] for run in runs]) for index in range(len(PARTS))]
     committed, applied = max(run.committed_redone for run in runs), max(run.applied_redone for run in runs)
@@ -148,7 +148,7 @@ def add(report: Report, name: str, runs: Sequence[Kill]) -> list[float]:
 
 
 def main() -> int:
-    """Kill ranks of jobs with two, three and four, paced; and one of two unpaced."""
+    """Measure recovery across rank counts, without pacing, after a controller outage and with model parallelism."""
     chosen = options(__doc__)
     report = Report("recovery", ("job", "kills", "beyond s", "p95", "usual gap", *PARTS, "committed redone", "applied"))
     random.seed(1)
@@ -160,7 +160,8 @@ def main() -> int:
             runs = [one_kill(service, ranks, random.randint(*EARLY), aim, PACE_MS) for aim in aims]
             add(report, f"{ranks} ranks, paced", runs)
             whole += runs
-        add(report, "2 ranks, unpaced", [one_kill(service, 2, 200, None, 0) for _ in range(count)])
+        unpaced = [one_kill(service, 2, 200, None, 0) for _ in range(count)]
+        fast = add(report, "2 ranks, unpaced", unpaced)
         alone = [one_kill(service, 3, random.randint(*EARLY), None, PACE_MS, is_alone=True) for _ in range(count)]
         away = add(report, "3 ranks, paced, from the controller's return", alone)
         spread = [one_kill(service, 8, random.randint(*EARLY), None, PACE_MS, **SPREAD) for _ in range(count)]
@@ -170,12 +171,14 @@ def main() -> int:
         replaced = add(report, "one 2 × 2 replica computes, one repeats updates", doubled)
     whole += spread
     beyond = [run.beyond for run in whole]
-    report.goal("median ≤ 0.3 s beyond the usual gap", median(beyond), median(beyond) <= 0.3)
-    report.goal("p95 ≤ 1 s beyond the usual gap", p95(beyond), p95(beyond) <= 1.0)
+    report.goal("median ≤ 0.3 s beyond a normal step", median(beyond), median(beyond) <= 0.3)
+    report.goal("p95 ≤ 1 s beyond a normal step", p95(beyond), p95(beyond) <= 1.0)
+    report.goal("unpaced: median ≤ 0.3 s", median(fast), median(fast) <= 0.3)
+    report.goal("unpaced: p95 ≤ 1 s", p95(fast), p95(fast) <= 1.0)
     report.goal("from the controller's return: median ≤ 0.3 s", median(away), median(away) <= 0.3)
     report.goal("from the controller's return: p95 ≤ 1 s", p95(away), p95(away) <= 1.0)
     report.goal("a replica of 2 × 2 with redundancy: median ≤ 2 s", median(replaced), median(replaced) <= 2.0)
-    whole += alone + doubled
+    whole += unpaced + alone + doubled
     redone = max(run.committed_redone for run in whole), max(run.applied_redone for run in whole)
     report.goal("committed steps redone: 0", redone[0], redone[0] == 0)
     report.goal("applied steps redone ≤ 1", redone[1], redone[1] <= 1)

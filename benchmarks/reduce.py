@@ -1,4 +1,4 @@
-"""How long does a canonical reduce take, beside plain all-reduces of MCCL and of PyTorch's Gloo in the same run?"""
+"""Latency of Muster's deterministic all-reduce, compared with MCCL and Gloo in the same run."""
 
 import socket
 import sys
@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.group import run_group
-from benchmarks.peers.msrun import run_patiently
+from benchmarks.peers.msrun import run_with_retries
 from benchmarks.peers.torch_run import python, run_torch
 from benchmarks.report import Report, median, options, p95
 from workers.collectives import tree
@@ -23,16 +23,16 @@ from workers.wire.protocol import Plan
 SIZES = {"4 KB": 4 << 10, "1 MB": 1 << 20, "16 MB": 16 << 20, "64 MB": 64 << 20}
 BYTES = ",".join(str(size) for size in SIZES.values())
 SHARDS = {2: 2, 4: 4, 3: 8}
-"""Of each number of ranks; three ranks have no peer to be held against: the tree's cuts do not fall between them."""
+"""Micro-batches by rank count. Three ranks do not align with the reduction tree and have no peer measurement."""
 CABLE, SO_MAX_PACING_RATE = 2_500_000_000 // 8, 47
-"""Bytes a second, and socket(7)'s option that holds a connection to them."""
+"""Simulated link bandwidth in bytes per second, and the socket(7) option that enforces it."""
 MPICH_MS = {"1 MB": 0.36, "16 MB": 5.8, "64 MB": 54}
 MCCL = str(Path(__file__).parent / "peers" / "mccl_reduce.py")
 GLOO = str(Path(__file__).parent / "peers" / "gloo_reduce.py")
 
 
 def reduce_seconds(group: HostGroup, plan: Plan, size: int, shards: int, repeats: int) -> list[float]:
-    """Seconds of each reduce on this rank, the ranks lined up before each; the sum is checked."""
+    """Return this rank's all-reduce latencies in seconds, with a barrier before each call. Verifies the first sum."""
     layout = lay_out([("values", "gradient", (size // 4,))])
     place = place_of(plan, group.rank)
     zeros = aligned_zeros if group.memory is None else group.memory.floats
@@ -47,7 +47,7 @@ def reduce_seconds(group: HostGroup, plan: Plan, size: int, shards: int, repeats
     seconds = []
     for _ in range(repeats + 2):
         reduce.talk(header)
-        # The owner adds into its own partial sums; what they hold afterwards does not matter to the time.
+        # The reduction overwrites its inputs, which does not affect the timing of later calls.
         began = time.perf_counter()
         totals = reduce.collect(header, shards, mine)
         reduce.finish(totals, result)
@@ -58,7 +58,7 @@ def reduce_seconds(group: HostGroup, plan: Plan, size: int, shards: int, repeats
 
 
 def over_a_cable(group: HostGroup, plan: Plan, piece: int, size: int, shards: int, repeats: int) -> list[float]:
-    """Seconds of each reduce over connections as fast as CABLE, in pieces of so many floats."""
+    """Return all-reduce latencies over rate-limited links, with chunks of `piece` floats."""
     for link in group.links.values():
         link.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, CABLE)
     tree.PIECE = piece
@@ -66,7 +66,7 @@ def over_a_cable(group: HostGroup, plan: Plan, piece: int, size: int, shards: in
 
 
 def pieces_or_whole(rounds: int, repeats: int) -> dict[str, list[float]]:
-    """Seconds of a reduce of 16 MB between two nodes, whole and in pieces, in turn."""
+    """Return the latencies of a 16 MB all-reduce between two simulated nodes, with and without chunking."""
     found: dict[str, list[float]] = {"whole": [], "in pieces": []}
     for _ in range(rounds):
         for name, piece in (("whole", 1 << 30), ("in pieces", tree.PIECE)):
@@ -77,20 +77,20 @@ def pieces_or_whole(rounds: int, repeats: int) -> dict[str, list[float]]:
 
 
 def ours(ranks: int, shards: int, size: int, repeats: int) -> list[float]:
-    """Seconds of each reduce: the slowest rank's."""
+    """Return the latency of each all-reduce on the slowest rank, in seconds."""
     results = run_group(ranks, shards, reduce_seconds, size, shards, repeats)
     return [max(each) for each in zip(*results, strict=True)]
 
 
 def mccl(ranks: int, repeats: int) -> dict[str, list[float]]:
-    """Seconds of each AllReduce over MCCL, by size."""
+    """Return MCCL's all-reduce latencies in seconds, by message size."""
     args = ["--repeats", str(repeats), "--sizes", BYTES]
-    found: dict[str, list[float]] = run_patiently(MCCL, ranks, args, timedelta(minutes=2))["seconds"]
+    found: dict[str, list[float]] = run_with_retries(MCCL, ranks, args, timedelta(minutes=2))["seconds"]
     return found
 
 
 def gloo(ranks: int, repeats: int) -> dict[str, list[float]]:
-    """Seconds of each all_reduce over Gloo, by size."""
+    """Return Gloo's all-reduce latencies in seconds, by message size."""
     args = ["--repeats", str(repeats), "--sizes", BYTES]
     found: dict[str, list[float]] = run_torch(GLOO, ranks, args, timedelta(minutes=2))["seconds"]
     return found
@@ -100,7 +100,7 @@ Found = dict[tuple[str, int], list[float]]
 
 
 def measure(rounds: int, repeats: int) -> dict[str, Found]:
-    """Interleave ours and the peers; seconds by (size, ranks)."""
+    """Interleave Muster and its peers. Return their latencies in seconds, by (size, ranks)."""
     found: dict[str, Found] = {"Muster": {}, "MCCL": {}, "Gloo": {}}
     for _ in range(rounds):
         for ranks, shards in SHARDS.items():
@@ -116,9 +116,9 @@ def measure(rounds: int, repeats: int) -> dict[str, Found]:
 
 
 def main() -> int:
-    """Hold ours against MCCL and Gloo."""
+    """Compare Muster with MCCL and Gloo."""
     chosen = options(__doc__)
-    python()  # PyTorch's environment is made before anything is timed
+    python()  # install PyTorch before any timing starts
     found = measure(5, 30) if chosen.full else measure(2, 10)
     columns = ("size", "ranks", "shards", "Muster ms", "p95", "MCCL ms", "p95", "Gloo ms", "p95", "× MCCL", "× Gloo")
     report = Report("reduce", columns)
@@ -135,16 +135,16 @@ def main() -> int:
         report.row(*cells, *(times.get(peer, "-") for peer in ("MCCL", "Gloo")))
         report.figures[f"{name} {ranks} ranks"] = figures
         if ranks == 2:
-            hold(report, name, times, figures["ms"])
+            report_goals(report, name, times, figures["ms"])
     cable = {name: 1000 * median(seconds) for name, seconds in pieces_or_whole(3, 10).items()}
     report.figures["16 MB between nodes, 2.5 Gbit/s, ms"] = cable
-    text = "16 MB between nodes over 2.5 Gbit/s: in pieces no slower than whole"
+    text = "16 MB between nodes over 2.5 Gbit/s: chunked no slower than unchunked"
     report.goal(text, cable["whole"] / cable["in pieces"], cable["in pieces"] <= cable["whole"])
     return report.end(chosen.check)
 
 
-def hold(report: Report, name: str, times: dict[str, float], mine: float) -> None:
-    """State the goals of one size with two ranks."""
+def report_goals(report: Report, name: str, times: dict[str, float], mine: float) -> None:
+    """Report the two-rank goals for one message size."""
     if name == "4 KB":
         report.goal("4 KB: at most twice Gloo's time", 1 / times["Gloo"], times["Gloo"] >= 0.5)
         return
@@ -152,7 +152,7 @@ def hold(report: Report, name: str, times: dict[str, float], mine: float) -> Non
     report.goal(f"{name}: at least {least} × MCCL", times["MCCL"], times["MCCL"] >= least)
     report.goal(f"{name}: at least Gloo's speed", times["Gloo"], times["Gloo"] >= 1)
     mark = MPICH_MS[name]
-    report.goal(f"{name}: near MPICH's shared memory, {mark} ms on another such machine", mine, mine <= 1.5 * mark)
+    report.goal(f"{name}: at most {1.5 * mark:.3g} ms (1.5 × MPICH on a similar machine)", mine, mine <= 1.5 * mark)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""How does every benchmark report? A table, one JSON line with the machine, and with --check the goals missed."""
+"""Benchmark output: a table, each goal as met or missed, and one JSON line that includes the hardware."""
 
 import argparse
 import json
@@ -17,11 +17,11 @@ from rich.table import Table
 Json = dict[str, Any]
 
 
-def options(question: str | None) -> argparse.Namespace:
-    """Read the command line that all benchmarks share."""
-    parser = argparse.ArgumentParser(description=question)
+def options(description: str | None) -> argparse.Namespace:
+    """Parse the options shared by all benchmarks."""
+    parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--check", action="store_true", help="exit 1 when a stated goal is missed")
-    parser.add_argument("--full", action="store_true", help="as many repeats as the goals are stated for")
+    parser.add_argument("--full", action="store_true", help="run the full number of repetitions")
     return parser.parse_args()
 
 
@@ -31,13 +31,13 @@ def median(values: Sequence[float]) -> float:
 
 
 def p95(values: Sequence[float]) -> float:
-    """Return the 95th percentile (the largest value of few)."""
+    """Return the 95th percentile, which is the maximum for 20 values or fewer."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(0.95 * len(ordered)))]
 
 
 def machine() -> Json:
-    """Say what ran this."""
+    """Describe the hardware and its current load."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     model = next((line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")), "unknown")
     load = [round(value, 2) for value in os.getloadavg()]
@@ -46,7 +46,7 @@ def machine() -> Json:
 
 @dataclass
 class Report:
-    """Rows of figures, and the goals they are held against."""
+    """A benchmark's results and goals."""
 
     name: str
     columns: tuple[str, ...]
@@ -55,16 +55,16 @@ class Report:
     goals: list[tuple[str, bool, str]] = field(default_factory=list)
 
     def row(self, *cells: object) -> None:
-        """Add a row; floats are shown with three digits. It is told at once: a run may be cut off before its end."""
+        """Add a row, and print it immediately in case the run is interrupted. Floats get three significant digits."""
         self.rows.append(tuple(f"{cell:.3g}" if isinstance(cell, float) else str(cell) for cell in cells))
         sys.stderr.write("  ".join(self.rows[-1]) + "\n")
 
     def goal(self, text: str, value: float | str, is_met: bool) -> None:
-        """State a goal and the figure found."""
+        """Record a goal and the measured value."""
         self.goals.append((text, is_met, value if isinstance(value, str) else f"{value:.3g}"))
 
     def end(self, is_checked: bool) -> int:
-        """Print everything; 1 when goals are checked and one is missed."""
+        """Print the report. Return exit code 1 if `is_checked` and a goal was missed."""
         table = Table(title=self.name, title_justify="left")
         for column in self.columns:
             table.add_column(column)

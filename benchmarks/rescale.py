@@ -1,8 +1,7 @@
-"""How long does a training stand still while ranks join and leave, or its layout changes, by an outside clock?
+"""Training stall during rescaling and parallelism changes, measured by an external observer.
 
-One job is scaled 1 → 2 → 4 → 2 → 1 while it trains, paced, with the digits model and with 200 MB of state; another one
-goes from layout to layout. The standstill is the time from the last step before to the first one after, beyond the
-usual gap of the ranks that make it.
+Paced jobs are rescaled 1 → 2 → 4 → 2 → 1, with the digits model and with 200 MB of state. Other jobs change their
+parallelism. The stall is the duration of the step that spans the change, minus the normal step time after it.
 """
 
 import sys
@@ -33,16 +32,16 @@ LAYOUTS: dict[Path, tuple[Json, ...]] = {
 }  # fmt: skip
 PACE_MS = 50
 GAPS = 8
-"""Undisturbed steps of the new membership, of which the usual gap is the median."""
+"""Number of steps after a change over which the median step time is measured."""
 LIMIT = 180.0
 LARGE = {"width": 2900, "samples": 512}
 LARGE_BYTES = 3 * 4 * (256 * 2900 + 2 * 2900 * 2900 + 10 * 2900)
-"""Of weights and both of Adam's moments."""
+"""Size of the weights and both Adam moments."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What a change cost: seconds of standstill, its parts, and steps redone."""
+    """Cost of a change: stall, normal step, rendezvous and state transfer in seconds, and repeated steps."""
 
     name: str
     stall: float
@@ -53,7 +52,7 @@ class Change:
 
 
 def bandwidth_body(group: HostGroup, _plan: Plan, size: int, repeats: int) -> list[float]:
-    """Seconds in which rank 0 sends so many bytes to rank 1, as a state is copied."""
+    """Time transfers of `size` bytes from rank 0 to rank 1, in seconds."""
     data, seconds = np.ones(size // 4, np.float32), []
     for _ in range(repeats):
         group.exchange({1 - group.rank: Parcel(b"ready")}, {1 - group.rank: ()})
@@ -67,13 +66,13 @@ def bandwidth_body(group: HostGroup, _plan: Plan, size: int, repeats: int) -> li
 
 
 def bandwidth(size: int) -> float:
-    """Bytes a second between two rank processes."""
+    """Return the bandwidth between two ranks, in bytes per second."""
     seconds = [max(each) for each in zip(*run_group(2, 2, bandwidth_body, size, 6), strict=True)]
     return size / median(seconds[1:])
 
 
 def rescales(service: Service, code: Path, **spec: Any) -> list[Change]:
-    """Take one job from one number of ranks to the next; return what each change cost."""
+    """Rescale a job through PATH and return the cost of each change."""
     with _training(service, code, ranks={"initial": 1, "min": 1, "max": 4}, **spec) as made:
         for before, ranks in zip((1, *PATH), PATH, strict=False):
             service.client.scale(made.job, ranks)
@@ -82,7 +81,7 @@ def rescales(service: Service, code: Path, **spec: Any) -> list[Change]:
 
 
 def relayouts(service: Service, code: Path, **spec: Any) -> list[Change]:
-    """Take one job from one layout to the next; return what each change cost."""
+    """Switch a job through LAYOUTS and return the cost of each change."""
     with _training(service, code, ranks={"initial": 1, "min": 1, "max": 1}, **spec) as made:
         for layout in LAYOUTS[code]:
             service.client.layout(made.job, **layout)
@@ -97,7 +96,7 @@ def _named(layout: Json) -> str:
 
 @contextmanager
 def _training(service: Service, code: Path, **spec: Any) -> Iterator["_Job"]:
-    """One job in paced training; at the end its changes are known."""
+    """Run a paced job. Its `changes` are available after the context exits."""
     fixed = {"shards": 4, "shard_batch": 8, "steps": 100_000, "pace_ms": PACE_MS, "seed": 7}
     job = service.submit(code, **fixed | spec)
     _wait(service, job, lambda row: True)
@@ -113,11 +112,11 @@ class _Job:
     job: str
     watch: Watch
     numbers: dict[str, int] = field(default_factory=dict)
-    """By the name of a change, the generation that it led to."""
+    """The generation that each change started, by change name."""
     changes: list[Change] = field(default_factory=list)
 
     def follow(self, name: str, is_wanted: Callable[[Json], bool]) -> None:
-        """Wait until a generation that is wanted has made some steps, and a moment longer."""
+        """Wait until a matching generation has completed enough steps to measure, then let it settle."""
         self.numbers[name], step = _wait(self.service, self.job, is_wanted)
         while max(self.watch.times, default=0) < step + GAPS + 2:
             time.sleep(0.05)
@@ -132,7 +131,7 @@ class _Job:
 
 
 def _wait(service: Service, job: str, is_wanted: Callable[[Json], bool]) -> tuple[int, int]:
-    """Wait until a generation that is wanted trains; return its number, and the step it began with."""
+    """Wait until a matching generation is training. Return its number and first step."""
     until = time.monotonic() + LIMIT
     while time.monotonic() < until:
         found = service.client.job(job)
@@ -158,7 +157,7 @@ def _change(generations: dict[int, Any], number: int, times: dict[int, float], n
 
 
 def main() -> int:
-    """Change the ranks of both models, and the layouts of two, and hold the standstills against the goals."""
+    """Measure all rescales and parallelism changes, and report the goals."""
     chosen = options(__doc__)
     rate = bandwidth(LARGE_BYTES)
     report = Report("rescale", ("job", "change", "runs", "stall s", "p95", "usual gap", "form", "copy", "redone"))
@@ -176,7 +175,7 @@ def main() -> int:
 
 
 def _limit(code: Path, kind: str, rate: float) -> float:
-    """Return how long a change may take: what is moved, and a moment."""
+    """Return the stall goal in seconds: a fixed allowance plus the state transfer time."""
     before, _, after = kind.partition(" → ")
     if code is GPT:
         return 0.3

@@ -1,7 +1,7 @@
-"""How long from kill -9 of a rank to the next step of an unmodified script, under Muster and under msrun in a loop?
+"""Restart time of an unmodified script after SIGKILL of a rank, compared with msrun in a retry loop.
 
-The script writes when each step was done. The loop starts msrun anew as soon as that says that a worker is gone; it
-ends what is left first, as Muster does.
+The script logs the time of each step. As soon as msrun reports a lost worker, the loop kills the remaining processes,
+as Muster does, and relaunches it.
 """
 
 import os
@@ -27,12 +27,12 @@ LIMIT = 180.0
 
 
 def steps(clock: Path) -> list[float]:
-    """Return when each step was done, over all attempts."""
+    """Return the completion times of all steps, across restarts."""
     return [float(line) for line in clock.read_text().split()] if clock.exists() else []
 
 
 def wait_steps(clock: Path, count: int) -> float:
-    """Wait until so many steps are done, and return when the last of them was. TimeoutError."""
+    """Wait for `count` steps and return the completion time of the last. Raises TimeoutError."""
     until = time.monotonic() + LIMIT
     while len(found := steps(clock)) < count:
         if time.monotonic() > until:
@@ -42,7 +42,7 @@ def wait_steps(clock: Path, count: int) -> float:
 
 
 def kill_and_wait(clock: Path, pid: int) -> float:
-    """Kill a rank, and return the seconds until the next step: a step that was under way may still be written."""
+    """Kill a rank and return the seconds until the next step, ignoring any step already in flight."""
     os.kill(pid, signal.SIGKILL)
     killed = time.time()
     time.sleep(0.3)
@@ -50,7 +50,7 @@ def kill_and_wait(clock: Path, pid: int) -> float:
 
 
 def under_muster(service: Service, clock: Path, kills: int) -> list[float]:
-    """Return the seconds of each kill of a job's last rank."""
+    """Return the restart times under Muster, in seconds."""
     job = service.client.run(SCRIPT, str(clock), ranks=RANKS, budgets={"RANK_CRASH": None},
                              backoff={"RANK_CRASH": {"initial": 0.2, "most": 0.2}}, checkpoint={"every_seconds": 1}
                              )["id"]  # fmt: skip
@@ -64,7 +64,7 @@ def under_muster(service: Service, clock: Path, kills: int) -> list[float]:
 
 
 def under_msrun(folder: Path, kills: int) -> list[float]:
-    """Return the same for msrun in a loop."""
+    """Return the restart times under msrun, in seconds."""
     clock, mark, found, is_over = folder / "steps", "restart-benchmark", list[float](), threading.Event()
 
     def loop() -> None:
@@ -85,7 +85,7 @@ def under_msrun(folder: Path, kills: int) -> list[float]:
 
 
 def _last_worker(mark: str) -> int:
-    """Return the process of msrun's last rank."""
+    """Return the PID of msrun's last rank."""
     for process in psutil.process_iter():
         try:
             environment = process.environ()
@@ -97,7 +97,7 @@ def _last_worker(mark: str) -> int:
 
 
 def main() -> int:
-    """Kill a rank a few times under each."""
+    """Compare the restart times of both launchers."""
     chosen = options(__doc__)
     report, kills = Report("restart", ("under", "kills", "seconds", "p95")), 8 if chosen.full else 4
     with tempfile.TemporaryDirectory(prefix="muster-restart-") as name, running(cpus=RANKS) as service:

@@ -1,7 +1,7 @@
-"""What do hundreds of ranks cost each other, and the controller?
+"""Coordination overhead and failure detection latency with hundreds of ranks.
 
-Light processes that only exchange: two cores carry hundreds of them. So CPU time is counted, and of the time until all
-know of a death what each of them waited for a core is left out.
+The ranks only exchange step headers, so hundreds fit on two cores. To discount this oversubscription, overhead is
+measured in CPU time, and detection latency excludes run-queue wait.
 """
 
 import sys
@@ -24,20 +24,20 @@ from workers.wire.headers import Header, ShardRecord
 from workers.wire.protocol import Plan
 
 GOALS = {8: 0.001, 256: 0.002}
-"""By the number of ranks, the CPU seconds of a rank for the headers of a step."""
+"""Maximum CPU seconds per rank for one step's header exchange, by rank count."""
 STEPS = 20
 AT_REST = 4.0
-"""After so many seconds everybody waits for the rank that will die."""
+"""Seconds to wait until all peers are blocked on the rank that will fail."""
 CONTROLLED = 512
 
 
 def waited_for_a_core() -> float:
-    """Return for how many seconds this process's main thread could have run, and had no core."""
+    """Return the main thread's cumulative run-queue wait, in seconds."""
     return int(Path("/proc/self/schedstat").read_text().split()[1]) / 1e9
 
 
 def exchange(group: HostGroup, plan: Plan) -> tuple[float, float, float]:
-    """Return the CPU seconds of forming the group, and of a step's headers, and when this rank knew of a death."""
+    """Return the CPU seconds for rendezvous and for one header exchange, and the time of failure detection."""
     formed, place = time.process_time(), place_of(plan, group.rank)
     reduce = reducing(plan, group, place, lay_out([]), aligned_zeros(0), Lent(aligned_zeros))
     records = (ShardRecord(group.rank, 16, 0.5, 16.0, b"x" * 32, {"loss": (8.0, 16.0)}),)
@@ -51,7 +51,7 @@ def exchange(group: HostGroup, plan: Plan) -> tuple[float, float, float]:
 
 
 def dies(group: HostGroup) -> float:
-    """Close all connections, as the kernel does for a process that ends; return when."""
+    """Simulate a crash by closing all connections, and return its time."""
     time.sleep(AT_REST)
     at = time.monotonic()
     group.close()
@@ -59,7 +59,7 @@ def dies(group: HostGroup) -> float:
 
 
 def knows(group: HostGroup, reduce: Reduce, header: Header) -> float:
-    """Return when this rank knew that a peer was lost, had it always had a core."""
+    """Return the time at which this rank detected the lost peer, excluding run-queue wait."""
     before: list[float] = []
     rest = threading.Timer(AT_REST / 2, lambda: before.append(waited_for_a_core()))
     rest.start()
@@ -78,16 +78,16 @@ def measure_ranks(report: Report) -> None:
         formed, spent, knew = zip(*run_group(ranks, ranks, exchange, is_light=True), strict=True)
         known = max(knew) - knew[ranks // 2]
         report.row(ranks, 1000 * median(spent), 1000 * median(formed), 1000 * known)
-        text = f"{ranks} ranks: headers of a step take each at most {1000 * goal:g} ms of CPU"
+        text = f"{ranks} ranks: step header exchange at most {1000 * goal:g} ms of CPU per rank"
         report.goal(text, 1000 * median(spent), median(spent) <= goal)
     report.goal(
-        f"{ranks} ranks: forming takes each at most 100 ms of CPU", 1000 * median(formed), median(formed) <= 0.1
+        f"{ranks} ranks: rendezvous at most 100 ms of CPU per rank", 1000 * median(formed), median(formed) <= 0.1
     )
-    report.goal(f"{ranks} ranks: all know of a death within 1 s", known, known <= 1)
+    report.goal(f"{ranks} ranks: all ranks detect a failure within 1 s", known, known <= 1)
 
 
 def measure_controller(report: Report, kills: int) -> None:
-    """Measure from the death of one of many ranks until the next generation is committed."""
+    """Measure the latency from a rank failure in a large job to the commit of its next generation."""
     with tempfile.TemporaryDirectory(prefix="muster-scale-") as folder, ThreadPoolExecutor(1) as pool:
         plane, is_over = Plane(Path(folder), 1, CONTROLLED), threading.Event()
         plane.start()
@@ -104,7 +104,7 @@ def measure_controller(report: Report, kills: int) -> None:
 def main() -> int:
     """Measure ranks, then their controller."""
     chosen = options(__doc__)
-    report = Report("scale", ("ranks", "headers of a step, ms", "forming, ms", "a death is known, ms"))
+    report = Report("scale", ("ranks", "header exchange, ms", "rendezvous, ms", "failure detection, ms"))
     measure_ranks(report)
     measure_controller(report, 20 if chosen.full else 8)
     return report.end(chosen.check)

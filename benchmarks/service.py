@@ -1,4 +1,4 @@
-"""How does a benchmark get a Muster of its own? Up on free ports in a temporary folder, and down again."""
+"""A temporary Muster service for benchmarks, with its own ports and home directory."""
 
 import os
 import signal
@@ -23,7 +23,7 @@ from workers.local_spec import read_spec
 MLP = ROOT / "benchmarks" / "programs" / "mlp"
 DIGITS, GPT = ROOT / "examples" / "digits", ROOT / "examples" / "topics_gpt"
 INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-"""What ends a benchmark early: Ctrl-C, `timeout` or `kill`, a terminal that closes."""
+"""Signals that abort a benchmark: Ctrl-C, `timeout` or `kill`, and a closed terminal."""
 Json = Any
 
 
@@ -53,7 +53,7 @@ class Service:
         return processes_of(self.home, "controller")[0]
 
     def cpu_seconds(self) -> dict[int, float]:
-        """CPU time of each service process, Ray's and the hosts' among them, ranks left out."""
+        """Return CPU seconds by PID for all service processes, including Ray and hosts but not ranks."""
         found = {}
         for process in marked(service_mark(self.home), name=SERVICE):
             try:
@@ -72,7 +72,7 @@ def environment_of(code: Path) -> dict[str, str]:
 
 @contextmanager
 def running(cpus: int) -> Iterator[Service]:
-    """Bring a Muster up for a benchmark, and down again however that ends."""
+    """Start a service, and stop it on exit, error or interrupt."""
     with _at_interrupts(signal.default_int_handler), tempfile.TemporaryDirectory(prefix="muster-bench-") as folder:
         home = Path(folder)
         try:
@@ -80,13 +80,13 @@ def running(cpus: int) -> Iterator[Service]:
             with Client.of_home(home) as client:
                 yield Service(home, client)
         finally:
-            with _at_interrupts(signal.SIG_IGN):  # who is impatient would leave it running
+            with _at_interrupts(signal.SIG_IGN):  # a second Ctrl-C must not abort the shutdown
                 _cli(home, "down")
 
 
 @contextmanager
 def _at_interrupts(do: Any) -> Iterator[None]:
-    """Handle interrupts in this way for a while, unless whoever started the benchmark has them ignored, as nohup."""
+    """Temporarily install a handler for interrupts that are not already ignored, as they are under nohup."""
     heeded = [number for number in INTERRUPTS if signal.getsignal(number) != signal.SIG_IGN]
     before = {number: signal.signal(number, do) for number in heeded}
     try:

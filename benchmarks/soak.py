@@ -1,8 +1,8 @@
-"""Does a job live through everything at once, for long, and is nothing left of it? Needs root.
+"""Soak test: continuous fault injection on a multi-node cluster, with leak checks. Requires root.
 
-A cluster of a head and four nodes, each with a network of its own, a job of two replicas with two stages of two ranks,
-and a fire drill of all faults without an end: five minutes, or thirty with --full. Then: the weights of an undisturbed
-run, and memory that has not grown.
+A head and four nodes run in separate network namespaces. A job with two replicas (2 pipeline stages × tensor-parallel
+degree 2) trains under all fault kinds for 5 minutes, or 30 with --full. Its weights must match a fault-free baseline,
+and controller memory must stay bounded.
 """
 
 import sys
@@ -23,7 +23,7 @@ from workers.local_spec import read_spec
 
 MINUTES, FULL = 5.0, 30.0
 STEP = 0.25
-"""Seconds of a paced step, about."""
+"""Approximate duration of a paced step, in seconds."""
 PACE_MS = 50
 SAMPLE = 10.0
 MAX_MEMORY_GROWTH = 1.25
@@ -32,23 +32,23 @@ LAYOUT = {"tensor": 2, "stages": 2, "min": 1}
 
 
 def memory(cluster: Machines) -> int:
-    """Return the bytes of the controller's own memory, 0 while there is none."""
+    """Return the controller's resident memory in bytes, or 0 while it is down."""
     try:
         return sum(process.memory_info().rss for process in cluster.processes(HEAD, "service controller"))
     except psutil.Error:
         return 0
 
 
-def tell(drill: Drill, report: Report) -> None:
-    """Add a row for each fault."""
+def report_faults(drill: Drill, report: Report) -> None:
+    """Report the recovery time per fault kind."""
     for fault in sorted({strike["fault"] for strike in drill["strikes"]}):
         struck = [strike for strike in drill["strikes"] if strike["fault"] == fault]
-        back = [strike["back"] for strike in struck if strike["back"] is not None] or [0.0]
-        report.row(fault, len(struck), median(back), p95(back))
+        back = [strike["back"] for strike in struck if strike["back"] is not None]
+        report.row(fault, len(struck), len(back), *((median(back), p95(back)) if back else ("-", "-")))
 
 
 def soak(cluster: Machines, steps: int, report: Report) -> None:
-    """Train through a drill without an end."""
+    """Train under continuous fault injection and check the result."""
     client = cluster.muster.client
     spec = {"pace_ms": PACE_MS, "epochs": None, "steps": steps, "ranks": {"initial": RANKS}, "layout": LAYOUT}
     job = cluster.muster.submit(SPREAD, **spec)
@@ -62,13 +62,13 @@ def soak(cluster: Machines, steps: int, report: Report) -> None:
     (drill,) = client.drills(job)
     plain = read_spec(SPREAD) | {"epochs": None, "steps": steps, "checkpoint": {"every_steps": 0, "every_seconds": 0}}
     alone = run_local(plain, SPREAD, 1, cluster.folder / "alone").result
-    tell(drill, report)
+    report_faults(drill, report)
     report.figures["drill"] = drill
     same = (found["result"] or {}).get("weights_sha256") == alone.weights_sha256
     struck = len(drill["strikes"]) / (steps * STEP / 60)
-    report.goal("strikes a minute: 3, or as many as replacements allow", struck, struck >= 2)
+    report.goal("at least 3 faults per minute", struck, struck >= 3)
     report.goal("the job succeeds", found["phase"], found["phase"] == "SUCCEEDED")
-    report.goal("the weights of an undisturbed run", same, same)
+    report.goal("weights match the baseline run", same, same)
     report.goal("each sample once", str(drill["each_sample_once"]), drill["each_sample_once"] is True)
     report.goal("committed steps redone: 0", found["steps_redone"], found["steps_redone"] == 0)
     half = len(sizes) // 2
@@ -77,11 +77,11 @@ def soak(cluster: Machines, steps: int, report: Report) -> None:
 
 
 def main() -> int:
-    """Soak, and look at what is left."""
+    """Run the soak test, then check for leaked processes and shared memory."""
     chosen = options(__doc__)
     minutes = FULL if chosen.full else MINUTES
     before = shared_memory()
-    report = Report("soak", ("fault", "strikes", "trains again after s", "p95"))
+    report = Report("soak", ("fault", "injected", "recoveries timed", "recovery s", "p95"))
     with tempfile.TemporaryDirectory(prefix="muster-soak-") as folder:
         with machines(Path(folder), nodes=NODES) as cluster:
             soak(cluster, int(minutes * 60 / STEP), report)

@@ -1,7 +1,7 @@
-"""How long does a step take: the service, bare rank processes, plain MindSpore under msrun, and PyTorch, in one run?
+"""Step time of the full service, bare ranks, MindSpore under msrun and PyTorch DDP, in one run.
 
-The time inside a rank outside its graphs and the reduce is what Muster adds to a step; only waiting for peers is left
-out of it. The rank's own adding along the tree counts as reduce.
+Muster's overhead is a rank's time outside graph execution, all-reduce and waiting for peers. Local gradient
+accumulation counts as all-reduce time.
 """
 
 import os
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.group import run_group
-from benchmarks.peers.msrun import run_patiently
+from benchmarks.peers.msrun import run_with_retries
 from benchmarks.peers.torch_run import python, run_torch
 from benchmarks.report import Report, median, options, p95
 from benchmarks.service import DIGITS, MLP, Service, environment_of, running
@@ -30,9 +30,9 @@ Json = dict[str, Any]
 
 
 def bare_steps(group: HostGroup, plan: Plan, code: str, batch: int, steps: int, road: str) -> list[float]:
-    """Seconds of each step of a rank without host, channel, reports, ledger or headers that say anything.
+    """Return the step times, in seconds, of a rank with no host, reporting, ledger or header payload.
 
-    `road`: `copied` for parameters in memory of their own, as on devices (workers/compute/device/transfer.py).
+    `road` is the host-device transfer mode; `copied` simulates device memory (workers/compute/device/transfer.py).
     """
     from workers.collectives.tree import TreeReduce  # mindspore's import must not run in the parent
     from workers.rank.session import prepare
@@ -40,7 +40,7 @@ def bare_steps(group: HostGroup, plan: Plan, code: str, batch: int, steps: int, 
     from workers.wire.headers import Header
     from workers.wire.protocol import Cadence, Work
 
-    os.environ.update({"GLOG_v": "3", "MUSTER_ROAD": road} | environment_of(Path(code)))  # before oneDNN looks
+    os.environ.update({"GLOG_v": "3", "MUSTER_ROAD": road} | environment_of(Path(code)))  # before oneDNN loads
     place, shards = place_of(plan, group.rank), plan.members[-1].end
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
@@ -84,35 +84,35 @@ def bare_steps(group: HostGroup, plan: Plan, code: str, batch: int, steps: int, 
 
 
 def bare(code: Path, shards: int, batch: int, steps: int, road: str = "") -> list[float]:
-    """Seconds of each step of bare rank processes, the slower rank's."""
+    """Return the step times of the slower of two bare ranks, in seconds."""
     results = run_group(2, shards, bare_steps, str(code), batch, steps, road)
     return [max(each) for each in zip(*results, strict=True)]
 
 
 def served(service: Service, code: Path, ranks: int, **spec: Any) -> Json:
-    """Median seconds a step of rank 0 under the service, by part; `over` is what no part accounts for."""
+    """Return rank 0's median step time breakdown under the service, in seconds. `over` is the overhead."""
     job = service.submit(code, ranks={"initial": ranks, "min": ranks, "max": ranks}, **spec)
     seconds = service.finish(job)["seconds"]
     return {name: seconds[f"step_{name}"] for name in (*PARTS, "wait", "whole", "p95", "over")}
 
 
 def msrun(model: str, threads: int, steps: int) -> list[float]:
-    """Seconds of each step of the plain script."""
+    """Return the step times of the MindSpore baseline, in seconds."""
     args = ["--model", model, "--steps", str(steps), "--threads", str(threads)]
     env = environment_of({"mlp": MLP, "digits": DIGITS}[model])
-    found: list[float] = run_patiently(SCRIPT, 2, args, timedelta(minutes=2), env=env)["seconds"]
+    found: list[float] = run_with_retries(SCRIPT, 2, args, timedelta(minutes=2), env=env)["seconds"]
     return found
 
 
 def ddp(threads: int, steps: int) -> list[float]:
-    """Seconds of each step of the plain PyTorch script, with DistributedDataParallel over Gloo."""
+    """Return the step times of the PyTorch DDP baseline, in seconds."""
     args = ["--steps", str(steps), "--threads", str(threads)]
     found: list[float] = run_torch(DDP, 2, args, timedelta(minutes=2))["seconds"]
     return found
 
 
 def paced(service: Service, ranks: int, steps: int) -> Json:
-    """Seconds a step of the paced digits job, by part, and the cores that the service used meanwhile."""
+    """Return the step time breakdown of the paced digits job, and the service's CPU usage in cores."""
     job = service.submit(
         DIGITS,
         ranks={"initial": ranks, "min": ranks, "max": ranks},
@@ -135,7 +135,7 @@ def paced(service: Service, ranks: int, steps: int) -> Json:
 
 
 def best(one: Json, ranks: int) -> float:
-    """The efficiency that this machine's cores allow: ranks that share a core compute one after another."""
+    """Return the upper bound on scaling efficiency, given that ranks on one core run serially."""
     queue = max(1.0, ranks / (os.cpu_count() or 1))
     least = one["paced"] / ranks + queue * (one["graph"] / ranks + one["apply"])
     return float(one["whole"] / (ranks * least))
@@ -166,12 +166,12 @@ def measure(rounds: int, steps: int) -> tuple[dict[str, list[float]], dict[str, 
 
 
 def middle(runs: list[Json]) -> Json:
-    """The median of each figure."""
+    """Return the median of each metric."""
     return {name: median([run[name] for run in runs]) for name in runs[0]}
 
 
 def report_paced(report: Report, pace: dict[int, Json]) -> None:
-    """The gap between the pace and the step, the efficiency, and how much of it the machine's cores allow."""
+    """Report the paced runs: time beyond the sleep, scaling efficiency, and its bound on this machine."""
     for ranks, mid in pace.items():
         share, most = pace[1]["whole"] / (ranks * mid["whole"]), best(pace[1], ranks)
         gap = 1000 * (mid["whole"] - mid["paced"])
@@ -188,9 +188,9 @@ def report_paced(report: Report, pace: dict[int, Json]) -> None:
 
 
 def main() -> int:
-    """Measure and hold against the goals."""
+    """Run the benchmark and report its goals."""
     chosen = options(__doc__)
-    python()  # PyTorch's environment is made before anything is timed
+    python()  # install PyTorch before any timing starts
     plain, inside, pace = measure(5 if chosen.full else 1, 60)
     report = Report(
         "step",
@@ -213,7 +213,7 @@ def main() -> int:
         shown = [mid[part] for part in ("whole", "p95", "graph", "sum", "exchange", "wait", "add", "apply", "over")]
         report.row(f"service {name}, 2 ranks", *shown, 2 * mid["over"])
         report.figures[f"service {name}"] = mid
-        report.goal(f"{name}: outside graphs and reduce at most 2 % of 50 ms", 2 * mid["over"], 2 * mid["over"] <= 2)
+        report.goal(f"{name}: overhead at most 2 % of a 50 ms step", 2 * mid["over"], 2 * mid["over"] <= 2)
     for name, seconds in plain.items():
         report.row(name, 1000 * median(seconds), 1000 * p95(seconds), *["-"] * 8)
         report.figures[name] = 1000 * median(seconds)

@@ -1,6 +1,6 @@
-"""How long does one data-parallel training step take in plain PyTorch, with DistributedDataParallel on Gloo?
+"""Baseline step time of PyTorch DistributedDataParallel over Gloo.
 
-The script an engineer would write. Run by torch_run, one process a rank; rank 0 writes one JSON line to --out.
+Launched by torch_run with one process per rank. Rank 0 writes one JSON line to --out.
 """
 
 import argparse

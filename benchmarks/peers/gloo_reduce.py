@@ -1,6 +1,6 @@
-"""How long does one plain PyTorch all_reduce take over Gloo, for each message size?
+"""Baseline all-reduce latency of PyTorch over Gloo, by message size.
 
-Run by torch_run, one process a rank; rank 0 writes one JSON line to --out.
+Launched by torch_run with one process per rank. Rank 0 writes one JSON line to --out.
 """
 
 import argparse

@@ -1,7 +1,6 @@
-"""How long does a micro-batch of a small GPT take in plain PyTorch: on one rank, cut into parts, or into stages?
+"""Baseline step time of a small GPT in PyTorch: single rank, tensor parallel (DTensor) or pipeline parallel (1F1B).
 
-The script an engineer would write: DTensor's parallel plans, or torch.distributed.pipelining with 1F1B, over Gloo. Run
-by torch_run, one process a rank; rank 0 writes one JSON line to --out.
+Launched by torch_run with one process per rank, over Gloo. Rank 0 writes one JSON line to --out.
 """
 
 import argparse
@@ -28,7 +27,7 @@ class Attention(nn.Module):
         self.out = nn.Linear(WIDTH, WIDTH, bias=False)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Attend."""
+        """Apply multi-head self-attention."""
         heads = [
             part(x).view(len(x), CONTEXT, -1, WIDTH // HEADS).transpose(1, 2)
             for part in (self.query, self.key, self.value)
@@ -47,20 +46,20 @@ class Block(nn.Module):
         self.gelu = nn.GELU(approximate="tanh")
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Transform."""
+        """Apply both pre-norm residual sublayers."""
         x = x + self.attention(self.norm1(x))
         return x + self.down(self.gelu(self.up(self.norm2(x))))
 
 
 class Embed(nn.Module):
-    """Letters and places."""
+    """Token and position embeddings."""
 
     def __init__(self) -> None:
         super().__init__()
         self.letters, self.places = nn.Embedding(LETTERS, WIDTH), nn.Embedding(CONTEXT, WIDTH)
 
     def forward(self, codes: torch.Tensor) -> torch.Tensor:
-        """Look both up."""
+        """Return the sum of both embeddings."""
         return self.letters(codes) + self.places(torch.arange(CONTEXT))
 
 
@@ -70,7 +69,7 @@ def loss_of(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
 
 
 def whole(cells: list[nn.Module], count: int, ranks: int) -> "tuple[nn.Module, object]":
-    """Return the network and its step over so many micro-batches; on several ranks they share every block."""
+    """Return the model and a step function over `count` micro-batches, tensor parallel if `ranks` > 1."""
     network = nn.Sequential(*cells)
     if ranks > 1:
         plan = {"attention.query": ColwiseParallel(), "attention.key": ColwiseParallel(),
@@ -88,7 +87,7 @@ def whole(cells: list[nn.Module], count: int, ranks: int) -> "tuple[nn.Module, o
 
 
 def staged(cells: list[nn.Module], count: int, ranks: int, rank: int) -> "tuple[nn.Module, object]":
-    """Return this rank's stage, and its part of a step."""
+    """Return this rank's pipeline stage and step function."""
     border = [0, 1 + BLOCKS // 2, len(cells)]
     network = nn.Sequential(*cells[border[rank] : border[rank + 1]])
     schedule = Schedule1F1B(PipelineStage(network, rank, ranks, torch.device("cpu")), count, loss_fn=loss_of)

@@ -1,6 +1,6 @@
-"""How long does one plain MindSpore AllReduce take over MCCL, for each message size?
+"""Baseline all-reduce latency of MindSpore over MCCL, by message size.
 
-Run by msrun, one process a rank; rank 0 writes one JSON line to standard output or to --out.
+Launched by msrun with one process per rank. Rank 0 writes one JSON line to standard output or --out.
 """
 
 import argparse
@@ -33,7 +33,7 @@ def parse_options() -> argparse.Namespace:
 
 
 def compiled_reduce() -> Reduce:
-    """AllReduce as a graph of its own."""
+    """Compile AllReduce as a standalone graph."""
     all_reduce = ops.AllReduce(ops.ReduceOp.SUM)
 
     def reduce(values: ms.Tensor) -> ms.Tensor:
@@ -44,14 +44,14 @@ def compiled_reduce() -> Reduce:
 
 
 def check_sum(result: NDArray[np.float32], ranks: int) -> None:
-    """Refuse figures of a reduction that did not add up."""
+    """Raise ArithmeticError if the all-reduce result is wrong."""
     expected = ranks * (ranks + 1) / 2
     if not np.all(result == expected):
         raise ArithmeticError(f"AllReduce over {ranks} ranks gave {result.min()}..{result.max()}, not {expected}")
 
 
 def time_size(reduce: Reduce, size: int, repeats: int, warmup: int) -> list[float]:
-    """Seconds of each timed call on this rank; a tiny AllReduce before each call lines the ranks up."""
+    """Return each call's latency in seconds. A one-element AllReduce before each call acts as a barrier."""
     values = ms.Tensor(np.full(size // FLOAT_BYTES, get_rank() + 1, dtype=np.float32))
     barrier = ms.Tensor(np.ones(1, dtype=np.float32))
     seconds = []
@@ -67,7 +67,7 @@ def time_size(reduce: Reduce, size: int, repeats: int, warmup: int) -> list[floa
 
 
 def write_line(report: dict[str, object], out: Path | None) -> None:
-    """Hand the report over as one JSON line."""
+    """Write the report as one JSON line."""
     line = json.dumps(report) + "\n"
     if out is None:
         sys.stdout.write(line)

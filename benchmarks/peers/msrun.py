@@ -1,4 +1,4 @@
-"""What does a plain MindSpore script report when msrun runs it on this machine?"""
+"""Launcher for MindSpore baseline scripts under a local msrun."""
 
 import contextlib
 import json
@@ -25,11 +25,11 @@ LOG_TAIL_LINES = 40
 
 
 class MsrunError(RuntimeError):
-    """An msrun job that gave no report; the message ends with the tail of its logs."""
+    """An msrun job produced no report. The message includes the tail of its logs."""
 
 
 def msrun_command(script: str, ranks: int, args: Sequence[str], folder: Path, timeout: timedelta) -> list[str]:
-    """The command line that runs the script on this machine alone and waits for it."""
+    """Return the msrun command that runs the script locally and waits for it."""
     options = {
         "--worker_num": str(ranks),
         "--local_worker_num": str(ranks),
@@ -38,7 +38,7 @@ def msrun_command(script: str, ranks: int, args: Sequence[str], folder: Path, ti
         "--log_dir": str(folder / "logs"),
         "--cluster_time_out": str(max(1, int(timeout.total_seconds()))),
         "--join": "True",
-        "--tail_worker_log": str(ranks),  # names no worker, so that msrun starts no `tail -f`
+        "--tail_worker_log": str(ranks),  # matches no worker, so msrun starts no `tail -f`
     }
     words = [word for pair in options.items() for word in pair]
     msrun = Path(sys.executable).with_name("msrun")
@@ -46,14 +46,14 @@ def msrun_command(script: str, ranks: int, args: Sequence[str], folder: Path, ti
 
 
 def msrun_environment(env: Mapping[str, str] | None, mark: str) -> dict[str, str]:
-    """The caller's environment, with `python` being this interpreter, since msrun takes it from PATH."""
+    """Return the environment with this interpreter first on PATH, where msrun looks for `python`."""
     merged = {"GLOG_v": "3", **os.environ, **(env or {}), RUN_MARK: mark}
     merged["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), merged.get("PATH", os.defpath)])
     return merged
 
 
 def end_run(msrun: subprocess.Popen[bytes], mark: str) -> None:
-    """Kill what is left of the run: the group of msrun, and the workers, which msrun puts in groups of their own."""
+    """Kill msrun's process group and its workers, which run in separate groups."""
     with contextlib.suppress(ProcessLookupError):
         os.killpg(msrun.pid, signal.SIGKILL)
     msrun.wait()
@@ -70,7 +70,7 @@ def log_tail(folder: Path) -> str:
 
 
 def wait_for_report(command: Sequence[str], environment: Mapping[str, str], folder: Path, timeout: timedelta) -> str:
-    """Run msrun to its end or to the deadline, leave no process behind, and say how it ended."""
+    """Run msrun until it exits or times out, clean up its processes, and describe the outcome."""
     work = folder / "work"
     work.mkdir()
     with (folder / "msrun.log").open("wb") as log:
@@ -81,7 +81,7 @@ def wait_for_report(command: Sequence[str], environment: Mapping[str, str], fold
         try:
             while msrun.poll() is None:
                 if WORKER_FAILED in (folder / "msrun.log").read_text(errors="replace"):
-                    return "lost a worker"  # it would wait for the others until the deadline
+                    return "lost a worker"  # msrun would wait for the other workers until the timeout
                 if time.monotonic() > until:
                     return f"did not end in {timeout.total_seconds():g} s"
                 time.sleep(0.5)
@@ -90,10 +90,10 @@ def wait_for_report(command: Sequence[str], environment: Mapping[str, str], fold
             end_run(msrun, environment[RUN_MARK])
 
 
-def run_patiently(
+def run_with_retries(
     script: str, ranks: int, args: Sequence[str], timeout: timedelta, env: Mapping[str, str] | None = None
 ) -> dict[str, Any]:
-    """Run the script, again when it gave no report: MCCL's first AllReduce at times waits for a peer and gives up."""
+    """Run the script with retries, because MCCL's first AllReduce occasionally times out."""
     for left in range(TRIES - 1, -1, -1):
         try:
             return run_msrun(script, ranks, args, timeout, env)
@@ -106,7 +106,7 @@ def run_patiently(
 def run_msrun(
     script: str, ranks: int, args: Sequence[str], timeout: timedelta, env: Mapping[str, str] | None = None
 ) -> dict[str, Any]:
-    """Run the script on `ranks` local ranks, and give back the JSON that its rank 0 wrote to --out."""
+    """Run the script on `ranks` local ranks and return the JSON that rank 0 wrote to --out."""
     with tempfile.TemporaryDirectory(prefix="msrun-") as name:
         folder = Path(name)
         command = msrun_command(script, ranks, args, folder, timeout)

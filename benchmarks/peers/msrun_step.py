@@ -1,7 +1,6 @@
-"""How long does one data-parallel training step take in plain MindSpore under msrun?
+"""Baseline step time of MindSpore data parallelism: DATA_PARALLEL with gradient averaging, in one compiled graph.
 
-The script an engineer would write without any other system: DATA_PARALLEL with averaged gradients, graph mode, one
-compiled step. Run by msrun, one process a rank; rank 0 writes one JSON line to standard output or to --out.
+Launched by msrun with one process per rank. Rank 0 writes one JSON line to standard output or --out.
 """
 
 import argparse
@@ -61,7 +60,7 @@ def digits() -> nn.Cell:
 
 
 def fixed_batch(model: str, rank: int) -> tuple[ms.Tensor, ms.Tensor]:
-    """This rank's share of the data: random, and the same on every run."""
+    """Return this rank's batch of seeded random data."""
     shape = (BATCH, MLP_WIDTHS[0]) if model == "mlp" else (BATCH, 1, 8, 8)
     random = np.random.default_rng(SEED + rank)
     features = random.standard_normal(shape).astype(np.float32)
@@ -90,7 +89,7 @@ def compiled_step(network: nn.Cell) -> Step:
 
 
 def time_steps(step: Step, batch: tuple[ms.Tensor, ms.Tensor], count: int) -> tuple[list[float], list[float]]:
-    """Seconds and loss of each step, waiting for the loss."""
+    """Return the duration in seconds and the loss of each step, synchronizing on the loss."""
     seconds, losses = [], []
     for _ in range(count):
         started = time.perf_counter()
@@ -101,7 +100,7 @@ def time_steps(step: Step, batch: tuple[ms.Tensor, ms.Tensor], count: int) -> tu
 
 
 def check_same_weights(network: nn.Cell) -> None:
-    """Refuse figures of ranks that did not train one model."""
+    """Raise ArithmeticError if the ranks' weights have diverged."""
     total = sum(float(np.abs(weight.asnumpy()).sum(dtype=np.float64)) for weight in network.trainable_params())
     mean = float(ops.AllReduce()(ms.Tensor([total], ms.float32)).asnumpy()[0]) / get_group_size()
     if not np.isclose(total, mean, rtol=1e-5):
@@ -109,7 +108,7 @@ def check_same_weights(network: nn.Cell) -> None:
 
 
 def write_line(report: dict[str, object], out: Path | None) -> None:
-    """Hand the report over as one JSON line."""
+    """Write the report as one JSON line."""
     line = json.dumps(report) + "\n"
     if out is None:
         sys.stdout.write(line)

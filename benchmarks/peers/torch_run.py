@@ -1,6 +1,7 @@
-"""What does a plain PyTorch script report when it runs on this machine, one process a rank?
+"""Launcher for PyTorch baseline scripts, with one local process per rank.
 
-PyTorch is no part of Muster: an environment of its own is made for it, once. It must not run beside another benchmark.
+PyTorch is not a dependency of Muster, so it is installed in a separate virtual environment on first use. The
+installation must not overlap with a measurement.
 """
 
 import json
@@ -21,7 +22,7 @@ WANTED = ("torch==2.13.0", "numpy<2")
 
 
 def python() -> Path:
-    """Return the interpreter of PyTorch's environment, made when it is missing; say what it took."""
+    """Return the interpreter of the PyTorch environment, creating the environment if needed."""
     found = VENV / "bin" / "python"
     if not (VENV / ".made").exists():
         sys.stdout.write(
@@ -37,7 +38,7 @@ def python() -> Path:
 
 
 def run_torch(script: str, ranks: int, args: Sequence[str], limit: timedelta) -> dict[str, Any]:
-    """Run the script on so many ranks; return the JSON that its rank 0 wrote to --out. RuntimeError with its output."""
+    """Run the script and return the JSON that rank 0 wrote to --out. Raises RuntimeError if a rank fails."""
     with tempfile.TemporaryDirectory(prefix="torch-") as name:
         folder = Path(name)
         words = [str(python()), script, *args, "--ranks", str(ranks), "--meet", str(folder / "meet")]

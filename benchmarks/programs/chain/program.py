@@ -1,4 +1,4 @@
-"""Eight small cells in a row: what benchmarks.layouts cuts into stages when only pauses take time."""
+"""Eight sequential cells with negligible compute, for the paced pipeline runs of benchmarks.layouts."""
 
 import numpy as np
 from mindspore import nn

@@ -1,4 +1,4 @@
-"""A GPT of four blocks, width 256 and four heads, on 128 tokens: what benchmarks.layouts spreads over ranks."""
+"""The GPT of benchmarks.layouts: 4 blocks, hidden size 256, 4 heads and sequence length 128."""
 
 
 import numpy as np
@@ -15,7 +15,7 @@ class Gelu(nn.Cell):
 
 
 class Attention(nn.Cell):
-    """Causal attention with some of the heads."""
+    """Causal attention over one tensor partition of the heads."""
 
     def __init__(self, heads):
         super().__init__()
@@ -32,7 +32,7 @@ class Attention(nn.Cell):
 
 
 class Half(nn.Cell):
-    """What a block adds to its input: the chain may be cut between a block's two halves, too."""
+    """A pre-norm residual sublayer. It is a separate cell so that a stage boundary can fall inside a block."""
 
     def __init__(self, inner):
         super().__init__()
@@ -48,7 +48,7 @@ def feed():
 
 
 class Embed(nn.Cell):
-    """Letters and places."""
+    """Token and position embeddings."""
 
     def __init__(self):
         super().__init__()
@@ -64,7 +64,7 @@ def loss(logits, targets):
 
 
 def build(ctx):
-    cells, parts = [Embed()], ctx.params.get("parts", PARTS)  # fewer: what one of several ranks computes of it
+    cells, parts = [Embed()], ctx.params.get("parts", PARTS)  # fewer partitions simulate one tensor-parallel rank
     for _ in range(BLOCKS):
         for part in (lambda: Attention(HEADS // PARTS), feed):
             cells.append(Half(ctx.Sum([part() for _ in range(parts)]) if parts else nn.Identity()))

@@ -1,4 +1,4 @@
-"""A multilayer perceptron on fixed random data, for measuring steps: of five million parameters, or of another width."""
+"""An MLP on seeded random data for step time benchmarks. It has five million parameters at the default width."""
 
 import numpy as np
 from mindspore import nn, ops

@@ -1,4 +1,4 @@
-"""A plain MindSpore script that writes when each of its steps was done: `train.py FILE`."""
+"""A plain MindSpore script that logs the completion time of each step: `train.py FILE`."""
 
 import sys
 import time

@@ -1,4 +1,4 @@
-"""Eight sums of two parts that hardly compute, with activations as large as the GPT's: only pauses and reduces count."""
+"""Eight tensor-parallel layers with GPT-sized activations and negligible compute, to isolate all-reduce time."""
 
 import numpy as np
 from mindspore import Parameter, Tensor, nn

@@ -1,4 +1,4 @@
-"""Wide layers in parts, on few samples: with `params.blocks` of them, nearly all memory is state."""
+"""Wide tensor-parallel blocks with a small batch, so that weights and optimizer state dominate memory."""
 
 import numpy as np
 from mindspore import nn

@@ -433,7 +433,9 @@ def test_nodes_are_shown_with_their_ranks(bench: Bench) -> None:
 
 def test_a_generations_secret_is_never_shown(bench: Bench) -> None:
     launched(bench)
-    assert all("secret" not in row for row in bench.queries.generations("j1"))
+    [row] = bench.queries.generations("j1")
+    assert "secret" not in row
+    assert bench.jobs.load("j1").snapshot.generation.secret not in repr(row)
 
 
 def test_one_process_holds_the_lease(tmp_path: Path) -> None:

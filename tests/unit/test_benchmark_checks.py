@@ -1,0 +1,24 @@
+"""Tests of the pass criteria used by benchmarks."""
+
+import pytest
+
+from benchmarks.traceless import count_unavoidable_steps
+
+
+@pytest.mark.parametrize(
+    ("ranks", "layout", "degraded", "killed", "expected"),
+    [
+        (2, {}, None, {0}, 0),
+        (2, {"optimizer": 2}, None, {1}, 7),
+        (2, {"stages": 2}, None, {9}, 0),
+        (4, {"stages": 2}, None, {0, 3}, 0),
+        (4, {"stages": 2}, None, {1, 3}, 7),
+        (3, {"tensor": 2}, {"tensor": 1}, {0}, 0),
+        (3, {"tensor": 2}, {"tensor": 1}, {2}, 0),
+        (3, {"tensor": 2}, {"tensor": 1}, {0, 2}, 7),
+    ],
+)
+def test_only_a_lost_partition_excuses_repeated_steps(ranks, layout, degraded, killed, expected):
+    before = {"live_at": "t0", "hosts": list(range(ranks)), "layout": layout, "smaller": degraded, "ended_step": 17}
+    after = {"live_at": "t1", "hosts": [8, 9], "from_step": 10}
+    assert count_unavoidable_steps([before, {"live_at": None}, after], killed) == expected
