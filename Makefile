@@ -64,8 +64,10 @@ endurance: system setup ## what make test leaves out or shows in a small way: ho
 	PYTHONPATH=. $(BIN)/python -m benchmarks.false_alarms --check
 	PYTHONPATH=. $(BIN)/python -m tests.control_plane.simulation --schedules 2000
 
-bench: setup ## the benchmarks, one after another (nothing else may run meanwhile)
-	for name in operators reduce step checkpoint recovery hang rescale restart goodput traceless profile layouts memory planner predicted control scale api; do PYTHONPATH=. $(BIN)/python -m benchmarks.$$name || exit 1; done
+bench: setup ## run the benchmarks in sequence on an idle machine; fails at the end if any missed a goal
+	@failed=; for name in operators reduce step checkpoint recovery hang rescale restart goodput traceless profile layouts memory planner predicted control scale api; do \
+	  PYTHONPATH=. $(BIN)/python -m benchmarks.$$name --check || failed="$$failed $$name"; done; \
+	test -z "$$failed" || { echo "failed or missed a goal:$$failed"; exit 1; }
 
 fmt: setup ## format and sort
 	$(BIN)/ruff format . && $(BIN)/ruff check --fix .

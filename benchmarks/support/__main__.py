@@ -1,7 +1,7 @@
-"""Which cells, losses, optimizers and datasets of MindSpore train with Muster, and what is said of the others?
+"""Generator of the compatibility matrix for MindSpore's layers, losses, optimizers and datasets.
 
-Runs all or the named sections, and writes docs/reference/mindspore.md after each one. What MindSpore
-cannot do by itself has nothing to do with Muster, and is taken from the page; `--again` tries that too.
+Runs all or the named sections and updates docs/reference/mindspore.md after each. Cases that the page lists as failing
+in plain MindSpore are skipped unless `--again` is given.
 """
 
 import argparse
@@ -22,22 +22,22 @@ SAMPLE = {
     "vision": ("RandomHorizontalFlip", "Resize"),
     "transforms": ("RandomOrder",),
 }
-"""What `--sample` tries: the page is true as long as this is."""
+"""The cases that `--sample` reruns to detect an outdated page."""
 
 
 def prepare() -> None:
-    """Make this process what a rank's is."""
+    """Initialize this process like a rank."""
     os.environ.setdefault("GLOG_v", "4")
     from workers.compute.device.runtime import choose_device
     from workers.data.chance import rule_chance
 
     rule_chance()
     choose_device(1)
-    os.chdir(tempfile.mkdtemp())  # MindSpore writes files to where it stands
+    os.chdir(tempfile.mkdtemp())  # MindSpore writes files to the working directory
 
 
 def sample() -> int:
-    """Compare some rows with the page; return how many are no longer true."""
+    """Rerun the sample cases and return how many disagree with the page."""
     from benchmarks.support.sections import SECTIONS
 
     page, wrong = read(PAGE.read_text()), 0
@@ -51,7 +51,7 @@ def sample() -> int:
 
 
 def write(sections: Sequence[str], cases: Sequence[str], again: bool) -> None:
-    """Find what is true of these sections, or of some cases in them, and write it."""
+    """Run the given sections, or only `cases` within them, and update the page."""
     from benchmarks.support.sections import SECTIONS
 
     for section in sections:
@@ -67,7 +67,7 @@ def write(sections: Sequence[str], cases: Sequence[str], again: bool) -> None:
 
 
 def main() -> int:
-    """Process entry."""
+    """Run the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("sections", nargs="*", metavar="SECTION", help=f"of {', '.join(TITLES)}")
     parser.add_argument("--case", action="append", default=[], help="only this case; may be given several times")

@@ -1,4 +1,4 @@
-"""What do the samples hold on which layers and losses are tried?"""
+"""Synthetic dataset columns for the layer and loss cases."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -12,7 +12,7 @@ Shape = tuple[int, ...]
 
 @dataclass(frozen=True, slots=True)
 class Codes:
-    """Whole numbers below `most`."""
+    """Integers below `most`."""
 
     shape: Shape
     most: int
@@ -34,11 +34,11 @@ class Signs:
 
 
 Column = Shape | Codes | Positive | Signs
-"""A shape alone: floats around zero."""
+"""A bare shape denotes standard normal floats."""
 
 
 def drawn(columns: tuple[Column, ...]) -> tuple[Any, ...]:
-    """Return the columns of a dataset, always the same."""
+    """Generate the columns from a fixed seed."""
     draw = np.random.default_rng(7)
     return tuple(_column(column, draw) for column in columns)
 

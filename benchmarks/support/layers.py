@@ -1,6 +1,6 @@
-"""Which layers of mindspore.nn are tried, with which arguments, and on what? Names without a case say why."""
+"""Compatibility cases for mindspore.nn layers: constructor arguments and input shapes."""
 
-# ruff: noqa: D102 - what `construct` does, its cell says
+# ruff: noqa: D102 - the class docstrings describe `construct`
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,9 +17,9 @@ from benchmarks.support.spelled import TABLE, Framed, Summed
 
 @dataclass(frozen=True, slots=True)
 class Layer:
-    """How a cell is made, and the shapes of one sample of each of its inputs; `draws`: it drops out, or adds noise.
+    """A cell factory and its per-sample input shapes.
 
-    `plain`: what trains alike without Muster, if it does not itself.
+    `draws` marks cells that use the RNG. `plain` builds a reference for cells that plain MindSpore trains incorrectly.
     """
 
     make: Callable[[], Any]
@@ -32,7 +32,7 @@ ROW, SEQUENCE, LINE, IMAGE, VOLUME = (6,), (5, 6), (3, 12), (3, 8, 8), (3, 6, 6,
 
 
 class Gated(nn.Cell):
-    """Calls a cell with what is not a sample's."""
+    """Calls a cell with additional constant arguments."""
 
     def __init__(self, cell: nn.Cell, *rest: Any) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ class Gated(nn.Cell):
 
 
 class Unpooled(nn.Cell):
-    """Takes the places of the largest elements back to where they were."""
+    """Max pooling followed by unpooling with the returned indices."""
 
     def __init__(self, pool: nn.Cell, unpool: nn.Cell) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class Unpooled(nn.Cell):
 
 
 class Recurring(nn.Cell):
-    """Starts an LSTM's cell from its own input."""
+    """Calls an LSTM cell with an initial state derived from its input."""
 
     def __init__(self, cell: nn.Cell) -> None:
         super().__init__()
@@ -67,7 +67,7 @@ class Recurring(nn.Cell):
 
 
 class Square(nn.Cell):
-    """Makes well-conditioned matrices of rows."""
+    """Converts input rows to well-conditioned matrices."""
 
     def __init__(self, cell: nn.Cell) -> None:
         super().__init__()
@@ -79,7 +79,7 @@ class Square(nn.Cell):
 
 
 class Itself(nn.Cell):
-    """Gives a cell of several inputs the same one."""
+    """Passes the same tensor to every input of a cell."""
 
     def __init__(self, cell: nn.Cell, times: int) -> None:
         super().__init__()
@@ -224,7 +224,7 @@ MATHS = {
 EMBEDDINGS = {
     "Embedding": Layer(lambda: nn.Embedding(20, 4), (Codes((5,), 20),)),
     "EmbeddingExt": Layer(lambda: nn.EmbeddingExt(20, 4), (Codes((5,), 20),)),
-    # On a CPU, MindSpore's own optimizers apply their sparse gradients wrongly: the dense layers say what is right.
+    # MindSpore's CPU optimizers apply sparse gradients incorrectly, so dense layers are the reference.
     "EmbeddingLookup": Layer(
         lambda: nn.EmbeddingLookup(20, 4, param_init=Tensor(TABLE)),
         (Codes((5,), 20),),

@@ -1,6 +1,6 @@
-"""Which losses of mindspore.nn are tried, with what for outputs and labels?"""
+"""Compatibility cases for mindspore.nn losses, with their outputs and labels."""
 
-# ruff: noqa: D102 - what `construct` does, its cell says
+# ruff: noqa: D102 - the class docstrings describe `construct`
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -15,9 +15,9 @@ from benchmarks.support.columns import Codes, Column, Positive, Signs
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """How a loss is made; the last column are the labels, the ones before them the network's outputs.
+    """A loss factory and its columns: the network outputs, then the labels.
 
-    `inside`: it takes more than outputs and labels, so that it can only be a part of the network.
+    `inside` marks losses that take further inputs and must therefore be part of the network.
     """
 
     make: Callable[[], Any]
@@ -31,7 +31,7 @@ WEIGHTS = np.array([1.0, 2.0, 0.5, 1.0, 3.0], np.float32)
 
 
 class Spoken(nn.Cell):
-    """Gives a CTCLoss what it wants: time first, and the lengths."""
+    """Adapter that gives CTCLoss time-major inputs and sequence lengths."""
 
     def __init__(self) -> None:
         super().__init__()

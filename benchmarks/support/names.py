@@ -1,4 +1,4 @@
-"""Which public names has the installed MindSpore, and why are some not tried?"""
+"""Enumeration of MindSpore's public API, and the reasons why some names are untested."""
 
 import inspect
 from types import ModuleType
@@ -63,7 +63,7 @@ def optimizers() -> list[str]:
 
 
 def schedules() -> list[str]:
-    """Return the learning rates that change: cells, and functions that give a list."""
+    """Return the learning rate schedules, both cells and functions that return a list."""
     return [name for name in nn.__all__ if name.endswith(("LR", "_lr"))]
 
 

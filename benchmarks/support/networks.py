@@ -1,9 +1,9 @@
-"""In which small program is a layer, a loss or an optimizer tried?
+"""Minimal programs that exercise one layer, loss or optimizer.
 
-Before each stands a weight for every element of its input, so that its gradient shows whether it has weights or not.
+A trainable elementwise gain precedes the tested cell, so that its gradient is checked even if it has no parameters.
 """
 
-# ruff: noqa: D102 - what `construct` does, its cell says
+# ruff: noqa: D102 - the class docstrings describe `construct`
 
 from collections.abc import Sequence
 from typing import Any
@@ -25,7 +25,7 @@ def _sgd(parameters: Sequence[Any]) -> Any:
 
 
 class Gain(nn.Cell):  # type: ignore[misc]
-    """Multiplies each element of a sample with a weight."""
+    """Trainable elementwise scaling."""
 
     def __init__(self, column: Any) -> None:
         super().__init__()
@@ -36,7 +36,7 @@ class Gain(nn.Cell):  # type: ignore[misc]
 
 
 class Measured(nn.Cell):  # type: ignore[misc]
-    """Makes one number of what a layer gives first; not its plain mean, which a softmax or a norm keeps constant."""
+    """Reduces a layer's first output to a scalar. A plain mean would be constant after softmax or normalization."""
 
     def __init__(self, layer: nn.Cell, column: Any) -> None:
         super().__init__()
@@ -51,7 +51,7 @@ class Measured(nn.Cell):  # type: ignore[misc]
 
 
 class Beside(nn.Cell):  # type: ignore[misc]
-    """Adds up several layers, each of which takes some of the columns."""
+    """Sums several layers, each applied to its own columns."""
 
     def __init__(self, layers: Sequence[Measured], ranges: tuple[tuple[int, int], ...]) -> None:
         super().__init__()
@@ -66,7 +66,7 @@ class Beside(nn.Cell):  # type: ignore[misc]
 
 
 def of_layers(layers: Sequence[Layer], is_plain: bool) -> Make:
-    """Return a program that trains these layers side by side, or what is right to compare them with."""
+    """Return a program factory that trains the layers side by side, or their references if `is_plain`."""
 
     def make() -> Program:
         columns, ranges, cells = [], [], []

@@ -1,6 +1,6 @@
-"""Which optimizers and learning-rate schedules of mindspore.nn are tried, with which arguments?"""
+"""Compatibility cases for mindspore.nn optimizers and learning rate schedules."""
 
-# ruff: noqa: D102 - what `construct` does, its cell says
+# ruff: noqa: D102 - the class docstrings describe `construct`
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -12,7 +12,7 @@ MakeOptimizer = Callable[[Sequence[Any]], Any]
 
 
 def _two_groups(parameters: Sequence[Any]) -> list[dict[str, Any]]:
-    """Biases without decay, as most recipes have it, in another order than the network's, with a rate of their own."""
+    """Return parameter groups out of network order, with no weight decay and a separate learning rate for biases."""
     biases = [item for item in parameters if item.name.endswith("bias")]
     rest = [item for item in parameters if not item.name.endswith("bias")]
     return [{"params": biases, "weight_decay": 0.0, "lr": 0.02}, {"params": rest, "weight_decay": 0.1}]
@@ -68,7 +68,7 @@ def _of_rate(rate: Callable[[], Any]) -> MakeOptimizer:
 
 
 def _decayed(parameters: Sequence[Any]) -> Any:
-    """A weight decay that changes, as AdamWeightDecay takes it."""
+    """Return AdamWeightDecay with a weight decay schedule."""
     return nn.AdamWeightDecay(parameters, 0.01, weight_decay=nn.ExponentialDecayLR(0.1, 0.5, 2))
 
 
@@ -79,7 +79,7 @@ def _grouped_rates(parameters: Sequence[Any]) -> Any:
 
 
 class Warmed(LearningRateSchedule):
-    """A schedule of the user's own: the usual warm-up, then a decay."""
+    """A user-defined schedule: linear warmup, then polynomial decay."""
 
     def __init__(self) -> None:
         super().__init__()

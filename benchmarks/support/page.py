@@ -1,4 +1,4 @@
-"""How do the findings look on docs/reference/mindspore.md, and what does that page say of a name?"""
+"""Rendering and parsing of the compatibility matrix in docs/reference/mindspore.md."""
 
 import re
 from collections.abc import Mapping
@@ -32,7 +32,7 @@ KINDS: dict[Kind, str] = {
 
 
 def compose(found: Mapping[str, Mapping[str, Verdict]]) -> str:
-    """Return the page."""
+    """Render the verdicts as Markdown."""
     parts = [HEAD.format(version=version("mindspore"))]
     for section, verdicts in found.items():
         parts.append(f"## {TITLES[section]}\n")
@@ -52,7 +52,7 @@ def _names(verdicts: Mapping[str, Verdict], kind: Kind, words: str) -> str:
 
 
 def read(page: str) -> dict[str, dict[str, Verdict]]:
-    """Return what a page says, by section and name."""
+    """Parse the page into verdicts, by section and name."""
     sections = {title: section for section, title in TITLES.items()}
     kinds = {shown: kind for kind, shown in KINDS.items()}
     said: dict[str, dict[str, Verdict]] = {section: {} for section in TITLES}

@@ -1,6 +1,6 @@
-"""Which ways of writing a program are tried? Each case is a whole program, small, that does one thing its own way."""
+"""Compatibility cases for programming patterns. Each is a small, complete program that uses one pattern."""
 
-# ruff: noqa: D102 - what `construct` does, its cell says
+# ruff: noqa: D102 - the class docstrings describe `construct`
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -29,18 +29,18 @@ class Network(nn.Cell):
 
 
 def momentum(parameters: Sequence[Any]) -> Any:
-    """The optimizer of all cases that are not about one."""
+    """Return the default optimizer of these cases."""
     return nn.Momentum(parameters, 0.1, 0.9)
 
 
 def program(network: Any = None, **changes: Any) -> Program:
-    """A plain program with something changed."""
+    """Return the default program with the given overrides."""
     fields = {"loss": nn.CrossEntropyLoss(), "optimizer": momentum, "dataset": (X, Y)} | changes
     return Program(network=network or Network(), **fields)
 
 
 class Losing(nn.Cell):
-    """Returns its loss itself, as `returned` says."""
+    """Computes its own loss, in the format selected by `returned`."""
 
     def __init__(self, returned: str) -> None:
         super().__init__()
@@ -65,7 +65,7 @@ class Losing(nn.Cell):
 
 
 class Tied(nn.Cell):
-    """Uses one weight at two places."""
+    """Ties one weight between two layers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -77,7 +77,7 @@ class Tied(nn.Cell):
 
 
 class Counting(nn.Cell):
-    """Changes a parameter of its own in each forward pass, as a moving average does."""
+    """Updates a buffer in every forward pass, like a moving average."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -91,7 +91,7 @@ class Counting(nn.Cell):
 
 
 class Halved(nn.Cell):
-    """Has a gradient of its own."""
+    """Defines a custom `bprop`."""
 
     def construct(self, x: Tensor) -> Tensor:
         return x * 1.0
@@ -101,7 +101,7 @@ class Halved(nn.Cell):
 
 
 class Centres(nn.Cell):
-    """A loss with weights of its own."""
+    """A loss with trainable parameters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -112,7 +112,7 @@ class Centres(nn.Cell):
 
 
 def _precise(level: str, kind: Any = ms.float16) -> Program:
-    # No bias: before a normalisation it has no gradient but rounding.
+    # No bias: before a normalization layer, its gradient is only rounding noise.
     network = Network(nn.SequentialCell(nn.Dense(6, 8, has_bias=False), nn.BatchNorm1d(8)))
     return program(amp.auto_mixed_precision(network, level, dtype=kind))
 
@@ -137,7 +137,7 @@ def _noisy(x: Tensor) -> Tensor:
 
 
 class Noisy(nn.Cell):
-    """Adds noise to what it is given."""
+    """Adds noise to its input."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -156,7 +156,7 @@ def _clipped_by_value(gradients: tuple[Tensor, ...]) -> Any:
 
 
 class Halves(nn.Optimizer):
-    """Two optimizers, each for some of the weights."""
+    """Two optimizers over disjoint parameter sets."""
 
     def __init__(self, parameters: Sequence[Any]) -> None:
         super().__init__(0.1, parameters)
@@ -174,7 +174,7 @@ def _wrapped() -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """What is tried; and if it means something else to plain MindSpore, what must come out alike there."""
+    """A program factory, and an equivalent reference if plain MindSpore would interpret it differently."""
 
     make: Callable[[], Program]
     plain: Callable[[], Program] | None = None

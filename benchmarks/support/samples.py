@@ -1,7 +1,6 @@
-"""Does a dataset or a transform give each sample alike, whichever rank asks for it, and as plain MindSpore does?
+"""Checks that datasets and transforms yield the same samples on every rank and match plain MindSpore.
 
-What is random must vary between equal samples and between epochs, as often as it does without Muster. It must not know
-which of them are tried.
+Random transforms must vary across identical samples and across epochs as much as they do without Muster.
 """
 
 import hashlib
@@ -17,12 +16,12 @@ from workers.data.feed import Feed
 from workers.program import Program
 
 SAMPLES, FEW = 48, 12
-"""How often what is random is tried, and how often what proves not to be."""
+"""Sample counts for random and for deterministic transforms."""
 SEED = 1
 
 
 def digest(item: Any) -> int:
-    """Return a number for the content of what a transform may give: arrays, pictures, texts, tuples of them."""
+    """Hash a transform's output: an array, image, string, or a tuple of these."""
     if isinstance(item, tuple | list):
         text = repr([digest(part) for part in item]).encode()
     else:
@@ -36,7 +35,7 @@ def _digests(items: Sequence[Any]) -> tuple[Any]:
 
 
 def _fetched(program: Program, order: Sequence[Sequence[int]], epoch: int) -> list[int]:
-    """Return the digest of each sample, read in these batches by a feed of its own."""
+    """Read the given batches through a new feed and return each sample's digest."""
     feed = Feed(program.dataset, program, SEED)
     found: dict[int, int] = {}
     for ids in order:
@@ -45,13 +44,13 @@ def _fetched(program: Program, order: Sequence[Sequence[int]], epoch: int) -> li
 
 
 def _orders(length: int) -> tuple[list[list[int]], list[list[int]]]:
-    """Return batches as one rank reads them, and as another one does."""
+    """Return two different batchings of the same samples."""
     ids = list(range(length))
     return [ids[begin : begin + 8] for begin in range(0, length, 8)], [[index] for index in reversed(ids)]
 
 
 def judge_transform(name: str, make: Callable[[], Any], given: Callable[[], tuple[Any, ...]]) -> Verdict:
-    """Try a transform on equal samples."""
+    """Test a transform on identical samples."""
 
     def plainly(count: int) -> list[int]:
         operation, found = make(), []
@@ -61,7 +60,7 @@ def judge_transform(name: str, make: Callable[[], Any], given: Callable[[], tupl
         return found
 
     def program(count: int) -> Program:
-        operation = make()  # anew, as each rank makes its own
+        operation = make()  # a new instance, as on each rank
         return Program(None, list, [given()] * count, collate=_digests, transform=lambda item, rng: operation(*item))
 
     plain = outcome(lambda: plainly(FEW))
@@ -92,7 +91,7 @@ def _random(name: str, untouched: int, first: list[int], later: list[int], plain
 
 
 def judge_source(name: str, make: Callable[[], Any], plain: Callable[[], Any]) -> Verdict:
-    """Try a mindspore.dataset pipeline: each sample of `plain` once, the same one for every rank."""
+    """Test that a dataset pipeline yields each sample of `plain` once, identically on every rank."""
 
     def plainly() -> list[int]:
         rows = plain().create_tuple_iterator(num_epochs=1, output_numpy=True)

@@ -1,4 +1,4 @@
-"""What are the page's sections, and how is each of them found?"""
+"""Sections of the compatibility matrix and the runner for each."""
 
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,15 +22,15 @@ from benchmarks.support.verdict import Verdict
 from benchmarks.support.verdicts import judge, judge_layers
 
 TOGETHER = 24
-"""Layers in one graph."""
+"""Number of layers compiled into one graph."""
 Cases = Mapping[str, Any]
 Known = Mapping[str, Verdict]
-"""What is said of the cases already."""
+"""Verdicts from the previous run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A part of the page: its cases, how they are judged, and which public names it should hold."""
+    """A section's cases, their runner, and the public names it must cover."""
 
     cases: Cases
     judge: Callable[[Cases, Known], Iterator[Verdict]]
@@ -48,7 +48,7 @@ class Section:
 
 
 def _layers(cases: Cases, known: Known) -> Iterator[Verdict]:
-    """Judge many at once; by itself what failed last time, since it would spoil the graph of the others."""
+    """Test layers in batches. Previous failures run alone, since they would break a shared graph."""
     alone = [name for name in cases if name in known and known[name].kind != "works"]
     waiting = iter(name for name in cases if name not in alone)
     groups = [[name] for name in alone]

@@ -1,4 +1,4 @@
-"""Which sources and operations of mindspore.dataset pipelines are tried? Files are made here, small and synthetic."""
+"""Compatibility cases for mindspore.dataset sources and operations, on small synthetic files."""
 
 import struct
 from collections.abc import Callable, Iterator
@@ -15,7 +15,7 @@ NUMBERS = np.arange(COUNT * 3, dtype=np.float32).reshape(COUNT, 3)
 
 
 class Items:
-    """A source as most programs write one."""
+    """A typical random-access source."""
 
     def __len__(self) -> int:
         return COUNT
@@ -41,7 +41,7 @@ def _mnist(folder: Path, prefix: str = "train") -> str:
 
 
 def _cifar(folder: Path) -> str:
-    # Files are read by ten thousand rows.
+    # The CIFAR reader expects 10,000 rows per file.
     rows = np.random.default_rng(2).integers(0, 10, (10000, 1 + 3072)).astype(np.uint8)
     (folder / "data_batch_1.bin").write_bytes(rows.tobytes())
     return str(folder)
@@ -121,4 +121,4 @@ OPERATIONS: dict[str, Callable[[Path], Any]] = {
 }
 
 PLAIN = {"batch()": lambda folder: _plain()}
-"""What a pipeline gives when the job makes its batches."""
+"""Reference pipelines for cases in which Muster does the batching."""

@@ -1,6 +1,6 @@
-"""What trains as some layers of MindSpore should, where its own gradients are wrong on a CPU?"""
+"""Reference implementations of layers whose MindSpore CPU gradients are incorrect."""
 
-# ruff: noqa: D102 - what `construct` does, its cell says
+# ruff: noqa: D102 - the class docstrings describe `construct`
 
 import mindspore as ms
 import numpy as np

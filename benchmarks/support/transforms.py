@@ -1,4 +1,4 @@
-"""Which transforms of mindspore.dataset are tried, with which arguments, and on what?"""
+"""Compatibility cases for mindspore.dataset transforms: constructor arguments and inputs."""
 
 from collections.abc import Callable
 from functools import partial
@@ -10,11 +10,11 @@ from mindspore.dataset import audio, text, transforms, vision
 
 Array = np.ndarray[Any, Any]
 Trial = tuple[Callable[[], Any], Callable[[], tuple[Any, ...]]]
-"""How an operation is made, and the arguments of a call."""
+"""Factories for an operation and for its call arguments."""
 
 
 def picture() -> tuple[Array]:
-    """A small picture of noise, height × width × colours."""
+    """Return a small noise image in HWC format."""
     return (np.random.default_rng(3).integers(0, 256, (24, 24, 3)).astype(np.uint8),)
 
 

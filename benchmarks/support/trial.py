@@ -1,8 +1,7 @@
-"""Does a program train as plain MindSpore trains it, and alike for one rank and two?
+"""Single-process check that a program matches plain MindSpore and is bitwise reproducible across rank counts.
 
-Everything in one process: a model computes one shard a step beside plain MindSpore; then four shards a step, dealt to
-one, two and three ranks, one after another and in another order, so that whatever a shard leaves behind shows. It must
-not know which parts of MindSpore are tried.
+The model first trains with one micro-batch per step against plain MindSpore. It then trains with four, assigned to one,
+two and three simulated ranks in different orders, to expose state that leaks between micro-batches.
 """
 
 import tempfile
@@ -31,33 +30,33 @@ from workers.wire.headers import ShardRecord
 
 SEED, SAMPLES, BATCH, STEPS = 1, 16, 4, 3
 UNSWAPPED = dict(convert_object_map)
-"""What MindSpore's parser compiles in place of what, before a model of Muster adds its own."""
+"""The MindSpore parser's substitution table, before Muster adds its entries."""
 ROUNDING = 0.01
-"""How far apart two results may be, as a part of how far they moved: half precision needs it."""
+"""Tolerance relative to the size of the weight update, loose enough for half precision."""
 DEALS = (((0, 4),), ((2, 4), (0, 2)), ((3, 4), (0, 1), (1, 3)))
-"""Which shards each of one, two and three ranks computes."""
+"""Micro-batch ranges for one, two and three ranks."""
 Weights = Mapping[str, np.ndarray[Any, Any]]
 Make = Callable[[], Program]
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What a trial showed, by the names of parameters."""
+    """Results of a trial, by parameter name."""
 
     apart: Mapping[str, str]
-    """How far those are from plain MindSpore's that are."""
+    """Parameters that differ from plain MindSpore, and by how much."""
     by_rank: Sequence[str]
-    """Those that end otherwise with another number of ranks."""
+    """Parameters whose final value depends on the rank count."""
     moved: Sequence[str]
-    """Those that were trained."""
+    """Parameters that training changed."""
     notes: Sequence[str]
-    """What Muster says to the program's author."""
+    """Warnings that Muster issued about the program."""
 
 
 def attempt(make: Make, plain: Make, compared: Callable[[str], bool]) -> Found:
-    """Train a program, and what is right to compare it with; `compared` says for which parameters that can be.
+    """Train a program and its reference, comparing the parameters selected by `compared`.
 
-    ProgramError when Muster refuses it.
+    Raises ProgramError if Muster rejects the program.
     """
     program = _built(make)
     model = Model(program)
@@ -95,7 +94,7 @@ def _built(make: Make) -> Program:
 
 
 def _trained(step: Step, state: State, deal: Sequence[tuple[int, int]], page: ActivityPage) -> Weights:
-    """Train from where the state is, each range of shards by itself as by a rank of its own; return the new state."""
+    """Train from `state`, simulating one rank per micro-batch range, and return the new state."""
     for index in range(STEPS):
         sums: dict[Any, Floats] = {}
         records: list[ShardRecord] = []
@@ -109,7 +108,7 @@ def _trained(step: Step, state: State, deal: Sequence[tuple[int, int]], page: Ac
 
 
 def _reduce(step: Step, index: int, sums: dict[Any, Floats], records: Sequence[ShardRecord]) -> None:
-    """Add the ranks' sums along the tree, as the trainer does over the network."""
+    """Sum the ranks' gradients in the tree order of the real all-reduce."""
     layout = step.model.layout
 
     def add(left: Floats, right: Floats) -> Floats:
@@ -125,7 +124,7 @@ def _reduce(step: Step, index: int, sums: dict[Any, Floats], records: Sequence[S
 
 
 def _compared_with(plain: Make, ids: Callable[[int], Any]) -> Weights:
-    """Train without Muster, operator by operator, which needs no compilation; some have a kernel for graphs alone."""
+    """Train the reference in PyNative mode to avoid compilation, falling back to graph mode if a kernel needs it."""
     try:
         return train_plainly(plain, ids)
     except (RuntimeError, TypeError, ValueError):
@@ -172,7 +171,7 @@ class _Plain(nn.Cell):  # type: ignore[misc]
 
 
 class _Update(nn.Cell):  # type: ignore[misc]
-    """One step as MindSpore's own tutorials write it, the loss scaled as the optimizer expects."""
+    """A conventional MindSpore training step, with the loss scale that the optimizer expects."""
 
     def __init__(self, plain: _Plain, optimizer: Any, on_gradients: Callable[..., Any] | None) -> None:
         super().__init__(auto_prefix=False)
@@ -190,7 +189,7 @@ class _Update(nn.Cell):  # type: ignore[misc]
 
 
 def _distance(ours: Any, plain: Any, before: Any) -> str:
-    """Say how far apart two results are when it is more than rounding, measured by how far training moved them."""
+    """Describe the difference between two results, or return an empty string if it is within tolerance."""
     if ours.size == 0:
         return ""
     apart, moved = float(np.abs(ours - plain).max()), float(np.abs(plain - before).max())

@@ -1,11 +1,14 @@
-"""What is said of one part of MindSpore?"""
+"""The result type of a compatibility case."""
 
 from dataclasses import dataclass
 from typing import Literal
 
 Kind = Literal["works", "noted", "refused", "cannot", "wrong", "untried"]
-"""noted: works, and Muster says something to the author. cannot: plain MindSpore fails alike. wrong: it trains, but not
-as plain MindSpore does, or not alike for all ranks; or it ends with an error that is not Muster's own."""
+"""Outcome of a case.
+
+noted: works with a warning. cannot: also fails in plain MindSpore. wrong: differs from plain MindSpore, depends on the
+rank count, or fails with an error that Muster did not diagnose.
+"""
 
 
 @dataclass(frozen=True, slots=True)

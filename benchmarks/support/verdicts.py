@@ -1,7 +1,4 @@
-"""What is said of a part of MindSpore that was tried: does it train, is it refused, or can MindSpore itself not do it?
-
-It must not know where the parts come from, or how the page shows them.
-"""
+"""Classification of trial results: supported, rejected by Muster, unsupported by MindSpore, or incorrect."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
@@ -12,13 +9,13 @@ from workers.errors import ProgramError
 
 Result = TypeVar("Result")
 FRAMES = ("- ", "Exception thrown from dataset pipeline")
-"""How lines of an error begin that only say where it stands."""
+"""Prefixes of error lines that give only a location."""
 
 
 def judge(
     name: str, make: Make, plain: Make | None = None, compared: Callable[[str], bool] = lambda name: True
 ) -> Verdict:
-    """Try a program; see `attempt`."""
+    """Run a trial and classify it; see `attempt`."""
     found = outcome(lambda: attempt(make, plain or make, compared))
     if isinstance(found, Exception):
         return failed(name, found, lambda: train_plainly(plain or make, is_graph=True))
@@ -26,7 +23,7 @@ def judge(
 
 
 def outcome(compute: Callable[[], Result]) -> Result | Exception:
-    """Return what is computed, or what went wrong: here that is a finding."""
+    """Return the result of `compute`, or the exception it raised."""
     try:
         return compute()
     except Exception as error:  # noqa: BLE001
@@ -34,7 +31,7 @@ def outcome(compute: Callable[[], Result]) -> Result | Exception:
 
 
 def told(name: str, found: Found) -> Verdict:
-    """Say what a trial found."""
+    """Classify a completed trial."""
     if found.by_rank:
         return Verdict(name, "wrong", f"other bits for another number of ranks: {', '.join(found.by_rank[:3])}")
     if found.apart:
@@ -42,13 +39,13 @@ def told(name: str, found: Found) -> Verdict:
         return Verdict(name, "wrong", f"{first} is {words}")
     if not found.moved:
         return Verdict(name, "wrong", "nothing was trained")
-    # A note of a layer begins with its place in our network, which tells nobody anything.
+    # Drop the layer's path in the test network, which is meaningless to readers.
     notes = [note.partition(": ")[2] if note.startswith("layers.") else note for note in found.notes]
     return Verdict(name, "noted", "; ".join(notes)) if notes else Verdict(name, "works")
 
 
 def failed(name: str, error: Exception, plainly: Callable[[], Any]) -> Verdict:
-    """Say whose failure it is: MindSpore's own, if it fails without Muster too."""
+    """Classify a failure, attributing it to MindSpore if it also occurs without Muster."""
     own = outcome(plainly)
     if isinstance(own, Exception):
         return Verdict(name, "cannot", first_words(own))
@@ -56,7 +53,7 @@ def failed(name: str, error: Exception, plainly: Callable[[], Any]) -> Verdict:
 
 
 def first_words(error: Exception) -> str:
-    """Return the first line of an error that says something, without what only its developers read."""
+    """Return the first informative line of an error, without internal details."""
     lines = [line.strip() for line in str(error).splitlines() if any(letter.isalpha() for letter in line)]
     told = [line for line in lines if not line.startswith(FRAMES)] or lines or [type(error).__name__]
     return told[0].removeprefix("[ERROR] ").split(", Please confirm")[0].replace("|", "/")
@@ -65,7 +62,7 @@ def first_words(error: Exception) -> str:
 def judge_layers(
     layers: Mapping[str, Any], program: Callable[[Sequence[Any], bool], Make], draws: Callable[[Any], bool]
 ) -> list[Verdict]:
-    """Try many layers in one graph, which compiles ten times as fast; halve them until the one that fails is alone."""
+    """Test many layers in one graph, which compiles ten times faster, and bisect on failure."""
     names, cells = list(layers), list(layers.values())
 
     def compared(parameter: str) -> bool:
@@ -83,7 +80,7 @@ def judge_layers(
 
 
 def _of(found: Found, prefix: str) -> Found:
-    """Return what was found of one layer."""
+    """Return the results for one layer."""
     return Found(
         {name: words for name, words in found.apart.items() if name.startswith(prefix)},
         [name for name in found.by_rank if prefix in name],
