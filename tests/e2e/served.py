@@ -1,4 +1,4 @@
-"""The page without a cluster: the API over an empty store, in a browser that reaches nothing else."""
+"""Browser test helpers: the web UI served from an empty store, without a cluster."""
 
 import shutil
 import threading
@@ -16,7 +16,7 @@ from tests.eventually import eventually
 from tests.unit.api.bench import Bench
 
 NAME = "muster.test"
-"""Not localhost, to which browsers grant more than to a name in a network."""
+"""Unlike localhost, this host name is not a secure context, as in a typical plain-HTTP deployment."""
 QUIET = ("--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run")
 
 
@@ -51,7 +51,7 @@ def chromium() -> Iterator[Browser]:
 
 
 def enter(page: Page, client: httpx.Client, url: str) -> Page:
-    """Open the page at `url` as whoever `client` is."""
+    """Sign in at `url` with the role of `client`."""
     page.goto(url + client.post("/v1/links").json()["path"])
     page.wait_for_url(f"{url}/")
     return page

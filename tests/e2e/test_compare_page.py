@@ -26,7 +26,7 @@ def ended(bench: Bench, weights: str) -> str:
     return job
 
 
-def test_jobs_without_weights_are_not_said_to_have_the_same(tmp_path: Path) -> None:
+def test_jobs_without_weights_are_not_reported_as_identical(tmp_path: Path) -> None:
     with served(tmp_path) as (bench, url), chromium() as browser:
         page = enter(browser.new_page(locale="en"), bench.user, url)
         plans, trained = [ended(bench, ""), ended(bench, "")], [ended(bench, "a" * 64) for _ in range(8)]

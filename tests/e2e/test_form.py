@@ -60,12 +60,12 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Bench, str]
 
 @pytest.fixture(scope="module")
 def entered(browser: Browser, site: tuple[Bench, str]) -> Iterator[Page]:
-    """A browser of somebody who came in by a link."""
+    """A page signed in through a one-time link."""
     made = enter_as_user(browser.new_page(locale="en", viewport={"width": 1280, "height": 900}), *site)
-    troubles: list[str] = []
-    made.on("pageerror", lambda error: troubles.append(str(error)))
+    errors: list[str] = []
+    made.on("pageerror", lambda error: errors.append(str(error)))
     yield made
-    assert troubles == []
+    assert errors == []
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ def stored(page: Page, bench: Bench) -> Json:
     return found
 
 
-def test_who_has_no_job_trains_the_example_by_one_click(page: Page, site: tuple[Bench, str]) -> None:
+def test_the_example_is_submitted_with_one_click(page: Page, site: tuple[Bench, str]) -> None:
     """The first test: none of the others has made a job yet."""
     press(page, "Train the example (digits)")
     assert stored(page, site[0])["name"] == "digits"
@@ -133,14 +133,25 @@ def test_a_folder_gives_the_same_job_as_from_the_command_line(
     expect(page.locator("#folder-trouble")).to_be_hidden()
     press(page, "Submit")
     spec, (bench, _) = stored(page, site[0]), site
-    assert repr(spec["params"]) == repr(read_spec(code)[0]["params"]), "1.0 is no 1, and no digit is lost"
+    assert repr(spec["params"]) == repr(read_spec(code)[0]["params"]), "numeric types and precision are preserved"
     assert (spec["epochs"], spec["ranks"]["initial"], spec["labels"]) == (3, 2, {"team": "vision"})
     data = bench.storage.read(bundle.key(spec["bundle"]))
     assert data is not None
     assert bundle.files(data) == bundle.files(packing.pack(code)[1])
 
 
-def test_check_names_field_and_fix_and_opens_the_section(page: Page, site: tuple[Bench, str], tmp_path: Path) -> None:
+def test_a_job_file_may_use_aliases_and_hidden_fields(page: Page, site: tuple[Bench, str], tmp_path: Path) -> None:
+    fields = "micro_batch_size: 8\nglobal_batch_size: 48\npipeline_parallel: 2\nlimits: {start: 2h}\npace_ms: 5"
+    page.locator("#folder").set_input_files(folder(tmp_path / "aliases", YAML.replace("shard_batch: 8", fields)))
+    expect(page.get_by_label("layout.stages", exact=True)).to_have_value("2")
+    expect(page.get_by_label("resources.npu", exact=True)).to_have_count(1)
+    expect(page.get_by_label("pace_ms", exact=True)).to_have_count(0)
+    press(page, "Submit")
+    spec = stored(page, site[0])
+    assert (spec["shards"], spec["shard_batch"], spec["limits"]["start"], spec["pace_ms"]) == (6, 8, 7200, 5)
+
+
+def test_validation_errors_name_and_reveal_the_field(page: Page, site: tuple[Bench, str], tmp_path: Path) -> None:
     page.locator("#folder").set_input_files(folder(tmp_path / "mixed"))
     page.get_by_label("rate", exact=True).fill("0,25")
     page.get_by_label("net", exact=True).fill("{lr: 0.5, hidden: 64}")
@@ -225,7 +236,7 @@ def test_a_job_runs_again_with_another_value_and_the_same_code(page: Page, site:
     expect(page.locator("#answer")).to_contain_text("no job 'nothere'")
 
 
-def test_who_turns_to_another_language_is_asked_before_the_form_is_lost(page: Page) -> None:
+def test_switching_language_warns_about_unsaved_input(page: Page) -> None:
     asked: list[str] = []
 
     def stay(dialog: Dialog) -> None:
@@ -297,7 +308,7 @@ def test_the_form_is_accessible_and_fits(
     page.locator("#check").click()
     expect(page.locator("#answer li")).to_have_count(1)
     page.evaluate("document.querySelectorAll('details').forEach((part) => (part.open = true))")
-    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), "nothing sticks out"
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), "horizontal overflow"
     (ROOT / ".artefacts").mkdir(exist_ok=True)
     page.screenshot(path=ROOT / ".artefacts" / f"form-{theme}-{width}.png", full_page=True)
     found = Axe().run(page)
@@ -308,7 +319,7 @@ def test_the_form_is_accessible_and_fits(
     context.close()
 
 
-def test_the_cluster_page_says_which_job_uses_a_node_and_who_waits(page: Page, site: tuple[Bench, str]) -> None:
+def test_the_cluster_page_shows_node_usage_and_waiting_jobs(page: Page, site: tuple[Bench, str]) -> None:
     bench, url = site
     job, waits = (bench.submit(name=name, resources={"cpu": 2}).json()["id"] for name in ("trains", "waits"))
     jobs = bench.lead().jobs

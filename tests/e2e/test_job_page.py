@@ -70,8 +70,7 @@ def test_a_profile_is_asked_for_drawn_and_downloaded_on_the_jobs_page(tmp_path: 
         assert download.value.suggested_filename == f"{job}-1.trace.json"
 
 
-def test_advice_is_asked_for_when_the_ranks_spend_their_steps_otherwise(tmp_path: Path) -> None:
-    """Not at each look at the job: there is one a second."""
+def test_advice_is_refetched_only_when_rank_timings_change(tmp_path: Path) -> None:
     with served(tmp_path) as (bench, url), chromium() as browser:
         page = enter(browser.new_page(locale="en"), bench.operator, url)
         job, asked = running(bench), list[str]()
@@ -92,7 +91,7 @@ def test_advice_is_asked_for_when_the_ranks_spend_their_steps_otherwise(tmp_path
         assert asked.count("advice") == 1
 
 
-def test_the_page_of_a_script_says_what_its_promise_is(tmp_path: Path) -> None:
+def test_the_page_of_a_script_states_its_recovery_guarantee(tmp_path: Path) -> None:
     with served(tmp_path) as (bench, url), chromium() as browser:
         page = enter(browser.new_page(locale="en"), bench.operator, url)
         others = dict.fromkeys(("program", "shards", "shard_batch", "steps"))
@@ -112,7 +111,7 @@ def test_the_page_of_a_script_says_what_its_promise_is(tmp_path: Path) -> None:
         assert [page.evaluate(drawn, phase) for phase in ("RUNNING", "SUCCEEDED")] == [0, 1], "nobody knows its length"
 
 
-def test_a_wish_that_is_refused_is_answered_in_the_pages_language(tmp_path: Path) -> None:
+def test_api_errors_are_shown_in_the_ui_language(tmp_path: Path) -> None:
     with served(tmp_path) as (bench, url), chromium() as browser:
         page = enter(browser.new_page(locale="zh-CN"), bench.operator, url)
         job = bench.submit(layout={"stages": 2}, ranks={"initial": 4, "max": 4}).json()["id"]
@@ -125,8 +124,8 @@ def test_a_wish_that_is_refused_is_answered_in_the_pages_language(tmp_path: Path
         expect(page.locator("#notice")).to_contain_text("一个副本有 3 个 rank")
 
 
-def test_a_browser_whose_clock_is_wrong_does_not_take_what_it_shows_for_old(tmp_path: Path) -> None:
-    """As where Muster is in a virtual machine, whose clock stood still while the computer slept."""
+def test_browser_clock_skew_causes_no_stale_data_warning(tmp_path: Path) -> None:
+    """Clocks diverge when Muster runs in a virtual machine whose host was suspended."""
     with served(tmp_path) as (bench, url), chromium() as browser:
         page = browser.new_page(locale="en")
         page.add_init_script("const real = Date.now; Date.now = () => real() + 3600e3;")
@@ -141,7 +140,7 @@ def test_a_browser_whose_clock_is_wrong_does_not_take_what_it_shows_for_old(tmp_
         assert "No controller update for 5 min" in page.evaluate(look, 300)
 
 
-def test_a_drill_whose_twin_was_cancelled_does_not_go_on_for_ever(tmp_path: Path) -> None:
+def test_a_drill_whose_baseline_was_cancelled_is_inconclusive(tmp_path: Path) -> None:
     with served(tmp_path) as (bench, url), chromium() as browser:
         page = enter(browser.new_page(locale="en"), bench.operator, url)
         job, twin = (bench.submit().json()["id"] for _ in range(2))

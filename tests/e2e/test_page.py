@@ -17,14 +17,14 @@ from tests.service_fixture import TINY, Muster
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.browser]
 QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run"]
-"""Chromium asks nobody outside."""
+"""Flags that disable Chromium's background network access."""
 SHOTS = ROOT / ".artefacts"
 LIMIT = 60_000
 
 
 @pytest.fixture(scope="module")
 def page(muster: Muster) -> Iterator[Page]:
-    """A browser that came in by a link."""
+    """A page signed in through a one-time link."""
     SHOTS.mkdir(exist_ok=True)
     path = shutil.which("chromium")
     assert path is not None, "`make test` installs deploy/apt.txt"
@@ -33,19 +33,19 @@ def page(muster: Muster) -> Iterator[Page]:
         made = browser.new_context(
             viewport={"width": 1280, "height": 900}, color_scheme="light", locale="en"
         ).new_page()
-        troubles: list[str] = []
-        made.on("pageerror", lambda error: troubles.append(str(error)))
+        errors: list[str] = []
+        made.on("pageerror", lambda error: errors.append(str(error)))
         made.set_default_timeout(LIMIT)
         made.goto(muster.client.link())
         made.wait_for_url(str(muster.client._http.base_url.join("/")))  # the link's page goes on to this one
         expect.set_options(timeout=LIMIT)
         yield made
         browser.close()
-        assert troubles == []
+        assert errors == []
 
 
-def hold_accessible(page: Page, name: str) -> None:
-    """No violation of WCAG that a program can find, and a picture for people."""
+def assert_accessible(page: Page, name: str) -> None:
+    """Save a screenshot and assert that axe finds no WCAG violation."""
     page.screenshot(path=SHOTS / f"{name}.png", full_page=True)
     found = Axe().run(page)
     assert found.violations_count == 0, found.generate_report()
@@ -66,7 +66,7 @@ def test_a_job_from_the_form_to_its_end(muster: Muster, page: Page, tmp_path: Pa
     text.fill(text.input_value().replace("epochs: 10", "epochs: 120") + "pace_ms: 50\n")
     page.get_by_role("button", name="Validate").click()
     expect(page.locator("#answer")).to_contain_text("can be submitted")
-    hold_accessible(page, "submit")
+    assert_accessible(page, "submit")
     page.get_by_role("button", name="Submit").click()
     expect(page.locator("#name")).to_contain_text("from-the-page")
     expect(page.locator("#name")).to_contain_text("running", timeout=3 * LIMIT)
@@ -87,7 +87,7 @@ def test_a_job_from_the_form_to_its_end(muster: Muster, page: Page, tmp_path: Pa
     page.get_by_role("button", name="Fault drill").click()
     page.get_by_role("button", name="Confirm").click()
     expect(page.locator("#drills tbody tr").first).to_be_visible(timeout=LIMIT)
-    hold_accessible(page, "job-running")
+    assert_accessible(page, "job-running")
     expect(page.locator("#name")).to_contain_text("succeeded", timeout=5 * LIMIT)
     expect(page.locator("#facts")).to_contain_text("weights_sha256")
     expect(page.locator("#facts")).to_contain_text("120 / 120")
@@ -96,13 +96,13 @@ def test_a_job_from_the_form_to_its_end(muster: Muster, page: Page, tmp_path: Pa
     with page.expect_download() as saved:
         page.locator("#actions").get_by_role("link", name="Download weights").click()
     assert saved.value.suggested_filename == f"from-the-page-{job}.safetensors"
-    hear_of_a_late_twin(page, job)
-    look_at_curves(page, job)
+    check_late_baseline(page, job)
+    check_chart_options(page, job)
     compare_with_another(muster, page, job)
 
 
-def hear_of_a_late_twin(page: Page, job: str) -> None:
-    """The job is over, its twin not yet: the page goes on asking until their weights are compared."""
+def check_late_baseline(page: Page, job: str) -> None:
+    """The page keeps polling after the job ends, until the baseline run has been compared."""
     answers = iter([None, None, None])
 
     def answer(route: Route) -> None:
@@ -122,8 +122,8 @@ def hear_of_a_late_twin(page: Page, job: str) -> None:
     page.unroute("**/drills")
 
 
-def look_at_curves(page: Page, job: str) -> None:
-    """The axes as the reader wants them, and the same for whom the link is sent to."""
+def check_chart_options(page: Page, job: str) -> None:
+    """Chart options take effect and persist in the URL."""
     loss = page.locator(".chart").first
     page.get_by_label("Log scale").check()
     page.get_by_label("Time axis").check()
@@ -135,15 +135,15 @@ def look_at_curves(page: Page, job: str) -> None:
     assert loss.evaluate("chart => chart.layout.yaxis.type") == "log"
     marks = "chart => chart.data.at(-1).text?.join().replaceAll('<br>', '') ?? ''"
     eventually(lambda: "Ranks: 2 → 1" in loss.evaluate(marks))  # they come with the events, after the curve
-    hold_accessible(page, "job-done")
+    assert_accessible(page, "job-done")
     page.set_viewport_size({"width": 390, "height": 800})
     page.emulate_media(color_scheme="dark")
-    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), "nothing sticks out"
-    hold_accessible(page, "job-done-dark-390")
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), "horizontal overflow"
+    assert_accessible(page, "job-done-dark-390")
 
 
 def compare_with_another(muster: Muster, page: Page, job: str) -> None:
-    """What differs is a column, and what does not is none."""
+    """Only fields that differ get a column."""
     other = muster.client.clone(job, {"seed": 4})["id"]
     muster.client.cancel(other)
     page.goto(str(muster.client._http.base_url))
@@ -153,10 +153,10 @@ def compare_with_another(muster: Muster, page: Page, job: str) -> None:
     expect(page.locator("#compared tbody tr")).to_have_count(2)
     assert page.locator("#compared th").all_inner_texts()[3:5] == ["seed", "loss"]
     expect(page.locator(".chart .plotly").first).to_be_visible()
-    hold_accessible(page, "compare")
+    assert_accessible(page, "compare")
 
 
-def test_what_is_not_there_is_said_once(muster: Muster, page: Page) -> None:
+def test_not_found_pages_do_not_poll(muster: Muster, page: Page) -> None:
     asked: list[str] = []
     page.on("request", lambda request: asked.append(request.url))
     base = str(muster.client._http.base_url).rstrip("/")
@@ -178,8 +178,8 @@ def test_the_lists_fit_and_are_accessible(muster: Muster, page: Page, width: int
     for name, path, words in (("jobs", "/", "#jobs tbody tr"), ("cluster", "/cluster", "#nodes section")):
         page.goto(base + path)
         expect(page.locator(words).first).to_be_visible()
-        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), "nothing sticks out"
-        hold_accessible(page, f"{name}-{theme}-{width}")
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), "horizontal overflow"
+        assert_accessible(page, f"{name}-{theme}-{width}")
 
 
 def test_the_page_speaks_chinese(muster: Muster, page: Page) -> None:
@@ -225,7 +225,9 @@ STORY = """async ([job, drills]) => {
         ),
     ],
 )
-def test_a_jobs_story_claims_what_is_proven(page: Page, drills: list[dict[str, object]], claim: list[str]) -> None:
+def test_the_summary_reports_only_verified_results(
+    page: Page, drills: list[dict[str, object]], claim: list[str]
+) -> None:
     job = {"step": 9, "faults": 1, "rescales": 2, "steps_redone": 0}
     assert page.evaluate(STORY, [job, drills]) == claim
 

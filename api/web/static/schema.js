@@ -3,8 +3,6 @@
 import { words } from "./i18n.js";
 import { isMapping } from "./exact.js";
 
-/** Fields without an input: set by the upload, fixed, unsupported, or for tests only. Values from a job file pass through. */
-const HIDDEN = ["bundle", "determinism", "resources.gpu", "pace_ms"];
 /** The groups of the form, the most used first. Fields in no group go into the last one. */
 const GROUPS = {
   top: ["name", "program", "script"],
@@ -47,7 +45,8 @@ function leaves(schema, defs, outer = []) {
 
 /** Return the groups of the form: {name, leaves}. */
 export function groups(schema) {
-  const all = leaves(schema, schema.$defs).filter(({ path }) => !HIDDEN.includes(path.join(".")));
+  // The upload sets `bundle`. Hidden fields get no input, but their values in a job file pass through.
+  const all = leaves(schema, schema.$defs).filter((leaf) => leaf.path[0] !== "bundle" && !leaf["x-hidden"]);
   const known = Object.values(GROUPS).flat();
   return Object.entries(GROUPS).map(([name, firsts]) => {
     const listed = firsts.flatMap((first) => all.filter(({ path }) => path[0] === first));
