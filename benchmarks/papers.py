@@ -9,7 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from service.planning.accelerators import Cluster, step_seconds
-from service.planning.spread import SIZES, STATE, Cut, Spread, held, kept, memory, under_way
+from service.planning.spread import (
+    SIZES,
+    STATE,
+    Cut,
+    Spread,
+    activation_bytes,
+    count_in_flight,
+    count_parameters,
+    memory,
+)
 from service.planning.transformer import Transformer
 
 PUBLIC = Path(__file__).parent / "public"
@@ -92,8 +101,8 @@ def peaks() -> Factors:
     for row in rows("recomputation"):
         for recompute in ("none", "selective"):
             model, of, cut = recomputed(row, recompute)
-            bytes_kept = under_way(of, 0, cut.runs) * cut.layers[0] * kept(model, of, recompute)
+            bytes_kept = count_in_flight(of, 0, cut.runs) * cut.layers[0] * activation_bytes(model, of, recompute)
             computed.append(bytes_kept / GIB / row[f"kept_{recompute}"])
-        weights = held(model, of, 0, cut.layers[0]) - model.table / of.tensor
+        weights = count_parameters(model, of, 0, cut.layers[0]) - model.table / of.tensor
         computed.append(STATE * weights / GIB / row["state"])
     return {"memory, measured peaks": measured, "memory, computed by the authors": computed}

@@ -16,7 +16,7 @@ from scipy.stats import spearmanr
 
 from benchmarks.papers import PUBLIC, WORDS, peaks, steps
 from benchmarks.report import Report, median, options
-from service.planning.accelerators import Cluster, Reached, step_seconds
+from service.planning.accelerators import Cluster, Efficiency, step_seconds
 from service.planning.devices import devices
 from service.planning.plan import REACHED, SAFE, SEARCHES, plans, stages_of
 from service.planning.spread import Cut, Spread, memory, spreads
@@ -33,7 +33,7 @@ Measured = tuple[Transformer, Spread, float]
 """A model, its parallelism configuration, and the measured step time in seconds."""
 
 
-def on_a100(reached: Reached = REACHED) -> Cluster:
+def on_a100(reached: Efficiency = REACHED) -> Cluster:
     """Return the cluster used in the published measurements."""
     return Cluster(devices()["A100"], NETWORK, reached)
 
@@ -53,7 +53,7 @@ def _measured(row: dict[str, str]) -> Measured:
     return Transformer(layers, hidden, heads, WORDS, length), spread, float(row["iteration time (ms)"]) / 1000
 
 
-def errors(rows: Sequence[Measured], reached: Reached) -> list[float]:
+def errors(rows: Sequence[Measured], reached: Efficiency) -> list[float]:
     """Return the ratio of predicted to measured step time for each row."""
     cluster = on_a100(reached)
     return [
@@ -62,11 +62,11 @@ def errors(rows: Sequence[Measured], reached: Reached) -> list[float]:
     ]
 
 
-def fitted(rows: Sequence[Measured]) -> Reached:
+def fitted(rows: Sequence[Measured]) -> Efficiency:
     """Fit the efficiency coefficients, with a loss that is robust to outliers."""
     first = np.log([2e6, 0.6, 0.003, 0.03])
-    found = least_squares(lambda x: np.log(errors(rows, Reached(*np.exp(x)))), first, loss="soft_l1", f_scale=0.05)
-    return Reached(*(float(value) for value in np.exp(found.x)))
+    found = least_squares(lambda x: np.log(errors(rows, Efficiency(*np.exp(x)))), first, loss="soft_l1", f_scale=0.05)
+    return Efficiency(*(float(value) for value in np.exp(found.x)))
 
 
 def of_own_curves(rows: Sequence[Measured]) -> float:
@@ -84,7 +84,7 @@ def of_own_curves(rows: Sequence[Measured]) -> float:
     return float(spearmanr(guessed, times)[0])
 
 
-def model_rows(report: Report, rows: Sequence[Measured], reached: Reached) -> None:
+def model_rows(report: Report, rows: Sequence[Measured], reached: Efficiency) -> None:
     """Report how well the planner ranks one model's parallelism configurations."""
     model = rows[0][0]
     name = f"{model.layers * model.products / 1e9:.3g} billion weights"
@@ -96,7 +96,7 @@ def model_rows(report: Report, rows: Sequence[Measured], reached: Reached) -> No
     report.goal(f"{name}: the chosen layout at most 3 % slower than the best", slower, slower <= 3)
 
 
-def _ordered(report: Report, name: str, rows: Sequence[Measured], reached: Reached) -> tuple[float, float]:
+def _ordered(report: Report, name: str, rows: Sequence[Measured], reached: Efficiency) -> tuple[float, float]:
     """Return the rank correlation, and the slowdown of the selected configuration over the best, in percent."""
     off, times = errors(rows, reached), [seconds for _, _, seconds in rows]
     guessed = [factor * seconds for factor, seconds in zip(off, times, strict=True)]

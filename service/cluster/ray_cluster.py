@@ -208,7 +208,7 @@ class RayCluster:
                 missed += 1
                 self._mark_unreachable(name, is_silent=missed >= MISSED_CALLS_OF_SILENCE)
                 if missed % MISSED_CALLS_OF_SILENCE == 0:
-                    self._look_behind(name)
+                    self._check_rank_process(name)
                 self._is_closed.wait(REPORT_WAIT_SECONDS)
             except (ActorDiedError, ActorUnschedulableError, OutOfMemoryError) as error:
                 self._see_dead(name, str(error), is_full=isinstance(error, OutOfMemoryError))
@@ -243,7 +243,7 @@ class RayCluster:
             case Starting(was_silent) if was_silent != is_silent:
                 self._observations.see(name, Starting(is_silent))
 
-    def _look_behind(self, name: HostName) -> None:
+    def _check_rank_process(self, name: HostName) -> None:
         """Mark an unresponsive host as dead if its rank process is also gone, since no exit report will arrive."""
         sight = self._observations.get(name)
         if not isinstance(sight, Reporting) or sight.report.rank.pid == 0:

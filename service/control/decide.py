@@ -11,31 +11,38 @@ from math import isfinite
 from typing import assert_never
 
 from service.control.health.failure import Cause, find_causes, symptoms
-from service.control.health.hang import standstill
-from service.control.lifecycle.clock_jumps import begin_by_now
+from service.control.health.hang import describe_stall
+from service.control.lifecycle.clock_jumps import clamp_timestamps
 from service.control.lifecycle.draft import Decision, Draft
 from service.control.lifecycle.ending import (
     PAUSED,
     drain,
-    end_start,
     fail,
+    finish_draining,
     finish_or_cancel,
-    leave_drained,
+    handle_startup_failure,
     paused_at,
     result_of,
 )
-from service.control.policies.balance import shares_of
-from service.control.policies.scaling import follow
-from service.control.ranks.leaving import give_back
-from service.control.regroup.entering import enter_next
+from service.control.policies.balance import assign_evenly
+from service.control.policies.scaling import autoscale
+from service.control.ranks.leaving import release_hosts
+from service.control.regroup.entering import promote_next_generation
 from service.control.regroup.transition import regroup
 from service.control.scheduling.allocate import Offer
-from service.control.scheduling.degraded_layout import is_refusal_over, smaller
-from service.control.scripts import go_on
+from service.control.scheduling.degraded_layout import degrade_job, is_refusal_over
+from service.control.scripts import reconcile_script
 from service.control.state.job import Generation, GenerationState, Job, Phase, Snapshot
-from service.control.state.membership import by_new_rules, differs, entered, forms_grid, last_word, packages
+from service.control.state.membership import (
+    adopt_numerics_version,
+    find_numeric_mismatch,
+    find_trained_ranks,
+    format_requirements,
+    forms_grid,
+    get_last_report,
+)
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
-from service.control.state.replicas import places_for
+from service.control.state.replicas import assign_seats
 from workers.messages.reason import Reason, in_ranks
 from workers.numerics.grid import is_many
 from workers.wire.reports import RankReport
@@ -44,7 +51,7 @@ from workers.wire.reports import RankReport
 def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: Callable[[], str]) -> Decision:
     """Compute a job's next state. `secret` generates the shared secret of a new generation."""
     draft = Draft(snapshot.job, snapshot.generation, snapshot.hosts, seen, now, snapshot, [], next=snapshot.next)
-    begin_by_now(draft)
+    clamp_timestamps(draft)
     if is_refusal_over(draft.job):
         draft.job = replace(draft.job, refused_layout=None)
     match draft.job.phase:
@@ -55,7 +62,7 @@ def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: 
         case Phase.RUNNING | Phase.REGROUPING:
             _running(draft, offer, secret)
         case Phase.DRAINING:
-            leave_drained(draft)
+            finish_draining(draft)
         case Phase.SUCCEEDED | Phase.FAILED | Phase.CANCELLED:
             pass
         case _ as never:
@@ -72,20 +79,20 @@ def _waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
         draft.move(Phase.CANCELLED, Reason.of("cancelled_waiting"))
     elif job.desired_paused:
         draft.explain("WAITING", paused_at(job.step))
-    elif (whole := job.in_whole_layout()) is not job:
+    elif (whole := job.in_full_layout()) is not job:
         draft.job = whole  # capacity is recomputed in the next iteration, which follows immediately
-    elif job.not_before is not None and job.backs_off(draft.now):
-        draft.look_at(job.not_before)
+    elif job.not_before is not None and job.is_in_backoff(draft.now):
+        draft.requeue_at(job.not_before)
     else:
         need = job.least
         count = min(job.target, len(offer.nodes)) // job.spec.layout.ranks * job.spec.layout.ranks
         if count < need:
-            cut = smaller(job, len(offer.nodes))
+            cut = degrade_job(job, len(offer.nodes))
             if cut is None:
                 draft.explain("WAITING", Reason.of("needs", ranks=need, room=offer.text))
                 return
             draft.job, count = cut, cut.spec.layout.ranks
-            draft.say("LAYOUT", Reason.of("cut_smaller", ranks=in_ranks(count), whole=job.spec.layout.ranks))
+            draft.emit("LAYOUT", Reason.of("cut_smaller", ranks=in_ranks(count), whole=job.spec.layout.ranks))
         _plan(draft, offer.nodes[:count], secret())
 
 
@@ -95,7 +102,7 @@ def _plan(draft: Draft, nodes: tuple[str, ...], secret: str) -> None:
         nodes = tuple(sorted(nodes))  # hierarchical all-reduce starts with neighbors: keep them on one node
     if job.spec.goal == "plan":
         nodes = tuple(dict.fromkeys(nodes))  # profiling needs only one rank per node
-    hosts = draft.launch(number, places_for(nodes, (), job.spec.layout.ranks))
+    hosts = draft.launch(number, assign_seats(nodes, (), job.spec.layout.ranks))
     why = Reason.of("first_start") if draft.generation is None else draft.generation.ending
     draft.generation = Generation(
         number,
@@ -104,7 +111,7 @@ def _plan(draft: Draft, nodes: tuple[str, ...], secret: str) -> None:
         why,
         draft.now,
         secret,
-        shares=shares_of(job.spec, len(hosts)),
+        shares=assign_evenly(job.spec, len(hosts)),
         layout=job.spec.layout,
     )
     reason = Reason.of("starting", ranks=in_ranks(len(nodes)), number=number)
@@ -117,11 +124,11 @@ def _launching(draft: Draft) -> None:
     if finish_or_cancel(draft):
         return
     # Check this first: while the controller was down, the ranks may have trained and some may have died since.
-    said = entered(draft.live, draft.seen)
-    if said and (len(said) == len(draft.live.hosts) or _has_lost(draft)):
+    said = find_trained_ranks(draft.live, draft.seen)
+    if said and (len(said) == len(draft.live.hosts) or _has_lost_member(draft)):
         _go_live(draft, said)
         return
-    if end_start(draft):
+    if handle_startup_failure(draft):
         return
     if draft.job.desired_paused:
         drain(draft, Phase.WAITING, PAUSED, Reason.of("paused_starting"))
@@ -132,20 +139,20 @@ def _launching(draft: Draft) -> None:
     reports = draft.reports() or []
     deadline = draft.live.planned_at + timedelta(seconds=draft.job.spec.limits.start)
     if draft.now >= deadline:
-        states = [_state(draft.seen, number) for number in draft.live.hosts]
+        states = [_describe_host(draft.seen, number) for number in draft.live.hosts]
         fail(draft, Cause("STARTUP", Reason.of("not_ready", states=states), -1))
         return
-    draft.look_at(deadline)
+    draft.requeue_at(deadline)
     if reports and not draft.live.addresses:
-        _address(draft, reports)
+        _commit_addresses(draft, reports)
 
 
-def _has_lost(draft: Draft) -> bool:
+def _has_lost_member(draft: Draft) -> bool:
     """Return whether a member's host or peers report it as lost."""
     return bool(find_causes(draft.live, draft.live.hosts, draft.seen)) or symptoms(draft.live, draft.seen) is not None
 
 
-def _address(draft: Draft, reports: list[RankReport]) -> None:
+def _commit_addresses(draft: Draft, reports: list[RankReport]) -> None:
     """Commit the ranks' addresses once all are ready and the lineage is sealed.
 
     Ranks of a different numeric class are rejected.
@@ -156,25 +163,29 @@ def _address(draft: Draft, reports: list[RankReport]) -> None:
     probe = draft.job.probe or {name: value for report in reversed(reports) for name, value in report.probe.items()}
     numeric_class = draft.job.numeric_class or reports[0].numeric_class
     before = replace(draft.job, probe=probe, numeric_class=numeric_class)
-    draft.job = by_new_rules(before, reports[0])
-    if (was := differs(before, reports[0])) is not None and differs(draft.job, reports[0]) is None:
-        draft.say("UPGRADED", Reason.of("by_new_rules", why=was))
-    if (refusal := _refusal(draft.job, reports)) is not None:
+    draft.job = adopt_numerics_version(before, reports[0])
+    if (was := find_numeric_mismatch(before, reports[0])) is not None and find_numeric_mismatch(
+        draft.job, reports[0]
+    ) is None:
+        draft.emit("UPGRADED", Reason.of("by_new_rules", why=was))
+    if (refusal := _explain_mismatch(draft.job, reports)) is not None:
         fail(draft, Cause("STARTUP", refusal, -1))
         return
     addresses = tuple(report.address for report in reports)
     draft.generation = replace(draft.live, addresses=addresses, is_grid=forms_grid(draft.live.hosts, draft.seen))
 
 
-def _refusal(job: Job, reports: list[RankReport]) -> Reason | None:
+def _explain_mismatch(job: Job, reports: list[RankReport]) -> Reason | None:
     """Return why numerically incompatible ranks are rejected, with a remedy if all are; None if all match."""
-    refused = {rank: text for rank, report in enumerate(reports) if (text := differs(job, report)) is not None}
+    refused = {
+        rank: text for rank, report in enumerate(reports) if (text := find_numeric_mismatch(job, report)) is not None
+    }
     if not refused:
         return None
     rank, text = next(iter(refused.items()))
     if len(refused) < len(reports):
         return Reason.of("rank_refused", rank=rank, why=text)
-    if wanted := packages(job, reports[0]):
+    if wanted := format_requirements(job, reports[0]):
         return Reason.of("all_refused_packages", job=job.id, why=text, packages=wanted)
     return Reason.of("all_refused", job=job.id, why=text)
 
@@ -188,9 +199,9 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
     restored = reports[0].restored
     assert restored is not None, "a rank that trains has said what it restored"
     for note in reports[0].notes if draft.snapshot.before is None else ():  # report program notes once per job
-        draft.say("NOTE", Reason.recognize(note))
+        draft.emit("NOTE", Reason.recognize(note))
     for skipped in restored.skipped:
-        draft.say("CHECKPOINT_SKIPPED", Reason.recognize(skipped))
+        draft.emit("CHECKPOINT_SKIPPED", Reason.recognize(skipped))
     from_step, job = restored.step, draft.job
     before = draft.snapshot.before
     if before is not None and before.ended_step is not None and before.ended_step < from_step:
@@ -208,31 +219,31 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
         Phase.RUNNING, Reason.of("trains" if len(reports) == 1 else "train", count=len(reports), source=source),
         replaying_from=from_step if from_step < job.step else None, steps_total=reports[0].steps_total,
     )  # fmt: skip
-    _progress(draft, reports)
+    _update_progress(draft, reports)
 
 
 def _running(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
-    enter_next(draft)
-    reports = [report for number in draft.live.hosts if (report := last_word(draft.seen, number)) is not None]
-    _progress(draft, reports)
-    _tell_trouble(draft, reports)
-    if finish_or_cancel(draft) or give_back(draft):
+    promote_next_generation(draft)
+    reports = [report for number in draft.live.hosts if (report := get_last_report(draft.seen, number)) is not None]
+    _update_progress(draft, reports)
+    _report_blockage(draft, reports)
+    if finish_or_cancel(draft) or release_hosts(draft):
         return
     since = max(draft.live.live_at or draft.now, draft.live.symptom_at or draft.live.planned_at)
     # While the storage refuses writes, the ranks' memory holds the only copy of the newest state.
     is_held_up = bool(draft.job.trouble)
     if draft.job.spec.script:
-        go_on(draft, offer, secret)
+        reconcile_script(draft, offer, secret)
     elif (
         draft.live.is_closing and not is_held_up and draft.now >= since + timedelta(seconds=draft.job.spec.limits.stop)
     ):
         fail(draft, Cause("HANG", Reason.of("did_not_save"), -1))
     else:
-        follow(draft, offer)
+        autoscale(draft, offer)
         regroup(draft, offer, secret)
 
 
-def _progress(draft: Draft, reports: list[RankReport]) -> None:
+def _update_progress(draft: Draft, reports: list[RankReport]) -> None:
     """Copy the ranks' progress to the job. The reported step never decreases."""
     mine = [report for report in reports if report.generation == draft.live.number]
     if not mine:
@@ -249,20 +260,20 @@ def _progress(draft: Draft, reports: list[RankReport]) -> None:
     )  # fmt: skip
 
 
-def _tell_trouble(draft: Draft, reports: list[RankReport]) -> None:
+def _report_blockage(draft: Draft, reports: list[RankReport]) -> None:
     """Emit an event when the ranks become blocked, and when they recover."""
     refused = next((report.trouble for report in reports if report.trouble), "")
-    said = Reason.recognize(refused) if refused else standstill(draft.live, draft.seen)
+    said = Reason.recognize(refused) if refused else describe_stall(draft.live, draft.seen)
     if said and draft.job.trouble != said:
-        draft.say("TROUBLE", said)
+        draft.emit("TROUBLE", said)
     elif draft.job.trouble and not said:
-        draft.say("TROUBLE_OVER", Reason.of("trouble_over"))
+        draft.emit("TROUBLE_OVER", Reason.of("trouble_over"))
         if draft.live.is_closing:  # restart the save timeout
             draft.generation = replace(draft.live, symptom_at=draft.now)
     draft.job = replace(draft.job, trouble=said)
 
 
-def _state(seen: Seen, number: int) -> Reason:
+def _describe_host(seen: Seen, number: int) -> Reason:
     match seen.host(number):
         case Reporting(report):
             return Reason.of("host_is", host=number, state=report.rank.state)

@@ -5,12 +5,12 @@ The same inputs always yield the same effects, and applying an effect twice is h
 
 from dataclasses import dataclass
 
-from service.control.policies.measuring import measures
+from service.control.policies.measuring import plan_measurements
 from service.control.spec.model import JobSpec
 from service.control.state.job import Generation, Host, HostState, Job, Phase, Snapshot
-from service.control.state.membership import running
+from service.control.state.membership import get_host_report
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
-from service.control.state.replicas import must_be_given, whole_replicas
+from service.control.state.replicas import group_replicas, needs_handover
 from workers.wire.protocol import (
     THREAD_POOL,
     Cadence,
@@ -57,7 +57,7 @@ class EndHost:
 
 
 @dataclass(frozen=True, slots=True)
-class Tell:
+class SendCommand:
     """Send a command to a host's rank."""
 
     job: str
@@ -74,7 +74,7 @@ class SealLineage:
     reported: int
 
 
-Effect = LaunchHost | EndHost | Tell | SealLineage
+Effect = LaunchHost | EndHost | SendCommand | SealLineage
 
 
 def required_effects(snapshot: Snapshot, seen: Seen, term: int) -> tuple[Effect, ...]:
@@ -82,13 +82,13 @@ def required_effects(snapshot: Snapshot, seen: Seen, term: int) -> tuple[Effect,
     job, generation = snapshot.job, snapshot.generation
     # Commands come first: ranks stall until they receive their plan, and terminating a host can be slow.
     effects = [] if generation is None else _commands(snapshot, generation, seen, term)
-    settled = _settled(snapshot)
+    settled = _previously_ready_hosts(snapshot)
     for host in snapshot.hosts:
         sight = seen.host(host.number)
         if host.state is HostState.WANTED and isinstance(sight, Unknown) and host.number not in settled:
             is_newcomer = job.phase is not Phase.LAUNCHING
             peer = _peer(generation, seen) if is_newcomer and generation is not None else ""
-            earlier = _earlier(host, snapshot.hosts)
+            earlier = _hosts_to_clean_up(host, snapshot.hosts)
             layout = _layout_ahead(host) if host.is_ahead else None
             effects.append(LaunchHost(job.id, host.number, host.node, earlier, is_newcomer, peer, host.seat, layout))
         if host.state is HostState.DOOMED and not (isinstance(sight, Dead) and sight.is_swept):
@@ -117,25 +117,27 @@ def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
         if found != wanted and not is_member:
             # Hosts reject commands older than the latest plan they received, even if that plan never went live.
             command = Prepare(snapshot.last, term, *(wanted or (None, 0)))
-            told.append(Tell(job.id, host.number, command))
+            told.append(SendCommand(job.id, host.number, command))
     return told
 
 
 def _commands(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> list[Effect]:
     job, after = snapshot.job, snapshot.next
     if after is not None:
-        return _tell(job.id, after, seen, plan_of(snapshot, after, term))
+        return _send_plan(job.id, after, seen, plan_of(snapshot, after, term))
     match job.phase:
         case Phase.LAUNCHING if generation.seal is None:
             return [SealLineage(job.id, generation.number, job.step)]
         case Phase.LAUNCHING if generation.addresses:
-            return _tell(job.id, generation, seen, plan_of(snapshot, generation, term))
+            return _send_plan(job.id, generation, seen, plan_of(snapshot, generation, term))
         case Phase.RUNNING | Phase.REGROUPING:
             told = _standbys(snapshot, generation, seen, term)
-            told += [Tell(job.id, *asked) for asked in measures(snapshot, generation, seen, term).items()]
+            told += [
+                SendCommand(job.id, *asked) for asked in plan_measurements(snapshot, generation, seen, term).items()
+            ]
             wanted = _wanted_save(snapshot, generation)
             if job.phase is Phase.RUNNING and wanted > _newest_save(generation, seen):
-                told.append(Tell(job.id, generation.hosts[0], SaveCommand(generation.number, term, wanted)))
+                told.append(SendCommand(job.id, generation.hosts[0], SaveCommand(generation.number, term, wanted)))
             return told
         case _:
             return []
@@ -144,7 +146,7 @@ def _commands(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
 def _peer(generation: Generation, seen: Seen) -> str:
     """Return the address of a live member, for a joining rank's connectivity check."""
     for number, address in zip(generation.hosts, generation.addresses, strict=False):
-        if running(seen, number) is not None:
+        if get_host_report(seen, number) is not None:
             return address
     return ""
 
@@ -166,13 +168,13 @@ def _newest_save(generation: Generation, seen: Seen) -> int:
     return max((report.rank.saved_step for report in reports), default=-1)
 
 
-def _settled(snapshot: Snapshot) -> frozenset[int]:
+def _previously_ready_hosts(snapshot: Snapshot) -> frozenset[int]:
     """Return the hosts that have been ready before. If one is missing, it is lost and must not be relaunched."""
     known = [each for each in (snapshot.generation, snapshot.next) if each is not None and each.addresses]
     return frozenset(number for each in known for number in (*each.hosts, *each.leaving))
 
 
-def _earlier(host: Host, hosts: tuple[Host, ...]) -> tuple[int, ...]:
+def _hosts_to_clean_up(host: Host, hosts: tuple[Host, ...]) -> tuple[int, ...]:
     """Return the earlier hosts whose orphaned processes this host must kill before it starts its rank."""
     alive = {other.number for other in hosts if other.state is HostState.WANTED}
     first = max(1, host.number - MAX_EARLIER_HOSTS)
@@ -213,12 +215,12 @@ def _precision_of(spec: JobSpec) -> Precision:
     return Precision(asked.compute, asked.loss_scale, spec.compress.activations, spec.compress.gradients)
 
 
-def _tell(job: str, generation: Generation, seen: Seen, plan: Plan) -> list[Effect]:
+def _send_plan(job: str, generation: Generation, seen: Seen, plan: Plan) -> list[Effect]:
     told: list[Effect] = []
     for number in (*generation.hosts, *generation.leaving):
         match seen.host(number):
             case Reporting(report) if report.generation < plan.generation:
-                told.append(Tell(job, number, plan))
+                told.append(SendCommand(job, number, plan))
             case Reporting() | Starting() | Dead() | Unknown():
                 pass
     return told
@@ -231,8 +233,8 @@ def plan_of(snapshot: Snapshot, generation: Generation, term: int) -> Plan:
         assert generation.seal is not None, "ranks get addresses only once the border is sealed"
         restore = Restore(generation.seal)
     job, before, given_in, givers = snapshot.job, snapshot.generation, Layout(), tuple[Member, ...]()
-    if before is not None and generation == snapshot.next and must_be_given(job, snapshot.hosts, before, generation):
-        given_in, givers = job.layout_in(before).told, _givers(snapshot, before, generation)
+    if before is not None and generation == snapshot.next and needs_handover(job, snapshot.hosts, before, generation):
+        given_in, givers = job.layout_in(before).told, _select_senders(snapshot, before, generation)
     return Plan(
         job.id, generation.number, term, _members(snapshot, generation), generation.secret, restore,
         generation.leaving, generation.is_closing, job.layout_in(generation).told, givers, given_in,
@@ -240,12 +242,12 @@ def plan_of(snapshot: Snapshot, generation: Generation, term: int) -> Plan:
     )  # fmt: skip
 
 
-def _givers(snapshot: Snapshot, before: Generation, after: Generation) -> tuple[Member, ...]:
+def _select_senders(snapshot: Snapshot, before: Generation, after: Generation) -> tuple[Member, ...]:
     """Return the remaining members of the previous generation that send the state, as full replicas."""
     counted_on = (*after.hosts, *after.leaving)
     there = {member.host: member for member in _members(snapshot, before) if member.host in counted_on}
     seats = {host.number: host.seat for host in snapshot.hosts}
-    return tuple(there[host] for host in whole_replicas(there, seats, snapshot.job.layout_in(before).ranks))
+    return tuple(there[host] for host in group_replicas(there, seats, snapshot.job.layout_in(before).ranks))
 
 
 def _members(snapshot: Snapshot, generation: Generation) -> tuple[Member, ...]:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from service.control.state.job import Phase, Snapshot
-from service.control.state.membership import running
+from service.control.state.membership import get_host_report
 from service.control.state.observation import Seen
 from workers.messages.reason import NOTHING, Reason
 from workers.wire.protocol import ProfileCommand
@@ -26,7 +26,7 @@ class Profile:
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class StartProfile:
     """Send the profiling command to one rank, which forwards it to the others."""
 
     host: int
@@ -34,26 +34,28 @@ class Ask:
 
 
 @dataclass(frozen=True, slots=True)
-class Over:
+class EndProfile:
     """Profiling has ended. `said` explains an incomplete trace."""
 
     said: Reason = NOTHING
 
 
-def next_of(profile: Profile, snapshot: Snapshot, seen: Seen, term: int) -> Ask | Over | None:
+def next_profile_action(
+    profile: Profile, snapshot: Snapshot, seen: Seen, term: int
+) -> StartProfile | EndProfile | None:
     """Return the next action for a profiling request, or None to wait."""
     job, generation = snapshot.job, snapshot.generation
     if job.phase in (Phase.LAUNCHING, Phase.DRAINING):  # draining ranks may still deliver their traces
         return None
     if generation is None or job.phase is Phase.WAITING:
-        return Over(Reason.of("profile_stopped"))
-    members = [report for number in generation.hosts if (report := running(seen, number)) is not None]
+        return EndProfile(Reason.of("profile_stopped"))
+    members = [report for number in generation.hosts if (report := get_host_report(seen, number)) is not None]
     able = [report for report in members if report.can_profile]
     if members and not able:
-        return Over(Reason.of("profile_old", job=job.id))
+        return EndProfile(Reason.of("profile_old", job=job.id))
     left = [report for report in able if report.rank.profiled < profile.id]
     if able and not left:
-        return Over()
+        return EndProfile()
     if len(left) < len(able) or not able:
         return None
-    return Ask(left[0].host, ProfileCommand(snapshot.last, term, profile.id, profile.steps))
+    return StartProfile(left[0].host, ProfileCommand(snapshot.last, term, profile.id, profile.steps))

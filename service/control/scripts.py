@@ -9,43 +9,43 @@ from dataclasses import replace
 from datetime import timedelta
 
 from service.control.health.failure import Cause, find_causes, gravest
-from service.control.health.hang import in_words
+from service.control.health.hang import describe_hang
 from service.control.lifecycle.draft import Draft
-from service.control.lifecycle.ending import PAUSED, bury, drain, fail, paused_at, say_evidence
+from service.control.lifecycle.ending import PAUSED, drain, emit_evidence, fail, paused_at, reap_hosts
 from service.control.policies.gate import has_stabilized
-from service.control.ranks.joining import tell_missing
-from service.control.ranks.leaving import mark_leavers
-from service.control.regroup.planning import plan
+from service.control.ranks.joining import report_missing_capacity
+from service.control.ranks.leaving import mark_evictions
+from service.control.regroup.planning import plan_generation
 from service.control.scheduling.allocate import Offer
 from service.control.state.job import Phase
-from service.control.state.membership import last_word
+from service.control.state.membership import get_last_report
 from service.control.state.observation import Reporting
 from workers.messages.reason import Reason, in_ranks
 
 
-def go_on(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
+def reconcile_script(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     """End a script's generation on a failure, hang, eviction, pause or rescale."""
-    bury(draft)
-    if mark_leavers(draft):
+    reap_hosts(draft)
+    if mark_evictions(draft):
         return
-    _take_start(draft)
+    _record_resume_step(draft)
     causes = find_causes(draft.live, draft.live.hosts, draft.seen) or _deadlocked(draft)
     if causes:
-        draft.blame(causes)
+        draft.record_faults(causes)
         cause = gravest(causes.values(), draft.snapshot.past)
-        say_evidence(draft, [other for other in causes.values() if other.text != cause.text])
+        emit_evidence(draft, [other for other in causes.values() if other.text != cause.text])
         fail(draft, cause)
     elif draft.next is not None:
-        _end_late(draft)
+        _enforce_stop_timeout(draft)
     elif reasons := list(_reasons(draft, offer)):
-        plan(draft, draft.live.hosts, secret, Reason.all(reasons), is_closing=True)
+        plan_generation(draft, draft.live.hosts, secret, Reason.all(reasons), is_closing=True)
     else:
-        tell_missing(draft, draft.job.target - len(draft.live.hosts), offer)
+        report_missing_capacity(draft, draft.job.target - len(draft.live.hosts), offer)
 
 
-def _take_start(draft: Draft) -> None:
+def _record_resume_step(draft: Draft) -> None:
     """Record the resume step of a script that manages its own checkpoints, which its first step reveals."""
-    report = last_word(draft.seen, draft.live.hosts[0])
+    report = get_last_report(draft.seen, draft.live.hosts[0])
     if report is not None and report.generation == draft.live.number and report.entered != draft.live.from_step:
         draft.generation = replace(draft.live, from_step=report.entered)
 
@@ -61,18 +61,18 @@ def _deadlocked(draft: Draft) -> dict[int, Cause]:
         draft.generation = replace(draft.live, symptom_at=since)
     if since is None or now < (due := since + timedelta(seconds=draft.job.spec.limits.step)):
         if since is not None:
-            draft.look_at(due)
+            draft.requeue_at(due)
         return {}
-    return {number: Cause("HANG", in_words(members.index(number), each), each.step, each.stack)
+    return {number: Cause("HANG", describe_hang(members.index(number), each), each.step, each.stack)
             for number, each in stuck.items()}  # fmt: skip
 
 
-def _end_late(draft: Draft) -> None:
+def _enforce_stop_timeout(draft: Draft) -> None:
     """Terminate ranks that do not save and stop in time. Steps since the latest checkpoint are replayed."""
     assert draft.next is not None, "they were told by a plan"
     due = draft.next.planned_at + timedelta(seconds=draft.job.spec.limits.stop)
     if draft.now < due:
-        draft.look_at(due)
+        draft.requeue_at(due)
     elif draft.job.desired_paused:
         drain(draft, Phase.WAITING, PAUSED, paused_at(draft.reached))
     else:

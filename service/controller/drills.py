@@ -10,7 +10,7 @@ import structlog
 from service.clock import Every
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
-from service.control.health.drill import Drill, Strike, is_over, next_strike
+from service.control.health.drill import Drill, Strike, is_over, plan_next_fault
 from service.control.state.job import Snapshot
 from service.store.drills import DrillStore
 
@@ -38,7 +38,7 @@ class FireDrills:
         if drill is None or not self._settle(drill, snapshot, now):
             return False
         chance = Random(f"{drill.seed}/{len(drill.strikes)}").random()  # noqa: S311 - it chooses a victim, no secret
-        strike = next_strike(drill, snapshot, self._term, now, chance)
+        strike = plan_next_fault(drill, snapshot, self._term, now, chance)
         if strike is not None:
             self._store.strike(drill, strike, now)
             self._reading.reset()

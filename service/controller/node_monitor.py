@@ -10,9 +10,9 @@ from service.control.health.nodes import (
     QUARANTINE_FOR,
     SLOW_FROM,
     Cordon,
-    find_deadly,
-    find_unfit,
-    standing,
+    apply_cordons,
+    find_failing_nodes,
+    find_unhealthy_nodes,
 )
 from service.control.state.observation import Capacity, Node, Reporting, Seen
 from service.store.cordons import CordonStore
@@ -41,7 +41,7 @@ class NodeMonitor:
             self._judge(capacity, now)
         if self._reading.begin_if_due(now):
             self._cordons = self._store.holding()
-        return Capacity(standing(capacity.nodes, self._cordons, now))
+        return Capacity(apply_cordons(capacity.nodes, self._cordons, now))
 
     def learn(self, job: str, seen: Seen) -> None:
         """Record, once per host, the node health check that it ran before starting its rank."""
@@ -66,10 +66,10 @@ class NodeMonitor:
 
     def _judge(self, capacity: Capacity, now: datetime) -> None:
         """Quarantine unhealthy nodes, unless none would remain, which suggests that the nodes are not the cause."""
-        nodes = standing(capacity.nodes, self._store.holding(), now)
+        nodes = apply_cordons(capacity.nodes, self._store.holding(), now)
         there = {node.id: node for node in nodes if node.is_alive}
         self._healths = {node: health for node, health in self._healths.items() if node in there}
-        found = find_deadly(self._store.fates(now)) | find_unfit(self._healths)
+        found = find_failing_nodes(self._store.fates(now)) | find_unhealthy_nodes(self._healths)
         new = [there[node] for node in found if node in there and not there[node].closed]
         if new and len(new) < sum(_takes_ranks(node) for node in there.values()):
             cordons = [Cordon(node.id, node.name, QUARANTINE, found[node.id], now + QUARANTINE_FOR) for node in new]

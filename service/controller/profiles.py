@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 from service.clock import Every
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
-from service.control.profile import Ask, Over, Profile, next_of
+from service.control.profile import EndProfile, Profile, StartProfile, next_profile_action
 from service.control.state.job import Snapshot
 from service.control.state.observation import Seen
 from service.store.profiles import ProfileStore
@@ -30,10 +30,10 @@ class Profiles:
         """Advance the job's profiling request, if any."""
         job = snapshot.job.id
         profile = self._profiles.get(job)
-        match None if profile is None else next_of(profile, snapshot, seen, self._term):
-            case Ask(host, command):
+        match None if profile is None else next_profile_action(profile, snapshot, seen, self._term):
+            case StartProfile(host, command):
                 self._cluster.tell(HostName(job, host), command)
-            case Over(said):
+            case EndProfile(said):
                 self._store.end(self._profiles.pop(job), said, self._term, now)
             case None:
                 pass

@@ -15,7 +15,7 @@ from service.clock import Every
 from service.cluster.names import HostName
 from service.cluster.port import Cluster, Order
 from service.control.decide import decide
-from service.control.effects import Effect, EndHost, LaunchHost, SealLineage, Tell, required_effects, work_of
+from service.control.effects import Effect, EndHost, LaunchHost, SealLineage, SendCommand, required_effects, work_of
 from service.control.scheduling.allocate import Claim, allocate, claim_of
 from service.control.state.job import Event, Phase, Snapshot
 from service.control.state.observation import Capacity, Reporting, SealSeen
@@ -82,29 +82,29 @@ class Reconciler:
         capacity = self._nodes.look(self._cluster.capacity(), now)
         self._drills.refresh(now)
         self._profiles.refresh(now)
-        due = self._share_out(capacity, now)
+        due = self._update_offers(capacity, now)
         # Host updates come first: a rank may have died, and reloading all jobs takes longer.
-        self._visit_all(woken, capacity, now)
-        due |= self._refresh() | self._queue.take_due(now) | self._share_out(capacity, now)
-        self._visit_all(due, capacity, now)
-        self._go_round(due | woken, capacity, now)
+        self._reconcile_all(woken, capacity, now)
+        due |= self._refresh() | self._queue.take_due(now) | self._update_offers(capacity, now)
+        self._reconcile_all(due, capacity, now)
+        self._resync(due | woken, capacity, now)
         self._status.show_nodes(capacity, now)
         self._end_orphans(now)
         self._records.tidy(now)
         self._retention.tidy(now)
 
-    def _visit_all(self, due: Collection[str], capacity: Capacity, now: datetime) -> None:
+    def _reconcile_all(self, due: Collection[str], capacity: Capacity, now: datetime) -> None:
         """Reconcile these jobs, oldest first, except those in error backoff."""
         for job in [job for job in self._cache.known if job in due and job not in self._cache.stale]:
             if not self._queue.rests(job, now):
-                self._guarded(job, capacity, now)
+                self._reconcile_isolated(job, capacity, now)
 
     def pause(self, most: timedelta) -> timedelta:
         """Return the time until the next job is due, capped at `most`."""
         # With a thousand jobs a resync is always due, so pause briefly between them. Host updates end the wait.
         return self._queue.wait(self._now(), ROUND, most)
 
-    def _share_out(self, capacity: Capacity, now: datetime) -> set[str]:
+    def _update_offers(self, capacity: Capacity, now: datetime) -> set[str]:
         """Allocate the free capacity, and return the jobs whose offer changed."""
         cache = self._cache
         shared = ([self._claim(item, now) for item in cache.known.values()] + [*cache.unread.values()], capacity)
@@ -123,11 +123,11 @@ class Reconciler:
             known = claims[job.id] = (item, claim_of(item.snapshot, now))
         return known[1]
 
-    def _go_round(self, visited: Collection[str], capacity: Capacity, now: datetime) -> None:
+    def _resync(self, visited: Collection[str], capacity: Capacity, now: datetime) -> None:
         """Resync idle jobs, longest waiting first, within a time budget that keeps the loop responsive."""
         until = self._now() + ROUND
         for job in [job for job in self._queue.due_rounds(now) if job not in visited]:
-            self._visit_all((job,), capacity, now)
+            self._reconcile_all((job,), capacity, now)
             if self._now() > until:
                 return
 
@@ -151,7 +151,7 @@ class Reconciler:
                     # Retry in every iteration, but report the error with exponential backoff.
                     if not self._queue.rests(job, self._now()):
                         log.exception("a job cannot be loaded", job=job)
-                        self._leave_alone(job, f"it cannot be loaded: {error}", self._now())
+                        self._back_off(job, f"it cannot be loaded: {error}", self._now())
                     cache.stale.add(job)
                     if known is None:
                         resources, nodes = self._stores.jobs.held(job)
@@ -163,10 +163,10 @@ class Reconciler:
         for part in (self._cache, self._queue, self._records, self._status, self._nodes, self._cluster):
             part.forget(job)
 
-    def _guarded(self, job: str, capacity: Capacity, now: datetime) -> None:
+    def _reconcile_isolated(self, job: str, capacity: Capacity, now: datetime) -> None:
         """Reconcile a job, isolating its errors from other jobs."""
         try:
-            self._visit(job, capacity, now)
+            self._reconcile(job, capacity, now)
             self._queue.recover(job)
         except (Deposed, StoreAway):
             raise
@@ -176,17 +176,17 @@ class Reconciler:
             self._queue.add_now(job)
         except Exception as error:
             log.exception("a job's turn failed", job=job)
-            self._leave_alone(job, f"{type(error).__name__}: {error}", now)
+            self._back_off(job, f"{type(error).__name__}: {error}", now)
             self._cache.stale.add(job)
 
-    def _leave_alone(self, job: str, why: str, now: datetime) -> None:
+    def _back_off(self, job: str, why: str, now: datetime) -> None:
         """Back off a job whose reconciliation failed, and report each distinct error once."""
         if self._queue.back_off(job, why, now):
             known = self._cache.known.get(job)
             generation = known.snapshot.job.generation if known is not None else 0
             self._stores.jobs.add_events(job, generation, [Event("TROUBLE", Reason(why[:2000]))], now)
 
-    def _visit(self, job: str, capacity: Capacity, now: datetime) -> None:
+    def _reconcile(self, job: str, capacity: Capacity, now: datetime) -> None:
         cache = self._cache
         before = cache.known[job]
         seen = observe_job(before.snapshot, self._cluster, self._stores.storage, capacity, cache.seals.get(job))
@@ -198,14 +198,14 @@ class Reconciler:
             sweep_debris(self._stores.storage, job)
         after = self._stores.jobs.commit(before, decision, now)
         cache.known[job] = after
-        if not _only_goes_on(before.snapshot, after.snapshot):
+        if not _is_progress_only(before.snapshot, after.snapshot):
             self._queue.add_now(job)
         self._status.show_ranks(after.snapshot, seen)
         for effect in required_effects(after.snapshot, seen, self._stores.jobs.term):
             self._perform(effect, after.snapshot, now)
         self._records.take_due(after.snapshot, seen, now)
         self._profiles.attend(after.snapshot, seen, now)
-        self._queue.add_at(job, decision.look_again, _next_round(after.snapshot.job.phase, now))
+        self._queue.add_at(job, decision.look_again, _next_resync(after.snapshot.job.phase, now))
         if self._drills.attend(after.snapshot, now):
             # Reload, so that the next decision knows of the injected fault and spends no retry budget on it.
             cache.known[job] = self._stores.jobs.load(job)
@@ -220,18 +220,18 @@ class Reconciler:
                 name = HostName(job, number)
                 match self._cluster.observe(job).get(number):
                     case Reporting(_, is_reachable=True):  # an unreachable host would block the loop
-                        self._take_last(snapshot, number, now)
+                        self._collect_last_records(snapshot, number, now)
                     case _:
                         pass
                 self._cluster.end(name, node)
-            case Tell(job, number, command):
+            case SendCommand(job, number, command):
                 self._cluster.tell(HostName(job, number), command)
             case SealLineage(job, generation, reported):
                 done = seal(self._stores.storage, job, generation, reported)
                 self._cache.seals[job] = SealSeen(done.generation, done.number)
                 self._queue.add_now(job)
 
-    def _take_last(self, snapshot: Snapshot, number: int, now: datetime) -> None:
+    def _collect_last_records(self, snapshot: Snapshot, number: int, now: datetime) -> None:
         """Collect a host's last records before it is terminated. A failure here does not prevent termination."""
         try:
             self._records.take(snapshot, number, now)
@@ -255,7 +255,7 @@ class Reconciler:
                 self._cluster.end(name, node)
 
 
-def _next_round(phase: Phase, now: datetime) -> datetime | None:
+def _next_resync(phase: Phase, now: datetime) -> datetime | None:
     """Return the time of a job's next periodic resync, or None."""
     match phase:
         case Phase.RUNNING | Phase.REGROUPING:
@@ -266,7 +266,7 @@ def _next_round(phase: Phase, now: datetime) -> datetime | None:
             return None
 
 
-def _only_goes_on(before: Snapshot, after: Snapshot) -> bool:
+def _is_progress_only(before: Snapshot, after: Snapshot) -> bool:
     """Return whether only the job's progress changed, which needs no further decision."""
     job = after.job
     numbers = {name: getattr(job, name) for name in ("step", "epoch", "samples", "metrics", "replaying_from")}

@@ -77,10 +77,10 @@ class Records:
         for entry in counting(read_lineage(self._stores.storage, job.id)):
             if isinstance(entry, Checkpoint):
                 published = Record("checkpoint", entry.generation, entry.step, "", float(entry.number))
-                keep_carried(self._stores, job, entry, now, published)
+                store_embedded_records(self._stores, job, entry, now, published)
 
 
-def keep_carried(stores: Stores, job: Job, entry: Checkpoint, now: datetime, *more: Record) -> None:
+def store_embedded_records(stores: Stores, job: Job, entry: Checkpoint, now: datetime, *more: Record) -> None:
     """Store the records embedded in a checkpoint, skipping duplicates."""
     carried = msgspec.convert(entry.manifest["head"].get("records", []), tuple[Record, ...])
     events = stores.bulk.keep(job.id, (*carried, *more), now)

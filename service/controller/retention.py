@@ -11,7 +11,7 @@ from datetime import datetime
 import structlog
 
 from service.control.state.job import Event, Snapshot
-from service.controller.records import keep_carried
+from service.controller.records import store_embedded_records
 from service.controller.stores import Stores
 from service.errors import Deposed, StoreAway
 from workers.messages.reason import Reason
@@ -23,7 +23,7 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class Verification:
     """A background verification of a job's latest checkpoints."""
 
     snapshot: Snapshot
@@ -38,15 +38,15 @@ class Retention:
 
     def __init__(self, stores: Stores, background: Executor) -> None:
         self._stores, self._background = stores, background
-        self._readings: dict[str, Reading] = {}
+        self._readings: dict[str, Verification] = {}
 
     def look(self, snapshot: Snapshot) -> None:
         """Start verifying the latest checkpoints if the job has more than `checkpoint.keep`."""
         job, keep = snapshot.job.id, snapshot.job.spec.checkpoint.keep
         stored = [number for number, _ in self._stores.bulk.checkpoints(job)]
         if len(stored) > keep and job not in self._readings:
-            found = self._background.submit(newest_whole, self._stores.storage, job, stored[-keep:])
-            self._readings[job] = Reading(snapshot, stored[-1], found)
+            found = self._background.submit(find_latest_intact, self._stores.storage, job, stored[-keep:])
+            self._readings[job] = Verification(snapshot, stored[-1], found)
 
     def tidy(self, now: datetime) -> None:
         """Delete old checkpoints of the jobs whose check has ended."""
@@ -75,12 +75,12 @@ class Retention:
             # A rank may still read the checkpoint from which the generation started.
             if number < whole and step != started_from:
                 if number in entries:  # after a host failure, this may be the only copy of its records
-                    keep_carried(self._stores, job, entries[number], now)
+                    store_embedded_records(self._stores, job, entries[number], now)
                 self._stores.bulk.forget_checkpoint(job.id, number)
                 retire(self._stores.storage, job.id, number)
 
 
-def newest_whole(storage: FolderStorage, job: str, numbers: Collection[int]) -> int | None:
+def find_latest_intact(storage: FolderStorage, job: str, numbers: Collection[int]) -> int | None:
     """Return the newest of these checkpoints that verifies, or None. Each check reads and hashes a whole state."""
     newest = reversed([entry for entry in _checkpoints(storage, job) if entry.number in numbers])
     return next((entry.number for entry in newest if why_broken(storage, entry) is None), None)

@@ -32,7 +32,7 @@ class StatusWriter:
     def show_ranks(self, snapshot: Snapshot, seen: Seen) -> None:
         """Publish the status of the job's current and joining ranks."""
         self._usage[snapshot.job.id] = _usage(seen)
-        if _is_unheard(snapshot, seen):
+        if _awaits_first_report(snapshot, seen):
             return
         rows = _rank_rows(snapshot, seen)
         if self._ranks.get(snapshot.job.id) != rows:
@@ -50,7 +50,7 @@ class StatusWriter:
             self._nodes = capacity
 
 
-def _is_unheard(snapshot: Snapshot, seen: Seen) -> bool:
+def _awaits_first_report(snapshot: Snapshot, seen: Seen) -> bool:
     """Return whether a live rank has not reported to this controller yet, so that the stored status must be kept."""
     generation = snapshot.generation
     if generation is None or generation.state is not GenerationState.LIVE:
@@ -75,7 +75,7 @@ def _rank_rows(snapshot: Snapshot, seen: Seen) -> list[RankRow]:
     shares = generation.ranges(snapshot.job.spec.shard_count, snapshot.job.layout_in(generation).network)
     rows = []
     for host in snapshot.hosts:
-        state, pid, measured = _at(seen.host(host.number))
+        state, pid, measured = _get_rank_status(seen.host(host.number))
         if host.number in generation.hosts:
             rank = generation.hosts.index(host.number)
             state = "ending" if generation.state is GenerationState.ENDED else state
@@ -86,7 +86,7 @@ def _rank_rows(snapshot: Snapshot, seen: Seen) -> list[RankRow]:
     return rows
 
 
-def _at(sight: HostSeen) -> tuple[str, int, tuple[float, float, float, int]]:
+def _get_rank_status(sight: HostSeen) -> tuple[str, int, tuple[float, float, float, int]]:
     """Return a rank's state, process id and measurements."""
     match sight:
         case Reporting(report):

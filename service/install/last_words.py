@@ -9,11 +9,11 @@ from typing import Any
 TAIL = 64 << 10
 LONGEST = 500
 NOISE = re.compile(r"^\s*(\^|~|\[[0-9]+\]|-+$|File \"|Traceback )|Remaining processes will be killed")
-TELLING = re.compile(
+ERROR_LINE = re.compile(
     r"^[\w.]*(Error|Exception|Refused|Away)\b|\b(error|failed|cannot|refused|not found)\b", re.IGNORECASE
 )
 
-HOPELESS = 3
+CRASH_LOOP_EXITS = 3
 """Number of exits during startup after which a component is reported as crash-looping."""
 
 
@@ -26,7 +26,7 @@ def trouble(supervisor_log: Path, since: int) -> str:
             event = _event(line)
             if "service" in event and "why" in event:
                 ends[event["service"]] += 1
-                if ends[event["service"]] >= HOPELESS:
+                if ends[event["service"]] >= CRASH_LOOP_EXITS:
                     return f"{event['service']} ends again and again: {event['why']}"
     return ""
 
@@ -40,7 +40,7 @@ def last_words(log: Path) -> str:
     except OSError:
         return ""
     said = [text for line in lines if (text := _plain(line)) and not NOISE.search(text)]
-    telling = [text for text in said[-20:] if TELLING.search(text)]
+    telling = [text for text in said[-20:] if ERROR_LINE.search(text)]
     return (telling or said or [""])[-1][:LONGEST]
 
 

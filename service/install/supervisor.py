@@ -31,7 +31,7 @@ LOCKS = Path("/tmp")
 GRACE = 10.0
 STOPPED, HUNG = 20.0, 120.0
 """Controller heartbeat timeouts in seconds: when stopped by a signal, and otherwise."""
-FAREWELL = 20.0
+DRAIN_SECONDS = 20.0
 """Node drain timeout on shutdown, in seconds. Together with GRACE it equals Kubernetes' grace period."""
 
 log = structlog.get_logger()
@@ -79,7 +79,7 @@ class Supervisor:
                 for service in self.services:
                     self._tend(service)
                 time.sleep(0.1)
-            self._take_leave()
+            self._drain_node()
         finally:
             self._stop()
         return 0
@@ -97,7 +97,7 @@ class Supervisor:
         now = time.monotonic()
         if service.popen is not None:
             if service.popen.poll() is None:
-                self._end_hung(service)
+                self._kill_hung_controller(service)
                 return
             why = last_words(self.settings.logs / f"{service.name}.log")
             log.warning("a service ended", service=service.name, code=service.popen.returncode, why=why)
@@ -119,7 +119,7 @@ class Supervisor:
                 log.warning("a service cannot be started", service=service.name, why=str(error))
                 service.not_before = now + BACKOFF[1]
 
-    def _end_hung(self, service: Service) -> None:
+    def _kill_hung_controller(self, service: Service) -> None:
         """Kill a leading controller whose heartbeat has stopped."""
         if service.name != "controller" or service.popen is None:
             return
@@ -140,20 +140,20 @@ class Supervisor:
                 service.popen.kill()
         self._sweep_ranks()
 
-    def _take_leave(self) -> None:
+    def _drain_node(self) -> None:
         """Drain this node, and wait for its ranks to exit gracefully."""
         if "node" not in self.parts or not self._has_ranks():
             return
-        until = time.monotonic() + FAREWELL
+        until = time.monotonic() + DRAIN_SECONDS
         command = [
             sys.executable, "-m", "ray.scripts.scripts", "drain-node",
             "--address", self.settings.ray_address, "--reason", "DRAIN_NODE_REASON_PREEMPTION",
-            "--reason-message", "its supervisor was told to end", "--deadline-remaining-seconds", f"{FAREWELL:.0f}",
+            "--reason-message", "its supervisor was told to end", "--deadline-remaining-seconds", f"{DRAIN_SECONDS:.0f}",
         ]  # fmt: skip
         environment = service_environment(self.settings) | {"RAY_ADDRESS": self.settings.ray_address}
         with contextlib.suppress(subprocess.TimeoutExpired):
             told = subprocess.run(
-                command, env=environment, timeout=FAREWELL, capture_output=True, text=True, check=False
+                command, env=environment, timeout=DRAIN_SECONDS, capture_output=True, text=True, check=False
             )
             if told.returncode != 0:
                 log.warning("no notice could be given", why=told.stderr[-500:])

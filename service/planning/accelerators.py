@@ -9,7 +9,7 @@ import numpy as np
 
 from service.planning.devices import Device
 from service.planning.search import pipelined
-from service.planning.spread import Cut, Recompute, Spread, held
+from service.planning.spread import Cut, Recompute, Spread, count_parameters
 from service.planning.transformer import Transformer
 
 LINKS = 0.75
@@ -19,7 +19,7 @@ LATENCY = 15e-6
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
+class Efficiency:
     """Fitted efficiency factors, relative to the datasheet peak rates."""
 
     idle: float
@@ -41,7 +41,7 @@ class Cluster:
     device: Device
     far: float
     """Inter-node bandwidth per node, in bytes/s."""
-    reached: Reached
+    reached: Efficiency
 
     def product_seconds(self, operations: float, depth: float = 0.0) -> float:
         """Return the time of a set of matmuls. `depth` is the sum of their inner dimensions."""
@@ -81,7 +81,7 @@ def hop_seconds(model: Transformer, of: Spread, cluster: Cluster) -> float:
 
 def update_seconds(model: Transformer, of: Spread, layers: int, cluster: Cluster) -> float:
     """Return the gradient all-reduce and optimizer time of the first stage, which finishes last."""
-    weights = held(model, of, 0, layers)
+    weights = count_parameters(model, of, 0, layers)
     applying = 16 * weights / cluster.device.bandwidth
     if of.copies == 1:
         return applying
@@ -109,12 +109,12 @@ def layer_seconds(model: Transformer, of: Spread, recompute: Recompute, cluster:
     forward = products + scores + cluster.moving_seconds(tokens * (whole + between))
     again = {"none": scores / 2 if model.flash else 0.0, "selective": scores, "full": forward}[recompute]
     sums, passes = (6, 4) if recompute == "full" else (4, 3)
-    busy = 3 * forward + again + sums * _adding_seconds(model, of, cluster)
+    busy = 3 * forward + again + sums * _all_reduce_seconds(model, of, cluster)
     floor = passes / 4 * cluster.reached.floor * (1 + cluster.reached.more * (of.tensor - 1))
     return float((busy**8 + floor**8) ** (1 / 8))  # soft maximum: kernel launches overlap with compute
 
 
-def _adding_seconds(model: Transformer, of: Spread, cluster: Cluster) -> float:
+def _all_reduce_seconds(model: Transformer, of: Spread, cluster: Cluster) -> float:
     """Return the time of one tensor-parallel all-reduce."""
     if of.tensor == 1:
         return 0.0

@@ -6,9 +6,9 @@ from typing import Any
 
 from workers.messages.reason import Reason
 
-MOST_ADDING = 1 / 6
+MAX_ALL_REDUCE_SHARE = 1 / 6
 """All-reduce threshold as a fraction of a step: a compute-to-communication ratio of 5:1."""
-MOST_WAITING = 0.2
+MAX_BUBBLE_SHARE = 0.2
 """Pipeline bubble threshold as a fraction of a step."""
 SHARDS_A_STAGE = 4
 """Micro-batches per stage at which the pipeline bubble is about 20% of a step."""
@@ -28,10 +28,10 @@ def advice(ranks: Sequence[Mapping[str, Any]], balance: str) -> list[Reason]:
     stages = 1 + max(rank["stage"] for rank in busy)
     shards = max(rank["end_shard"] - rank["first_shard"] for rank in busy)
     waiting = median(rank["bubble_share"] for rank in busy)
-    if waiting > MOST_WAITING and shards < SHARDS_A_STAGE * stages:
+    if waiting > MAX_BUBBLE_SHARE and shards < SHARDS_A_STAGE * stages:
         found.append(Reason.of("advise_shards", share=f"{waiting:.0%}", now=shards, wanted=SHARDS_A_STAGE * stages))
     adding = median(rank["reduce_share"] for rank in busy)
-    if adding > MOST_ADDING:
+    if adding > MAX_ALL_REDUCE_SHARE:
         found.append(Reason.of("advise_batch", share=f"{adding:.0%}"))
     return found
 

@@ -11,7 +11,7 @@ Slowed = Callable[[int], float]
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class Task:
     """One task of a rank."""
 
     needs: Hashable
@@ -29,11 +29,11 @@ class Rank:
     """One rank, or `alike` identical ranks that run in lockstep."""
 
     alike: int
-    turns: list[Turn]
+    turns: list[Task]
     """Remaining tasks, in reverse order."""
 
 
-def seconds_of(ranks: Sequence[Rank], slowed: Slowed) -> float:
+def simulate_makespan(ranks: Sequence[Rank], slowed: Slowed) -> float:
     """Return the makespan of all tasks, in seconds."""
     return _Cores(slowed).run(ranks)
 

@@ -7,13 +7,13 @@ from typing import Final
 
 import numpy as np
 
-from service.planning.search import Deal, Floats, Stages, greedy, pipelined
+from service.planning.search import Floats, Partition, Stages, greedy, pipelined
 
 GUESSES: Final = 32
 ROUNDS: Final = 40
 
 
-def genetic(of: Stages) -> Deal | None:
+def genetic(of: Stages) -> Partition | None:
     """Return the best partition found, starting from the greedy one and perturbations of the even one."""
     if (first := greedy(of)) is None:
         return None

@@ -13,7 +13,7 @@ from typing import Any, Final
 from service.planning.cores import Slowed
 from service.planning.needs import Needs
 from service.planning.pipeline import StageCost, pipeline_seconds
-from service.planning.ways import Ways, ways_of
+from service.planning.ways import Topology, build_topology
 from workers.numerics.cuts import Borders, cut
 from workers.numerics.sampling import deal, deal_by
 from workers.numerics.schedules import Schedule, runs_of
@@ -57,7 +57,7 @@ class Cut:
     borders: Borders
     slow: Sequence[Slow]
     """One entry per data-parallel replica."""
-    ways: Ways
+    ways: Topology
 
     @property
     def stages(self) -> int:
@@ -76,7 +76,7 @@ def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int =
     the assignment of cells and micro-batches. `nodes` applies only if the inter-node link was measured.
     """
     found = list[Choice]()
-    slow, ways = [max(speeds) / speed for speed in speeds] or [1.0] * ranks, ways_of(survey, ranks, nodes)
+    slow, ways = [max(speeds) / speed for speed in speeds] or [1.0] * ranks, build_topology(survey, ranks, nodes)
     for of in _cuts(survey, ranks, slow, ways):
         copies = len(of.slow)
         computing = _computing_seconds(of, survey)
@@ -96,7 +96,7 @@ def listed(found: Iterable[Choice], limit: int) -> list[dict[str, Any]]:
     return sorted(each, key=lambda choice: not choice["fits"])
 
 
-def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Ways) -> Iterator[Cut]:
+def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Topology) -> Iterator[Cut]:
     """Yield a partition for each valid tensor-parallel degree, pipeline-parallel degree and schedule."""
     for tensor in range(1, min(survey.parts, ranks) + 1):
         cost = _shared(survey, tensor)

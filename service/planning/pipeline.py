@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from service.planning.cores import Rank, Slowed, Turn, seconds_of
+from service.planning.cores import Rank, Slowed, Task, simulate_makespan
 from workers.numerics.schedules import FORWARD, Backward, Schedule, passes, runs_of
 
 
@@ -37,10 +37,10 @@ def pipeline_seconds(
         for shards, alike in copies.items()
         for rank in range(ranks)
     ]
-    return seconds_of(all_, slowed)
+    return simulate_makespan(all_, slowed)
 
 
-def _turns(schedule: Schedule, stages: Sequence[StageCost], shards: int, rank: int) -> Iterator[Turn]:
+def _turns(schedule: Schedule, stages: Sequence[StageCost], shards: int, rank: int) -> Iterator[Task]:
     """Yield one rank's tasks in schedule order."""
     ranks, last = len(stages) // runs_of(schedule), len(stages) - 1
     for each in passes(schedule, ranks, rank, range(shards)):
@@ -49,11 +49,11 @@ def _turns(schedule: Schedule, stages: Sequence[StageCost], shards: int, rank: i
         before, after = ((shards, False, other, each.shard) for other in (number - 1, number))
         if number == last:  # the last stage fuses its forward and backward passes
             if is_backward:
-                yield Turn(
+                yield Task(
                     before if last else None, cost.backward, cost.pause, (shards, True, number, each.shard), back
                 )
         elif is_backward:
             needed, given = ((shards, True, other, each.shard) for other in (number + 1, number))
-            yield Turn(needed, cost.backward, cost.pause * (1 - FORWARD), given, back)
+            yield Task(needed, cost.backward, cost.pause * (1 - FORWARD), given, back)
         else:
-            yield Turn(before if number else None, cost.forward, cost.pause * FORWARD, after, cost.travel)
+            yield Task(before if number else None, cost.forward, cost.pause * FORWARD, after, cost.travel)

@@ -12,7 +12,7 @@ import numpy as np
 
 from service.planning.accelerators import (
     Cluster,
-    Reached,
+    Efficiency,
     head_seconds,
     hop_seconds,
     layer_seconds,
@@ -21,11 +21,11 @@ from service.planning.accelerators import (
 )  # fmt: skip
 from service.planning.genetic import genetic
 from service.planning.needs import Needs
-from service.planning.search import Deal, Search, Stages, dynamic, exhaustive, greedy
+from service.planning.search import Partition, Search, Stages, dynamic, exhaustive, greedy
 from service.planning.spread import RECOMPUTE, Cut, Recompute, Spread, needs, spreads, stage_memory
 from service.planning.transformer import Transformer
 
-REACHED: Final = Reached(2.83e6, 0.59, 0.00349, 0.0249)
+REACHED: Final = Efficiency(2.83e6, 0.59, 0.00349, 0.0249)
 """Efficiency factors fitted by `python -m benchmarks.planner`."""
 SAFE = 0.9
 """Usable fraction of device memory. The rest is reserved for the runtime and fragmentation."""
@@ -79,7 +79,7 @@ def _cuts(model: Transformer, of: Spread, cluster: Cluster, search: Search, ways
             yield _cut(even, ways, runs)
 
 
-def _cut(deal: Deal, ways: Ways, runs: int = 1) -> Cut:
+def _cut(deal: Partition, ways: Ways, runs: int = 1) -> Cut:
     return Cut(tuple(layers for layers, _ in deal), tuple(ways[way] for _, way in deal), runs)
 
 

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 Floats = NDArray[np.float64]
-Deal = tuple[tuple[int, int], ...]
+Partition = tuple[tuple[int, int], ...]
 """Layer count and recomputation mode index of each stage."""
 MAX_WAYS: Final = 100_000
 
@@ -37,17 +37,17 @@ class Stages:
         """Total number of layers."""
         return int(self.seconds.shape[1]) - 1
 
-    def deal(self, layers: tuple[int, ...]) -> Deal:
+    def deal(self, layers: tuple[int, ...]) -> Partition:
         """Pair each stage's layer count with its fastest recomputation mode, which is always optimal."""
         return tuple((many, int(self.seconds[stage, many].argmin())) for stage, many in enumerate(layers))
 
-    def step(self, deal: Deal) -> float:
+    def step(self, deal: Partition) -> float:
         """Return the step time of a partition."""
         times = np.array([self.seconds[stage, many, way] for stage, (many, way) in enumerate(deal)])
         return float(pipelined(times, self.shards, self.runs) + self.after[deal[0][0]])
 
 
-Search = Callable[[Stages], Deal | None]
+Search = Callable[[Stages], Partition | None]
 """A search returns None if no partition fits in memory."""
 
 
@@ -61,7 +61,7 @@ def pipelined(times: Floats, shards: int, runs: int = 1) -> Floats:
     return step
 
 
-def exhaustive(of: Stages) -> Deal | None:
+def exhaustive(of: Stages) -> Partition | None:
     """Evaluate every partition. Raises ValueError if there are too many."""
     count, _, ways = of.seconds.shape
     if comb(of.layers - 1, count - 1) * ways**count > MAX_WAYS:
@@ -71,19 +71,19 @@ def exhaustive(of: Stages) -> Deal | None:
         )
     deals = (
         tuple(zip(layers, chosen, strict=True))
-        for layers in _dealt(of.layers, count)
+        for layers in _enumerate_partitions(of.layers, count)
         for chosen in product(range(ways), repeat=count)
     )
     best = min(deals, key=of.step, default=None)
     return best if best and np.isfinite(of.step(best)) else None
 
 
-def _dealt(layers: int, stages: int) -> Iterator[tuple[int, ...]]:
+def _enumerate_partitions(layers: int, stages: int) -> Iterator[tuple[int, ...]]:
     for borders in combinations(range(1, layers), stages - 1):
         yield tuple(end - begin for begin, end in pairwise((0, *borders, layers)))
 
 
-def greedy(of: Stages) -> Deal | None:
+def greedy(of: Stages) -> Partition | None:
     """Assign each layer in turn to the stage with the lowest resulting time."""
     times = of.seconds.min(axis=2)
     stages = np.arange(len(times))
@@ -94,7 +94,7 @@ def greedy(of: Stages) -> Deal | None:
     return found if np.isfinite(of.step(found)) else None
 
 
-def dynamic(of: Stages) -> Deal | None:
+def dynamic(of: Stages) -> Partition | None:
     """Find the optimum by dynamic programming: minimize the total stage time for each bottleneck bound."""
     times = of.seconds.min(axis=2)
     limits = np.unique(times[np.isfinite(times)])

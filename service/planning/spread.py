@@ -56,20 +56,20 @@ class Cut:
 
 def spreads(model: Transformer, count: int, batch: int) -> Iterator[Spread]:
     """Yield the valid configurations for `count` devices and global batch size `batch`."""
-    for tensor in _dividing(count, model.groups):
-        for stages in _dividing(count // tensor, count // tensor):
+    for tensor in _common_divisors(count, model.groups):
+        for stages in _common_divisors(count // tensor, count // tensor):
             copies = count // tensor // stages
             for samples in SIZES:
                 if stages <= model.layers and batch % (copies * samples) == 0:
                     yield Spread(tensor, stages, copies, samples, batch // copies // samples, tensor > 1)
 
 
-def _dividing(one: int, other: int) -> list[int]:
+def _common_divisors(one: int, other: int) -> list[int]:
     """Return the common divisors."""
     return [each for each in range(1, min(one, other) + 1) if one % each == other % each == 0]
 
 
-def held(model: Transformer, of: Spread, stage: int, layers: int) -> float:
+def count_parameters(model: Transformer, of: Spread, stage: int, layers: int) -> float:
     """Return the number of parameters per device of a stage."""
     tables = (stage == 0) + (stage == of.stages - 1)
     if of.stages == 1 and model.tied:
@@ -77,7 +77,7 @@ def held(model: Transformer, of: Spread, stage: int, layers: int) -> float:
     return (model.of_layer * layers + model.table * tables) / of.tensor
 
 
-def kept(model: Transformer, of: Spread, recompute: Recompute) -> float:
+def activation_bytes(model: Transformer, of: Spread, recompute: Recompute) -> float:
     """Return the bytes of activations saved per device, layer and micro-batch."""
     tokens = of.samples * model.length
     apart = of.tensor if of.sequence else 1
@@ -91,7 +91,7 @@ def kept(model: Transformer, of: Spread, recompute: Recompute) -> float:
     return tokens * (whole / apart + (shared + scores) / of.tensor)
 
 
-def under_way(of: Spread, stage: int, runs: int = 1) -> float:
+def count_in_flight(of: Spread, stage: int, runs: int = 1) -> float:
     """Return a stage's peak number of in-flight micro-batches."""
     ahead = of.stages - stage
     return min(of.shards, ahead if runs == 1 else (2 * ahead - 1 + (runs - 1) * of.stages) / runs)
@@ -99,17 +99,17 @@ def under_way(of: Spread, stage: int, runs: int = 1) -> float:
 
 def stage_memory(model: Transformer, of: Spread, stage: int, layers: int, recompute: Recompute, runs: int = 1) -> float:
     """Return the bytes that a device of a stage needs."""
-    again = kept(model, of, "none") - kept(model, of, recompute)  # the layer being recomputed
+    again = activation_bytes(model, of, "none") - activation_bytes(model, of, recompute)  # the layer being recomputed
     logits = 6 * of.samples * model.length * model.words / of.tensor if stage == of.stages - 1 else 0.0
-    activations = under_way(of, stage, runs) * layers * kept(model, of, recompute)
-    return STATE * held(model, of, stage, layers) + activations + max(again, logits)
+    activations = count_in_flight(of, stage, runs) * layers * activation_bytes(model, of, recompute)
+    return STATE * count_parameters(model, of, stage, layers) + activations + max(again, logits)
 
 
 def needs(model: Transformer, of: Spread, cut: Cut) -> Needs:
     """Return the memory breakdown of the most loaded device."""
     stages = enumerate(zip(cut.layers, cut.recompute, strict=True))
     total, weights = max(
-        (stage_memory(model, of, stage, layers, again, cut.runs), held(model, of, stage, layers))
+        (stage_memory(model, of, stage, layers, again, cut.runs), count_parameters(model, of, stage, layers))
         for stage, (layers, again) in stages
     )
     return Needs(*map(round, (WEIGHT * weights, GRADIENT * weights, ADAM * weights, total - STATE * weights)))

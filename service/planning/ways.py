@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from workers.numerics.sampling import deal
 from workers.wire.costs import Link, Survey
 
-TURN = 1e-4
+INTRA_NODE_LATENCY = 1e-4
 """Fixed latency of an intra-node all-reduce, in seconds."""
 
 
 @dataclass(frozen=True, slots=True)
-class Ways:
+class Topology:
     """The communication topology of a generation's ranks."""
 
     nodes: Sequence[int]
@@ -28,7 +28,7 @@ class Ways:
         """Return the time of an all-reduce of `size` bytes across `tensor` adjacent ranks."""
         rows = (self.nodes[begin : begin + tensor] for begin in range(0, len(self.nodes), tensor))
         away = max(here * (tensor - here) for row in rows for here in Counter(row).values())
-        return self._between(away * size) or (tensor - 1) * size / self.speed + TURN
+        return self._between(away * size) or (tensor - 1) * size / self.speed + INTRA_NODE_LATENCY
 
     def hops(self, tensor: int, stages: int, size: float) -> list[float]:
         """Return the transfer time from each stage to the next, wrapping around from the last to the first.
@@ -61,8 +61,8 @@ class Ways:
         return 0.0 if self.link is None or not size else self.link.turn + size / self.link.speed
 
 
-def ways_of(survey: Survey, ranks: int, nodes: int) -> Ways:
+def build_topology(survey: Survey, ranks: int, nodes: int) -> Topology:
     """Return the topology of `ranks` ranks placed evenly and contiguously on `nodes` nodes."""
     dealt = deal(ranks, min(ranks, nodes) if survey.link else 1)
     placed = [node for node, (begin, end) in enumerate(dealt) for _ in range(begin, end)]
-    return Ways(placed, survey.copied, survey.link, survey.has_half_gradients)
+    return Topology(placed, survey.copied, survey.link, survey.has_half_gradients)

@@ -55,9 +55,9 @@ def restore(settings: Settings, source: Path) -> None:
     """
     with tempfile.TemporaryDirectory(prefix="muster-restore-", dir=settings.home) as name:
         folder = Path(name)
-        _take_out(source, folder, settings)
+        _extract_databases(source, folder, settings)
         if settings.database:
-            _refuse_led(settings)
+            _require_no_leader(settings)
             _refuse_newer(settings)
             words = ("--clean", "--if-exists", "--single-transaction", str(folder / DUMP))
             _run("pg_restore", *words, url=settings.database)
@@ -71,7 +71,7 @@ def restore(settings: Settings, source: Path) -> None:
             (folder / file).replace(settings.home / file)
 
 
-def _take_out(source: Path, folder: Path, settings: Settings) -> None:
+def _extract_databases(source: Path, folder: Path, settings: Settings) -> None:
     """Extract only the files that a restore needs. Raises Unsupported if one is missing."""
     with tarfile.open(source) as archive:
         members = {os.path.normpath(item.name): item for item in archive}  # tar may prefix names with ./
@@ -84,7 +84,7 @@ def _take_out(source: Path, folder: Path, settings: Settings) -> None:
                 shutil.copyfileobj(member, file)
 
 
-def _refuse_led(settings: Settings) -> None:
+def _require_no_leader(settings: Settings) -> None:
     """Raise Unsupported if a controller on any machine holds the lease, since it would keep using stale rows."""
     engine = open_engine(settings.database)
     with reading(engine) as connection:

@@ -6,12 +6,12 @@ from datetime import datetime, timedelta
 import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
-from service.control.health.nodes import CORDON, DRAIN, QUARANTINE, Cordon, HostFate
+from service.control.health.nodes import CORDON, DRAIN, QUARANTINE, Cordon, HostOutcome
 from service.errors import Conflict, NotFound
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.lease import check_term
-from service.store.rows import columns_of, sentence_from
+from service.store.rows import columns_of, message_from
 from workers.messages.reason import Reason
 
 LOSSES_COUNT_FOR = timedelta(hours=1)
@@ -31,7 +31,7 @@ class CordonStore:
         with reading(self._engine) as connection:
             rows = connection.execute(HOLDING).mappings()
             return tuple(
-                Cordon(row["node"], row["name"], row["kind"], sentence_from(row, "why"), row["by"]) for row in rows
+                Cordon(row["node"], row["name"], row["kind"], message_from(row, "why"), row["by"]) for row in rows
             )
 
     def close(self, node: str, why: str, now: datetime, by: datetime | None = None, *, is_left: bool = False) -> None:
@@ -55,7 +55,7 @@ class CordonStore:
             for cordon in cordons:
                 _add(connection, cordon, now)
 
-    def fates(self, now: datetime) -> tuple[HostFate, ...]:
+    def fates(self, now: datetime) -> tuple[HostOutcome, ...]:
         """Return the hosts of all jobs that lost one within the last hour.
 
         Losses before a node's last cordon was lifted do not count, nor do jobs that had a fire drill.
@@ -73,7 +73,7 @@ class CordonStore:
         with reading(self._engine) as connection:
             rows = connection.execute(wanted.where(t.hosts.c.job.in_(recent))).all()
         return tuple(
-            HostFate(row.job, row.node, row.fault if _counts(row.lost_at, row.at, now) else "") for row in rows
+            HostOutcome(row.job, row.node, row.fault if _counts(row.lost_at, row.at, now) else "") for row in rows
         )
 
 

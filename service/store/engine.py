@@ -113,7 +113,7 @@ def _prepare_sqlite(engine: Engine, durability: Durability) -> None:
 @contextmanager
 def writing(engine: Engine) -> Iterator[Connection]:
     """Open a write transaction. It takes the lock up front, so that another writer cannot abort it midway."""
-    with _answering(), engine.connect().execution_options(muster_writes=True) as connection, connection.begin():
+    with _translate_errors(), engine.connect().execution_options(muster_writes=True) as connection, connection.begin():
         yield connection
 
 
@@ -122,7 +122,7 @@ def reading(engine: Engine) -> Iterator[Connection]:
     """Open a read transaction with snapshot isolation."""
     # SQLite readers always have snapshot isolation.
     options = {} if engine.dialect.name == "sqlite" else {"isolation_level": "REPEATABLE READ"}
-    with _answering(), engine.connect().execution_options(**options) as connection, connection.begin():
+    with _translate_errors(), engine.connect().execution_options(**options) as connection, connection.begin():
         yield connection
 
 
@@ -130,7 +130,7 @@ def reading(engine: Engine) -> Iterator[Connection]:
 def asking(engine: Engine) -> Iterator[Connection]:
     """Open a connection for a single read statement, which is consistent without a transaction."""
     options = {} if engine.dialect.name == "sqlite" else {"isolation_level": "AUTOCOMMIT"}
-    with _answering(), engine.connect().execution_options(**options) as connection:
+    with _translate_errors(), engine.connect().execution_options(**options) as connection:
         yield connection
 
 
@@ -147,7 +147,7 @@ def insert_many(connection: Connection, table: sa.Table, rows: Sequence[Mapping[
 
 
 @contextmanager
-def _answering() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     """Raise StoreAway when the database cannot be reached, or is locked for long."""
     try:
         yield
@@ -189,15 +189,15 @@ def migrate(engine: Engine, schema: Schema, revision: str = "head") -> None:
 def open_databases(url: str, bulk_url: str) -> Engines:
     """Open and migrate both databases, retrying while either is unavailable."""
     engine, bulk = open_engine(url), open_engine(bulk_url, "NORMAL")
-    _migrate_patiently(engine, "truth")
-    _migrate_patiently(bulk, "bulk")
+    _migrate_with_retry(engine, "truth")
+    _migrate_with_retry(bulk, "bulk")
     return engine, bulk
 
 
-def _migrate_patiently(engine: Engine, schema: Schema) -> None:
+def _migrate_with_retry(engine: Engine, schema: Schema) -> None:
     while True:
         try:
-            with _answering():
+            with _translate_errors():
                 return migrate(engine, schema)
         except StoreAway as error:
             log.warning("waiting for the database", why=str(error))

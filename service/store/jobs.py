@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
 from service.control.lifecycle.draft import Decision
-from service.control.lifecycle.goodput import lived
+from service.control.lifecycle.goodput import measure_generations
 from service.control.spec.model import FAILURES, Resources
 from service.control.state.job import Event, Generation, GenerationState, Host, HostState, PastFailure, Phase, Snapshot
 from service.control.state.observation import Node
@@ -225,7 +225,15 @@ def _load(connection: Connection, job: str, known: Sequence[Generation] = ()) ->
     last = found[-1].number if found else 0
     before = next((item for item in reversed(found) if item.number < row["generation"] and item.live_at), None)
     snapshot = Snapshot(
-        job_from(row), current, alive, failures, planned, last, lived(found), row["generation"] in struck, before
+        job_from(row),
+        current,
+        alive,
+        failures,
+        planned,
+        last,
+        measure_generations(found),
+        row["generation"] in struck,
+        before,
     )
     return Versioned(snapshot, row["version"], row["desired_version"], found)
 

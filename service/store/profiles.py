@@ -14,7 +14,7 @@ from service.errors import Conflict
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.lease import check_term
-from service.store.rows import columns_of, sentence_from
+from service.store.rows import columns_of, message_from
 from service.store.wishes import add_event
 from workers.messages.reason import Reason
 
@@ -79,6 +79,6 @@ def _profiles(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Pr
     return tuple(
         # A profile ends with its job.
         Profile(row["id"], row["job"], row["steps"], row["created"],
-                row["ended"] or (row["changed"] if row["phase"] in OVER else None), sentence_from(row, "said"))
+                row["ended"] or (row["changed"] if row["phase"] in OVER else None), message_from(row, "said"))
         for row in rows
     )  # fmt: skip

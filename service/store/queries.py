@@ -8,11 +8,11 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
-from service.control.lifecycle.goodput import speed, story
-from service.control.scheduling.holders import held_by, waits_for_room
+from service.control.lifecycle.goodput import measure_throughput, summarize_goodput
+from service.control.scheduling.holders import held_by, waits_for_capacity
 from service.control.spec.model import Layout
 from service.control.state.job import TRAINS, Generation, GenerationState, Phase
-from service.control.state.replicas import pieces_of
+from service.control.state.replicas import locate_partition
 from service.errors import NotFound
 from service.store import tables as t
 from service.store.engine import asking, reading
@@ -20,7 +20,7 @@ from service.store.holding import holders, jobs_by_node
 from service.store.listing import Listing, cursor_of, select_page
 from service.store.logs import Wanted, find_lines
 from service.store.metrics import Series, find_points
-from service.store.rows import columns_of, generation_from, layout_from, sentence_from, spec_in_layout
+from service.store.rows import columns_of, generation_from, layout_from, message_from, spec_in_layout
 from service.store.summary import Summary, summarize
 
 Rows = list[dict[str, Any]]
@@ -98,7 +98,7 @@ class Queries:
         [stored] = self._rows(wanted.outerjoin(t.generations, is_live).where(t.jobs.c.id == job))
         layout = Layout.model_validate(stored["layout"] or stored["spec"].get("layout", {}))
         smaller = layout_from(stored["smaller"])
-        pieces = [pieces_of(row["rank"], len(stored["hosts"] or ()), layout, smaller) for row in rows]
+        pieces = [locate_partition(row["rank"], len(stored["hosts"] or ()), layout, smaller) for row in rows]
         return [row | {"stage": stage, "part": part} for row, (stage, part) in zip(rows, pieces, strict=True)]
 
     def balance(self, job: str) -> str:
@@ -214,12 +214,12 @@ def _with_holders(connection: Connection, rows: Rows) -> Rows:
 
     They are computed on read, because they change independently of the waiting job's row.
     """
-    reasons = [sentence_from(row, "reason") for row in rows]
-    if not any(waits_for_room(reason) for reason in reasons):
+    reasons = [message_from(row, "reason") for row in rows]
+    if not any(waits_for_capacity(reason) for reason in reasons):
         return rows
     found = holders(connection)
     return [
-        row | columns_of("reason", held_by(reason, row["id"], found)) if waits_for_room(reason) else row
+        row | columns_of("reason", held_by(reason, row["id"], found)) if waits_for_capacity(reason) else row
         for row, reason in zip(rows, reasons, strict=True)
     ]
 
@@ -240,14 +240,14 @@ def _lived(connection: Connection, jobs: Sequence[str]) -> tuple[dict[str, int],
 
 def _shown(row: dict[str, Any], members: dict[str, int], lived: dict[str, list[Generation]]) -> dict[str, Any]:
     version, desired = row.pop("version"), row.pop("desired_version")
-    told = story(lived.get(row["id"], ()), row["changed"])
+    told = summarize_goodput(lived.get(row["id"], ()), row["changed"])
     parts = {"goodput": told.goodput, "stalled_seconds": told.stalled, "steps_redone": told.steps_redone,
              "faults": told.faults, "rescales": told.rescales}  # fmt: skip
     trouble, trouble_parts, per_second = row.pop("trouble"), row.pop("trouble_parts"), None
     if row["phase"] in TRAINS and trouble:  # The job cannot finish until this is resolved, so there is no estimate.
         row |= {"reason": trouble, "reason_parts": trouble_parts}
     elif row["phase"] in TRAINS and not _is_parked(lived.get(row["id"], ())):
-        per_second = speed(lived.get(row["id"], ()), row["step"], row["changed"])
+        per_second = measure_throughput(lived.get(row["id"], ()), row["step"], row["changed"])
     parts["steps_per_second"] = per_second
     is_known = per_second and row["steps_total"]  # a script with a custom loop reports no total step count
     parts["seconds_left"] = max(0, row["steps_total"] - row["step"]) / per_second if is_known else None

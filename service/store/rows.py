@@ -32,7 +32,7 @@ def columns_of(name: str, text: str) -> Row:
     return {name: str(text), f"{name}_parts": parts_of(text)}
 
 
-def sentence_from(row: Any, name: str) -> Reason:
+def message_from(row: Any, name: str) -> Reason:
     """Deserialize a message from its two columns."""
     return Reason(row[name], row[f"{name}_parts"])
 
@@ -53,7 +53,7 @@ def job_from(row: Any) -> Job:
     """Return the job of a row of `jobs`."""
     values = {field.name: row[field.name] for field in fields(Job) if field.name != "whole"}
     values |= {"spec": JobSpec.model_validate(spec_in_layout(row)), "phase": Phase(row["phase"])}
-    values["reason"] = sentence_from(row, "reason")
+    values["reason"] = message_from(row, "reason")
     values["desired_leaving"] = tuple(row["desired_leaving"])
     values["ending"] = Phase(row["ending"]) if row["ending"] else None
     for name in ("desired_layout", "refused_layout"):
@@ -61,7 +61,7 @@ def job_from(row: Any) -> Job:
     job = Job(**values)
     if row["whole_layout"] is None:
         return job
-    return replace(job.cut_to(Layout.model_validate(row["layout"])), probe=job.probe, aim=job.aim)
+    return replace(job.degrade_to(Layout.model_validate(row["layout"])), probe=job.probe, aim=job.aim)
 
 
 def row_of_job(job: Job) -> Row:
@@ -80,8 +80,8 @@ def generation_from(row: Any) -> Generation:
     values = {field.name: row[field.name] for field in fields(Generation)}
     values |= {"state": GenerationState(row["state"]), "hosts": tuple(row["hosts"]),
                "addresses": tuple(row["addresses"]), "leaving": tuple(row["leaving"]),
-               "shares": tuple(row["shares"]), "why": sentence_from(row, "why"),
-               "cause": sentence_from(row, "cause")}  # fmt: skip
+               "shares": tuple(row["shares"]), "why": message_from(row, "why"),
+               "cause": message_from(row, "cause")}  # fmt: skip
     values |= {name: layout_from(row[name]) for name in ("layout", "smaller")}
     return Generation(**values)
 
@@ -97,7 +97,7 @@ def host_from(row: Any) -> Host:
     """Return the host of a row."""
     values = {field.name: row[field.name] for field in fields(Host)}
     values["next_layout"] = layout_from(row["next_layout"])
-    return Host(**(values | {"state": HostState(row["state"]), "leaves": sentence_from(row, "leaves")}))
+    return Host(**(values | {"state": HostState(row["state"]), "leaves": message_from(row, "leaves")}))
 
 
 def row_of_host(job: str, host: Host) -> Row:

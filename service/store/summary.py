@@ -8,7 +8,7 @@ from statistics import fmean
 import sqlalchemy as sa
 from sqlalchemy import Connection
 
-from service.control.lifecycle.goodput import STALL, story
+from service.control.lifecycle.goodput import STALL, summarize_goodput
 from service.control.state.job import Generation, Phase
 from service.store import tables as t
 from service.store.rows import generation_from
@@ -77,5 +77,5 @@ def _goodput(connection: Connection, now: datetime) -> float:
     wanted = sa.select(t.generations).where(t.generations.c.job.in_(newest)).order_by(t.generations.c.number)
     for row in connection.execute(wanted).mappings():
         jobs.setdefault(row["job"], []).append(generation_from(row))
-    told = [story(found, now).goodput for found in jobs.values()]
+    told = [summarize_goodput(found, now).goodput for found in jobs.values()]
     return fmean([value for value in told if value is not None] or [1.0])

@@ -87,12 +87,12 @@ class WishStore:
     def cancel(self, job: str, now: datetime) -> None:
         """Request cancellation (idempotent). Raises Conflict if the job has succeeded or failed."""
         with self._writing() as connection:
-            phase, wish = _standing(connection, job)
+            phase, wish = _lock_job(connection, job)
             if phase is Phase.CANCELLED or wish == "cancel":
                 return
             if phase.is_terminal:
                 raise Conflict(f"job {job} has already {phase.value.lower()}; there is nothing to cancel")
-            _wish(connection, job, desired_run="cancel")
+            _update_desired_state(connection, job, desired_run="cancel")
             add_event(connection, job, now, "CANCEL", Reason.of("asks_cancel"))
 
     def pause(self, job: str, is_paused: bool, now: datetime) -> None:
@@ -100,7 +100,7 @@ class WishStore:
         with self._writing() as connection:
             _refuse_ending(connection, job, "paused" if is_paused else "resumed")
             if connection.scalar(sa.select(t.jobs.c.desired_paused).where(t.jobs.c.id == job)) != is_paused:
-                _wish(connection, job, desired_paused=is_paused)
+                _update_desired_state(connection, job, desired_paused=is_paused)
                 text = Reason.of("asks_pause" if is_paused else "asks_resume")
                 add_event(connection, job, now, "PAUSE" if is_paused else "RESUME", text)
 
@@ -117,7 +117,7 @@ class WishStore:
             step, replaying_from, wished = connection.execute(sa.select(*columns).where(t.jobs.c.id == job)).one()
             if replaying_from is not None and wished is not None:
                 step = max(step, wished + 1)  # ranks ignore duplicate requests, and `step` is constant during a replay
-            _wish(connection, job, desired_save=step)
+            _update_desired_state(connection, job, desired_save=step)
             text = Reason.of("asks_save", step=step or 0)
             if drill is not None:
                 text = Reason.of("drill_checkpoint", drill=drill, step=step or 0)
@@ -127,7 +127,7 @@ class WishStore:
         """Pin the rank count, or enable autoscaling with None. Raises Conflict if the job has ended."""
         with self._writing() as connection:
             _refuse_ending(connection, job, "scaled")
-            _wish(connection, job, desired_ranks=ranks)
+            _update_desired_state(connection, job, desired_ranks=ranks)
             text = Reason.of("unpinned") if ranks is None else Reason.of("pinned", ranks=in_ranks(ranks))
             add_event(connection, job, now, "SCALE", text)
 
@@ -137,7 +137,7 @@ class WishStore:
         with self._writing() as connection:
             _refuse_ending(connection, job, "spread otherwise")
             if connection.scalar(sa.select(t.jobs.c.desired_layout).where(t.jobs.c.id == job)) != wish:
-                _wish(connection, job, desired_layout=wish)
+                _update_desired_state(connection, job, desired_layout=wish)
                 said = "auto" if layout.choice == "auto" else layout.in_words
                 add_event(connection, job, now, "LAYOUT", Reason.of("asks_layout", layout=said))
 
@@ -155,7 +155,7 @@ class WishStore:
                 raise NotFound(f"job {job} has no rank {rank} now ({phase.value}); {there}")
             before = connection.scalar(sa.select(t.jobs.c.desired_leaving).where(t.jobs.c.id == job)) or []
             if host not in before:
-                _wish(connection, job, desired_leaving=[*before, host])
+                _update_desired_state(connection, job, desired_leaving=[*before, host])
 
     def use_link(self, nonce: str, now: datetime) -> bool:
         """Consume a one-time sign-in link. Return False if it was already used."""
@@ -178,7 +178,7 @@ class WishStore:
             return connection.scalar(sa.select(t.bundles.c.digest).where(t.bundles.c.digest == digest)) is not None
 
 
-def _standing(connection: Connection, job: str) -> tuple[Phase, str]:
+def _lock_job(connection: Connection, job: str) -> tuple[Phase, str]:
     # Lock the row until the request is written, to exclude concurrent requests and phase changes.
     wanted = sa.select(t.jobs.c.phase, t.jobs.c.desired_run).where(t.jobs.c.id == job).with_for_update()
     row = connection.execute(wanted).one_or_none()
@@ -189,13 +189,13 @@ def _standing(connection: Connection, job: str) -> tuple[Phase, str]:
 
 def _refuse_ending(connection: Connection, job: str, what: str) -> Phase:
     """Return a job's phase. Raises Conflict if the job is ending or has ended."""
-    phase, wish = _standing(connection, job)
+    phase, wish = _lock_job(connection, job)
     if phase.is_terminal or wish == "cancel":
         raise Conflict(f"job {job} is ending or has ended ({phase.value}); it cannot be {what}")
     return phase
 
 
-def _wish(connection: Connection, job: str, **values: object) -> None:
+def _update_desired_state(connection: Connection, job: str, **values: object) -> None:
     connection.execute(
         sa.update(t.jobs).where(t.jobs.c.id == job).values(desired_version=t.jobs.c.desired_version + 1, **values)
     )

@@ -25,17 +25,17 @@ REFUSED = re.compile(r"[^/\w.\- :]")
 STATUS = {Phase.SUCCEEDED: "FINISHED", Phase.FAILED: "FAILED", Phase.CANCELLED: "KILLED"}
 
 
-def taken(name: str) -> str:
+def sanitize_name(name: str) -> str:
     """Sanitize a metric, parameter or tag name for MLflow, which also requires it to be a plain relative path."""
     parts = REFUSED.sub("_", name)[:MAX_NAME_CHARACTERS].split("/")
     return "/".join("_" if part in (".", "..") else part for part in parts if part) or "_"
 
 
-def _named(texts: Mapping[str, str]) -> dict[str, str]:
+def _sanitize_keys(texts: Mapping[str, str]) -> dict[str, str]:
     """Sanitize the keys for MLflow, and disambiguate any collisions."""
     found: dict[str, str] = {}
     for name, text in texts.items():
-        free = taken(name)
+        free = sanitize_name(name)
         while free in found:
             free += "_"
         found[free] = text
@@ -65,18 +65,18 @@ class EventFiles:
         self._writer = EventsWriter(str(place / "events"))
 
     def add(self, points: Sequence[Point]) -> None:
-        """See tracker.Curves.add."""
+        """See tracker.MetricWriter.add."""
         for point in points:
             value = scalar(point.name, point.value)
             self._writer.write_event(Event(wall_time=point.at.timestamp(), step=point.step, summary=value))
         self._writer.flush()
 
     def end(self, job: Tracked) -> None:
-        """See tracker.Curves.end."""
+        """See tracker.MetricWriter.end."""
         self.close()
 
     def close(self) -> None:
-        """See tracker.Curves.close."""
+        """See tracker.MetricWriter.close."""
         self._writer.close()
 
 
@@ -90,27 +90,28 @@ class MlflowRun:
         if found:
             self._run = found[0].info.run_id
         else:
-            tags, began = {**_named(job.labels), "muster.job": job.id}, int(job.created.timestamp() * 1000)
+            tags, began = {**_sanitize_keys(job.labels), "muster.job": job.id}, int(job.created.timestamp() * 1000)
             self._run = self._client.create_run(experiment, began, tags, run_name=job.name).info.run_id
         texts = {name: value if isinstance(value, str) else json.dumps(value) for name, value in job.params.items()}
-        params = [Param(name, text[:MAX_PARAM_CHARACTERS]) for name, text in _named(texts).items()]
+        params = [Param(name, text[:MAX_PARAM_CHARACTERS]) for name, text in _sanitize_keys(texts).items()]
         for begin in range(0, len(params), MAX_PARAMS_PER_REQUEST):
             self._client.log_batch(self._run, params=params[begin : begin + MAX_PARAMS_PER_REQUEST])
 
     def add(self, points: Sequence[Point]) -> None:
-        """See tracker.Curves.add."""
+        """See tracker.MetricWriter.add."""
         # Resending is safe: MLflow deduplicates metrics with equal value, step and timestamp.
         metrics = [
-            Metric(taken(point.name), point.value, int(point.at.timestamp() * 1000), point.step) for point in points
+            Metric(sanitize_name(point.name), point.value, int(point.at.timestamp() * 1000), point.step)
+            for point in points
         ]
         for begin in range(0, len(metrics), MAX_METRICS_PER_REQUEST):
             self._client.log_batch(self._run, metrics=metrics[begin : begin + MAX_METRICS_PER_REQUEST])
 
     def end(self, job: Tracked) -> None:
-        """See tracker.Curves.end."""
+        """See tracker.MetricWriter.end."""
         if job.result is not None:
             self._client.log_batch(self._run, tags=[RunTag("muster.weights_sha256", job.result["weights_sha256"])])
         self._client.set_terminated(self._run, STATUS[job.phase])
 
     def close(self) -> None:
-        """See tracker.Curves.close."""
+        """See tracker.MetricWriter.close."""

@@ -29,7 +29,7 @@ RETRY_AFTER = timedelta(seconds=30)
 log = structlog.get_logger()
 
 
-class Curves(Protocol):
+class MetricWriter(Protocol):
     """A destination for one job's metrics. A new writer receives all points again, and must not duplicate them."""
 
     def add(self, points: Sequence[Point]) -> None:
@@ -50,10 +50,10 @@ Place = tuple[str, str]
 
 
 @dataclass(slots=True)
-class _Copy:
+class _Export:
     """An export in progress."""
 
-    curves: Curves
+    curves: MetricWriter
     step: int = -1
     """Last fully exported step."""
     count: int = 0
@@ -66,10 +66,10 @@ class Tracker:
     """Exports the metrics of every job that sets `track`."""
 
     store: TrackStore
-    begin: Callable[[str, Tracked], Curves]
+    begin: Callable[[str, Tracked], MetricWriter]
     """Opens a writer for a destination and a job."""
     now: Callable[[], datetime]
-    copies: dict[Place, _Copy] = field(default_factory=dict)
+    copies: dict[Place, _Export] = field(default_factory=dict)
     not_before: dict[Place, datetime] = field(default_factory=dict)
     """When to try again after a failure."""
 
@@ -104,7 +104,7 @@ class Tracker:
     def _follow(self, job: Tracked, place: Place) -> None:
         copy = self.copies.get(place)
         if copy is None:
-            copy = self.copies[place] = _Copy(self.begin(place[1], job))
+            copy = self.copies[place] = _Export(self.begin(place[1], job))
         if copy.is_done:
             return
         is_over = job.phase in TERMINAL
@@ -131,7 +131,7 @@ def run_tracker(settings: Settings) -> int:
     """Export metrics until the process is terminated."""
     engine, bulk = open_databases(settings.database_url, settings.metrics_url)
 
-    def begin(place: str, job: Tracked) -> Curves:
+    def begin(place: str, job: Tracked) -> MetricWriter:
         # Imported here since the libraries are large, and few jobs need them.
         from service.tracking.curves import EventFiles, MlflowRun
 

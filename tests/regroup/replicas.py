@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator
 from itertools import permutations
 
-from service.control.state.replicas import Bounds, chosen_replicas
+from service.control.state.replicas import Bounds, select_replicas
 from tests.regroup.halves import NEWCOMER, World, advance, begin, send
 from tests.regroup.membership import ACTIVE, MAX_PLANS, hear, put, tidy, with_plan
 from tests.regroup.search import Wrong, run, search
@@ -65,7 +65,7 @@ def choices(world: World, free: list[int]) -> set[tuple[int, ...]]:
     return {
         tuple(sorted(chosen))
         for order in permutations(free)
-        if (chosen := chosen_replicas(order, (), world.plans[world.lived - 1][0], seats, bounds))
+        if (chosen := select_replicas(order, (), world.plans[world.lived - 1][0], seats, bounds))
     }
 
 

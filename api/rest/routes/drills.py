@@ -14,7 +14,7 @@ from api.rest.problems import PROBLEMS, Problem
 from api.rest.request_limits import known_parameters
 from api.rest.routes.submit import clone
 from api.rest.schemas import DrillList, DrillView, DrillWish
-from service.control.health.drill import OF_NODES, Drill, StrikeOutcome, is_kept, outcomes
+from service.control.health.drill import NODE_FAULTS, Drill, FaultOutcome, has_passed, outcomes
 from service.control.state.job import TERMINAL, Generation, Phase
 from service.errors import Conflict
 from workers.numerics.audit import expected_ledger
@@ -70,7 +70,7 @@ def _submit_baseline(row: Json, back: Backend) -> str | None:
 
 
 def _require_second_node(faults: Iterable[str], back: Backend) -> None:
-    wrong = sorted(OF_NODES.intersection(faults))
+    wrong = sorted(NODE_FAULTS.intersection(faults))
     places = [
         node
         for node in back.queries.nodes()
@@ -95,11 +95,11 @@ def _build_report(item: Drill, generations: Sequence[Generation], row: Json, bac
     )  # fmt: skip
 
 
-def holds(found: Iterable[StrikeOutcome], phase: Phase, proofs: Sequence[bool | None]) -> bool | None:
+def holds(found: Iterable[FaultOutcome], phase: Phase, proofs: Sequence[bool | None]) -> bool | None:
     """Return the drill's verdict, ignoring faults whose recovery was cut short by cancellation."""
     if phase is Phase.CANCELLED:
         found = [outcome for outcome in found if outcome.back is not None]
-    return is_kept(found, phase, proofs)
+    return has_passed(found, phase, proofs)
 
 
 def _verify_samples(item: Drill, row: Json, back: Backend) -> bool | None:

@@ -13,7 +13,7 @@ from api.rest.mistakes import field_error
 from api.rest.problems import PROBLEMS, Problem, validation_problem
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import Rows
-from service.control.scheduling.placement import room_of
+from service.control.scheduling.placement import total_capacity
 from service.control.spec.coercion import parse_memory_limit
 from service.control.spec.model import Resources
 from service.planning.layouts import choices, listed
@@ -48,7 +48,7 @@ def layouts(
 def _count_nodes(back: Backend, spec: dict[str, Any], ranks: int) -> int:
     """Return the number of nodes that `ranks` ranks would span on an idle cluster."""
     needs = Resources.model_validate(spec.get("resources", {}))
-    return max(1, len({*room_of(back.capacity()).place(needs, ranks)}))
+    return max(1, len({*total_capacity(back.capacity()).place(needs, ranks)}))
 
 
 def _initial_ranks(spec: dict[str, Any]) -> int:

@@ -13,7 +13,7 @@ from api.rest.draft import Draft
 from api.rest.problems import PROBLEMS, Problem, validation_problem
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import Bundle, Submitted, Written
-from service.control.scheduling.placement import room_for
+from service.control.scheduling.placement import count_fitting_ranks
 from service.control.spec.coercion import MIN_MEMORY_BYTES, check_storable, find_param_warnings
 from service.control.spec.model import DIGEST, JobSpec
 from service.errors import StoreAway
@@ -147,7 +147,7 @@ def _collect_warnings(spec: JobSpec, back: Backend) -> list[str]:
 def _capacity_warnings(spec: JobSpec, back: Backend) -> list[str]:
     """Warn if the job exceeds the cluster's total capacity. This is not an error, because the cluster may grow."""
     known = back.capacity()
-    most = room_for(spec.resources, spec.least_ranks, known)
+    most = count_fitting_ranks(spec.resources, spec.least_ranks, known)
     if not known.nodes or most >= spec.least_ranks:
         return []
     each = ", ".join(f"{name.lower()} {amount:g}" for name, amount in spec.resources.wanted().items())

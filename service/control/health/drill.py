@@ -7,14 +7,14 @@ from itertools import pairwise
 from typing import Literal, get_args
 
 from service.control.state.job import Generation, GenerationState, Host, Phase, Snapshot
-from service.control.state.replicas import is_whole
+from service.control.state.replicas import has_full_state
 from workers.messages.reason import Reason
 
 Fault = Literal["kill", "stop", "drain", "node", "partition", "controller"]
 FAULTS: tuple[Fault, ...] = get_args(Fault)
-OF_NODES = frozenset({"node", "partition"})
+NODE_FAULTS = frozenset({"node", "partition"})
 """Node-level faults, injected only if the job also has ranks on other nodes."""
-REST_BETWEEN_STRIKES = timedelta(seconds=2)
+FAULT_INTERVAL = timedelta(seconds=2)
 """Undisturbed training time between two faults."""
 MAX_WAIT_FOR_RANKS = timedelta(seconds=60)
 """Maximum wait for the job to regain all its ranks before the next fault."""
@@ -54,7 +54,7 @@ class Drill:
 
 
 @dataclass(frozen=True, slots=True)
-class StrikeOutcome:
+class FaultOutcome:
     """Recovery measurements for an injected fault."""
 
     fault: str
@@ -81,7 +81,7 @@ def is_over(strike: Strike, snapshot: Snapshot, term: int, now: datetime) -> boo
     return snapshot.generation is not None and snapshot.generation.number > strike.generation
 
 
-def next_strike(drill: Drill, snapshot: Snapshot, term: int, now: datetime, chance: float) -> Strike | None:
+def plan_next_fault(drill: Drill, snapshot: Snapshot, term: int, now: datetime, chance: float) -> Strike | None:
     """Return the next fault, or None while the job is not ready. `chance`, in [0, 1), selects the target host."""
     live, number = snapshot.generation, len(drill.strikes)
     if live is None or live.state is not GenerationState.LIVE or number == len(drill.faults):
@@ -92,30 +92,30 @@ def next_strike(drill: Drill, snapshot: Snapshot, term: int, now: datetime, chan
     if drill.strikes and (last := drill.strikes[-1].noticed or drill.strikes[-1].at) <= now:  # or the clock went back
         since = max(since, last)
     is_whole = len(live.hosts) >= snapshot.job.target
-    if now < since + (REST_BETWEEN_STRIKES if is_whole else MAX_WAIT_FOR_RANKS):
+    if now < since + (FAULT_INTERVAL if is_whole else MAX_WAIT_FOR_RANKS):
         return None
     victim, fault = live.hosts[int(chance * len(live.hosts))], drill.faults[number]
     members = [host for host in snapshot.hosts if host.number in live.hosts]
-    why_not = _why_not(fault, victim, members, snapshot.job.layout_in(live).ranks)
+    why_not = _find_skip_reason(fault, victim, members, snapshot.job.layout_in(live).ranks)
     return Strike(number, fault, victim, live.number, term, now, why_not)
 
 
-def _why_not(fault: str, victim: int, members: Sequence[Host], each: int) -> str:
+def _find_skip_reason(fault: str, victim: int, members: Sequence[Host], each: int) -> str:
     """Return why the fault would destroy the last copy of the state and must be skipped, or ""."""
     if fault in ("drain", "controller"):
         return ""
     if len(members) == 1:
         return Reason.of("only_rank")
-    if fault in OF_NODES and len({host.node for host in members}) < 2:
+    if fault in NODE_FAULTS and len({host.node for host in members}) < 2:
         return Reason.of("one_node")
-    nodes = {host.node for host in members if host.number == victim} if fault in OF_NODES else set()
+    nodes = {host.node for host in members if host.number == victim} if fault in NODE_FAULTS else set()
     left = {host.number for host in members if host.number != victim and host.node not in nodes}
-    if not is_whole(members, left, each):
+    if not has_full_state(members, left, each):
         return Reason.of("last_holder")
     return ""
 
 
-def is_kept(found: Iterable[StrikeOutcome], phase: Phase, proofs: Collection[bool | None]) -> bool | None:
+def has_passed(found: Iterable[FaultOutcome], phase: Phase, proofs: Collection[bool | None]) -> bool | None:
     """Return whether the drill passed; None while a check is pending or if no fault was injected."""
     struck = [outcome for outcome in found if not outcome.said]
     if not struck or None in proofs:
@@ -124,22 +124,22 @@ def is_kept(found: Iterable[StrikeOutcome], phase: Phase, proofs: Collection[boo
     return phase is not Phase.FAILED and trains_again and all(proofs) and not any(outcome.redone for outcome in struck)
 
 
-def outcomes(drill: Drill, generations: Iterable[Generation]) -> tuple[StrikeOutcome, ...]:
+def outcomes(drill: Drill, generations: Iterable[Generation]) -> tuple[FaultOutcome, ...]:
     """Return the outcome of each injected fault."""
     known = tuple(generations)
     return tuple(_outcome(strike, known) for strike in drill.strikes)
 
 
-def _outcome(strike: Strike, generations: Sequence[Generation]) -> StrikeOutcome:
+def _outcome(strike: Strike, generations: Sequence[Generation]) -> FaultOutcome:
     def after(moment: datetime | None) -> float | None:
         return None if moment is None else max(0.0, (moment - strike.at).total_seconds())
 
     if strike.fault == "controller" or strike.said:
         noticed = after(strike.noticed)
-        return StrikeOutcome(strike.fault, strike.host, strike.at, noticed, noticed, 0, strike.said)
+        return FaultOutcome(strike.fault, strike.host, strike.at, noticed, noticed, 0, strike.said)
     later = [item for item in generations if item.number > strike.generation]
     lived = [item for item in generations if item.live_at is not None and item.number >= strike.generation][:2]
     redone = sum(max(0, (one.ended_step or 0) - (other.from_step or 0)) for one, other in pairwise(lived))
     found = after(later[0].planned_at) if later else None
     back = after(lived[1].live_at) if len(lived) > 1 else None
-    return StrikeOutcome(strike.fault, strike.host, strike.at, found, back, redone, strike.said)
+    return FaultOutcome(strike.fault, strike.host, strike.at, found, back, redone, strike.said)

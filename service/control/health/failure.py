@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import assert_never
 
-from service.control.health.hang import hanging, in_words
+from service.control.health.hang import describe_hang, find_hung_ranks
 from service.control.spec.model import Backoff, JobSpec
 from service.control.state.job import Generation, PastFailure, Snapshot
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
@@ -46,9 +46,10 @@ def find_causes(
     members, rank = tuple(members), generation.hosts.index
     causes = {number: _of_host(rank(number), number, seen, was_there) for number in members}
     found = {number: cause for number, cause in causes.items() if cause is not None}
-    hung = hanging(generation, [number for number in members if number not in found], seen, holders or members)
+    hung = find_hung_ranks(generation, [number for number in members if number not in found], seen, holders or members)
     return found | {
-        number: Cause("HANG", in_words(rank(number), stuck), stuck.step, stuck.stack) for number, stuck in hung.items()
+        number: Cause("HANG", describe_hang(rank(number), stuck), stuck.step, stuck.stack)
+        for number, stuck in hung.items()
     }
 
 

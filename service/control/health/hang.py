@@ -14,7 +14,9 @@ from workers.wire.reports import Stuck
 HANG_CODES = {"stopped": "hangs_stopped", "idle": "hangs_idle", "busy": "hangs_busy", "silent": "hangs_silent"}
 
 
-def hanging(generation: Generation, members: Iterable[int], seen: Seen, holders: Container[int]) -> dict[int, Stuck]:
+def find_hung_ranks(
+    generation: Generation, members: Iterable[int], seen: Seen, holders: Container[int]
+) -> dict[int, Stuck]:
     """Return the evidence for each hung member, by host. `holders` are the hosts whose ranks hold the state.
 
     - A rank is hung only while a peer waits for it, and not if most ranks stall: they may share a slow disk.
@@ -23,7 +25,7 @@ def hanging(generation: Generation, members: Iterable[int], seen: Seen, holders:
     - State holders are never all declared hung together, and a sole holder only on conclusive evidence.
     """
     members = tuple(members)
-    blamed = _blamed(generation, members, seen)
+    blamed = _find_suspects(generation, members, seen)
     holding = [number for number in members if number in holders]
     if not set(holding) <= blamed.keys():
         return blamed
@@ -32,7 +34,7 @@ def hanging(generation: Generation, members: Iterable[int], seen: Seen, holders:
             if number not in holding or (is_alone and stuck.is_certain)}  # fmt: skip
 
 
-def _blamed(generation: Generation, members: Sequence[int], seen: Seen) -> dict[int, Stuck]:
+def _find_suspects(generation: Generation, members: Sequence[int], seen: Seen) -> dict[int, Stuck]:
     found, waits, silent = _evidence(generation, members, seen)
     # Blame an unresponsive host only if all other members wait. Otherwise they may be waiting for a busy rank.
     if waits and len(waits) + len(silent) == len(members):
@@ -43,14 +45,14 @@ def _blamed(generation: Generation, members: Sequence[int], seen: Seen) -> dict[
             if stuck.how == "stopped" or (has_witness and (are_few or stuck.is_certain))}  # fmt: skip
 
 
-def standstill(generation: Generation, seen: Seen) -> Reason:
+def describe_stall(generation: Generation, seen: Seen) -> Reason:
     """Describe a stall of most members that no single rank explains; empty while training makes progress."""
     found, _, _ = _evidence(generation, generation.hosts, seen)
     if 2 * len(found) <= len(generation.hosts):
         return NOTHING
     first = next(iter(found.values()))
     if first.how == "stopped":
-        return Reason.of("standstill_stopped", why=in_words(generation.hosts.index(next(iter(found))), first))
+        return Reason.of("standstill_stopped", why=describe_hang(generation.hosts.index(next(iter(found))), first))
     return Reason.of("standstill", phase=first.phase, step=first.step)
 
 
@@ -79,7 +81,7 @@ def _evidence(
     return found, waits, silent
 
 
-def in_words(rank: int, stuck: Stuck) -> Reason:
+def describe_hang(rank: int, stuck: Stuck) -> Reason:
     """Describe a hang. Identical hangs must yield equal reasons, because the retry policy compares them."""
     if stuck.how in ("stopped", "silent"):
         return Reason.of("hangs", rank=rank, how=Reason.of(HANG_CODES[stuck.how]))

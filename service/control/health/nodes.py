@@ -46,7 +46,7 @@ class Cordon:
 
 
 @dataclass(frozen=True, slots=True)
-class HostFate:
+class HostOutcome:
     """A host's job and node, and its failure kind ("" if it did not fail)."""
 
     job: str
@@ -54,18 +54,20 @@ class HostFate:
     fault: str
 
 
-def standing(nodes: Iterable[Node], cordons: Iterable[Cordon], now: datetime) -> tuple[Node, ...]:
+def apply_cordons(nodes: Iterable[Node], cordons: Iterable[Cordon], now: datetime) -> tuple[Node, ...]:
     """Apply cordons to the nodes. A cordon also applies to a node that restarted under the same name."""
     nodes, cordons = tuple(nodes), tuple(cordons)
     there = {node.id for node in nodes if node.is_alive}
-    return tuple(_stands(node, [item for item in cordons if _is_meant(item, node, there)], now) for node in nodes)
+    return tuple(
+        _cordon_node(node, [item for item in cordons if _applies_to(item, node, there)], now) for node in nodes
+    )
 
 
-def _is_meant(item: Cordon, node: Node, there: set[str]) -> bool:
+def _applies_to(item: Cordon, node: Node, there: set[str]) -> bool:
     return item.node == node.id or (item.name == node.name and item.node not in there)
 
 
-def _stands(node: Node, cordons: Iterable[Cordon], now: datetime) -> Node:
+def _cordon_node(node: Node, cordons: Iterable[Cordon], now: datetime) -> Node:
     for item in cordons:
         # An expiry more than QUARANTINE_FOR away means that the clock was set back.
         if item.kind == QUARANTINE and item.by is not None and not now < item.by <= now + QUARANTINE_FOR:
@@ -83,7 +85,7 @@ def _because(what: str, why: str) -> Reason:
     return Reason.of("because", what=what, why=why) if why else Reason.recognize(what)
 
 
-def find_unfit(healths: Mapping[str, Health]) -> dict[str, Reason]:
+def find_unhealthy_nodes(healths: Mapping[str, Health]) -> dict[str, Reason]:
     """Return the nodes that compute wrong results or are far slower than the others, with their measurements."""
     found = {node: Reason.recognize(health.wrong) for node, health in healths.items() if health.wrong}
     for part, (times, least) in SLOW_FROM.items():
@@ -96,7 +98,7 @@ def find_unfit(healths: Mapping[str, Health]) -> dict[str, Reason]:
     return found
 
 
-def find_deadly(fates: Iterable[HostFate]) -> dict[str, Reason]:
+def find_failing_nodes(fates: Iterable[HostOutcome]) -> dict[str, Reason]:
     """Return the nodes that are unreachable, or on which several otherwise healthy jobs lost a rank."""
     fates = tuple(fates)
     away = {item.node: Reason.of("unreachable_node") for item in fates if item.fault == UNREACHABLE}

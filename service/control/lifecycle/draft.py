@@ -49,7 +49,7 @@ class Draft:
     _wanted: tuple[tuple[Host, ...], KeysView[int]] = ((), {}.keys())
     """Cache for `wanted`: the hosts of the last call, and the result."""
 
-    def say(self, kind: str, text: Reason) -> None:
+    def emit(self, kind: str, text: Reason) -> None:
         """Add an event."""
         self.events.append(Event(kind, text))
 
@@ -58,7 +58,7 @@ class Draft:
         if phase not in MOVES[self.job.phase]:
             raise ForbiddenMove(f"job {self.job.id} cannot go from {self.job.phase} to {phase} ({reason})")
         self.job = replace(self.job, phase=phase, reason=reason, **changes)
-        self.say(phase.value, reason)
+        self.emit(phase.value, reason)
 
     def explain(self, kind: str, reason: Reason) -> None:
         """Set the job's status reason, and emit an event if it changed.
@@ -70,9 +70,9 @@ class Draft:
             is_news = kinds != kinds_in(self.job.reason)
         self.job = replace(self.job, reason=reason)  # even if equal: earlier releases stored no message arguments
         if is_news:
-            self.say(kind, reason)
+            self.emit(kind, reason)
 
-    def look_at(self, when: datetime) -> None:
+    def requeue_at(self, when: datetime) -> None:
         """Requeue the job no later than `when`."""
         self.look_again = when if self.look_again is None else min(self.look_again, when)
 
@@ -103,28 +103,28 @@ class Draft:
         self.job = replace(self.job, next_host=self.job.next_host + len(hosts))
         return hosts
 
-    def doom(self, *numbers: int) -> None:
+    def terminate(self, *numbers: int) -> None:
         """Mark hosts for termination. This is irreversible."""
         self.hosts = tuple(
             replace(host, state=HostState.DOOMED) if host.number in numbers and host.state is HostState.WANTED else host
             for host in self.hosts
         )
 
-    def mark(self, number: int, notice: Notice) -> None:
+    def mark_for_eviction(self, number: int, notice: Notice) -> None:
         """Mark a host for eviction as soon as the job can continue without it."""
         self.hosts = tuple(
             replace(host, leaves=notice.why, leaves_by=notice.by, leaves_from=self.job.step)
             if host.number == number else host for host in self.hosts
         )  # fmt: skip
 
-    def blame(self, causes: Mapping[int, Cause]) -> None:
+    def record_faults(self, causes: Mapping[int, Cause]) -> None:
         """Record the failure kind of each lost host, as input to node quarantine (health/nodes.py)."""
         self.hosts = tuple(
             replace(host, fault=host.fault or causes[host.number].kind, lost_at=self.now)
             if host.number in causes else host for host in self.hosts
         )  # fmt: skip
 
-    def asked(self) -> frozenset[int]:
+    def evicted(self) -> frozenset[int]:
         """Return the wanted hosts that are marked for eviction."""
         return frozenset(host.number for host in self.hosts if host.leaves and host.state is HostState.WANTED)
 

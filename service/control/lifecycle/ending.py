@@ -31,17 +31,17 @@ def finish_or_cancel(draft: Draft) -> bool:
         drain(draft, Phase.CANCELLED, "CANCELLED", Reason.of("cancelled"))
     elif finished:
         # A rank reports its result only after the end record is durable, so the next iteration will find the record.
-        draft.look_at(draft.now)
+        draft.requeue_at(draft.now)
     else:
         return False
     return True
 
 
-def end_start(draft: Draft) -> bool:
+def handle_startup_failure(draft: Draft) -> bool:
     """End a generation whose startup failed. Return whether a failure is known or suspected."""
     causes = find_causes(draft.live, draft.live.hosts, draft.seen)
     if causes:
-        draft.blame(causes)
+        draft.record_faults(causes)
         fail(draft, gravest(causes.values(), draft.snapshot.past))
     elif (text := symptoms(draft.live, draft.seen)) is not None:
         _await_cause(draft, text)
@@ -58,9 +58,9 @@ def _finish(draft: Draft, result: Mapping[str, Any]) -> None:
     late = [number for number in draft.live.hosts
             if isinstance(here := draft.seen.host(number), Reporting)
             and here.is_reachable and here.report.exit is None and here.report.rank.result is None]  # fmt: skip
-    due = _grace(draft)
+    due = _grace_deadline(draft)
     if late and draft.now < due:
-        draft.look_at(due)
+        draft.requeue_at(due)
     else:
         first = draft.seen.host(draft.live.hosts[0])
         if isinstance(first, Reporting):
@@ -69,7 +69,7 @@ def _finish(draft: Draft, result: Mapping[str, Any]) -> None:
         drain(draft, Phase.SUCCEEDED, "FINISHED", Reason.of("done"), **result_of(result))
 
 
-def _grace(draft: Draft) -> datetime:
+def _grace_deadline(draft: Draft) -> datetime:
     """Return the deadline for outstanding host reports, starting the grace period if necessary."""
     since = draft.live.symptom_at or draft.now
     draft.generation = replace(draft.live, symptom_at=since)
@@ -78,18 +78,18 @@ def _grace(draft: Draft) -> datetime:
 
 def _await_cause(draft: Draft, text: Reason) -> None:
     """Wait briefly for the lost rank's host to report the root cause, and fail with the peers' symptoms otherwise."""
-    due = _grace(draft)
+    due = _grace_deadline(draft)
     if draft.now >= due:
         fail(draft, Cause("RANK_CRASH", Reason.of("no_cause", symptoms=text), -1))
     else:
-        draft.look_at(due)
+        draft.requeue_at(due)
 
 
-def say_evidence(draft: Draft, causes: Iterable[Cause]) -> None:
+def emit_evidence(draft: Draft, causes: Iterable[Cause]) -> None:
     """Add an event with the stack and the last lines of each lost rank."""
     for cause in causes:
         if cause.traceback.strip():
-            draft.say(
+            draft.emit(
                 "EVIDENCE",
                 Reason.of("evidence", why=cause.text, seen=cause.traceback.strip()[-MAX_EVIDENCE_CHARACTERS:]),
             )
@@ -100,16 +100,16 @@ def fail(draft: Draft, cause: Cause) -> None:
     before = draft.snapshot.before
     is_starting = draft.job.phase is Phase.LAUNCHING
     if cause.is_final and is_starting and draft.job.whole is not None:
-        _give_up_cut(draft, cause)
+        _reject_degraded_layout(draft, cause)
         return
     if cause.is_final and is_starting and before and draft.job.layout_in(before) != draft.job.spec.layout:
-        _go_back(draft, draft.job.layout_in(before), cause)
+        _revert_layout(draft, draft.job.layout_in(before), cause)
         return
     past, spec = draft.snapshot.past, draft.job.spec
     is_over = is_last(draft.snapshot, cause)
     failure = {"kind": cause.kind, "text": str(cause.text), "step": cause.step, "traceback": cause.traceback}
     counted = budget_in_words(draft.snapshot, cause.kind)
-    say_evidence(draft, [cause])
+    emit_evidence(draft, [cause])
     if is_over:
         reason = Reason.of("failed", outcome=cause.kind, why=cause.text)
         if not cause.is_final:
@@ -121,22 +121,22 @@ def fail(draft: Draft, cause: Cause) -> None:
         drain(draft, Phase.WAITING, cause.kind, reason, cause, not_before=draft.now + wait)
 
 
-def _give_up_cut(draft: Draft, cause: Cause) -> None:
+def _reject_degraded_layout(draft: Draft, cause: Cause) -> None:
     """Reject a degraded layout that the program does not support.
 
     The job then waits for capacity, or starts with even fewer ranks.
     """
     reason = Reason.of("cut_refused", ranks=in_ranks(draft.job.spec.layout.ranks), why=cause.text)
-    draft.say("LAYOUT", reason)
+    draft.emit("LAYOUT", reason)
     refused = draft.job.spec.layout
-    draft.job = draft.job.in_whole_layout()
+    draft.job = draft.job.in_full_layout()
     drain(draft, Phase.WAITING, "RESCALE", reason, refused_layout=refused)
 
 
-def _go_back(draft: Draft, layout: Layout, cause: Cause) -> None:
+def _revert_layout(draft: Draft, layout: Layout, cause: Cause) -> None:
     """Restart in the previous layout, because the requested one failed to start."""
     reason = Reason.of("layout_refused", why=cause.text)
-    draft.say("LAYOUT", reason)
+    draft.emit("LAYOUT", reason)
     refused = draft.job.spec.layout
     draft.job = draft.job.in_layout(layout)
     drain(draft, Phase.WAITING, "RESCALE", reason, refused_layout=refused)
@@ -153,7 +153,7 @@ def drain(
         cause=reason if cause is None else cause.text,
         seconds=seconds | ({"cause_step": cause.step} if cause is not None else {}),
     )  # fmt: skip
-    draft.doom(*draft.wanted())
+    draft.terminate(*draft.wanted())
     draft.move(Phase.DRAINING, reason, ending=ending, replaying_from=None, aim=None, room_since=None, **changes)
 
 
@@ -162,9 +162,9 @@ def paused_at(step: int) -> Reason:
     return Reason.of("paused", step=step)
 
 
-def leave_drained(draft: Draft) -> None:
+def finish_draining(draft: Draft) -> None:
     """Enter the phase that follows DRAINING, once every host is gone."""
-    bury(draft)
+    reap_hosts(draft)
     if any(host.state is not HostState.GONE for host in draft.hosts):
         return
     ending = draft.job.ending or Phase.WAITING
@@ -173,35 +173,35 @@ def leave_drained(draft: Draft) -> None:
     draft.move(ending, draft.job.reason, ending=None)
 
 
-def bury(draft: Draft) -> None:
+def reap_hosts(draft: Draft) -> None:
     """Mark terminated hosts as GONE, which releases their capacity."""
-    draft.hosts = tuple(_buried(draft, host) if host.state is HostState.DOOMED else host for host in draft.hosts)
+    draft.hosts = tuple(_reap_host(draft, host) if host.state is HostState.DOOMED else host for host in draft.hosts)
 
 
-def _buried(draft: Draft, host: Host) -> Host:
+def _reap_host(draft: Draft, host: Host) -> Host:
     match draft.seen.host(host.number):
         case Dead(node_lost=True) | Dead(is_swept=True):
             return replace(host, state=HostState.GONE)
         case Dead(is_away=True):
-            return _given_up(draft, host)
+            return _abandon_host(draft, host)
         case _:
             return host
 
 
-def _given_up(draft: Draft, host: Host) -> Host:
+def _abandon_host(draft: Draft, host: Host) -> Host:
     """Mark a host as GONE once termination has failed for `limits.lost_node` seconds.
 
     If its rank is still alive, the next generation's lineage seal fences off its checkpoints.
     """
     words = {"host": str(host.number), "seconds": f"{draft.job.spec.limits.lost_node:g}"}
     if host.fault != UNREACHABLE:  # also quarantines the node, so that the job does not restart there
-        draft.say("TROUBLE", Reason.of("node_away", **words))
+        draft.emit("TROUBLE", Reason.of("node_away", **words))
         host = replace(host, fault=UNREACHABLE, lost_at=draft.now)
     due = (host.lost_at or draft.now) + timedelta(seconds=draft.job.spec.limits.lost_node)
     if draft.now < due:
-        draft.look_at(due)
+        draft.requeue_at(due)
         return host
-    draft.say("TROUBLE", Reason.of("node_given_up", **words))
+    draft.emit("TROUBLE", Reason.of("node_given_up", **words))
     return replace(host, state=HostState.GONE)
 
 

@@ -14,14 +14,14 @@ STALL = ("detect", "decide", "form", "copy")
 """The regroup phases during which training stalls, in order, as measured by the surviving ranks."""
 JOINING = ("start", "import", "build", "probe")
 """The startup phases of a joining rank, during which the other ranks keep training."""
-TOLD_TO_GO = frozenset({"leaves", "only_rank_leaves", "no_successor", "places_go"})
+EVICTION_CODES = frozenset({"leaves", "only_rank_leaves", "no_successor", "places_go"})
 """Message codes of generations that end because of an eviction."""
 MIN_STEPS_MEASURED = 5
 """Minimum number of steps for measuring a generation's throughput."""
 
 
 @dataclass(frozen=True, slots=True)
-class Story:
+class GoodputSummary:
     """Goodput and fault statistics of a job."""
 
     goodput: float | None
@@ -35,19 +35,19 @@ class Story:
     """Number of rank count changes that no fault caused."""
 
 
-def story(generations: Iterable[Generation], until: datetime) -> Story:
+def summarize_goodput(generations: Iterable[Generation], until: datetime) -> GoodputSummary:
     """Summarize a job's generations, given in order, up to `until`."""
     generations = tuple(generations)
     lived = [item for item in generations if item.live_at is not None]
     if not lived or lived[0].live_at is None:
-        return Story(None, 0.0, 0)
+        return GoodputSummary(None, 0.0, 0)
     last = lived[-1]
     stalled, redone, replayed, paused = 0.0, 0, 0.0, 0.0
     for before, after in pairwise(lived):
         if before.outcome == PAUSED:
-            paused += _between(before, after)
+            paused += _gap_seconds(before, after)
         else:
-            stalled += _between(before, after)
+            stalled += _gap_seconds(before, after)
         again = max(0, (before.ended_step or 0) - (after.from_step or 0))
         redone += again
         replayed += again * _seconds_a_step(after)
@@ -61,17 +61,17 @@ def story(generations: Iterable[Generation], until: datetime) -> Story:
     end = last.ended_at if last.ended_at is not None and last.outcome == "FINISHED" else until
     whole = (end - lived[0].live_at).total_seconds() - paused
     goodput = None if whole <= 0 else min(1.0, max(0.0, 1 - (stalled + replayed) / whole))
-    return Story(goodput, stalled, redone, *_disturbances(generations))
+    return GoodputSummary(goodput, stalled, redone, *_count_disruptions(generations))
 
 
-def _disturbances(generations: Iterable[Generation]) -> tuple[int, int]:
+def _count_disruptions(generations: Iterable[Generation]) -> tuple[int, int]:
     """Count recovered faults and rescales. Replacing a lost rank is not a rescale."""
     faults, rescales, size = 0, 0, 0
     met = set[str]()
     is_counted = False  # the restart after a closing generation repeats that generation's reason
     for item in generations:
         if item.live_at is not None:
-            is_struck = bool(met) or bool(TOLD_TO_GO & kinds_in(item.why))
+            is_struck = bool(met) or bool(EVICTION_CODES & kinds_in(item.why))
             faults += len(met) or (is_struck and not is_counted)
             is_counted = is_struck and item.is_closing
             if not is_struck:
@@ -83,7 +83,7 @@ def _disturbances(generations: Iterable[Generation]) -> tuple[int, int]:
     return faults, rescales
 
 
-def speed(generations: Iterable[Generation], step: int, until: datetime) -> float | None:
+def measure_throughput(generations: Iterable[Generation], step: int, until: datetime) -> float | None:
     """Return the steps per second of the latest generation with enough steps, or None."""
     for item in reversed(tuple(generations)):
         if item.live_at is None or item.from_step is None:
@@ -95,12 +95,12 @@ def speed(generations: Iterable[Generation], step: int, until: datetime) -> floa
     return None
 
 
-def lived(generations: Iterable[Generation]) -> tuple[GenerationSpeed, ...]:
+def measure_generations(generations: Iterable[Generation]) -> tuple[GenerationSpeed, ...]:
     """Return the throughput of each generation that has trained."""
-    return tuple(_lived(item) for item in generations if item.live_at is not None)
+    return tuple(_measure_generation(item) for item in generations if item.live_at is not None)
 
 
-def _lived(item: Generation) -> GenerationSpeed:
+def _measure_generation(item: Generation) -> GenerationSpeed:
     assert item.live_at is not None, "it trained"
     is_over = item.ended_at is not None
     return GenerationSpeed(
@@ -111,7 +111,7 @@ def _lived(item: Generation) -> GenerationSpeed:
     )  # fmt: skip
 
 
-def _between(before: Generation, after: Generation) -> float:
+def _gap_seconds(before: Generation, after: Generation) -> float:
     """Return the seconds without a step between two generations that trained."""
     if after.is_in_place:
         return sum(float(after.seconds.get(name, 0.0)) for name in STALL)

@@ -11,8 +11,8 @@ from functools import lru_cache
 
 from service.control.lifecycle.draft import Draft
 from service.control.policies.gate import MIN_STEPS_MEASURED, Proposal, can_reshard, has_stabilized, is_accepted
-from service.control.policies.measuring import survey_of, unknown_way
-from service.control.ranks.standby import preparing
+from service.control.policies.measuring import find_unmeasured_link, get_cost_profile
+from service.control.ranks.standby import hosts_with_standby
 from service.control.spec.model import Layout
 from service.control.state.job import Job
 from service.planning.layouts import Choice, choices
@@ -38,7 +38,7 @@ class Option:
     """Number of ranks that hold each partition of the state. Losing a sole holder replays steps."""
 
 
-def chosen(draft: Draft, room: int) -> Job | None:
+def propose_layout(draft: Draft, room: int) -> Job | None:
     """Return the job in a faster layout and emit an event, or return None to keep the current layout.
 
     `room` is the number of additional ranks that could start now.
@@ -46,37 +46,37 @@ def chosen(draft: Draft, room: int) -> Job | None:
     job, layout = draft.job, draft.job.spec.layout
     if not job.may_choose_layout or job.refused_layout is not None or not can_reshard(draft):
         return None
-    for host in preparing(draft):  # do not reevaluate a change in progress
+    for host in hosts_with_standby(draft):  # do not reevaluate a change in progress
         if host.next_layout is not None and (host.is_ahead or host.number in draft.live.whole):
             return job.in_layout(host.next_layout)
-    ranks = min(job.in_whole_layout().wanted, len(draft.live.hosts) + room)
-    survey, step = _survey(draft), _step(draft)
+    ranks = min(job.in_full_layout().wanted, len(draft.live.hosts) + room)
+    survey, step = _await_cost_profile(draft), _measure_step(draft)
     # Let full replicas join or leave first.
     if survey is None or step is None or max(layout.ranks, ranks - ranks % layout.ranks) != len(draft.live.whole):
         return None
-    options, most = [*_options(draft, survey, ranks, step)], _memory(draft, survey)
+    options, most = [*_options(draft, survey, ranks, step)], _memory_budget(draft, survey)
     options.sort(key=lambda each: (each.holders == 1, each.seconds))
     best = next((each for each in options if each.memory <= most), None)
-    if best is None or best.layout.even == layout.even or not _is_worth_it(draft, ranks, step, best):
+    if best is None or best.layout.even == layout.even or not _should_switch(draft, ranks, step, best):
         if ranks > 1 and _is_first(draft, WEIGHED):
-            _tell_of_staying(draft, ranks, step, best)
-            _tell_of_larger(draft, options[0], most)
+            _report_kept_layout(draft, ranks, step, best)
+            _report_memory_limit(draft, options[0], most)
         return None
     told = {"now": layout.in_words, "then": best.layout.in_words, "ranks": in_ranks(ranks)}
     why = Reason.of("suits_ranks", **told)
     if ranks >= layout.ranks:
         why = Reason.of("chose_layout", faster=f"{1 - best.seconds / step:.0%}", **told)
-    draft.say("LAYOUT", why)
-    _tell_of_larger(draft, options[0], most)
+    draft.emit("LAYOUT", why)
+    _report_memory_limit(draft, options[0], most)
     return job.in_layout(best.layout)
 
 
-def _is_worth_it(draft: Draft, ranks: int, step: float, best: Option) -> bool:
+def _should_switch(draft: Draft, ranks: int, step: float, best: Option) -> bool:
     """Return whether the speedup justifies the change, or the current layout needs more than `ranks` ranks."""
     return ranks < draft.job.spec.layout.ranks or is_accepted(draft, Proposal(step, best.seconds))
 
 
-def _step(draft: Draft) -> float | None:
+def _measure_step(draft: Draft) -> float | None:
     """Return the current step time in seconds, or None if it is not known yet.
 
     Generations after the first wait for the stabilization window, so that noise does not cause flapping.
@@ -89,23 +89,23 @@ def _step(draft: Draft) -> float | None:
     return (draft.now - began).total_seconds() / steps
 
 
-def _survey(draft: Draft) -> Survey | None:
+def _await_cost_profile(draft: Draft) -> Survey | None:
     """Return the cost profile once it is complete. Emit an event when profiling starts or fails."""
-    found = survey_of(draft.live, draft.seen)
+    found = get_cost_profile(draft.live, draft.seen)
     if found is None:
-        _say_once(draft, MEASURED, Reason.of("measures_cells", ranks=in_ranks(len(draft.live.hosts))))
+        _emit_once(draft, MEASURED, Reason.of("measures_cells", ranks=in_ranks(len(draft.live.hosts))))
     elif isinstance(found, str):
         now = draft.job.spec.layout.in_words
-        _say_once(draft, UNMEASURED, Reason.of("not_measured", now=now, why=Reason.recognize(found)))
-    elif not unknown_way(draft.hosts, draft.live, draft.seen):
+        _emit_once(draft, UNMEASURED, Reason.of("not_measured", now=now, why=Reason.recognize(found)))
+    elif not find_unmeasured_link(draft.hosts, draft.live, draft.seen):
         return found
     return None
 
 
-def _say_once(draft: Draft, what: str, why: Reason) -> None:
+def _emit_once(draft: Draft, what: str, why: Reason) -> None:
     """Emit an event at most once per job."""
     if not any(what in item.parts for item in draft.snapshot.lived) and _is_first(draft, what):
-        draft.say("LAYOUT", why)
+        draft.emit("LAYOUT", why)
 
 
 def _is_first(draft: Draft, what: str) -> bool:
@@ -147,7 +147,7 @@ def _layout(job: Job, choice: Choice) -> Layout:
     return job.spec.layout.model_copy(update=changes)
 
 
-def _memory(draft: Draft, survey: Survey) -> float:
+def _memory_budget(draft: Draft, survey: Survey) -> float:
     """Return the memory budget per rank in bytes, from the spec or else from the node with the most ranks."""
     if draft.job.spec.resources.memory:
         return float(draft.job.spec.resources.memory)
@@ -155,21 +155,21 @@ def _memory(draft: Draft, survey: Survey) -> float:
     return SAFE * survey.memory / max(nodes.values())
 
 
-def _tell_of_staying(draft: Draft, ranks: int, step: float, best: Option | None) -> None:
+def _report_kept_layout(draft: Draft, ranks: int, step: float, best: Option | None) -> None:
     """Emit an event that explains why the layout is kept."""
     told = {"now": draft.job.spec.layout.in_words, "ranks": in_ranks(ranks)}
     if best is None or best.layout.even == draft.job.spec.layout.even or best.seconds >= step:
-        draft.say("LAYOUT", Reason.of("no_better_layout", **told))
+        draft.emit("LAYOUT", Reason.of("no_better_layout", **told))
     else:
         faster = f"{1 - best.seconds / step:.0%}"
-        draft.say("LAYOUT", Reason.of("keeps_layout", faster=faster, then=best.layout.in_words, **told))
+        draft.emit("LAYOUT", Reason.of("keeps_layout", faster=faster, then=best.layout.in_words, **told))
 
 
-def _tell_of_larger(draft: Draft, wanted: Option, most: float) -> None:
+def _report_memory_limit(draft: Draft, wanted: Option, most: float) -> None:
     """Emit an event if the preferred layout exceeds the memory budget."""
     if wanted.memory > most:
         told = {"layout": wanted.layout.in_words, "needs": _gigabytes(wanted.memory), "there": _gigabytes(most)}
-        draft.say("LAYOUT", Reason.of("layout_too_large", **told))
+        draft.emit("LAYOUT", Reason.of("layout_too_large", **told))
 
 
 def _gigabytes(size: float) -> str:

@@ -8,32 +8,34 @@ from statistics import median
 
 from service.control.lifecycle.draft import Draft
 from service.control.policies.gate import Proposal, has_stabilized, is_accepted, schedule_reevaluation
-from service.control.ranks.standby import preparing
+from service.control.ranks.standby import hosts_with_standby
 from service.control.spec.model import JobSpec
-from service.control.state.membership import report_of
+from service.control.state.membership import get_rank_report
 from workers.messages.reason import Reason
 from workers.numerics.sampling import deal, deal_by
 
 
-def shares_for(draft: Draft, wanted: Sequence[int]) -> tuple[int, ...]:
+def assign_by_speed(draft: Draft, wanted: Sequence[int]) -> tuple[int, ...]:
     """Return the number of micro-batches per data-parallel replica for the next generation's members."""
-    copies = _copies(draft.job.spec, wanted)
-    return deal_shards(draft.job.spec, [len(copy) for copy in copies], [_seconds(draft, copy) for copy in copies])
+    copies = _split_replicas(draft.job.spec, wanted)
+    return assign_micro_batches(
+        draft.job.spec, [len(copy) for copy in copies], [_seconds(draft, copy) for copy in copies]
+    )
 
 
-def shares_of(spec: JobSpec, ranks: int) -> tuple[int, ...]:
+def assign_evenly(spec: JobSpec, ranks: int) -> tuple[int, ...]:
     """Return the number of micro-batches per data-parallel replica for ranks of unknown speed."""
     copies = ranks // spec.layout.network
-    return deal_shards(spec, [spec.layout.network] * copies, [0.0] * copies)
+    return assign_micro_batches(spec, [spec.layout.network] * copies, [0.0] * copies)
 
 
-def _copies(spec: JobSpec, hosts: Sequence[int]) -> list[Sequence[int]]:
+def _split_replicas(spec: JobSpec, hosts: Sequence[int]) -> list[Sequence[int]]:
     """Group hosts by data-parallel replica. The last one may be degraded."""
     each = spec.layout.network
     return [hosts[begin : begin + each] for begin in range(0, len(hosts), each)]
 
 
-def deal_shards(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[float]) -> tuple[int, ...]:
+def assign_micro_batches(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[float]) -> tuple[int, ...]:
     """Return the number of micro-batches per data-parallel replica; empty for an even split.
 
     `ranks` holds each replica's size, and `seconds` its time per micro-batch (0 if unknown).
@@ -51,15 +53,15 @@ def deal_shards(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[float]) -
     return (*shares, *[0] * (len(ranks) - busy))
 
 
-def unevenness(draft: Draft) -> Reason | None:
+def propose_rebalance(draft: Draft) -> Reason | None:
     """Return why the live generation's micro-batches should be rebalanced, or None."""
     live, job = draft.live, draft.job
-    if job.spec.balance == "even" or live.live_at is None or preparing(draft):
+    if job.spec.balance == "even" or live.live_at is None or hosts_with_standby(draft):
         return None  # a pending layout change reassigns the micro-batches anyway
     # Hot standbys come last and have no measured speed.
     each = job.spec.layout.network
     shares = [end - begin for begin, end in live.ranges(job.spec.shard_count, each)[::each] if begin < end]
-    seconds = [_seconds(draft, copy) for copy in _copies(job.spec, live.hosts)[: len(shares)]]
+    seconds = [_seconds(draft, copy) for copy in _split_replicas(job.spec, live.hosts)[: len(shares)]]
     if len(seconds) < 2 or min(seconds) <= 0:
         return None
     if not has_stabilized(draft, live.live_at):
@@ -75,7 +77,7 @@ def unevenness(draft: Draft) -> Reason | None:
 
 def _seconds(draft: Draft, copy: Sequence[int]) -> float:
     """Return the time per micro-batch of a replica's slowest rank, or 0 unless all ranks have reported."""
-    reports = [report_of(draft.seen, number) for number in copy]
+    reports = [get_rank_report(draft.seen, number) for number in copy]
     found = [0.0 if report is None else report.shard_seconds for report in reports]
     return max(found) if min(found) > 0 else 0.0
 

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from statistics import median
 
 from service.control.lifecycle.draft import Draft
-from service.control.ranks.joining import newcomers
+from service.control.ranks.joining import joining_hosts
 from service.control.state.job import Job, Phase
 from service.control.state.observation import Reporting
 
@@ -79,7 +79,7 @@ def estimate_stall(draft: Draft) -> float:
 
 def is_steady(draft: Draft) -> bool:
     """Return whether the job is training, with no planned generation and no joining ranks."""
-    return draft.job.phase is Phase.RUNNING and draft.next is None and not newcomers(draft)
+    return draft.job.phase is Phase.RUNNING and draft.next is None and not joining_hosts(draft)
 
 
 def can_reshard(draft: Draft) -> bool:
@@ -92,10 +92,10 @@ def has_stabilized(draft: Draft, since: datetime | None) -> bool:
     """Return whether the stabilization window (`scaling.patience`) has elapsed. If not, requeue the job for its end."""
     end = (since or draft.now) + timedelta(seconds=draft.job.spec.scaling.patience)
     if draft.now < end:
-        draft.look_at(end)
+        draft.requeue_at(end)
     return draft.now >= end
 
 
 def schedule_reevaluation(draft: Draft) -> None:
     """Requeue the job after another stabilization window."""
-    draft.look_at(draft.now + max(MIN_EVALUATION_INTERVAL, timedelta(seconds=draft.job.spec.scaling.patience)))
+    draft.requeue_at(draft.now + max(MIN_EVALUATION_INTERVAL, timedelta(seconds=draft.job.spec.scaling.patience)))

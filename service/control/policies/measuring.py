@@ -7,36 +7,36 @@ bandwidth with a host on another node.
 from collections.abc import Iterable
 
 from service.control.state.job import Generation, Host, Snapshot
-from service.control.state.membership import running
+from service.control.state.membership import get_host_report
 from service.control.state.observation import Seen
 from workers.wire.costs import Survey
 from workers.wire.protocol import Measure, Member, Plan
 from workers.wire.reports import HostReport
 
 
-def measures(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> dict[int, Measure]:
+def plan_measurements(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> dict[int, Measure]:
     """Return the outstanding profiling commands, by host."""
     if not snapshot.job.may_choose_layout:
         return {}
-    able = _able(generation, seen)
-    if able and survey_of(generation, seen) is None:
+    able = _capable_hosts(generation, seen)
+    if able and get_cost_profile(generation, seen) is None:
         return {next(iter(able)): Measure(snapshot.last, term)}
-    ends = unknown_way(snapshot.hosts, generation, seen)
+    ends = find_unmeasured_link(snapshot.hosts, generation, seen)
     members = tuple(Member(rank, number, able[number].listens, 0, 0) for rank, number in enumerate(ends))
     pair = Plan(snapshot.job.id, generation.number, term, members, generation.secret, None)
     return {number: Measure(snapshot.last, term, pair) for number in ends}
 
 
-def survey_of(generation: Generation, seen: Seen) -> Survey | str | None:
+def get_cost_profile(generation: Generation, seen: Seen) -> Survey | str | None:
     """Return the cost profile, the error if profiling failed, or None while it is pending."""
-    found = [report.survey for report in _able(generation, seen).values() if report.survey is not None]
-    return max(found, key=_worth, default=None)
+    found = [report.survey for report in _capable_hosts(generation, seen).values() if report.survey is not None]
+    return max(found, key=_completeness, default=None)
 
 
-def unknown_way(hosts: Iterable[Host], generation: Generation, seen: Seen) -> tuple[int, ...]:
+def find_unmeasured_link(hosts: Iterable[Host], generation: Generation, seen: Seen) -> tuple[int, ...]:
     """Return the two hosts that must measure the inter-node link; empty if it is known or there is only one node."""
-    able, nodes = _able(generation, seen), {host.number: host.node for host in hosts}
-    if _worth(survey_of(generation, seen)) != 1:
+    able, nodes = _capable_hosts(generation, seen), {host.number: host.node for host in hosts}
+    if _completeness(get_cost_profile(generation, seen)) != 1:
         return ()
     first = next(number for number, report in able.items() if isinstance(report.survey, Survey))
     other = next((number for number, report in able.items()
@@ -44,12 +44,12 @@ def unknown_way(hosts: Iterable[Host], generation: Generation, seen: Seen) -> tu
     return () if other is None or not able[first].listens else (first, other)
 
 
-def _worth(found: Survey | str | None) -> int:
+def _completeness(found: Survey | str | None) -> int:
     """Rank a profile by completeness: 0 if missing or failed, 1 with cell costs, 2 with the link as well."""
     return 0 if not isinstance(found, Survey) else 1 if found.link is None else 2
 
 
-def _able(generation: Generation, seen: Seen) -> dict[int, HostReport]:
+def _capable_hosts(generation: Generation, seen: Seen) -> dict[int, HostReport]:
     """Return the reports of the hosts that can measure."""
     return {number: report for number in generation.hosts
-            if (report := running(seen, number)) is not None and report.can_prepare}  # fmt: skip
+            if (report := get_host_report(seen, number)) is not None and report.can_prepare}  # fmt: skip

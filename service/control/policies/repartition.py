@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 from service.control.lifecycle.draft import Draft
 from service.control.policies.gate import Proposal, can_reshard, has_stabilized, is_accepted, schedule_reevaluation
-from service.control.ranks.standby import preparing
+from service.control.ranks.standby import hosts_with_standby
 from service.control.spec.model import Layout
 from service.control.state.job import Job
-from service.control.state.membership import report_of
+from service.control.state.membership import get_rank_report
 
 MIN_DIFFERENCE = 0.25
 """Minimum relative deviation of a rank's speed from its layout. Partitions are rarely finer than this."""
@@ -18,29 +18,29 @@ FASTEST = 10
 """Speed assigned to the fastest rank in a layout. Other speeds are integers on the same scale."""
 
 
-def recut(draft: Draft) -> Job | None:
+def propose_repartition(draft: Draft) -> Job | None:
     """Return the job repartitioned by measured rank speeds, or None to keep the current partitioning."""
     job, layout = draft.job, draft.job.spec.layout
     if job.spec.balance == "even" or layout.network == 1 or draft.live.smaller is not None or not can_reshard(draft):
         return None
     if job.desired_layout is not None and job.desired_layout.speeds is not None:
         return None  # the operator has set the speeds explicitly
-    for host in preparing(draft):  # do not reevaluate a change in progress
+    for host in hosts_with_standby(draft):  # do not reevaluate a change in progress
         if host.next_layout is not None and host.next_layout.even == layout.even:
             return job.in_layout(host.next_layout)
     if job.refused_layout is not None and job.refused_layout.even == layout.even:
         return None  # an earlier repartitioning failed to start, and slightly different speeds would fail too
-    found = _wanted(draft, layout)
+    found = _layout_for_speeds(draft, layout)
     return None if found is None else job.in_layout(found)
 
 
-def _wanted(draft: Draft, layout: Layout) -> Layout | None:
+def _layout_for_speeds(draft: Draft, layout: Layout) -> Layout | None:
     """Return the layout for the measured speeds, if the gain justifies the change."""
     live = draft.live
     if not has_stabilized(draft, live.live_at):
         return None
     schedule_reevaluation(draft)
-    found = _measured(draft, layout.network)
+    found = _measure_speeds(draft, layout.network)
     if not found:
         return None
     shares, speeds = zip(*found, strict=True)
@@ -55,7 +55,7 @@ def _wanted(draft: Draft, layout: Layout) -> Layout | None:
     return layout.model_copy(update={"speeds": text})
 
 
-def _measured(draft: Draft, each: int) -> list[tuple[float, float]]:
+def _measure_speeds(draft: Draft, each: int) -> list[tuple[float, float]]:
     """Return the share of compute and the slowest rank's speed for each position in a data-parallel replica.
 
     The result is empty until all ranks have reported. Hot standbys are ignored.
@@ -64,7 +64,7 @@ def _measured(draft: Draft, each: int) -> list[tuple[float, float]]:
     ranges = live.ranges(draft.job.spec.shard_count, each)
     for place in range(each):
         busy = [number for number, (begin, end) in zip(live.hosts, ranges, strict=True) if begin < end][place::each]
-        ranks = [report_of(draft.seen, number) for number in busy]
+        ranks = [get_rank_report(draft.seen, number) for number in busy]
         known = [(rank.load, rank.load / rank.shard_seconds) for rank in ranks
                  if rank is not None and rank.load > 0 and rank.shard_seconds > 0]  # fmt: skip
         if not known or len(known) < len(ranks):

@@ -22,12 +22,12 @@ from service.control.policies.gate import (
 )
 from service.control.scheduling.allocate import Offer
 from service.control.state.job import GenerationSpeed, Job
-from service.control.state.membership import report_of
+from service.control.state.membership import get_rank_report
 from workers.messages.reason import Reason, in_ranks
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class Timings:
     """A job's measured timings, in seconds."""
 
     step: float
@@ -43,7 +43,7 @@ class Measured:
 
 
 @dataclass(frozen=True, slots=True)
-class Aim:
+class ScalingTarget:
     """A target rank count, with the rule that chose it and the reason."""
 
     ranks: int
@@ -51,10 +51,10 @@ class Aim:
     why: Reason
 
 
-def follow(draft: Draft, offer: Offer) -> None:
+def autoscale(draft: Draft, offer: Offer) -> None:
     """Update the target rank count of an autoscaling job, and emit an event that explains the decision."""
     job = draft.job
-    if not job.follows_capacity:
+    if not job.is_autoscaled:
         if (job.aim, job.room_since, job.scaling) != (None, None, ""):
             draft.job = replace(job, aim=None, room_since=None, scaling="")
         return
@@ -62,27 +62,27 @@ def follow(draft: Draft, offer: Offer) -> None:
     have = sum(not host.leaves and host.number in members for host in draft.hosts)
     if offer.asked_back and have > job.own:
         less = max(job.own, have - offer.asked_back)
-        _aim(draft, Aim(less, "asked back", Reason.of("asked_back", ranks=in_ranks(have - less))))
+        _set_target(draft, ScalingTarget(less, "asked back", Reason.of("asked_back", ranks=in_ranks(have - less))))
     elif _can_rescale(draft, have):
-        _weigh(draft, offer, have)
+        _evaluate_scaling(draft, offer, have)
 
 
 def _can_rescale(draft: Draft, have: int) -> bool:
     """Return whether the job runs in its full layout, with no membership change or backoff in progress."""
-    is_waiting = draft.job.backs_off(draft.now) or draft.job.in_whole_layout() is not draft.job
+    is_waiting = draft.job.is_in_backoff(draft.now) or draft.job.in_full_layout() is not draft.job
     return is_steady(draft) and have == len(draft.live.hosts) and not is_waiting
 
 
-def _weigh(draft: Draft, offer: Offer, have: int) -> None:
+def _evaluate_scaling(draft: Draft, offer: Offer, have: int) -> None:
     job = draft.job
     if have < job.target:
         if not offer.nodes and have >= job.own:
-            _aim(draft, Aim(have, "room lost", Reason.of("room_lost", ranks=in_ranks(have))))
+            _set_target(draft, ScalingTarget(have, "room lost", Reason.of("room_lost", ranks=in_ranks(have))))
         return
     since = draft.live.live_at or draft.now
-    measured, is_old = measure(draft), has_stabilized(draft, since)
-    if is_old and measured and have > job.own and (aim := no_faster(job, have, measured)) is not None:
-        _aim(draft, aim)
+    measured, is_old = measure_timings(draft), has_stabilized(draft, since)
+    if is_old and measured and have > job.own and (aim := propose_scale_down(job, have, measured)) is not None:
+        _set_target(draft, aim)
         return
     most = min(job.spec.most_ranks, have + len(offer.nodes))
     if most <= have:
@@ -94,34 +94,34 @@ def _weigh(draft: Draft, offer: Offer, have: int) -> None:
     if not has_stabilized(draft, max(draft.job.room_since or draft.now, since)):
         return
     if measured is None:
-        draft.look_at(draft.now + MIN_EVALUATION_INTERVAL)
+        draft.requeue_at(draft.now + MIN_EVALUATION_INTERVAL)
     else:
-        _aim(draft, worth(job, have, most, measured))
+        _set_target(draft, propose_scale_up(job, have, most, measured))
 
 
-def _aim(draft: Draft, chosen: Aim) -> None:
+def _set_target(draft: Draft, chosen: ScalingTarget) -> None:
     """Store the target and emit an event, once per rule. A rejected scale-up is reevaluated later."""
     job = draft.job
     is_change = chosen.ranks != job.target
     if is_change or chosen.rule != job.scaling:
-        draft.say("SCALING", chosen.why)
+        draft.emit("SCALING", chosen.why)
     aim = chosen.ranks if chosen.ranks != job.own else None
     draft.job = replace(job, aim=aim, scaling=chosen.rule, room_since=None if is_change else draft.now)
     if not is_change:
         schedule_reevaluation(draft)
 
 
-def measure(draft: Draft) -> Measured | None:
+def measure_timings(draft: Draft) -> Timings | None:
     """Collect step times from the live ranks and rescale costs from the history; None until all ranks report."""
-    reports = [report for number in draft.live.hosts if (report := report_of(draft.seen, number)) is not None]
+    reports = [report for number in draft.live.hosts if (report := get_rank_report(draft.seen, number)) is not None]
     mine = [report for report in reports if report.generation == draft.live.number and report.step_seconds > 0]
     if len(mine) < len(draft.live.hosts):
         return None
     step, shard = max(report.step_seconds for report in mine), max(report.shard_seconds for report in mine)
-    return Measured(step, shard, estimate_stall(draft), start_of(draft.snapshot.lived), step_by_ranks(draft))
+    return Timings(step, shard, estimate_stall(draft), estimate_startup(draft.snapshot.lived), step_by_ranks(draft))
 
 
-def start_of(lived: Sequence[GenerationSpeed]) -> float:
+def estimate_startup(lived: Sequence[GenerationSpeed]) -> float:
     """Return the median startup time of joining ranks, in seconds."""
     return median([item.start for item in lived if item.start > 0] or [0.0])
 
@@ -134,22 +134,22 @@ def step_by_ranks(draft: Draft) -> dict[int, float]:
     }  # fmt: skip
 
 
-def expected(job: Job, have: int, ranks: int, measured: Measured) -> float:
+def predict_step_time(job: Job, have: int, ranks: int, measured: Timings) -> float:
     """Return the step time with `ranks` ranks: measured, or estimated from the busiest rank's micro-batch count."""
     if ranks == have:
         return measured.step
     if ranks in measured.step_by_ranks:
         return measured.step_by_ranks[ranks]
-    fullest = _fullest(job, have)
-    return measured.step - (fullest - _fullest(job, ranks)) * min(measured.shard, measured.step / fullest)
+    fullest = _max_micro_batches(job, have)
+    return measured.step - (fullest - _max_micro_batches(job, ranks)) * min(measured.shard, measured.step / fullest)
 
 
-def _fullest(job: Job, ranks: int) -> int:
+def _max_micro_batches(job: Job, ranks: int) -> int:
     """Return the micro-batch count of the busiest rank. Hot standbys compute none."""
     return -(-job.spec.shard_count // (job.spec.computing(ranks) // job.spec.layout.network))
 
 
-def no_faster(job: Job, have: int, measured: Measured) -> Aim | None:
+def propose_scale_down(job: Job, have: int, measured: Timings) -> ScalingTarget | None:
     """Propose a scale-down if steps are no faster than they were with fewer ranks."""
     before = {ranks: seconds for ranks, seconds in measured.step_by_ranks.items() if job.own <= ranks < have}
     if not before:
@@ -159,15 +159,17 @@ def no_faster(job: Job, have: int, measured: Measured) -> Aim | None:
         return None
     steps = {"now": f"{measured.step:.3g}", "then": f"{before[ranks]:.3g}"}
     why = Reason.of("no_faster", ranks=in_ranks(have - ranks), have=have, before=ranks, **steps)
-    return Aim(ranks, "no faster", why)
+    return ScalingTarget(ranks, "no faster", why)
 
 
-def worth(job: Job, have: int, most: int, measured: Measured) -> Aim:
+def propose_scale_up(job: Job, have: int, most: int, measured: Timings) -> ScalingTarget:
     """Evaluate a scale-up from `have` to at most `most` ranks.
 
     The candidate is the smallest rank count within 2% of the best step time.
     """
-    seconds = {ranks: expected(job, have, ranks, measured) for ranks in range(have, most + 1, job.spec.layout.ranks)}
+    seconds = {
+        ranks: predict_step_time(job, have, ranks, measured) for ranks in range(have, most + 1, job.spec.layout.ranks)
+    }
     fastest = min(seconds.values())
     ranks = min(count for count, value in seconds.items() if value <= fastest * 1.02)
     proposal = Proposal(measured.step, seconds[ranks], delay_steps=measured.start / measured.step)
@@ -176,10 +178,10 @@ def worth(job: Job, have: int, most: int, measured: Measured) -> Aim:
         most_faster = 1 - fastest / measured.step
         wanted = f"{job.spec.scaling.least_gain:.0%}"
         why = Reason.of("no_gain", ranks=in_ranks(have), most=most, faster=f"{most_faster:.0%}", least=wanted)
-        return Aim(have, "no gain", why)
+        return ScalingTarget(have, "no gain", why)
     if verdict is Verdict.STALL_TOO_COSTLY:
         costs = {"saved": f"{saved:.1f}", "stall": f"{measured.stall:.2f}"}
-        return Aim(have, "no time", Reason.of("no_time", ranks=in_ranks(have), most=ranks, **costs))
+        return ScalingTarget(have, "no time", Reason.of("no_time", ranks=in_ranks(have), most=ranks, **costs))
     gains = {"patience": f"{job.spec.scaling.patience:g}", "faster": f"{proposal.gain:.0%}", "saved": f"{saved:.0f}"}
     why = Reason.of("grows", have=have, ranks=in_ranks(ranks), stall=f"{measured.stall:.2f}", **gains)
-    return Aim(ranks, "grow", why)
+    return ScalingTarget(ranks, "grow", why)

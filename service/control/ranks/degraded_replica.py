@@ -11,9 +11,15 @@ from dataclasses import replace
 
 from service.control.health.failure import delay
 from service.control.lifecycle.draft import Draft
-from service.control.ranks.standby import changing_over, prepared, prepares, preparing, why_refused
+from service.control.ranks.standby import (
+    assign_standby,
+    get_ready_standby,
+    hosts_to_promote,
+    hosts_with_standby,
+    why_refused,
+)
 from service.control.scheduling.allocate import Offer
-from service.control.scheduling.degraded_layout import cut_within
+from service.control.scheduling.degraded_layout import find_degraded_layout
 from service.control.spec.model import Layout
 from service.control.state.job import Generation, Host, HostState, Phase
 from workers.messages.reason import Reason, in_ranks
@@ -22,10 +28,10 @@ Seats = dict[int, tuple[Layout, int]]
 """Layout and seat of the standby rank to prepare, by host."""
 
 
-def prepare_leftovers(draft: Draft, offer: Offer) -> None:
+def prepare_survivors(draft: Draft, offer: Offer) -> None:
     """Assign standby ranks to the hosts outside full replicas, according to the available capacity."""
     job, layout = draft.job, draft.job.spec.layout
-    is_calm = draft.next is None and job.phase is Phase.RUNNING and not job.backs_off(draft.now)
+    is_calm = draft.next is None and job.phase is Phase.RUNNING and not job.is_in_backoff(draft.now)
     is_calm &= not job.spec.resources.npu  # NPU hosts do not support standby ranks
     if not is_calm or layout.ranks == 1 or job.whole is not None or job.spec.redundancy or draft.live.is_grid:
         return
@@ -34,15 +40,15 @@ def prepare_leftovers(draft: Draft, offer: Offer) -> None:
     others = [host for host in draft.hosts if host.state is HostState.WANTED and not host.leaves
               and not host.is_ahead and host.number not in members]  # fmt: skip
     copies = (len(others) + len(offer.nodes)) // layout.ranks
-    seats = _in_whole(others, copies, layout) if copies else _in_smaller(draft, others)
+    seats = _seats_in_full_replicas(others, copies, layout) if copies else _seats_in_degraded_replica(draft, others)
     numbers = {host.number for host in others}
     draft.hosts = tuple(
-        prepares(draft, host, *seats.get(host.number, (None, None))) if host.number in numbers else host
+        assign_standby(draft, host, *seats.get(host.number, (None, None))) if host.number in numbers else host
         for host in draft.hosts
     )
 
 
-def _in_whole(others: Iterable[Host], copies: int, layout: Layout) -> Seats:
+def _seats_in_full_replicas(others: Iterable[Host], copies: int, layout: Layout) -> Seats:
     """Return the seat changes needed for these hosts and the joining ones to form full replicas."""
     left = Counter(dict.fromkeys(range(layout.ranks), copies))
     found, without = Seats(), list[Host]()
@@ -60,9 +66,9 @@ def _in_whole(others: Iterable[Host], copies: int, layout: Layout) -> Seats:
     return found
 
 
-def _in_smaller(draft: Draft, others: list[Host]) -> Seats:
+def _seats_in_degraded_replica(draft: Draft, others: list[Host]) -> Seats:
     """Return the hosts' seats in a new degraded replica; empty if they already form one or cannot form one."""
-    cut = cut_within(draft.job, len(others))
+    cut = find_degraded_layout(draft.job, len(others))
     copies = len(draft.live.whole) // draft.job.spec.layout.network
     if cut is None or copies >= draft.job.spec.shard_count:
         return {}
@@ -75,41 +81,46 @@ def _in_smaller(draft: Draft, others: list[Host]) -> Seats:
 def _note_refusal(draft: Draft) -> None:
     """Record a degraded layout as rejected if a standby reports that the program does not support it."""
     whole = draft.job.spec.layout
-    for host in preparing(draft):
+    for host in hosts_with_standby(draft):
         if host.next_layout is not None and host.next_layout != whole and (why := why_refused(draft, host)) is not None:
             ranks = in_ranks(host.next_layout.ranks)
-            draft.say("LAYOUT", Reason.of("rest_refused", ranks=ranks, why=why))
+            draft.emit("LAYOUT", Reason.of("rest_refused", ranks=ranks, why=why))
             draft.job = replace(draft.job, refused_layout=host.next_layout)
             return
 
 
-def seats_by_now(draft: Draft) -> dict[int, int]:
+def get_available_seats(draft: Draft) -> dict[int, int]:
     """Return each host's seat in a full replica: that of its ready standby, or else that of its current rank."""
     whole = draft.job.spec.layout
-    return {host.number: (host.next_seat or 0) if prepared(draft, host, whole) else host.seat for host in draft.hosts}
+    return {
+        host.number: (host.next_seat or 0) if get_ready_standby(draft, host, whole) else host.seat
+        for host in draft.hosts
+    }
 
 
-def take_seats(draft: Draft, after: Generation) -> None:
+def promote_standbys(draft: Draft, after: Generation) -> None:
     """Update the seats of the hosts that entered the generation with their standby ranks."""
     each, rest = draft.job.spec.layout.ranks, after.rest
     seats = {host.number: (host.next_seat or 0) + (each if host.number in rest else 0)
-             for host in changing_over(draft, after)}  # fmt: skip
+             for host in hosts_to_promote(draft, after)}  # fmt: skip
     draft.hosts = tuple(
-        replace(prepares(draft, host, None), seat=seats[host.number]) if host.number in seats else host
+        replace(assign_standby(draft, host, None), seat=seats[host.number]) if host.number in seats else host
         for host in draft.hosts
     )
 
 
-def give_up_preparing(draft: Draft, why: Reason) -> None:
+def discard_standbys(draft: Draft, why: Reason) -> None:
     """Discard standby ranks that failed to enter their generation, and back off."""
-    draft.say("JOIN_FAILED", why)
+    draft.emit("JOIN_FAILED", why)
     draft.close_next("SUPERSEDED", why)
-    draft.hosts = tuple(prepares(draft, host, None) for host in draft.hosts)
+    draft.hosts = tuple(assign_standby(draft, host, None) for host in draft.hosts)
     wait = delay(draft.job.spec, "STARTUP", draft.snapshot.past)
     draft.job = replace(draft.job, not_before=draft.now + wait)
 
 
-def rest_for(draft: Draft, members: Iterable[int], *, may_change: bool) -> tuple[tuple[int, ...], Layout | None]:
+def select_degraded_replica(
+    draft: Draft, members: Iterable[int], *, may_change: bool
+) -> tuple[tuple[int, ...], Layout | None]:
     """Return the hosts and layout of the degraded replica that accompanies `members`.
 
     With `may_change`, a newly prepared degraded replica is also considered.
@@ -125,6 +136,6 @@ def rest_for(draft: Draft, members: Iterable[int], *, may_change: bool) -> tuple
     found, smaller = live.rest if free.keys() >= set(live.rest) else (), live.smaller
     layout = ahead[0].next_layout if ahead else None
     is_full = layout is not None and len(ahead) == layout.ranks
-    if may_change and is_full and all(prepared(draft, host, layout) for host in ahead):
+    if may_change and is_full and all(get_ready_standby(draft, host, layout) for host in ahead):
         found, smaller = tuple(host.number for host in ahead), layout
     return (found, smaller) if found and len(taken) + len(found) <= draft.job.target else ((), None)

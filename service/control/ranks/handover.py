@@ -7,11 +7,11 @@ and keep their copy until the new ranks are training.
 from datetime import timedelta
 
 from service.control.lifecycle.draft import Draft
-from service.control.ranks.standby import changing_over, why_unready
+from service.control.ranks.standby import hosts_to_promote, why_unready
 from service.control.state.job import Generation
 from service.control.state.membership import why_gone
 from service.control.state.observation import Reporting
-from service.control.state.replicas import must_be_given
+from service.control.state.replicas import needs_handover
 from workers.messages.reason import Reason
 from workers.wire.reports import RankReport
 
@@ -21,13 +21,13 @@ def is_handover(draft: Draft) -> bool:
     after = draft.next
     if after is None:
         return False
-    return must_be_given(draft.job, draft.hosts, draft.live, after) or bool(changing_over(draft, after))
+    return needs_handover(draft.job, draft.hosts, draft.live, after) or bool(hosts_to_promote(draft, after))
 
 
-def is_of_leftovers(draft: Draft) -> bool:
+def affects_only_survivors(draft: Draft) -> bool:
     """Return whether only hosts of an incomplete replica switch ranks, so that the others can continue alone."""
     after = draft.next
-    return after is not None and after.layout == draft.live.layout and bool(changing_over(draft, after))
+    return after is not None and after.layout == draft.live.layout and bool(hosts_to_promote(draft, after))
 
 
 def failed_handover(draft: Draft) -> Reason | None:
@@ -36,9 +36,9 @@ def failed_handover(draft: Draft) -> Reason | None:
     assert after is not None, "a handover is planned"
     found = [why_gone(draft.seen.host(number)) for number in after.hosts if number not in draft.live.hosts]
     found += [_why_given_up(rank, after) for rank in _ranks(draft)]
-    found += [why_unready(draft, host) for host in changing_over(draft, after)]
+    found += [why_unready(draft, host) for host in hosts_to_promote(draft, after)]
     deadline = after.planned_at + timedelta(seconds=draft.job.spec.limits.step)
-    draft.look_at(deadline)
+    draft.requeue_at(deadline)
     if draft.now >= deadline:
         found.append(Reason.of("late"))
     return next((text for text in found if text is not None), None)

@@ -10,22 +10,22 @@ from datetime import datetime, timedelta
 
 from service.control.health.failure import delay
 from service.control.lifecycle.draft import Draft
-from service.control.ranks.standby import prepared
+from service.control.ranks.standby import get_ready_standby
 from service.control.scheduling.allocate import Offer
 from service.control.state.job import Host, Phase
-from service.control.state.membership import differs, report_of, why_gone
-from service.control.state.replicas import places_for
+from service.control.state.membership import find_numeric_mismatch, get_rank_report, why_gone
+from service.control.state.replicas import assign_seats
 from workers.messages.reason import Reason, in_ranks, kind_of
 
 MISSING = "missing"
 """Message code of a running job that waits for capacity for more ranks."""
-REST_AFTER_REGROUP = timedelta(seconds=1)
+REGROUP_COOLDOWN = timedelta(seconds=1)
 """Cooldown between a regroup and the next launch. A starting rank occupies a core that the others need."""
 MAX_WAIT_FOR_JOIN = timedelta(seconds=30)
 """Timeout for a ready rank to act on a plan. After it, the rank is presumed stopped or unreachable."""
 
 
-def newcomers(draft: Draft) -> tuple[int, ...]:
+def joining_hosts(draft: Draft) -> tuple[int, ...]:
     """Return the wanted hosts outside any generation: new hosts, and survivors of an incomplete replica."""
     newest_plan = draft.next or draft.live
     known = {*newest_plan.hosts, *newest_plan.leaving, *draft.live.leaving}
@@ -37,13 +37,13 @@ def waiting_for_partners(draft: Draft, here: Iterable[int], members: tuple[int, 
     """Return the non-members that are kept until their replica is complete again."""
     if draft.job.spec.layout.ranks == 1:
         return ()
-    others = [number for number in sorted(here) if number not in members and number not in draft.asked()]
+    others = [number for number in sorted(here) if number not in members and number not in draft.evicted()]
     if set(draft.live.rest) <= set(others):  # these are still training, and exit gracefully
         others = [number for number in others if number not in draft.live.rest]
     return tuple(others[: max(0, draft.job.target - len(members))])
 
 
-def ready_newcomers(draft: Draft) -> tuple[int, ...]:
+def admit_joining_hosts(draft: Draft) -> tuple[int, ...]:
     """Return the joining hosts once all are ready, so that a single regroup admits them.
 
     Hosts that have failed, have timed out or have a different numeric class are terminated.
@@ -52,98 +52,101 @@ def ready_newcomers(draft: Draft) -> tuple[int, ...]:
     limit = timedelta(seconds=draft.job.spec.limits.start)
     rows, each = {host.number: host for host in draft.hosts}, draft.job.spec.layout.ranks
     whole = draft.job.spec.layout
-    for number in newcomers(draft):
-        ahead = prepared(draft, rows[number], whole)
+    for number in joining_hosts(draft):
+        ahead = get_ready_standby(draft, rows[number], whole)
         if ahead is None and rows[number].seat >= each:
             continue  # it was in a degraded replica, and has no rank for a full one yet
-        report, why = ahead or report_of(draft.seen, number), rows[number].leaves or why_gone(draft.seen.host(number))
+        report, why = (
+            ahead or get_rank_report(draft.seen, number),
+            rows[number].leaves or why_gone(draft.seen.host(number)),
+        )
         # A joining rank is parked if it was part of a plan that never went live.
         if not why and report is not None and report.state in ("ready", "parked"):
-            why = differs(draft.job, report)
+            why = find_numeric_mismatch(draft.job, report)
             if why is None:
                 ready.append(number)
                 continue
         deadline = (_waited_for_since(draft, rows[number]) or draft.now) + limit
         if why or draft.now >= deadline:
-            refuse(draft, number, why or Reason.of("late"))
+            reject_host(draft, number, why or Reason.of("late"))
         else:
             is_waiting = True
-            draft.look_at(deadline)
+            draft.requeue_at(deadline)
     return () if is_waiting else tuple(ready)
 
 
 def _waited_for_since(draft: Draft, host: Host) -> datetime | None:
     """Return the start of a host's join timeout: its launch or, for a survivor, the regroup that excluded it."""
-    report = report_of(draft.seen, host.number)
+    report = get_rank_report(draft.seen, host.number)
     return draft.live.planned_at if report is not None and report.lived > 0 else host.wanted_at
 
 
-def drop_late_newcomers(draft: Draft) -> None:
+def drop_late_hosts(draft: Draft) -> None:
     """Terminate joining ranks that have their plan but do not start the rendezvous, since they block the others."""
     after = draft.next
     if after is None:
         return
     deadline = after.planned_at + MAX_WAIT_FOR_JOIN
     for number in after.hosts:
-        report = report_of(draft.seen, number)
+        report = get_rank_report(draft.seen, number)
         if number in draft.live.hosts or report is None or report.state != "ready":
             continue
         if draft.now >= deadline:
-            refuse(draft, number, Reason.of("did_not_form", seconds=f"{MAX_WAIT_FOR_JOIN.total_seconds():g}"))
+            reject_host(draft, number, Reason.of("did_not_form", seconds=f"{MAX_WAIT_FOR_JOIN.total_seconds():g}"))
         else:
-            draft.look_at(deadline)
+            draft.requeue_at(deadline)
 
 
-def refuse(draft: Draft, number: int, why: str) -> None:
+def reject_host(draft: Draft, number: int, why: str) -> None:
     """Terminate a joining host, and back off before launching another."""
-    draft.doom(number)
-    draft.say("JOIN_FAILED", Reason.of("does_not_join", host=number, why=why))
+    draft.terminate(number)
+    draft.emit("JOIN_FAILED", Reason.of("does_not_join", host=number, why=why))
     # All hosts since the last successful join were also rejected, and each one extends the backoff.
     refused = number - max(draft.live.hosts) - 1
     wait = delay(draft.job.spec, "STARTUP", draft.snapshot.past, max(0, refused))
     draft.job = replace(draft.job, not_before=draft.now + wait)
 
 
-def launch_newcomers(draft: Draft, offer: Offer) -> None:
+def launch_joining_hosts(draft: Draft, offer: Offer) -> None:
     """Launch hosts up to the target rank count and the offered capacity. Terminate surplus joining hosts."""
     newest_plan = draft.next or draft.live
-    asked = draft.asked()
+    asked = draft.evicted()
     staying = [number for number in newest_plan.hosts if number in draft.wanted() and number not in asked]
-    coming = newcomers(draft)
+    coming = joining_hosts(draft)
     surplus = len(staying) + len(coming) - draft.job.target
     if surplus > 0:
-        draft.doom(*coming[max(0, len(coming) - surplus) :])
+        draft.terminate(*coming[max(0, len(coming) - surplus) :])
         return
     if surplus == 0:
-        tell_missing(draft, 0, offer)
+        report_missing_capacity(draft, 0, offer)
         return
-    settled = _settled_at(draft)
+    settled = _earliest_launch(draft)
     if settled is not None and draft.now < settled:
-        draft.look_at(settled)
+        draft.requeue_at(settled)
         return
     nodes = offer.nodes[:-surplus]
     if not nodes:
-        tell_missing(draft, -surplus, offer)
+        report_missing_capacity(draft, -surplus, offer)
         return
     there = {*staying, *coming}
-    wish = draft.job.spec.layout
-    taken = [(host.node, (host.next_seat or 0) if host.next_layout == wish else host.seat)
+    layout = draft.job.spec.layout
+    taken = [(host.node, (host.next_seat or 0) if host.next_layout == layout else host.seat)
              for host in draft.hosts if host.number in there]  # fmt: skip
-    draft.launch(newest_plan.number, places_for(nodes, taken, draft.job.spec.layout.ranks))
-    draft.say("JOINING", Reason.of("joining", ranks=in_ranks(len(nodes)), others=len(staying)))
+    draft.launch(newest_plan.number, assign_seats(nodes, taken, draft.job.spec.layout.ranks))
+    draft.emit("JOINING", Reason.of("joining", ranks=in_ranks(len(nodes)), others=len(staying)))
 
 
-def _settled_at(draft: Draft) -> datetime | None:
+def _earliest_launch(draft: Draft) -> datetime | None:
     """Return the earliest launch time allowed by the failure backoff and the regroup cooldown."""
-    times = [draft.job.not_before if draft.job.backs_off(draft.now) else None]
+    times = [draft.job.not_before if draft.job.is_in_backoff(draft.now) else None]
     if draft.next is not None:
-        times.append(draft.next.planned_at + REST_AFTER_REGROUP)
+        times.append(draft.next.planned_at + REGROUP_COOLDOWN)
     elif draft.live.is_in_place and draft.live.live_at is not None:
-        times.append(draft.live.live_at + REST_AFTER_REGROUP)
+        times.append(draft.live.live_at + REGROUP_COOLDOWN)
     return max((when for when in times if when is not None), default=None)
 
 
-def tell_missing(draft: Draft, missing: int, offer: Offer) -> None:
+def report_missing_capacity(draft: Draft, missing: int, offer: Offer) -> None:
     """Report missing capacity if an operator requested the ranks or the job is parked.
 
     Running below the spec's preferred rank count is not reported.

@@ -10,37 +10,37 @@ from datetime import timedelta
 
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import PAUSED, drain, paused_at
-from service.control.ranks.joining import newcomers
+from service.control.ranks.joining import joining_hosts
 from service.control.scheduling.allocate import Offer
 from service.control.state.job import Generation, Host, Phase
-from service.control.state.membership import last_word, report_of
+from service.control.state.membership import get_last_report, get_rank_report
 from service.control.state.observation import Notice, Reporting, Starting
-from service.control.state.replicas import is_whole
+from service.control.state.replicas import has_full_state
 from workers.messages.reason import Reason, in_ranks
 
 SAVE_BEFORE_DEADLINE = timedelta(seconds=10)
 """Lead time before an eviction deadline at which an indispensable rank saves a checkpoint."""
 
 
-def mark_leavers(draft: Draft) -> bool:
+def mark_evictions(draft: Draft) -> bool:
     """Mark the hosts that have an eviction request or notice. Return whether any mark is new."""
     before = draft.hosts
     for host in draft.hosts:
         notice = _notice_to(draft, host.number) if host.number in draft.wanted() else None
         if notice is None or (host.leaves and not _is_sooner(notice, host)):
             continue
-        draft.mark(host.number, notice)
+        draft.mark_for_eviction(host.number, notice)
         reason = Reason.of("newcomer_leaves", host=host.number, why=notice.why)
         if host.number in draft.live.hosts:
             rank = draft.live.hosts.index(host.number)
             reason = Reason.of("is_to_leave", rank=rank, host=host.number, why=notice.why)
-        draft.say("LEAVE", reason)
+        draft.emit("LEAVE", reason)
     return draft.hosts != before
 
 
 def _notice_to(draft: Draft, number: int) -> Notice | None:
     """Return the host's eviction notice with the earliest deadline, or None."""
-    report = report_of(draft.seen, number)
+    report = get_rank_report(draft.seen, number)
     found = [draft.seen.notices[number]] if number in draft.seen.notices else []
     if report is not None and report.notice:
         # A signal carries no deadline, so `limits.notice` supplies one.
@@ -57,18 +57,18 @@ def _is_sooner(notice: Notice, host: Host) -> bool:
     return notice.by is not None and (host.leaves_by is None or notice.by < host.leaves_by)
 
 
-def dismiss_leavers(draft: Draft) -> None:
+def finish_evictions(draft: Draft) -> None:
     """Terminate leaving hosts whose ranks have exited gracefully or exceeded the stop timeout."""
     since = draft.live.live_at or draft.now
     deadline = since + timedelta(seconds=draft.job.spec.limits.stop)
     for number in set(draft.live.leaving) & set(draft.wanted()):
         match draft.seen.host(number):
             case Reporting(report) if report.exit is None and report.rank.state != "stopped" and draft.now < deadline:
-                draft.look_at(deadline)
+                draft.requeue_at(deadline)
             case Starting() if draft.now < deadline:  # it has not reported to this controller yet
-                draft.look_at(deadline)
+                draft.requeue_at(deadline)
             case _:
-                draft.doom(number)
+                draft.terminate(number)
 
 
 def reason_to_close(
@@ -79,37 +79,37 @@ def reason_to_close(
         return newest_plan.why if newest_plan.is_closing else draft.live.why
     if draft.job.desired_paused:
         return Reason.of("pausing")
-    asked = sorted(draft.asked() & set(staying))
+    asked = sorted(draft.evicted() & set(staying))
     if asked and len(asked) == len(staying) and draft.job.spec.busy_ranks == 1:
         return Reason.of("only_rank_leaves")
-    if (late := _runs_out(draft, asked, len(staying), least)) is not None:
+    if (late := _check_eviction_deadline(draft, asked, len(staying), least)) is not None:
         return late
-    coming = newcomers(draft)
+    coming = joining_hosts(draft)
     if draft.live.parked_at is not None and draft.next is None and len(staying) + len(coming) < least:
         limit = timedelta(seconds=draft.job.spec.limits.park_for)
         if draft.now >= draft.live.parked_at + limit:
             return Reason.of(
                 "parked_long", count=len(staying), least=in_ranks(least), seconds=f"{limit.total_seconds():g}"
             )
-        draft.look_at(draft.live.parked_at + limit)
+        draft.requeue_at(draft.live.parked_at + limit)
         return None
     if coming:
         return None
-    return None if offer.nodes or draft.job.backs_off(draft.now) else _no_successor(draft, staying, asked, least)
+    return None if offer.nodes or draft.job.is_in_backoff(draft.now) else _no_successor(draft, staying, asked, least)
 
 
 def _no_successor(draft: Draft, staying: Sequence[int], asked: Sequence[int], least: int) -> Reason | None:
     """Return why evicted hosts are indispensable when no replacement can start, or None."""
     ranks = ", ".join(str(draft.live.hosts.index(number)) for number in asked if number in draft.live.hosts)
     each = draft.job.spec.layout.ranks
-    if asked and each > 1 and not is_whole(draft.hosts, set(staying) & set(draft.live.hosts) - set(asked), each):
+    if asked and each > 1 and not has_full_state(draft.hosts, set(staying) & set(draft.live.hosts) - set(asked), each):
         return Reason.of("only_holders", ranks=ranks)
     if asked and len(staying) - len(asked) < least:
         return Reason.of("no_successor", ranks=ranks, least=least)
     return None
 
 
-def _runs_out(draft: Draft, asked: Sequence[int], count: int, least: int) -> Reason | None:
+def _check_eviction_deadline(draft: Draft, asked: Sequence[int], count: int, least: int) -> Reason | None:
     """Return a reason to checkpoint now if indispensable ranks are close to their eviction deadline."""
     if not asked or count - len(asked) >= max(1, least):
         return None
@@ -119,13 +119,13 @@ def _runs_out(draft: Draft, asked: Sequence[int], count: int, least: int) -> Rea
         return None
     if draft.now >= due - SAVE_BEFORE_DEADLINE:
         return Reason.of("places_go", time=f"{due:%H:%M:%S}")
-    draft.look_at(due - SAVE_BEFORE_DEADLINE)
+    draft.requeue_at(due - SAVE_BEFORE_DEADLINE)
     return None
 
 
-def give_back(draft: Draft) -> bool:
+def release_hosts(draft: Draft) -> bool:
     """End a closing generation once its checkpoint is published. Return whether it ended."""
-    reports = [last_word(draft.seen, number) for number in draft.live.hosts]
+    reports = [get_last_report(draft.seen, number) for number in draft.live.hosts]
     if not draft.live.is_closing or not any(report is not None and report.state == "stopped" for report in reports):
         return False
     # A rank stops only after it has seen the checkpoint published: one that stopped is enough.

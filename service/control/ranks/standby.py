@@ -27,7 +27,7 @@ def standby_of(draft: Draft, host: Host) -> Standby | None:
             return None
 
 
-def prepared(draft: Draft, host: Host, layout: Layout | None) -> RankReport | None:
+def get_ready_standby(draft: Draft, host: Host, layout: Layout | None) -> RankReport | None:
     """Return the report of the host's standby if it is ready for `layout`.
 
     A standby that is parked after an abandoned handover also counts as ready.
@@ -40,14 +40,14 @@ def prepared(draft: Draft, host: Host, layout: Layout | None) -> RankReport | No
     return standby.rank
 
 
-def preparing(draft: Draft) -> list[Host]:
+def hosts_with_standby(draft: Draft) -> list[Host]:
     """Return the hosts that are assigned a standby rank or were launched for an upcoming layout."""
     return [host for host in draft.hosts if host.next_layout is not None and host.state is HostState.WANTED]
 
 
-def changing_over(draft: Draft, after: Generation) -> list[Host]:
+def hosts_to_promote(draft: Draft, after: Generation) -> list[Host]:
     """Return the hosts that enter the generation with their standby ranks."""
-    return [host for host in preparing(draft)
+    return [host for host in hosts_with_standby(draft)
             if (host.next_layout == after.layout and host.number in after.whole)
             or (host.next_layout == after.smaller and host.number in after.rest)]  # fmt: skip
 
@@ -68,7 +68,7 @@ def why_unready(draft: Draft, host: Host) -> Reason | None:
     return None if standby is None else why_ended(standby.rank, standby.exit)
 
 
-def prepares(draft: Draft, host: Host, layout: Layout | None, seat: int | None = None) -> Host:
+def assign_standby(draft: Draft, host: Host, layout: Layout | None, seat: int | None = None) -> Host:
     """Return the host's row with a standby assigned, or with the assignment cleared if `layout` is None."""
     if host.is_ahead or (host.next_layout, host.next_seat) == (layout, seat):
         return host

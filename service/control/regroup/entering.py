@@ -4,14 +4,14 @@ from dataclasses import replace
 
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.goodput import JOINING, STALL
-from service.control.ranks.degraded_replica import take_seats
+from service.control.ranks.degraded_replica import promote_standbys
 from service.control.regroup.layout_change import enter_layout
 from service.control.state.job import Generation, GenerationState, Phase
-from service.control.state.membership import entered, report_of
+from service.control.state.membership import find_trained_ranks, get_rank_report
 from workers.messages.reason import Reason
 
 
-def enter_next(draft: Draft) -> None:
+def promote_next_generation(draft: Draft) -> None:
     """Promote the planned generation as soon as one of its members trains in it.
 
     The previous generation ends at the step at which the new one started.
@@ -19,7 +19,7 @@ def enter_next(draft: Draft) -> None:
     after = draft.next
     if after is None:
         return
-    said = entered(after, draft.seen)
+    said = find_trained_ranks(after, draft.seen)
     if not said:
         return
     before, step = draft.live, said[0].entered
@@ -27,12 +27,14 @@ def enter_next(draft: Draft) -> None:
     draft.closed.append(replace(
         before, state=GenerationState.ENDED, ended_at=draft.now, ended_step=step, outcome=outcome, cause=cause
     ))  # fmt: skip
-    seconds = {name: max(report.seconds.get(name, 0.0) for report in said) for name in STALL} | _joining(draft, after)
+    seconds = {name: max(report.seconds.get(name, 0.0) for report in said) for name in STALL} | _measure_startup(
+        draft, after
+    )
     seconds["regroup"] = (draft.now - after.planned_at).total_seconds()
     if draft.job.layout_in(after) != draft.job.layout_in(before):
         enter_layout(draft, after)
     else:
-        take_seats(draft, after)
+        promote_standbys(draft, after)
     draft.generation = replace(
         after, state=GenerationState.LIVE, live_at=draft.now, from_step=step, seconds=after.seconds | seconds
     )
@@ -44,15 +46,15 @@ def enter_next(draft: Draft) -> None:
         draft.move(Phase.RUNNING, reason)
     else:
         draft.job = replace(draft.job, reason=reason)
-        draft.say("REGROUPED", reason)
+        draft.emit("REGROUPED", reason)
 
 
-def _joining(draft: Draft, after: Generation) -> dict[str, float]:
+def _measure_startup(draft: Draft, after: Generation) -> dict[str, float]:
     """Return the duration of each startup phase in seconds, as the maximum over the joining ranks."""
     wanted_at = {host.number: host.wanted_at for host in draft.hosts}
     found: dict[str, float] = {}
     for number in after.hosts:
-        report, since = report_of(draft.seen, number), wanted_at.get(number)
+        report, since = get_rank_report(draft.seen, number), wanted_at.get(number)
         if number in draft.live.hosts or report is None or since is None:
             continue
         parts = {name: report.seconds.get(name, 0.0) for name in JOINING}

@@ -4,18 +4,18 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from service.control.lifecycle.draft import Draft
-from service.control.policies.balance import shares_for
-from service.control.ranks.degraded_replica import rest_for, seats_by_now
+from service.control.policies.balance import assign_by_speed
+from service.control.ranks.degraded_replica import get_available_seats, select_degraded_replica
 from service.control.ranks.joining import waiting_for_partners
-from service.control.ranks.standby import prepared
+from service.control.ranks.standby import get_ready_standby
 from service.control.spec.model import Layout
 from service.control.state.job import Generation, GenerationState, Phase
-from service.control.state.membership import forms_grid, report_of
-from service.control.state.replicas import Bounds, chosen_replicas
+from service.control.state.membership import forms_grid, get_rank_report
+from service.control.state.replicas import Bounds, select_replicas
 from workers.messages.reason import Reason, in_ranks
 
 
-def plan(
+def plan_generation(
     draft: Draft,
     members: tuple[int, ...],
     secret: Callable[[], str],
@@ -28,34 +28,34 @@ def plan(
 
     `why` overrides the reason derived from the membership change. `is_broken` means that the live ranks lost peers.
     """
-    rest, smaller = ((), None) if is_closing else rest_for(draft, members, may_change=not is_broken)
+    rest, smaller = ((), None) if is_closing else select_degraded_replica(draft, members, may_change=not is_broken)
     everybody, layout = (*members, *rest), draft.job.spec.layout
     addresses = _addresses(draft, dict.fromkeys(members, layout) | dict.fromkeys(rest, smaller))
     if not all(addresses):
         return  # wait until every joining rank has reported to this controller
     leaving = _leaving(draft, everybody)
-    why = why or why_changed(draft, everybody, leaving)
+    why = why or describe_change(draft, everybody, leaving)
     draft.close_next("SUPERSEDED", why)
     draft.next = Generation(
         draft.next_number, GenerationState.PLANNED, everybody, why, draft.now, secret(), addresses=addresses,
-        is_in_place=True, leaving=leaving, is_closing=is_closing, shares=shares_for(draft, everybody),
+        is_in_place=True, leaving=leaving, is_closing=is_closing, shares=assign_by_speed(draft, everybody),
         layout=layout, smaller=smaller, is_grid=forms_grid(everybody, draft.seen),
     )  # fmt: skip
-    draft.say("REGROUP", Reason.of("planned", number=draft.next_number, why=why))
+    draft.emit("REGROUP", Reason.of("planned", number=draft.next_number, why=why))
     if smaller is not None and rest != draft.live.rest:
-        draft.say("LAYOUT", Reason.of("cut_rest", ranks=in_ranks(len(rest))))
+        draft.emit("LAYOUT", Reason.of("cut_rest", ranks=in_ranks(len(rest))))
 
 
-def save_by_rest(draft: Draft, secret: Callable[[], str], why: Reason) -> None:
+def save_from_degraded_replica(draft: Draft, secret: Callable[[], str], why: Reason) -> None:
     """Checkpoint from the degraded replica when it alone holds the full state. The job then restarts."""
     each, smaller = draft.job.spec.layout.ranks, draft.live.smaller
     assert smaller is not None, "the generation has a degraded replica"
-    draft.doom(*(number for number in draft.wanted() if number not in draft.live.rest))
+    draft.terminate(*(number for number in draft.wanted() if number not in draft.live.rest))
     draft.hosts = tuple(
         replace(host, seat=host.seat - each) if host.number in draft.live.rest else host for host in draft.hosts
     )
-    draft.job = draft.job.cut_to(smaller)
-    plan(draft, draft.live.rest, secret, why, is_closing=True)
+    draft.job = draft.job.degrade_to(smaller)
+    plan_generation(draft, draft.live.rest, secret, why, is_closing=True)
     if draft.job.phase is Phase.RUNNING:
         draft.move(Phase.REGROUPING, why)
 
@@ -72,25 +72,25 @@ def _addresses(draft: Draft, members: Mapping[int, Layout | None]) -> tuple[str,
     A live rank keeps its address while its host is unresponsive, because its peers will report if it is lost.
     """
     known, rows = dict(zip(draft.live.hosts, draft.live.addresses, strict=False)), {h.number: h for h in draft.hosts}
-    ranks = [prepared(draft, rows[number], layout) or report_of(draft.seen, number)
+    ranks = [get_ready_standby(draft, rows[number], layout) or get_rank_report(draft.seen, number)
              for number, layout in members.items()]  # fmt: skip
     return tuple(known.get(number, "") if rank is None else rank.address
                  for number, rank in zip(members, ranks, strict=True))  # fmt: skip
 
 
-def chosen(draft: Draft, staying: Sequence[int], ready: Sequence[int], least: int) -> tuple[int, ...]:
+def select_members(draft: Draft, staying: Sequence[int], ready: Sequence[int], least: int) -> tuple[int, ...]:
     """Select the next generation's members, in the order of `staying`, then `ready`.
 
     Evicted hosts are kept only as far as the minimum `least` requires. At least one member must be live, because
     joining ranks and members of an abandoned plan hold no state.
     """
-    asked, job, holders = draft.asked(), draft.job, draft.live.hosts
+    asked, job, holders = draft.evicted(), draft.job, draft.live.hosts
     layout = job.spec.layout
     if layout.ranks > 1:
-        seats = seats_by_now(draft)
+        seats = get_available_seats(draft)
         stays, leaves = ([n for n in (*staying, *ready) if (n in asked) is is_asked] for is_asked in (False, True))
         bounds = Bounds(layout.ranks, least, min(job.target, job.spec.busy_ranks))
-        return chosen_replicas(stays, leaves, holders, seats, bounds)
+        return select_replicas(stays, leaves, holders, seats, bounds)
     free = [number for number in (*staying, *ready) if number not in asked]
     is_held = any(number in holders and number not in asked for number in staying)
     needed = max(least - len(free), 0 if is_held else 1)
@@ -100,7 +100,7 @@ def chosen(draft: Draft, staying: Sequence[int], ready: Sequence[int], least: in
     return tuple(number for number in (*staying, *ready) if number in among)
 
 
-def why_changed(draft: Draft, members: tuple[int, ...], leaving: tuple[int, ...]) -> Reason:
+def describe_change(draft: Draft, members: tuple[int, ...], leaving: tuple[int, ...]) -> Reason:
     """Describe a membership change: the lost, joining and leaving ranks."""
     lost = [number for number in draft.live.hosts if number not in (*members, *leaving)]
     joined = [number for number in members if number not in draft.live.hosts]
@@ -110,7 +110,7 @@ def why_changed(draft: Draft, members: tuple[int, ...], leaving: tuple[int, ...]
         parts.append(Reason.of("without", ranks=ranks, why=draft.live.outcome or "lost"))
     if joined:
         parts.append(Reason.of("more", ranks=in_ranks(len(joined))))
-    asked = draft.asked()
+    asked = draft.evicted()
     for number in leaving:
         if number in asked and number in draft.live.hosts:
             leaves = next(host.leaves for host in draft.hosts if host.number == number)

@@ -10,24 +10,24 @@ from datetime import timedelta
 
 from service.control.health.failure import Cause, budget_in_words, delay, find_causes, gravest, is_last
 from service.control.lifecycle.draft import Draft
-from service.control.lifecycle.ending import bury, fail, say_evidence
-from service.control.policies.balance import unevenness
-from service.control.ranks.degraded_replica import prepare_leftovers, rest_for
+from service.control.lifecycle.ending import emit_evidence, fail, reap_hosts
+from service.control.policies.balance import propose_rebalance
+from service.control.ranks.degraded_replica import prepare_survivors, select_degraded_replica
 from service.control.ranks.handover import failed_handover, is_handover
 from service.control.ranks.joining import (
     MAX_WAIT_FOR_JOIN,
-    drop_late_newcomers,
-    launch_newcomers,
-    ready_newcomers,
+    admit_joining_hosts,
+    drop_late_hosts,
+    launch_joining_hosts,
 )
-from service.control.ranks.leaving import dismiss_leavers, mark_leavers, reason_to_close
-from service.control.regroup.layout_change import change_layout, give_up
-from service.control.regroup.planning import chosen, plan, save_by_rest
+from service.control.ranks.leaving import finish_evictions, mark_evictions, reason_to_close
+from service.control.regroup.layout_change import abort_handover, change_layout
+from service.control.regroup.planning import plan_generation, save_from_degraded_replica, select_members
 from service.control.scheduling.allocate import Offer
 from service.control.state.job import Generation, Phase
-from service.control.state.membership import complaints, largest_connected, report_of
+from service.control.state.membership import collect_peer_losses, get_rank_report, largest_connected
 from service.control.state.observation import HostSeen, Reporting, Starting
-from service.control.state.replicas import is_whole, whole_replicas
+from service.control.state.replicas import group_replicas, has_full_state
 from workers.messages.reason import Reason, in_ranks
 
 MAX_SILENCE = timedelta(seconds=0.3)
@@ -36,24 +36,24 @@ MAX_SILENCE = timedelta(seconds=0.3)
 
 def regroup(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
     """Plan the next generation when members are lost, joining ranks are ready, or the target rank count changes."""
-    bury(draft)
-    dismiss_leavers(draft)
-    if mark_leavers(draft):
+    reap_hosts(draft)
+    finish_evictions(draft)
+    if mark_evictions(draft):
         return  # capacity for replacements is computed in the next iteration, which follows immediately
 
     # During a handover the live ranks still hold the state, so the receivers do not count as members yet.
     newest_plan = draft.live if is_handover(draft) else draft.next or draft.live
-    if not _goes_on(draft, newest_plan, secret):
+    if not _handle_failures(draft, newest_plan, secret):
         return
     failed = None
     if is_broken := is_handover(draft):
         if (why := failed_handover(draft)) is None:
             return
-        failed = give_up(draft, why)
-    drop_late_newcomers(draft)
+        failed = abort_handover(draft, why)
+    drop_late_hosts(draft)
     staying = _staying(draft, newest_plan)
     # A broken connection also breaks the generation, even if all members are alive.
-    is_broken |= staying != newest_plan.hosts or complaints(newest_plan, staying, draft.seen) is not None
+    is_broken |= staying != newest_plan.hosts or collect_peer_losses(newest_plan, staying, draft.seen) is not None
     least = min(draft.job.target, draft.job.spec.least_ranks)
     closing = failed or reason_to_close(draft, newest_plan, staying, least, offer)
     # Exclude lost members first, unless the survivors are parked: they may suffice for another layout.
@@ -63,12 +63,12 @@ def regroup(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
         if is_broken or (draft.next is None and not newest_plan.is_closing):
             _close(draft, newest_plan, staying, secret, closing)
     elif not is_handover(draft):
-        _gain_or_lose(draft, newest_plan, staying, offer, secret, is_broken=is_broken)
+        _update_membership(draft, newest_plan, staying, offer, secret, is_broken=is_broken)
     if is_broken:
-        _stand_still(draft)
+        _enter_regrouping(draft)
 
 
-def _stand_still(draft: Draft) -> None:
+def _enter_regrouping(draft: Draft) -> None:
     """Enter REGROUPING if this iteration planned a recovery, since training stalls until the plan is live."""
     after = draft.next
     if after is not None and after.number == draft.next_number and draft.job.phase is Phase.RUNNING:
@@ -81,37 +81,37 @@ def _close(
     """Plan a closing generation in which the full replicas save a checkpoint and release their hosts."""
     staying, cut = _reachable(draft, newest_plan, staying)
     each = draft.job.spec.layout.ranks
-    if cut and _has_lost_a_part(draft, staying):
+    if cut and _has_lost_partition(draft, staying):
         fail(draft, Cause("NODE_LOST", cut, -1))
         return
     if each > 1:
         seats = {host.number: host.seat for host in draft.hosts}
-        staying = whole_replicas(sorted(staying, key=lambda number: number not in draft.live.hosts), seats, each)
-    plan(draft, staying, secret, why, is_closing=True)
+        staying = group_replicas(sorted(staying, key=lambda number: number not in draft.live.hosts), seats, each)
+    plan_generation(draft, staying, secret, why, is_closing=True)
 
 
-def _gain_or_lose(
+def _update_membership(
     draft: Draft, newest_plan: Generation, staying: tuple[int, ...], offer: Offer, secret: Callable[[], str],
     *, is_broken: bool,
 ) -> None:  # fmt: skip
     """Exclude lost members, admit ready ranks and launch missing ones."""
     # `staying` already includes the joining ranks of a plan that never went live.
-    ready = tuple(number for number in ready_newcomers(draft) if number not in staying)
+    ready = tuple(number for number in admit_joining_hosts(draft) if number not in staying)
     if is_broken or draft.next is None:
         staying, cut = _reachable(draft, newest_plan, staying)
-        if cut and _has_lost_a_part(draft, staying):
+        if cut and _has_lost_partition(draft, staying):
             fail(draft, Cause("NODE_LOST", cut, -1))
             return
         _change_members(draft, staying, ready, secret, cut, is_broken=is_broken)
-    if not draft.job.wishes_other_layout and draft.job.whole is None:
-        prepare_leftovers(draft, offer)
-        launch_newcomers(draft, offer)
+    if not draft.job.has_layout_request and draft.job.whole is None:
+        prepare_survivors(draft, offer)
+        launch_joining_hosts(draft, offer)
 
 
-def _has_lost_a_part(draft: Draft, staying: tuple[int, ...]) -> bool:
+def _has_lost_partition(draft: Draft, staying: tuple[int, ...]) -> bool:
     """Return whether some partition of the state has no holder among the remaining members."""
     each = draft.job.spec.layout.ranks
-    return each > 1 and not is_whole(draft.hosts, set(staying) & set(draft.live.hosts), each)
+    return each > 1 and not has_full_state(draft.hosts, set(staying) & set(draft.live.hosts), each)
 
 
 def _change_members(
@@ -120,33 +120,36 @@ def _change_members(
 ) -> None:  # fmt: skip
     """Plan the next generation if the membership or the micro-batch assignment changes."""
     least = min(draft.job.target, draft.job.spec.least_ranks)
-    next_members = chosen(draft, staying, ready, least)
+    next_members = select_members(draft, staying, ready, least)
     if len(next_members) < least:
         _park(draft, staying)
-    elif is_broken or (*next_members, *rest_for(draft, next_members, may_change=True)[0]) != draft.live.hosts:
-        plan(draft, next_members, secret, cut, is_broken=is_broken)
-    elif (uneven := unevenness(draft)) is not None:
-        plan(draft, next_members, secret, uneven)
+    elif (
+        is_broken
+        or (*next_members, *select_degraded_replica(draft, next_members, may_change=True)[0]) != draft.live.hosts
+    ):
+        plan_generation(draft, next_members, secret, cut, is_broken=is_broken)
+    elif (uneven := propose_rebalance(draft)) is not None:
+        plan_generation(draft, next_members, secret, uneven)
 
 
-def _goes_on(draft: Draft, newest_plan: Generation, secret: Callable[[], str]) -> bool:
+def _handle_failures(draft: Draft, newest_plan: Generation, secret: Callable[[], str]) -> bool:
     """Exclude lost members. Return False while it is unclear which are lost, or if the loss ends the generation."""
-    causes = _lost(draft, newest_plan)
+    causes = _find_lost_members(draft, newest_plan)
     if causes:
         cause = gravest(causes.values(), draft.snapshot.past)
         is_over = is_last(draft.snapshot, cause)
         members = {*newest_plan.hosts, *_waiting(draft, newest_plan)}
         holders = members & set(draft.live.hosts) & set(draft.wanted()) - set(causes)
-        if is_over or not is_whole(draft.hosts, holders, draft.job.spec.layout.ranks):
+        if is_over or not has_full_state(draft.hosts, holders, draft.job.spec.layout.ranks):
             if draft.next is None and not is_over and draft.live.rest and holders >= set(draft.live.rest):
-                _leave_out(draft, causes, cause)
-                save_by_rest(draft, secret, cause.text)
+                _exclude_members(draft, causes, cause)
+                save_from_degraded_replica(draft, secret, cause.text)
                 return False
-            draft.blame(causes)
+            draft.record_faults(causes)
             # Part of the state is lost or the failure is final: restart from the latest checkpoint, or fail.
             fail(draft, cause)
             return False
-        _leave_out(draft, causes, cause)
+        _exclude_members(draft, causes, cause)
     return causes is not None
 
 
@@ -161,10 +164,10 @@ def _waiting(draft: Draft, newest_plan: Generation) -> tuple[int, ...]:
     """Return the hosts that still hold state, but that the plan excludes because their replica is incomplete."""
     others = set(draft.live.hosts) & set(draft.wanted()) - {*newest_plan.hosts, *newest_plan.leaving}
     return tuple(number for number in sorted(others)
-                 if (rank := report_of(draft.seen, number)) is not None and rank.state == "parked")  # fmt: skip
+                 if (rank := get_rank_report(draft.seen, number)) is not None and rank.state == "parked")  # fmt: skip
 
 
-def _lost(draft: Draft, newest_plan: Generation) -> dict[int, Cause] | None:
+def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause] | None:
     """Return the failure cause of each lost member, by host.
 
     Return None during the grace period of a member that only its peers report as lost.
@@ -173,7 +176,7 @@ def _lost(draft: Draft, newest_plan: Generation) -> dict[int, Cause] | None:
     causes = find_causes(newest_plan, members, draft.seen, draft.live.hosts)
     if draft.next is not None:
         causes |= _stuck_before(draft, draft.next, causes)
-    said = complaints(newest_plan, members, draft.seen)
+    said = collect_peer_losses(newest_plan, members, draft.seen)
     silent = [number for number in said.silent if number in members and number not in causes] if said else []
     if said is None or not silent:
         if draft.live.symptom_at is not None and not draft.live.is_closing:
@@ -182,7 +185,7 @@ def _lost(draft: Draft, newest_plan: Generation) -> dict[int, Cause] | None:
     since = draft.live.symptom_at or draft.now
     if draft.now < since + MAX_SILENCE:
         draft.generation = replace(draft.live, symptom_at=since)
-        draft.look_at(since + MAX_SILENCE)
+        draft.requeue_at(since + MAX_SILENCE)
         return None
     for number in silent:
         text = Reason.of("lost_by_peers", rank=newest_plan.hosts.index(number), said=said.text)
@@ -209,13 +212,13 @@ def _stuck_before(draft: Draft, after: Generation, known: Container[int]) -> dic
              if cause.kind == "HANG"}  # fmt: skip
     if draft.now < after.planned_at + MAX_WAIT_FOR_JOIN:
         return found
-    deaf = [number for number in staying if _is_deaf(draft.seen.host(number), after)]
+    deaf = [number for number in staying if _has_missed_plan(draft.seen.host(number), after)]
     if len(deaf) < len(staying):
         found |= {number: Cause("NODE_LOST", Reason.of("deaf", host=number), -1) for number in deaf}
     return found
 
 
-def _is_deaf(sight: HostSeen, plan: Generation) -> bool:
+def _has_missed_plan(sight: HostSeen, plan: Generation) -> bool:
     """Return whether a host is unresponsive and has not received the plan."""
     return _is_silent(sight) and not (isinstance(sight, Reporting) and sight.report.generation >= plan.number)
 
@@ -225,12 +228,12 @@ def _is_silent(sight: HostSeen) -> bool:
     return isinstance(sight, Reporting | Starting) and sight.is_silent
 
 
-def _leave_out(draft: Draft, causes: Mapping[int, Cause], cause: Cause) -> None:
+def _exclude_members(draft: Draft, causes: Mapping[int, Cause], cause: Cause) -> None:
     """Terminate the lost members' hosts, and record the cause in the planned or live generation that it ends."""
-    draft.doom(*causes)
-    draft.blame(causes)
-    draft.say(cause.kind, Reason.of("counted", why=cause.text, count=budget_in_words(draft.snapshot, cause.kind)))
-    say_evidence(draft, causes.values())
+    draft.terminate(*causes)
+    draft.record_faults(causes)
+    draft.emit(cause.kind, Reason.of("counted", why=cause.text, count=budget_in_words(draft.snapshot, cause.kind)))
+    emit_evidence(draft, causes.values())
     wait = delay(draft.job.spec, cause.kind, draft.snapshot.past)
     draft.job = replace(draft.job, not_before=draft.now + wait)
     if draft.next is not None:
@@ -248,7 +251,7 @@ def _reachable(
 
     Live members that only saw closed connections are retried together once.
     """
-    said = complaints(newest_plan, staying, draft.seen)
+    said = collect_peer_losses(newest_plan, staying, draft.seen)
     if said is None or (draft.next is None and not said.are_cut):
         return staying, None
     # State holders come first: joining ranks that reach only each other have no state to train on.
@@ -261,7 +264,7 @@ def _reachable(
     left_out = [number for number in staying if number not in together]
     if not left_out:
         return staying, None
-    draft.doom(*left_out)
+    draft.terminate(*left_out)
     rank = newest_plan.hosts.index
     links = sorted({tuple(sorted((rank(one), rank(other)))) for one, other in said.cuts})
     pairs = [Reason.of("pair", one=one, other=other) for one, other in links]

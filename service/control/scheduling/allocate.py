@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from service.control.scheduling.degraded_layout import fewest
-from service.control.scheduling.placement import Room, room_for, room_of
+from service.control.scheduling.degraded_layout import min_ranks
+from service.control.scheduling.placement import FreeCapacity, count_fitting_ranks, total_capacity
 from service.control.spec.model import UNIT, Resources
 from service.control.state.job import TRAINS, Host, HostState, Phase, Snapshot
 from service.control.state.observation import Capacity
@@ -18,7 +18,7 @@ from workers.messages.reason import NOTHING, Reason
 
 GIB = 1 << 30
 Needs = tuple[tuple[str, float], ...]
-MAX_NODES_TOLD = 5
+MAX_NODES_LISTED = 5
 """Maximum number of nodes listed in a waiting job's status, in descending order of free capacity."""
 
 
@@ -79,16 +79,16 @@ def claim_of(snapshot: Snapshot, now: datetime) -> Claim:
 def _claim_of(snapshot: Snapshot, now: datetime) -> Claim:
     job = snapshot.job
     held = tuple(host.node for host in snapshot.hosts)
-    is_due = not job.backs_off(now)
+    is_due = not job.is_in_backoff(now)
     if job.phase is Phase.WAITING and is_due and job.desired_run == "run" and not job.desired_paused:
-        return Claim(job.id, job.spec.resources, job.target, held, least=fewest(job))
+        return Claim(job.id, job.spec.resources, job.target, held, least=min_ranks(job))
     gone = {host.number for host in snapshot.hosts if _leaves(snapshot, host)}
     nodes = tuple(host.node for host in snapshot.hosts if host.number not in gone)
     leaving = tuple(host.node for host in snapshot.hosts if host.number in gone)
     if job.phase not in TRAINS:
         return Claim(job.id, job.spec.resources, 0, held, leaving=leaving)
     # The additional hosts of a layout change start while the current ones are still training.
-    whole = job.in_whole_layout()
+    whole = job.in_full_layout()
     own = max(job.own, whole.own)
     lent = nodes[own:][::-1]
     is_parked = snapshot.generation is not None and snapshot.generation.parked_at is not None
@@ -97,7 +97,7 @@ def _claim_of(snapshot: Snapshot, now: datetime) -> Claim:
         return Claim(job.id, job.spec.resources, lacks, held, lent=lent, leaving=leaving, lacks=lacks)
     # With an automatic layout, ranks beyond the last full replica are useful only after a layout change.
     firm = own - own % whole.spec.layout.ranks if job.may_choose_layout else own
-    most, top = max(0, firm - len(nodes)), job.spec.most_ranks if job.follows_capacity else own
+    most, top = max(0, firm - len(nodes)), job.spec.most_ranks if job.is_autoscaled else own
     extra = max(0, top - max(firm, len(nodes)))
     return Claim(job.id, job.spec.resources, most, held, 0, extra, lent, leaving, lacks, bool(job.spec.script))
 
@@ -115,19 +115,19 @@ def allocate(claims: Iterable[Claim], capacity: Capacity) -> dict[str, Offer]:
     resume go first, because their allocation is idle and two of them could deadlock.
     """
     claims = tuple(claims)
-    room = room_of(capacity)
+    room = total_capacity(capacity)
     for claim in claims:
         room.take(claim.resources, claim.held)
     texts, keepers = dict[str, Reason](), list[str]()
     told: dict[Needs, list[str]] = {}  # free capacity messages, cached until capacity is taken
-    hopeless = _hopeless(claims, capacity)
+    hopeless = _find_infeasible(claims, capacity)
     placed = {claim.job: room.place_all(claim.resources, claim.lacks, claim.staying, claim.apart) for claim in claims}
     for claim in claims:
         # Describe capacity only for claims with demand: this is a hot path, and a changed text makes a new offer.
         said = list[str]()
         if claim.most:
             needs = _needs(claim.resources)
-            told[needs] = told.get(needs) or _in_words(claim, room.free, capacity)
+            told[needs] = told.get(needs) or _describe_capacity(claim, room.free, capacity)
             said = [*told[needs]]
         if claim.job in hopeless:
             said.append(Reason.of("whole_cluster", ranks=hopeless[claim.job]))
@@ -143,25 +143,25 @@ def allocate(claims: Iterable[Claim], capacity: Capacity) -> dict[str, Offer]:
             told.clear()
         if 0 < len(placed[claim.job]) < claim.least:
             keepers.append(claim.job)
-    asked_back = _ask_back(claims, placed, room)
+    asked_back = _reclaim(claims, placed, room)
     _place_extra(claims, placed, room)
     return {claim.job: Offer(tuple(placed[claim.job]), texts[claim.job], asked_back[claim.job]) for claim in claims}
 
 
-def _hopeless(claims: Iterable[Claim], capacity: Capacity) -> dict[str, int]:
+def _find_infeasible(claims: Iterable[Claim], capacity: Capacity) -> dict[str, int]:
     """Return the jobs that could not start even in the empty cluster, with how many of their ranks would fit."""
     most: dict[tuple[Needs, int], int] = {}
     found = dict[str, int]()
     for claim in claims:
         key = (_needs(claim.resources), claim.least)
         if key not in most:
-            most[key] = room_for(claim.resources, claim.least, capacity)
+            most[key] = count_fitting_ranks(claim.resources, claim.least, capacity)
         if most[key] < claim.least:
             found[claim.job] = most[key]
     return found
 
 
-def _place_extra(claims: Sequence[Claim], placed: dict[str, list[str]], room: Room) -> None:
+def _place_extra(claims: Sequence[Claim], placed: dict[str, list[str]], room: FreeCapacity) -> None:
     """Distribute idle capacity round-robin among the autoscaling jobs."""
     open_to = {claim.job: claim.extra for claim in claims if claim.extra and len(placed[claim.job]) == claim.most}
     while open_to:
@@ -175,7 +175,7 @@ def _place_extra(claims: Sequence[Claim], placed: dict[str, list[str]], room: Ro
                 del open_to[claim.job]
 
 
-def _ask_back(claims: Sequence[Claim], placed: Mapping[str, Sequence[str]], room: Room) -> Counter[str]:
+def _reclaim(claims: Sequence[Claim], placed: Mapping[str, Sequence[str]], room: FreeCapacity) -> Counter[str]:
     """Return the number of ranks to reclaim from each job for waiting and parked jobs, newest borrower first."""
     asked: Counter[str] = Counter()
     lenders = [claim for claim in reversed(claims) if claim.lent]
@@ -190,7 +190,7 @@ def _ask_back(claims: Sequence[Claim], placed: Mapping[str, Sequence[str]], room
         needs, short = _needs(claim.resources), max(claim.least, claim.lacks) - len(placed[claim.job])
         if short <= 0 or short >= refused.get(needs, short + 1):
             continue
-        more = _returns(claim.resources, short, lenders, asked, freed.copy())
+        more = _select_reclaimed(claim.resources, short, lenders, asked, freed.copy())
         if more is None:
             refused[needs] = short
         else:
@@ -198,8 +198,8 @@ def _ask_back(claims: Sequence[Claim], placed: Mapping[str, Sequence[str]], room
     return asked
 
 
-def _returns(
-    resources: Resources, short: int, lenders: Sequence[Claim], asked: Mapping[str, int], trial: Room
+def _select_reclaimed(
+    resources: Resources, short: int, lenders: Sequence[Claim], asked: Mapping[str, int], trial: FreeCapacity
 ) -> Counter[str] | None:
     """Return the additional ranks to reclaim per job so that `short` ranks fit, or None if that is impossible."""
     more: Counter[str] = Counter()
@@ -219,21 +219,21 @@ def _needs(resources: Resources) -> Needs:
     return tuple(resources.wanted().items())
 
 
-def _in_words(claim: Claim, free: Mapping[str, Mapping[str, int]], capacity: Capacity) -> list[str]:
+def _describe_capacity(claim: Claim, free: Mapping[str, Mapping[str, int]], capacity: Capacity) -> list[str]:
     """Describe the resources per rank and the matching free capacity of the nodes."""
     wanted = claim.resources.wanted()
     names = {node.id: node.name for node in capacity.nodes}
     roomiest = sorted(free, key=lambda node: (-min((free[node].get(name, 0) for name in wanted), default=0), node))
     rooms = [
         f"{names[node]} {amounts({name: max(0, free[node].get(name, 0)) / UNIT for name in wanted})}"
-        for node in roomiest[:MAX_NODES_TOLD]
+        for node in roomiest[:MAX_NODES_LISTED]
     ]
-    if len(roomiest) > MAX_NODES_TOLD:
-        rooms.append(Reason.of("less_elsewhere", count=len(roomiest) - MAX_NODES_TOLD))
+    if len(roomiest) > MAX_NODES_LISTED:
+        rooms.append(Reason.of("less_elsewhere", count=len(roomiest) - MAX_NODES_LISTED))
     closed = [
         Reason.of("closed_node", node=node.name, why=node.closed)
         for node in capacity.nodes if node.is_alive and node.closed
-    ][:MAX_NODES_TOLD]  # fmt: skip
+    ][:MAX_NODES_LISTED]  # fmt: skip
     nowhere = Reason.of("no_other_node" if closed else "no_node")
     said = [f"{{{amounts(wanted)}}}", Reason.of("free", rooms=rooms or [nowhere])]
     return [*said, Reason.of("closed", nodes=closed)] if closed else said

@@ -7,7 +7,7 @@ from service.control.spec.model import Layout
 from service.control.state.job import Job
 
 
-def cut_for(layout: Layout, ranks: int) -> Layout:
+def shrink_layout(layout: Layout, ranks: int) -> Layout:
     """Shrink a layout to at most `ranks` ranks, reducing optimizer state sharding before model parallelism."""
     if ranks >= layout.network:
         return layout.model_copy(update={"optimizer": ranks // layout.network})
@@ -18,7 +18,7 @@ def cut_for(layout: Layout, ranks: int) -> Layout:
     return layout.model_copy(update={"tensor": tensor, "stages": ranks // tensor, "optimizer": 1})
 
 
-def fewest(job: Job) -> int:
+def min_ranks(job: Job) -> int:
     """Return the minimum number of ranks that the job needs in any layout."""
     least = job.spec.layout.min
     return job.least if least is None or job.desired_ranks is not None else min(job.least, least)
@@ -28,27 +28,27 @@ def is_refusal_over(job: Job) -> bool:
     """Return whether a rejected layout may be retried, because a different one has been requested since."""
     if job.refused_layout is None or job.refused_layout == job.desired_layout:
         return False
-    refused, whole = job.refused_layout, job.in_whole_layout().spec.layout
+    refused, whole = job.refused_layout, job.in_full_layout().spec.layout
     if refused.choice == "auto" and job.may_choose_layout:
         return False  # Muster would choose it again
-    return refused.even != whole.even and not _is_cut(refused, whole)
+    return refused.even != whole.even and not _is_degraded(refused, whole)
 
 
-def _is_cut(layout: Layout, whole: Layout) -> bool:
-    return layout.ranks < whole.ranks and layout == cut_for(whole, layout.ranks)
+def _is_degraded(layout: Layout, whole: Layout) -> bool:
+    return layout.ranks < whole.ranks and layout == shrink_layout(whole, layout.ranks)
 
 
-def smaller(job: Job, ranks: int) -> Job | None:
+def degrade_job(job: Job, ranks: int) -> Job | None:
     """Return the job degraded to fit `ranks` ranks, or None if it must wait for more."""
-    cut = cut_within(job, ranks) if ranks >= fewest(job) else None
-    return None if cut is None else job.cut_to(cut)
+    cut = find_degraded_layout(job, ranks) if ranks >= min_ranks(job) else None
+    return None if cut is None else job.degrade_to(cut)
 
 
-def cut_within(job: Job, ranks: int) -> Layout | None:
+def find_degraded_layout(job: Job, ranks: int) -> Layout | None:
     """Return a degraded layout for at most `ranks` ranks, or None if there is none."""
     whole = job.spec.layout
     if job.refused_layout is not None:
         refused = job.refused_layout
-        if _is_cut(refused, whole):  # the program does not support this size, but may support a smaller one
+        if _is_degraded(refused, whole):  # the program does not support this size, but may support a smaller one
             ranks = min(ranks, refused.ranks - 1)
-    return cut_for(whole, ranks) if whole.min is not None and whole.min <= ranks < whole.ranks else None
+    return shrink_layout(whole, ranks) if whole.min is not None and whole.min <= ranks < whole.ranks else None

@@ -22,7 +22,7 @@ class Holder:
     least: int
 
 
-def waits_for_room(reason: Reason) -> bool:
+def waits_for_capacity(reason: Reason) -> bool:
     """Return whether a job waits for capacity held by other jobs, rather than for a larger cluster."""
     return kind_of(reason) in ("needs", "missing") and "whole_cluster" not in kinds_in(reason)
 
@@ -32,13 +32,13 @@ def held_by(reason: Reason, job: str, holders: Iterable[Holder]) -> Reason:
     others = sorted((item for item in holders if item.job != job), key=lambda item: (-item.ranks, item.job))
     if not others:
         return reason
-    told: list[Reason] = [_in_words(item) for item in others[:MAX_JOBS_NAMED]]
+    told: list[Reason] = [_describe_holder(item) for item in others[:MAX_JOBS_NAMED]]
     if len(others) > MAX_JOBS_NAMED:
         told.append(Reason.of("more_hold", count=len(others) - MAX_JOBS_NAMED))
     return Reason.of("held", why=reason, holders=told)
 
 
-def _in_words(item: Holder) -> Reason:
+def _describe_holder(item: Holder) -> Reason:
     ranks = in_ranks(item.ranks)
     holds = Reason.of("holds" if item.pinned is None else "holds_pinned", name=item.name, job=item.job, ranks=ranks)
     if item.pinned is not None and item.ranks > item.initial:

@@ -9,14 +9,14 @@ from service.control.state.observation import Capacity
 
 
 @dataclass(slots=True)
-class Room:
+class FreeCapacity:
     """Free capacity per node during allocation, in fixed-point units."""
 
     free: dict[str, dict[str, int]]
 
-    def copy(self) -> "Room":
+    def copy(self) -> "FreeCapacity":
         """Return a copy, in which a placement can be tried."""
-        return Room({node: dict(units) for node, units in self.free.items()})
+        return FreeCapacity({node: dict(units) for node, units in self.free.items()})
 
     def place(self, resources: Resources, most: int, there: Iterable[str] = (), apart: int = 0) -> list[str]:
         """Place up to `most` ranks, each on the node with the most free CPUs.
@@ -26,7 +26,7 @@ class Room:
         wanted, placed, count = _units(resources.wanted()), list[str](), Counter(there)
         while len(placed) < most:
             full = {node for node in count if count[node] >= apart} if apart else set()
-            if (roomiest := _roomiest(self.free, wanted, full)) is None:
+            if (roomiest := _select_node(self.free, wanted, full)) is None:
                 break
             _take(self.free[roomiest], wanted)
             placed.append(roomiest)
@@ -56,14 +56,14 @@ class Room:
                 _take(self.free[node], wanted, times)
 
 
-def room_for(resources: Resources, ranks: int, capacity: Capacity) -> int:
+def count_fitting_ranks(resources: Resources, ranks: int, capacity: Capacity) -> int:
     """Return how many of these ranks would fit into the cluster if it were empty."""
-    return len(room_of(capacity).place(resources, ranks))
+    return len(total_capacity(capacity).place(resources, ranks))
 
 
-def room_of(capacity: Capacity) -> Room:
+def total_capacity(capacity: Capacity) -> FreeCapacity:
     """Return the total capacity of the schedulable nodes."""
-    return Room({node.id: _units(node.total) for node in capacity.nodes if node.is_alive and not node.closed})
+    return FreeCapacity({node.id: _units(node.total) for node in capacity.nodes if node.is_alive and not node.closed})
 
 
 def _units(amounts: Mapping[str, float]) -> dict[str, int]:
@@ -76,7 +76,7 @@ def _take(free: dict[str, int], wanted: Mapping[str, int], times: int = 1) -> No
         free[name] = free.get(name, 0) - amount * times
 
 
-def _roomiest(
+def _select_node(
     free: Mapping[str, Mapping[str, int]], wanted: Mapping[str, int], full: Container[str] = ()
 ) -> str | None:
     fitting = [

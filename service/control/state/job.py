@@ -233,7 +233,7 @@ class Job:
     @property
     def target(self) -> int:
         """The target rank count, rounded down to full replicas if the layout is automatic or about to change."""
-        may_not_suit = self.may_choose_layout or self.wishes_other_layout
+        may_not_suit = self.may_choose_layout or self.has_layout_request
         rest = self.wanted % self.spec.layout.ranks if may_not_suit else 0
         return max(self.spec.layout.ranks, self.wanted - rest) if rest else self.wanted
 
@@ -247,7 +247,7 @@ class Job:
         return generation.layout or self.spec.layout
 
     @property
-    def wishes_other_layout(self) -> bool:
+    def has_layout_request(self) -> bool:
         """Whether a different layout has been requested and has not been rejected."""
         if self.desired_layout is None or self.desired_layout == self.refused_layout:
             return False
@@ -258,9 +258,9 @@ class Job:
         """Whether the job uses automatic parallelism (`layout: auto`)."""
         return (self.desired_layout or self.spec.layout).choice == "auto"
 
-    def in_whole_layout(self) -> "Job":
+    def in_full_layout(self) -> "Job":
         """Return the job in its most recently requested layout, without degradation."""
-        if self.desired_layout is not None and self.wishes_other_layout:
+        if self.desired_layout is not None and self.has_layout_request:
             return self.in_layout(self.desired_layout)
         return self if self.whole is None else self.in_layout(self.whole.layout)
 
@@ -268,7 +268,7 @@ class Job:
         """Return the job in another layout. The probe is reset, because its digests depend on the partitioning."""
         return replace(self, spec=(self.whole or self.spec).in_layout(layout), whole=None, probe={})
 
-    def cut_to(self, layout: Layout) -> "Job":
+    def degrade_to(self, layout: Layout) -> "Job":
         """Return the job degraded to a single replica with the given layout."""
         whole = self.whole or self.spec
         if layout == whole.layout:
@@ -276,7 +276,7 @@ class Job:
         few = {"ranks": Ranks(initial=layout.ranks, min=layout.ranks)}
         return replace(self, spec=whole.in_layout(layout).model_copy(update=few), whole=whole, probe={}, aim=None)
 
-    def backs_off(self, now: datetime) -> bool:
+    def is_in_backoff(self, now: datetime) -> bool:
         """Return whether the job is in backoff.
 
         A deadline beyond the maximum backoff means that the clock was set back, and is ignored.
@@ -292,7 +292,7 @@ class Job:
         return self.desired_ranks if self.desired_ranks is not None else self.spec.least_ranks
 
     @property
-    def follows_capacity(self) -> bool:
+    def is_autoscaled(self) -> bool:
         """Whether the job autoscales into free capacity.
 
         Scripts never do, because their result depends on the rank count.

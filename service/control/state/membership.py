@@ -27,7 +27,7 @@ MAX_MEMBERS_SEARCHED = 12
 
 
 @dataclass(frozen=True, slots=True)
-class Complaints:
+class PeerLosses:
     """Connection failures reported by parked members."""
 
     cuts: tuple[tuple[int, int], ...]
@@ -39,7 +39,7 @@ class Complaints:
     """Whether some peer was unreachable, which is stronger evidence than a closed connection."""
 
 
-def running(seen: Seen, number: int) -> HostReport | None:
+def get_host_report(seen: Seen, number: int) -> HostReport | None:
     """Return a host's last report if its rank process runs."""
     match seen.host(number):
         case Reporting(report) if report.exit is None:
@@ -48,9 +48,9 @@ def running(seen: Seen, number: int) -> HostReport | None:
             return None
 
 
-def report_of(seen: Seen, number: int) -> RankReport | None:
+def get_rank_report(seen: Seen, number: int) -> RankReport | None:
     """Return the rank's last report if its host reports, the process runs, and the rank has not failed."""
-    host = running(seen, number)
+    host = get_host_report(seen, number)
     return None if host is None or host.rank.failure is not None else host.rank
 
 
@@ -79,31 +79,31 @@ def why_gone(sight: HostSeen) -> Reason | None:
             return None
 
 
-def entered(generation: Generation, seen: Seen) -> list[RankReport]:
+def find_trained_ranks(generation: Generation, seen: Seen) -> list[RankReport]:
     """Return the reports of members that have trained in the generation, even if they have since lost their peers.
 
     Ranks of older releases report only that they are training, not the last generation in which they trained.
     """
-    found = [report for number in generation.hosts if (report := last_word(seen, number)) is not None]
+    found = [report for number in generation.hosts if (report := get_last_report(seen, number)) is not None]
     return [report for report in found
             if report.lived == generation.number
             or (report.generation == generation.number and report.state in TRAINS)]  # fmt: skip
 
 
-def last_word(seen: Seen, number: int) -> RankReport | None:
+def get_last_report(seen: Seen, number: int) -> RankReport | None:
     """Return the rank's last report, even after a clean exit, which no controller may have observed yet."""
     match seen.host(number):
         case Reporting(report) if report.exit is not None and report.rank.state in ("stopped", "finished"):
             return report.rank
         case _:
-            return report_of(seen, number)
+            return get_rank_report(seen, number)
 
 
-def complaints(generation: Generation, members: Iterable[int], seen: Seen) -> Complaints | None:
+def collect_peer_losses(generation: Generation, members: Iterable[int], seen: Seen) -> PeerLosses | None:
     """Collect the members' reports of lost peers in this generation; return None if there are none."""
     pairs, cuts, texts, parked = [], [], [], set()
     for number in members:
-        report = report_of(seen, number)
+        report = get_rank_report(seen, number)
         if report is None or report.state != "parked" or report.generation != generation.number:
             continue
         parked.add(number)
@@ -117,7 +117,7 @@ def complaints(generation: Generation, members: Iterable[int], seen: Seen) -> Co
     if not pairs:
         return None
     silent = tuple(sorted({of for _, of in pairs} - parked))
-    return Complaints(tuple(cuts or pairs), silent, Reason.all(texts), bool(cuts))
+    return PeerLosses(tuple(cuts or pairs), silent, Reason.all(texts), bool(cuts))
 
 
 def largest_connected(members: Sequence[int], cuts: Iterable[tuple[int, int]]) -> tuple[int, ...]:
@@ -137,7 +137,7 @@ def largest_connected(members: Sequence[int], cuts: Iterable[tuple[int, int]]) -
     return tuple(member for member in members if member in kept)
 
 
-def by_new_rules(job: Job, report: RankReport) -> Job:
+def adopt_numerics_version(job: Job, report: RankReport) -> Job:
     """Adopt this rank's probe and numeric class if an upgrade changed the numerics version of a restarting job.
 
     A release that corrects a result or its rounding changes the digests. No rank is faulty in that case, and none
@@ -150,7 +150,7 @@ def by_new_rules(job: Job, report: RankReport) -> Job:
     return replace(job, probe=report.probe, numeric_class=job.numeric_class | renewed)
 
 
-def differs(job: Job, report: RankReport) -> Reason | None:
+def find_numeric_mismatch(job: Job, report: RankReport) -> Reason | None:
     """Return how a rank's numeric class or probe differs from the job's, or None if they match."""
     if job.spec.layout.ranks > 1 and report.probe and not any(SEAT in name for name in report.probe):
         return Reason.of("knows_no_layouts")
@@ -160,7 +160,7 @@ def differs(job: Job, report: RankReport) -> Reason | None:
         ("probe_differs", job.probe, report.probe),
     )
     for kind, mine, theirs in pairs:
-        if parts := _unlike(mine, theirs):
+        if parts := _differing_keys(mine, theirs):
             part = parts[0]
             values = {"part": part, "its": repr(theirs.get(part)), "wanted": repr(mine.get(part))}
             return Reason.of(kind, parts=", ".join(parts), **values)
@@ -172,12 +172,12 @@ def _with_defaults(numeric_class: Json) -> Json:
     return {THREAD_POOL: "unpinned"} | numeric_class if numeric_class else numeric_class
 
 
-def packages(job: Job, report: RankReport) -> str:
+def format_requirements(job: Job, report: RankReport) -> str:
     """Return the pip requirements that would make a rank match the job, or "" if more than packages differ."""
-    parts = _unlike(job.numeric_class, report.numeric_class)
+    parts = _differing_keys(job.numeric_class, report.numeric_class)
     return " ".join(f"{part}=={job.numeric_class[part]}" for part in parts) if INSTALLED.issuperset(parts) else ""
 
 
-def _unlike(mine: Json, theirs: Json) -> list[str]:
+def _differing_keys(mine: Json, theirs: Json) -> list[str]:
     """Return the common keys whose values differ. Older releases report fewer keys."""
     return sorted(part for part in mine.keys() & theirs.keys() - {RULES} if mine[part] != theirs[part])

@@ -15,7 +15,7 @@ Place = tuple[str, int]
 """A host's node and seat."""
 
 
-def whole_replicas(numbers: Iterable[int], seats: Mapping[int, int], ranks: int) -> tuple[int, ...]:
+def group_replicas(numbers: Iterable[int], seats: Mapping[int, int], ranks: int) -> tuple[int, ...]:
     """Return the hosts that form full replicas of size `ranks`, in replica order, preferring earlier hosts."""
     by_seat: list[list[int]] = [[] for _ in range(ranks)]
     for number in numbers:
@@ -24,7 +24,7 @@ def whole_replicas(numbers: Iterable[int], seats: Mapping[int, int], ranks: int)
     return tuple(number for replica in zip(*by_seat, strict=False) for number in replica)
 
 
-def places_for(nodes: Sequence[str], taken: Collection[Place], ranks: int) -> tuple[Place, ...]:
+def assign_seats(nodes: Sequence[str], taken: Collection[Place], ranks: int) -> tuple[Place, ...]:
     """Assign a seat to one new host per entry of `nodes`, given the existing placements.
 
     Each host gets the least occupied seat. Ties favor a seat that its node does not hold yet, so that a node failure
@@ -42,12 +42,12 @@ def places_for(nodes: Sequence[str], taken: Collection[Place], ranks: int) -> tu
     return tuple(found)
 
 
-def is_whole(hosts: Iterable[Host], numbers: Container[int], ranks: int) -> bool:
+def has_full_state(hosts: Iterable[Host], numbers: Container[int], ranks: int) -> bool:
     """Return whether the given hosts cover every seat, and therefore hold the full state."""
     return len({host.seat for host in hosts if host.number in numbers and host.seat < ranks}) == ranks
 
 
-def pieces_of(rank: int, count: int, layout: Layout, smaller: Layout | None) -> tuple[int, int]:
+def locate_partition(rank: int, count: int, layout: Layout, smaller: Layout | None) -> tuple[int, int]:
     """Return the pipeline stage and tensor partition of a rank.
 
     The last of the `count` ranks may form a degraded replica.
@@ -58,7 +58,7 @@ def pieces_of(rank: int, count: int, layout: Layout, smaller: Layout | None) -> 
     return divmod(rank % layout.network, layout.tensor)
 
 
-def must_be_given(job: Job, hosts: Iterable[Host], before: Generation, after: Generation) -> bool:
+def needs_handover(job: Job, hosts: Iterable[Host], before: Generation, after: Generation) -> bool:
     """Return whether the next generation needs a state handover from the current ranks.
 
     This is the case if some of its ranks use another layout, or if the sole holder of a partition leaves.
@@ -67,7 +67,7 @@ def must_be_given(job: Job, hosts: Iterable[Host], before: Generation, after: Ge
     if set(after.hosts) <= set(before.rest):
         return False  # the degraded replica holds the full state
     has_new_rest = bool(after.rest) and (after.rest, after.smaller) != (before.rest, before.smaller)
-    return has_new_rest or job.layout_in(after) != layout or not is_whole(hosts, staying, layout.ranks)
+    return has_new_rest or job.layout_in(after) != layout or not has_full_state(hosts, staying, layout.ranks)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ class Bounds:
     most: int
 
 
-def chosen_replicas(
+def select_replicas(
     free: Sequence[int], asked: Sequence[int], holders: Container[int], seats: Mapping[int, int], bounds: Bounds
 ) -> tuple[int, ...]:
     """Select the next generation's members, keeping as few of the evicted hosts (`asked`) as possible.
@@ -93,7 +93,7 @@ def chosen_replicas(
     for count in range(len(asked) + 1):
         # State holders come first, so that the selection never consists of joining ranks alone.
         pool = sorted((*free, *asked[:count]), key=lambda number: number not in holders)
-        members = whole_replicas(pool, seats, bounds.ranks)[: bounds.most]
+        members = group_replicas(pool, seats, bounds.ranks)[: bounds.most]
         if members and (len(members) >= bounds.least or count == len(asked)):
             return members
     return ()

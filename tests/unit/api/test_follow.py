@@ -14,7 +14,7 @@ from api.cli.follow import follow, follow_drill, join_to_width, progress_items
 from api.cli.render import format_duration, job_text
 from api.client import Client, MusterError, NotReachable
 from api.rest.routes.drills import holds, same_weights
-from service.control.health.drill import StrikeOutcome
+from service.control.health.drill import FaultOutcome
 from service.control.state.job import Phase
 from tests.builders import NOW
 from tests.unit.api.bench import Bench
@@ -200,7 +200,7 @@ def test_a_twin_that_came_to_no_weights_proves_nothing() -> None:
 
 
 def test_a_job_that_is_cancelled_right_after_a_strike_broke_no_promise() -> None:
-    back, open_ = (StrikeOutcome("kill", 1, NOW, 0.1, seconds, 0, "") for seconds in (0.2, None))
+    back, open_ = (FaultOutcome("kill", 1, NOW, 0.1, seconds, 0, "") for seconds in (0.2, None))
     assert [holds([back, open_], phase, [True]) for phase in (Phase.CANCELLED, Phase.FAILED)] == [True, False]
     assert holds([open_], Phase.CANCELLED, [True]) is None
     assert holds([replace(back, redone=3)], Phase.CANCELLED, [True]) is False

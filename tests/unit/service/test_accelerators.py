@@ -15,7 +15,7 @@ from service.planning.accelerators import step_seconds
 from service.planning.configs import parse_config
 from service.planning.devices import devices
 from service.planning.plan import REACHED, SAFE, plans, stages_of
-from service.planning.spread import STATE, Cut, Spread, held, memory, needs
+from service.planning.spread import STATE, Cut, Spread, count_parameters, memory, needs
 from service.planning.transformer import Transformer
 
 CONFIG = {"model_type": "gpt2", "n_layer": 96, "n_embd": 12288, "n_head": 96, "vocab_size": 51200, "n_positions": 2048}
@@ -60,7 +60,7 @@ def test_weights_and_optimizer_take_what_is_published(
 ) -> None:
     """Korthikanti et al., Reducing Activation Recomputation in Large Transformer Models, arXiv 2205.05198, figure 1."""
     model = Transformer(layers, hidden, 64, 0, 2048)
-    found = STATE * held(model, Spread(tensor, stages, 1, 1, 1), 0, layers // stages) / GIB
+    found = STATE * count_parameters(model, Spread(tensor, stages, 1, 1, 1), 0, layers // stages) / GIB
     assert found == pytest.approx(published, rel=0.05)
 
 

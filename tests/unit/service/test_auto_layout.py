@@ -6,9 +6,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from service.control.effects import Tell, required_effects
+from service.control.effects import SendCommand, required_effects
 from service.control.lifecycle.draft import Draft
-from service.control.policies.auto_layout import chosen
+from service.control.policies.auto_layout import propose_layout
 from service.control.spec.model import JobSpec, Layout
 from service.control.state.job import GenerationSpeed, Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
@@ -57,7 +57,7 @@ def choice(
     numbers = tuple(sights)
     snapshot = Snapshot(of, live(hosts=numbers), tuple(host(n) for n in numbers), (), None, 1, lived)
     draft = Draft(of, snapshot.generation, snapshot.hosts, Seen(sights), LATER, snapshot, [])
-    found = chosen(draft, room)
+    found = propose_layout(draft, room)
     return None if found is None else found.spec.layout, [event.text for event in draft.events]
 
 
@@ -137,7 +137,7 @@ def test_two_hosts_on_different_nodes_measure_the_way_between_them_once() -> Non
         sights = {number: Reporting(msgspec.structs.replace(sight.report, listens=listens))
                   for number, sight in seen(3, survey).items() if isinstance(sight, Reporting)}  # fmt: skip
         snapshot = Snapshot(job(), live(hosts=(1, 2, 3)), hosts, (), None, 1)
-        effects = [each for each in required_effects(snapshot, Seen(sights), 5) if isinstance(each, Tell)]
+        effects = [each for each in required_effects(snapshot, Seen(sights), 5) if isinstance(each, SendCommand)]
         return {each.number: each.command.pair for each in effects if isinstance(each.command, Measure)}
 
     found = told(SIX)

@@ -3,8 +3,8 @@
 from datetime import timedelta
 
 from service.control.decide import decide
-from service.control.health.nodes import QUARANTINE, QUARANTINE_FOR, Cordon, standing
-from service.control.lifecycle.clock_jumps import begun_by
+from service.control.health.nodes import QUARANTINE, QUARANTINE_FOR, Cordon, apply_cordons
+from service.control.lifecycle.clock_jumps import clamp_row
 from service.control.scheduling.allocate import Offer
 from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import Node, Seen
@@ -15,13 +15,13 @@ HOUR = timedelta(hours=1)
 
 def test_what_began_in_the_future_begins_now() -> None:
     before = live(planned_at=NOW + HOUR, live_at=NOW + 2 * HOUR)
-    after = begun_by(NOW, before)
+    after = clamp_row(NOW, before)
     assert (after.planned_at, after.live_at, after.ended_at) == (NOW, NOW, None)
 
 
 def test_a_row_of_the_past_stays_the_same_one() -> None:
     before = live()
-    assert begun_by(at(1), before) is before
+    assert clamp_row(at(1), before) is before
 
 
 def test_a_start_that_hangs_is_given_up_though_the_clock_went_back_meanwhile() -> None:
@@ -37,5 +37,7 @@ def test_a_start_that_hangs_is_given_up_though_the_clock_went_back_meanwhile() -
 
 
 def test_a_quarantine_from_the_future_is_over() -> None:
-    (node,) = standing([Node("a", "a", {})], [Cordon("a", "a", QUARANTINE, "slow", NOW + QUARANTINE_FOR + HOUR)], NOW)
+    (node,) = apply_cordons(
+        [Node("a", "a", {})], [Cordon("a", "a", QUARANTINE, "slow", NOW + QUARANTINE_FOR + HOUR)], NOW
+    )
     assert not node.closed

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from service.control.health.drill import Drill, Fault, Strike, is_over, next_strike, outcomes
+from service.control.health.drill import Drill, Fault, Strike, is_over, outcomes, plan_next_fault
 from service.control.state.job import GenerationState, Phase, Snapshot
 from service.errors import Conflict
 from service.store.cordons import CordonStore
@@ -22,26 +22,26 @@ HOSTS = (host(1), host(2))
 
 def test_it_strikes_once_all_ranks_are_there_and_have_found_their_pace() -> None:
     rows = Snapshot(TWO, live(), HOSTS)
-    assert next_strike(DRILL, rows, 1, at(1), 0.9) is None
-    assert next_strike(DRILL, rows, 1, at(3), 0.9) == Strike(0, "kill", 2, 1, 1, at(3))
+    assert plan_next_fault(DRILL, rows, 1, at(1), 0.9) is None
+    assert plan_next_fault(DRILL, rows, 1, at(3), 0.9) == Strike(0, "kill", 2, 1, 1, at(3))
     alone = Snapshot(TWO, live(hosts=(1,)), HOSTS[:1])
-    assert next_strike(DRILL, alone, 1, at(30), 0.9) is None
-    assert next_strike(DRILL, alone, 1, at(61), 0.9) is not None, "no room for more: it goes on with what there is"
-    assert next_strike(DRILL, replace(rows, next=generation(2)), 1, at(30), 0.0) is None
+    assert plan_next_fault(DRILL, alone, 1, at(30), 0.9) is None
+    assert plan_next_fault(DRILL, alone, 1, at(61), 0.9) is not None, "no room for more: it goes on with what there is"
+    assert plan_next_fault(DRILL, replace(rows, next=generation(2)), 1, at(30), 0.0) is None
 
 
 def test_a_clock_that_was_set_back_holds_up_no_drill() -> None:
     struck = replace(DRILL, strikes=(replace(STRIKE, at=at(3600)),))
-    assert next_strike(struck, Snapshot(TWO, live(), HOSTS), 1, at(30), 0.0) is not None
+    assert plan_next_fault(struck, Snapshot(TWO, live(), HOSTS), 1, at(30), 0.0) is not None
 
 
 def test_the_last_replica_is_not_struck_and_the_report_says_why() -> None:
     alone = Snapshot(TWO, live(hosts=(1,)), (host(1),))
-    spared = next_strike(DRILL, alone, 1, at(61), 0.0)
+    spared = plan_next_fault(DRILL, alone, 1, at(61), 0.0)
     assert spared is not None
     assert "only copy" in spared.said
     together = Snapshot(TWO, live(), HOSTS)
-    spared = next_strike(replace(DRILL, faults=("node",)), together, 1, at(3), 0.0)
+    spared = plan_next_fault(replace(DRILL, faults=("node",)), together, 1, at(3), 0.0)
     assert spared is not None
     assert "one node" in spared.said
 
@@ -56,7 +56,7 @@ def test_the_last_holder_of_a_part_is_not_struck(fault: Fault, nodes: str, is_sp
     hosts = tuple(replace(host(number, node=node), seat=(number - 1) % 2) for number, node in enumerate(nodes, 1))
     pairs = replace(TWO, spec=spec(layout={"tensor": 2}, ranks={"initial": len(nodes)}))
     rows = Snapshot(pairs, live(hosts=tuple(each.number for each in hosts)), hosts)
-    strike = next_strike(replace(DRILL, faults=(fault,)), rows, 1, at(3), 0.0)
+    strike = plan_next_fault(replace(DRILL, faults=(fault,)), rows, 1, at(3), 0.0)
     assert strike is not None
     assert ("nobody else holds" in strike.said) is is_spared
 

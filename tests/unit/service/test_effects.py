@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from service.control.effects import EndHost, LaunchHost, SealLineage, Tell, required_effects, work_of
+from service.control.effects import EndHost, LaunchHost, SealLineage, SendCommand, required_effects, work_of
 from service.control.state.job import Generation, Host, HostState, Job, Phase, Snapshot
 from service.control.state.observation import Dead, HostSeen, Seen, Starting
 from tests.builders import generation, host, job, live, report, spec
@@ -36,7 +36,7 @@ def test_the_plan_is_told_until_the_host_shows_it() -> None:
     found = effects(launching(), planned, (host(1), host(2)), {1: report(1, told=0), 2: report(2, told=1)})
     assert len(found) == 1
     told = found[0]
-    assert isinstance(told, Tell)
+    assert isinstance(told, SendCommand)
     plan = told.command
     assert isinstance(plan, Plan)
     assert (plan.term, plan.restore) == (3, Restore(1))
@@ -69,5 +69,5 @@ def test_a_job_goes_on_on_the_device_on_which_it_began() -> None:
 def test_a_checkpoint_is_asked_for_until_one_is_published() -> None:
     state, hosts = job(Phase.RUNNING, generation=1, desired_save=7), (host(1), host(2))
     asked = effects(state, live(), hosts, {1: report(1, saved_step=4), 2: report(2)})
-    assert asked == [Tell("j1", 1, SaveCommand(1, 3, 7))]
+    assert asked == [SendCommand("j1", 1, SaveCommand(1, 3, 7))]
     assert effects(state, live(), hosts, {1: report(1, saved_step=4), 2: report(2, saved_step=8)}) == []

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from service.control.lifecycle.goodput import Story, speed, story
+from service.control.lifecycle.goodput import GoodputSummary, measure_throughput, summarize_goodput
 from service.control.state.job import Generation, GenerationState
 from tests.builders import at, generation, live
 from workers.messages.reason import Reason, in_ranks
@@ -21,11 +21,11 @@ def ended(number: int, first: float, last: float, **changes: Any) -> Generation:
 
 
 def test_a_job_that_never_trained_has_no_goodput() -> None:
-    assert story([generation()], at(9)) == Story(None, 0.0, 0)
+    assert summarize_goodput([generation()], at(9)) == GoodputSummary(None, 0.0, 0)
 
 
 def test_an_undisturbed_job_wastes_nothing() -> None:
-    assert story([live(live_at=at(0))], at(10)) == Story(1.0, 0.0, 0)
+    assert summarize_goodput([live(live_at=at(0))], at(10)) == GoodputSummary(1.0, 0.0, 0)
 
 
 def test_a_regroup_costs_what_its_parts_took() -> None:
@@ -34,7 +34,7 @@ def test_a_regroup_costs_what_its_parts_took() -> None:
         ended(1, 0, 4, from_step=0, ended_step=40),
         live(2, live_at=at(4.5), from_step=40, is_in_place=True, seconds=parts),
     ]
-    told = story(generations, at(10))
+    told = summarize_goodput(generations, at(10))
     assert told.goodput == pytest.approx(0.95)
     assert told.stalled == pytest.approx(0.5)
     assert told.steps_redone == 0
@@ -45,27 +45,29 @@ def test_a_restart_costs_the_time_until_it_trains_and_the_steps_it_redoes() -> N
         ended(1, 0, 4, from_step=0, ended_step=40),
         ended(2, 6, 10, from_step=20, ended_step=60, outcome="FINISHED"),
     ]
-    told = story(generations, at(99))
+    told = summarize_goodput(generations, at(99))
     assert told.goodput == pytest.approx(1 - (2 + 2) / 10)
     assert (told.stalled, told.steps_redone) == (2.0, 20)
 
 
 def test_what_stands_now_counts_until_now() -> None:
     parked = live(live_at=at(0), parked_at=at(6), from_step=0)
-    assert story([parked], at(10)).goodput == pytest.approx(0.6)
+    assert summarize_goodput([parked], at(10)).goodput == pytest.approx(0.6)
 
 
 def test_a_regroup_that_does_not_come_about_is_a_standstill() -> None:
     broken = live(live_at=at(0), from_step=0, outcome="RANK_CRASH")
     tried = [generation(2, (1,), planned_at=at(6)), generation(3, (1,), planned_at=at(8))]
-    assert story([broken, *tried], at(10)).goodput == pytest.approx(0.6)
-    assert story([live(live_at=at(0)), tried[0]], at(10)) == Story(1.0, 0.0, 0), "a growth stops nobody"
+    assert summarize_goodput([broken, *tried], at(10)).goodput == pytest.approx(0.6)
+    assert summarize_goodput([live(live_at=at(0)), tried[0]], at(10)) == GoodputSummary(1.0, 0.0, 0), (
+        "a growth stops nobody"
+    )
 
 
 def test_a_pause_is_no_standstill() -> None:
     generations = [ended(1, 0, 4, from_step=0, ended_step=40, outcome="PAUSED"), live(2, live_at=at(90), from_step=40)]
-    assert story(generations, at(96)) == Story(1.0, 0.0, 0)
-    assert story(generations[:1], at(96)) == Story(1.0, 0.0, 0)
+    assert summarize_goodput(generations, at(96)) == GoodputSummary(1.0, 0.0, 0)
+    assert summarize_goodput(generations[:1], at(96)) == GoodputSummary(1.0, 0.0, 0)
 
 
 def grown(number: int, hosts: tuple[int, ...], why: Reason, outcome: str = "RESCALE", cause: str = "") -> Generation:
@@ -79,7 +81,7 @@ def test_a_lost_rank_that_was_replaced_is_one_fault_and_no_rescale() -> None:
         grown(3, (1, 3), Reason.of("more", ranks=in_ranks(1))),
         grown(4, (1, 3, 4), Reason.of("more", ranks=in_ranks(1)), ""),
     ]
-    told = story(generations, at(99))
+    told = summarize_goodput(generations, at(99))
     assert (told.faults, told.rescales) == (1, 1)
 
 
@@ -89,7 +91,7 @@ def test_a_rank_that_is_told_to_go_is_a_fault_that_was_lived_through() -> None:
         grown(1, (1, 2), Reason.of("first_start")),
         grown(2, (2, 3), Reason.all([Reason.of("more", ranks=in_ranks(1)), leaves]), ""),
     ]
-    told = story(generations, at(99))
+    told = summarize_goodput(generations, at(99))
     assert (told.faults, told.rescales) == (1, 0)
 
 
@@ -100,12 +102,12 @@ def test_a_fault_that_also_ends_the_planned_generation_is_one() -> None:
         generation(3, (1, 3), outcome="RANK_CRASH", cause="rank 1 ended"),
         grown(4, (1,), Reason.of("without", ranks="1", why="HANG"), "USER", "it broke"),
     ]
-    assert story(generations, at(99)).faults == 2, "the last one ended the job"
+    assert summarize_goodput(generations, at(99)).faults == 2, "the last one ended the job"
 
 
 def test_speed_is_that_of_the_newest_generation_that_made_enough_steps() -> None:
     first = ended(1, 0, 10, from_step=0, ended_step=40)
     fresh = live(2, live_at=at(12), from_step=40)
-    assert speed([first, fresh], 42, at(13)) == 4.0
-    assert speed([first, fresh], 60, at(14)) == 10.0
-    assert speed([], 0, at(14)) is None
+    assert measure_throughput([first, fresh], 42, at(13)) == 4.0
+    assert measure_throughput([first, fresh], 60, at(14)) == 10.0
+    assert measure_throughput([], 0, at(14)) is None

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from service.control.health.failure import find_causes, gravest
-from service.control.health.hang import standstill
+from service.control.health.hang import describe_stall
 from service.control.state.job import PastFailure
 from service.control.state.observation import HostSeen, Reporting, Seen, Starting
 from tests.builders import generation, killed, live, report
@@ -41,7 +41,7 @@ def test_where_most_stand_still_alike_nobody_is_blamed(how: str) -> None:
     assert blamed(h1=stuck(1, how)) == {}, "the others have not even come to wait for it"
     long = {f"h{number}": stuck(number, how, is_certain=True) for number in GROUP.hosts}
     assert blamed(**long) == {}, "however long: killing them all would lose the state"
-    assert "nobody gets on in compute of step 7" in standstill(GROUP, Seen({1: long["h1"], 2: long["h2"]}))
+    assert "nobody gets on in compute of step 7" in describe_stall(GROUP, Seen({1: long["h1"], 2: long["h2"]}))
     alone = live(hosts=(1,))
     assert find_causes(alone, (1,), Seen({1: stuck(1, how)})) == {}
     assert set(find_causes(alone, (1,), Seen({1: long["h1"]}))) == {1}, "no peer will ever wait for this one"

@@ -10,7 +10,7 @@ from msgspec import structs
 from service.control.decide import decide
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer
-from service.control.scheduling.holders import Holder, held_by, waits_for_room
+from service.control.scheduling.holders import Holder, held_by, waits_for_capacity
 from service.control.state.job import Phase
 from service.control.state.observation import Capacity, Node, Reporting, Seen
 from service.controller.status import StatusWriter
@@ -63,7 +63,7 @@ def test_a_few_jobs_are_named_and_never_the_one_that_asks() -> None:
 
 def test_nobody_holds_the_room_that_a_cluster_never_had() -> None:
     small = Reason.of("needs", ranks=9, room=Reason.all([Reason("{cpu 1}"), Reason.of("whole_cluster", ranks=2)]))
-    assert [waits_for_room(reason) for reason in (NEEDS, small, Reason.of("submitted"))] == [True, False, False]
+    assert [waits_for_capacity(reason) for reason in (NEEDS, small, Reason.of("submitted"))] == [True, False, False]
 
 
 def using(number: int, usage: Usage) -> Reporting:
@@ -127,6 +127,6 @@ def test_a_job_that_waited_through_an_upgrade_is_told_too_and_only_once(tmp_path
     with writing(databases.engine) as connection:
         connection.execute(sa.update(jobs).values(reason_parts=None))  # as an earlier release stored it
     healed = turn()
-    assert waits_for_room(healed.snapshot.job.reason)
+    assert waits_for_capacity(healed.snapshot.job.reason)
     assert turn().version == healed.version, "nothing is written when nothing changed"
     databases.close()

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from service.control.effects import Tell, required_effects
+from service.control.effects import SendCommand, required_effects
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer
 from service.control.spec import model as spec_model
@@ -54,7 +54,7 @@ def first(seen: Mapping[int, HostSeen] | None = None, **changes: Any) -> Decisio
 def told(decision: Decision, seen: Mapping[int, HostSeen]) -> dict[int, Any]:
     snapshot = Snapshot(decision.job, decision.generation, decision.hosts, next=decision.next, last=2)
     effects = required_effects(snapshot, Seen(seen), 1)
-    return {effect.number: effect.command for effect in effects if isinstance(effect, Tell)}
+    return {effect.number: effect.command for effect in effects if isinstance(effect, SendCommand)}
 
 
 def taken_over() -> Decision:
@@ -176,7 +176,7 @@ def test_a_layout_that_ranks_have_already_is_taken_without_any_change() -> None:
     assert (decision.next, decision.hosts, decision.events) == (None, seats, ())
     assert decision.generation is not None
     assert (decision.job.spec.layout, decision.generation.layout) == (PAIR, PAIR)
-    assert (decision.job.wishes_other_layout, decision.job.probe) == (False, spread.probe)
+    assert (decision.job.has_layout_request, decision.job.probe) == (False, spread.probe)
 
 
 def test_a_job_that_is_to_have_fewer_ranks_than_its_layout_takes_keeps_them_until_it_has_another_one() -> None:

@@ -9,12 +9,12 @@ import msgspec
 from service.control.decide import decide
 from service.control.effects import plan_of
 from service.control.lifecycle.draft import Decision
-from service.control.policies.balance import deal_shards
+from service.control.policies.balance import assign_micro_batches
 from service.control.scheduling.allocate import Offer
 from service.control.spec.model import Layout, Resources
 from service.control.state.job import Generation, Host, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
-from service.control.state.replicas import pieces_of
+from service.control.state.replicas import locate_partition
 from tests.builders import at, job, killed, live, report, spec
 from tests.unit.service.test_layout_change import of_new
 from workers.wire import protocol
@@ -122,7 +122,7 @@ def test_who_alone_holds_all_saves_it() -> None:
     decision = turn(current, there, trains(1, 3) | {2: killed(2)})
     assert decision.next is not None
     assert (decision.next.hosts, decision.next.is_closing) == ((3,), True)
-    assert (decision.job.spec.layout, decision.job.in_whole_layout().spec.layout) == (Layout(min=1), PAIR)
+    assert (decision.job.spec.layout, decision.job.in_full_layout().spec.layout) == (Layout(min=1), PAIR)
 
 
 def test_a_program_that_cannot_be_cut_so_is_not_asked_again() -> None:
@@ -138,11 +138,13 @@ def test_a_program_that_cannot_be_cut_so_is_not_asked_again() -> None:
 
 def test_replicas_compute_as_many_shards_as_they_have_time_for() -> None:
     measured = spec(layout=PAIR, ranks={"initial": 4, "max": 8}, balance="measured", shards=12)
-    assert deal_shards(measured, [2, 2, 1], [0.0] * 3) == (5, 5, 2)
-    assert deal_shards(measured, [2, 2, 1], [0.1, 0.2, 0.0]) == (7, 3, 2), "the last one counts as usual, for one rank"
+    assert assign_micro_batches(measured, [2, 2, 1], [0.0] * 3) == (5, 5, 2)
+    assert assign_micro_batches(measured, [2, 2, 1], [0.1, 0.2, 0.0]) == (7, 3, 2), (
+        "the last one counts as usual, for one rank"
+    )
 
 
 def test_each_rank_is_shown_with_what_it_holds() -> None:
     both = Layout(tensor=2, stages=2)
-    shown = [pieces_of(rank, 7, both, Layout(stages=3)) for rank in range(7)]
+    shown = [locate_partition(rank, 7, both, Layout(stages=3)) for rank in range(7)]
     assert shown == [(0, 0), (0, 1), (1, 0), (1, 1), (0, 0), (1, 0), (2, 0)]

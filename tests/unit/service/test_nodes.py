@@ -11,10 +11,10 @@ from service.control.health.nodes import (
     UNREACHABLE,
     Cordon,
     CordonKind,
-    HostFate,
-    find_deadly,
-    find_unfit,
-    standing,
+    HostOutcome,
+    apply_cordons,
+    find_failing_nodes,
+    find_unhealthy_nodes,
 )
 from service.control.scheduling.allocate import allocate
 from service.control.state.observation import Capacity, Node, Notice, Reporting, Seen
@@ -33,7 +33,7 @@ TWO = capacity(a=4, b=4).nodes
 
 
 def stands(kind: CordonKind, **changes: object) -> tuple[Node, ...]:
-    return standing(TWO, [replace(Cordon("a", "node-a", kind, "new disks"), **changes)], NOW)  # type: ignore[arg-type]
+    return apply_cordons(TWO, [replace(Cordon("a", "node-a", kind, "new disks"), **changes)], NOW)  # type: ignore[arg-type]
 
 
 def test_a_closed_node_takes_no_rank_and_who_waits_reads_why() -> None:
@@ -49,13 +49,16 @@ def test_only_a_node_that_drains_is_left_and_the_deadline_is_told() -> None:
 
 def test_what_ray_was_told_counts_too() -> None:
     told = replace(TWO[0], notice=Notice("its node was told to go", at(30)))
-    assert standing([told], [], NOW)[0].closed == "draining: its node was told to go"
+    assert apply_cordons([told], [], NOW)[0].closed == "draining: its node was told to go"
 
 
 def test_a_node_that_comes_back_under_its_name_is_still_meant_and_another_one_is_not() -> None:
     assert stands(CORDON, node="gone")[0].closed
     twins = (replace(TWO[0], id="x"), TWO[0])
-    assert [bool(node.closed) for node in standing(twins, [Cordon("a", "node-a", CORDON, "")], NOW)] == [False, True]
+    assert [bool(node.closed) for node in apply_cordons(twins, [Cordon("a", "node-a", CORDON, "")], NOW)] == [
+        False,
+        True,
+    ]
 
 
 def test_a_quarantine_ends_by_itself() -> None:
@@ -69,38 +72,38 @@ def test_a_quarantine_ends_by_itself() -> None:
 )
 def test_a_node_far_behind_the_others_is_unfit(changes: dict[str, float], words: str) -> None:
     slow = Health(**({name: getattr(WELL, name) for name in WELL.__struct_fields__} | changes))
-    found = find_unfit({"a": WELL, "b": slow, "c": WELL})
+    found = find_unhealthy_nodes({"a": WELL, "b": slow, "c": WELL})
     assert list(found) == ["b"]
     assert words in found["b"]
-    assert find_unfit({"a": WELL, "b": WELL}) == {}
-    assert find_unfit({"b": replace_wrong(slow)}) == {}, "alone there is nothing to compare it with"
+    assert find_unhealthy_nodes({"a": WELL, "b": WELL}) == {}
+    assert find_unhealthy_nodes({"b": replace_wrong(slow)}) == {}, "alone there is nothing to compare it with"
 
 
 def replace_wrong(health: Health) -> Health:
     return Health(health.compute, health.memory, health.disk, health.storage)
 
 
-def fell(job: str, node: str, fault: str = "RANK_CRASH") -> HostFate:
-    return HostFate(job, node, fault)
+def fell(job: str, node: str, fault: str = "RANK_CRASH") -> HostOutcome:
+    return HostOutcome(job, node, fault)
 
 
 def test_a_node_that_cost_three_jobs_a_rank_is_deadly() -> None:
     fates = [fell(job, node, fault) for job in "xyz" for node, fault in (("a", "RANK_CRASH"), ("b", ""))]
-    assert list(find_deadly(fates)) == ["a"]
-    assert find_deadly(fates[:4]) == {}, "two jobs are not enough"
+    assert list(find_failing_nodes(fates)) == ["a"]
+    assert find_failing_nodes(fates[:4]) == {}, "two jobs are not enough"
 
 
 def test_a_node_that_does_not_answer_takes_no_ranks() -> None:
     """The job that it held would start there again, and wait in vain."""
-    found = find_deadly([fell("x", "a", UNREACHABLE), fell("x", "b", "")])
+    found = find_failing_nodes([fell("x", "a", UNREACHABLE), fell("x", "b", "")])
     assert found == {"a": "ranks there cannot be ended: it does not answer, or its storage hangs"}
 
 
 def test_a_bad_job_blames_no_node() -> None:
     """one-bad-job-blames-nodes: its ranks die wherever they are, however often it is submitted again."""
-    assert find_deadly([fell(job, node) for job in "vwxyz" for node in "abc"]) == {}
-    assert find_deadly([fell(job, "a") for job in "vwxyz"]) == {}, "it never lived elsewhere"
-    assert find_deadly([fell("x", "a") for _ in range(9)] + [fell("x", "b", "")]) == {}, "nine losses of one job"
+    assert find_failing_nodes([fell(job, node) for job in "vwxyz" for node in "abc"]) == {}
+    assert find_failing_nodes([fell(job, "a") for job in "vwxyz"]) == {}, "it never lived elsewhere"
+    assert find_failing_nodes([fell("x", "a") for _ in range(9)] + [fell("x", "b", "")]) == {}, "nine losses of one job"
 
 
 def test_the_warden_quarantines_but_never_the_last_node(database: str | None, tmp_path: object) -> None:

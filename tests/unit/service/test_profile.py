@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from service.control.profile import Ask, Over, Profile, next_of
+from service.control.profile import EndProfile, Profile, StartProfile, next_profile_action
 from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from tests.builders import NOW, host, job, killed, live, report
@@ -24,20 +24,22 @@ def able(number: int, **changes: Any) -> HostSeen:
 
 def test_one_rank_is_asked_until_a_part_is_there_and_the_others_are_waited_for() -> None:
     command = ProfileCommand(3, 2, 7, 5)
-    assert next_of(PROFILE, ROWS, Seen({1: able(1), 2: able(2)}), 2) == Ask(1, command)
-    assert next_of(PROFILE, ROWS, Seen({1: killed(1), 2: able(2)}), 2) == Ask(2, command)
-    assert next_of(PROFILE, ROWS, Seen({1: able(1), 2: able(2, profiled=7)}), 2) is None
-    assert next_of(PROFILE, ROWS, Seen({1: able(1, profiled=7), 2: able(2, profiled=7)}), 2) == Over()
+    assert next_profile_action(PROFILE, ROWS, Seen({1: able(1), 2: able(2)}), 2) == StartProfile(1, command)
+    assert next_profile_action(PROFILE, ROWS, Seen({1: killed(1), 2: able(2)}), 2) == StartProfile(2, command)
+    assert next_profile_action(PROFILE, ROWS, Seen({1: able(1), 2: able(2, profiled=7)}), 2) is None
+    assert next_profile_action(PROFILE, ROWS, Seen({1: able(1, profiled=7), 2: able(2, profiled=7)}), 2) == EndProfile()
 
 
 def test_a_rank_that_dies_costs_only_its_own_part() -> None:
-    assert next_of(PROFILE, ROWS, Seen({1: killed(1), 2: able(2, profiled=7)}), 2) == Over()
+    assert next_profile_action(PROFILE, ROWS, Seen({1: killed(1), 2: able(2, profiled=7)}), 2) == EndProfile()
 
 
 def test_ranks_of_an_older_release_are_left_out_and_alone_they_end_it_with_a_remedy() -> None:
-    assert next_of(PROFILE, ROWS, Seen({1: report(1), 2: able(2)}), 2) == Ask(2, ProfileCommand(3, 2, 7, 5))
-    over = next_of(PROFILE, ROWS, Seen({1: report(1), 2: report(2)}), 2)
-    assert isinstance(over, Over)
+    assert next_profile_action(PROFILE, ROWS, Seen({1: report(1), 2: able(2)}), 2) == StartProfile(
+        2, ProfileCommand(3, 2, 7, 5)
+    )
+    over = next_profile_action(PROFILE, ROWS, Seen({1: report(1), 2: report(2)}), 2)
+    assert isinstance(over, EndProfile)
     assert kind_of(over.said) == "profile_old"
     assert "`muster pause j1`" in over.said
 
@@ -48,9 +50,9 @@ def test_ranks_of_an_older_release_are_left_out_and_alone_they_end_it_with_a_rem
 def test_a_restart_is_waited_for_and_a_pause_is_not(phase: Phase, said: str | None) -> None:
     ending = {"ending": Phase.SUCCEEDED} if phase is Phase.DRAINING else {}
     rows = Snapshot(job(phase, generation=1, **ending), None, ())
-    found = next_of(PROFILE, rows, Seen(), 2)
+    found = next_profile_action(PROFILE, rows, Seen(), 2)
     assert (None if found is None else kind_of(found.said)) == said  # type: ignore[union-attr]
 
 
 def test_nobody_is_asked_while_no_rank_reports() -> None:
-    assert next_of(PROFILE, ROWS, Seen(), 2) is None
+    assert next_profile_action(PROFILE, ROWS, Seen(), 2) is None

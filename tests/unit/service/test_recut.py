@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 from service.control.lifecycle.draft import Decision, Draft
-from service.control.policies.balance import unevenness
-from service.control.policies.repartition import recut
+from service.control.policies.balance import propose_rebalance
+from service.control.policies.repartition import propose_repartition
 from service.control.state.job import Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from tests.builders import at, host, live, report, spec
@@ -38,7 +38,7 @@ def wanted(seen: dict[int, HostSeen], of: Job, seconds: float = 70) -> str | Non
     """The speeds by which the network is to be cut, if it is to be cut anew."""
     snapshot = Snapshot(of, live(), (host(1), host(2)), (), None, 1)
     draft = Draft(of, snapshot.generation, snapshot.hosts, Seen(seen), at(seconds), snapshot, [])
-    found = recut(draft)
+    found = propose_repartition(draft)
     return None if found is None else found.spec.layout.speeds
 
 
@@ -109,4 +109,4 @@ def test_shards_stay_while_ranks_for_the_new_cut_get_ready() -> None:
     before = begun()
     snapshot = Snapshot(before.job, before.generation, before.hosts, (), None, 1)
     seen = Seen(stages(0.1, 0.3))
-    assert unevenness(Draft(before.job, before.generation, before.hosts, seen, at(80), snapshot, [])) is None
+    assert propose_rebalance(Draft(before.job, before.generation, before.hosts, seen, at(80), snapshot, [])) is None

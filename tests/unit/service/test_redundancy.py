@@ -8,8 +8,8 @@ from pydantic import ValidationError
 
 from service.control.decide import decide
 from service.control.effects import plan_of
-from service.control.policies.balance import deal_shards, shares_of
-from service.control.policies.scaling import Measured, expected
+from service.control.policies.balance import assign_evenly, assign_micro_batches
+from service.control.policies.scaling import Timings, predict_step_time
 from service.control.scheduling.allocate import Offer, allocate, claim_of
 from service.control.spec.model import JobSpec
 from service.control.state.job import Host, Job, Phase, Snapshot
@@ -43,13 +43,13 @@ def running(made: JobSpec) -> Job:
 )
 def test_half_of_the_replicas_compute_all_shards(layout: dict[str, int], ranks: int, shares: tuple[int, ...]) -> None:
     made = doubled(layout=layout, ranks={"initial": 8})
-    assert shares_of(made, ranks) == shares
+    assert assign_evenly(made, ranks) == shares
 
 
 def test_only_ranks_that_compute_are_measured() -> None:
     made = doubled(balance="measured", shards=8)
-    assert deal_shards(made, [1] * 4, [0.1, 0.3, 0.0, 0.0]) == (6, 2, 0, 0)
-    assert shares_of(made, 4) == (4, 4, 0, 0)
+    assert assign_micro_batches(made, [1] * 4, [0.1, 0.3, 0.0, 0.0]) == (6, 2, 0, 0)
+    assert assign_evenly(made, 4) == (4, 4, 0, 0)
 
 
 def test_the_job_starts_with_the_second_replica_on_another_node_and_without_shards() -> None:
@@ -90,8 +90,8 @@ def test_when_a_rank_that_computes_is_lost_the_others_compute_at_once_what_it_di
 
 def test_a_rank_that_only_repeats_updates_makes_no_step_faster() -> None:
     state = running(doubled(shards=8, ranks={"initial": 2, "max": 8}))
-    measured = Measured(step=8.0, shard=1.0, stall=0.1, start=1.0, step_by_ranks={})
-    assert [expected(state, 2, ranks, measured) for ranks in (2, 3, 4, 5)] == [8.0, 4.0, 4.0, 3.0]
+    measured = Timings(step=8.0, shard=1.0, stall=0.1, start=1.0, step_by_ranks={})
+    assert [predict_step_time(state, 2, ranks, measured) for ranks in (2, 3, 4, 5)] == [8.0, 4.0, 4.0, 3.0]
 
 
 def test_shards_follow_the_ranks_that_compute() -> None:

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from service.control.decide import decide
-from service.control.effects import Tell, required_effects
+from service.control.effects import SendCommand, required_effects
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer
 from service.control.state.job import Generation, GenerationState, Host, HostState, Job, PastFailure, Phase, Snapshot
@@ -518,7 +518,7 @@ def test_the_only_replica_saves_at_the_notice_and_gives_up_its_place_in_time() -
     marked = noticed(start, seen, 1, room)
     rows = Snapshot(marked.job, marked.generation, marked.hosts)
     assert SaveCommand(1, 5, 7) in [
-        effect.command for effect in required_effects(rows, seen, 5) if isinstance(effect, Tell)
+        effect.command for effect in required_effects(rows, seen, 5) if isinstance(effect, SendCommand)
     ]
     waits = noticed(marked, seen, 2, room)
     assert waits.next is None, "a newcomer elsewhere may still take over"

@@ -13,9 +13,9 @@ from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer
 from service.control.spec.model import JobSpec
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase, Snapshot
-from service.control.state.membership import differs
+from service.control.state.membership import find_numeric_mismatch
 from service.control.state.observation import HostSeen, Seen
-from service.control.state.replicas import Place, places_for, whole_replicas
+from service.control.state.replicas import Place, assign_seats, group_replicas
 from tests.builders import at, job, killed, live, report, spec
 from workers.messages.reason import Reason
 from workers.wire.reports import Lost
@@ -46,15 +46,15 @@ def lost_the_second() -> Decision:
 
 def test_hosts_make_a_replica_whichever_they_were_in_before() -> None:
     seats = {1: 0, 2: 1, 3: 0, 4: 1}
-    assert whole_replicas((1, 4), seats, 2) == (1, 4)
-    assert whole_replicas((1, 3, 4), seats, 2) == (1, 4)
-    assert whole_replicas((1, 3), seats, 2) == ()
+    assert group_replicas((1, 4), seats, 2) == (1, 4)
+    assert group_replicas((1, 3, 4), seats, 2) == (1, 4)
+    assert group_replicas((1, 3), seats, 2) == ()
 
 
 def test_the_emptiest_seats_are_filled_first() -> None:
     def seats(taken: str, count: int) -> list[int]:
         there = [("a", int(seat)) for seat in taken]
-        return [seat for _, seat in places_for(("a",) * count, there, 2)]
+        return [seat for _, seat in assign_seats(("a",) * count, there, 2)]
 
     assert seats("010", 1) == [1]
     assert seats("00", 3) == [1, 1, 0]
@@ -74,7 +74,7 @@ def test_a_new_host_gets_a_part_that_its_node_does_not_hold_yet(nodes: str, ther
     def place(text: str) -> Place:
         return text[0], int(text[1])
 
-    assert places_for(nodes, [place(text) for text in there], 2) == tuple(map(place, placed.split()))
+    assert assign_seats(nodes, [place(text) for text in there], 2) == tuple(map(place, placed.split()))
 
 
 def test_one_rank_is_lost_and_the_others_that_make_whole_replicas_go_on() -> None:
@@ -225,8 +225,8 @@ def test_a_wish_for_half_a_replica_is_refused_with_the_nearest_numbers() -> None
 
 def test_a_rank_of_a_release_without_layouts_does_not_join() -> None:
     old = report(5, "ready", probe={"result": "p"}).report.rank
-    assert "knows no layouts" in str(differs(running(), old))
-    assert differs(running(), report(5, "ready", probe={"result of seat 1": "p"}).report.rank) is None
+    assert "knows no layouts" in str(find_numeric_mismatch(running(), old))
+    assert find_numeric_mismatch(running(), report(5, "ready", probe={"result of seat 1": "p"}).report.rank) is None
 
 
 def test_one_rank_stands_for_one_replica() -> None:

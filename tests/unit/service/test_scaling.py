@@ -7,8 +7,8 @@ import pytest
 
 from service.control.decide import decide
 from service.control.lifecycle.draft import Decision, Draft
-from service.control.policies.balance import unevenness
-from service.control.policies.scaling import Measured, expected, worth
+from service.control.policies.balance import propose_rebalance
+from service.control.policies.scaling import Timings, predict_step_time, propose_scale_up
 from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
 from service.control.spec.model import Resources
 from service.control.state.job import Generation, GenerationSpeed, Host, Job, Phase, Snapshot
@@ -92,14 +92,14 @@ def test_without_patience_a_refusal_is_not_weighed_again_at_once() -> None:
 
 def test_the_fewest_ranks_that_are_as_fast_are_taken() -> None:
     """With eight shards, five, six or seven ranks are no faster than four."""
-    assert worth(running(), 2, 7, Measured(0.4, 0.1, 1.0, 0.0, {})).ranks == 4
-    assert worth(running(), 4, 7, Measured(0.2, 0.1, 1.0, 0.0, {})).rule == "no gain"
+    assert propose_scale_up(running(), 2, 7, Timings(0.4, 0.1, 1.0, 0.0, {})).ranks == 4
+    assert propose_scale_up(running(), 4, 7, Timings(0.2, 0.1, 1.0, 0.0, {})).rule == "no gain"
 
 
 def test_what_was_measured_with_more_ranks_outweighs_what_is_expected() -> None:
     paces = {4: 0.395, 8: 0.41}
-    assert expected(running(), 2, 4, Measured(0.4, 0.1, 1.0, 0.0, paces)) == 0.395
-    refused = worth(running(), 2, 8, Measured(0.4, 0.1, 1.0, 0.0, dict.fromkeys(range(3, 9), 0.395)))
+    assert predict_step_time(running(), 2, 4, Timings(0.4, 0.1, 1.0, 0.0, paces)) == 0.395
+    refused = propose_scale_up(running(), 2, 8, Timings(0.4, 0.1, 1.0, 0.0, dict.fromkeys(range(3, 9), 0.395)))
     assert refused.why == "stays with 2 ranks: up to 8 ranks would make steps 1% faster, and 5% is the least"
 
 
@@ -171,7 +171,7 @@ def uneven(shard: tuple[float, float], seconds: float = 70, **changes: Any) -> t
     }
     snapshot = Snapshot(state, live(), (host(1), host(2)), (), None, 1)
     draft = Draft(state, snapshot.generation, snapshot.hosts, Seen(seen), at(seconds), snapshot, [])
-    return draft, unevenness(draft)
+    return draft, propose_rebalance(draft)
 
 
 def test_shards_are_dealt_anew_when_a_rank_is_slow() -> None:

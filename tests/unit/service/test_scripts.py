@@ -9,7 +9,7 @@ import pytest
 from pydantic import ValidationError
 
 from service.control.decide import decide
-from service.control.effects import Tell, required_effects, work_of
+from service.control.effects import SendCommand, required_effects, work_of
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
 from service.control.spec.model import JobSpec, Resources
@@ -84,7 +84,7 @@ def test_a_change_ends_the_generation_in_order(wish: dict[str, Any], why: str) -
     assert (decision.next.is_closing, decision.next.hosts, decision.next.why) == (True, (1, 2), why)
     rows = Snapshot(decision.job, decision.generation, decision.hosts, next=decision.next)
     told = required_effects(rows, Seen(trains()), 1)
-    plans = [effect.command for effect in told if isinstance(effect, Tell) and isinstance(effect.command, Plan)]
+    plans = [effect.command for effect in told if isinstance(effect, SendCommand) and isinstance(effect.command, Plan)]
     assert [plan.is_closing for plan in plans] == [True, True]
 
 

@@ -8,7 +8,7 @@ import pytest
 from service.control.decide import decide
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer, claim_of
-from service.control.scheduling.degraded_layout import cut_for
+from service.control.scheduling.degraded_layout import shrink_layout
 from service.control.spec.model import Layout
 from service.control.state.job import GenerationState, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
@@ -49,7 +49,7 @@ def turn(state: Job | Decision, offer: Offer, seen: dict[int, HostSeen] | None =
     ],
 )
 def test_a_smaller_replica_uses_all_the_ranks_it_can(layout: dict[str, int], ranks: int, cut: dict[str, int]) -> None:
-    assert cut_for(Layout(**layout), ranks) == Layout(**cut)
+    assert shrink_layout(Layout(**layout), ranks) == Layout(**cut)
 
 
 def test_a_job_with_little_room_starts_with_a_smaller_replica() -> None:

@@ -13,7 +13,7 @@ from alembic.migration import MigrationContext
 from sqlalchemy import Engine
 from sqlalchemy.exc import IntegrityError
 
-from service.control.health.nodes import find_deadly
+from service.control.health.nodes import find_failing_nodes
 from service.control.lifecycle.draft import Decision
 from service.control.state.job import Event, Generation, GenerationState, Host, HostState, Job, Phase
 from service.control.state.observation import Node
@@ -475,11 +475,11 @@ def test_a_node_that_cost_three_jobs_a_rank_is_found_until_somebody_opens_it_aga
         before = bench.submit(name)
         lost = replace(host(1), fault="RANK_CRASH", lost_at=at(1))
         bench.commit(before, before.snapshot.job, live(), (lost, host(2, node="b")))
-    assert list(find_deadly(cordons.fates(at(2)))) == ["a"]
+    assert list(find_failing_nodes(cordons.fates(at(2)))) == ["a"]
     assert cordons.fates(at(4000)) == (), "an hour later nobody remembers"
     cordons.close("a", "", at(3))
     cordons.open("a", at(4))
-    assert find_deadly(cordons.fates(at(5))) == {}
+    assert find_failing_nodes(cordons.fates(at(5))) == {}
 
 
 def test_rejected_layout_of_an_earlier_release_stays_rejected(bench):
@@ -488,5 +488,5 @@ def test_rejected_layout_of_an_earlier_release_stays_rejected(bench):
         connection.execute(sa.update(t.jobs).values(desired_layout={"tensor": 2}, refused_layout={"tensor": 2}))
     before = bench.jobs.load("j1")
     after = bench.commit(before, replace(before.snapshot.job, step=1))
-    assert not after.snapshot.job.wishes_other_layout
+    assert not after.snapshot.job.has_layout_request
     assert bench.queries.job("j1")["desired_layout"] is None

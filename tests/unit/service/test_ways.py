@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from service.planning.layouts import Choice, choices
-from service.planning.ways import Ways, ways_of
+from service.planning.ways import Topology, build_topology
 from tests.unit.service.test_planning import MB, by_layout, survey
 from workers.wire.costs import Link, Survey
 
@@ -13,14 +13,14 @@ SLOW = Link(0.001, 1e8)
 KNOWN = msgspec.structs.replace(survey(sums=32), link=SLOW)
 
 
-def between(nodes: list[int], link: Link | None = SLOW) -> Ways:
-    return Ways(nodes, 1e10, link)
+def between(nodes: list[int], link: Link | None = SLOW) -> Topology:
+    return Topology(nodes, 1e10, link)
 
 
 def test_neighbours_share_a_node_and_all_do_while_no_way_is_known() -> None:
-    assert list(ways_of(KNOWN, 5, 2).nodes) == [0, 0, 0, 1, 1]
-    assert list(ways_of(KNOWN, 2, 3).nodes) == [0, 1]
-    assert list(ways_of(survey(), 5, 2).nodes) == [0] * 5
+    assert list(build_topology(KNOWN, 5, 2).nodes) == [0, 0, 0, 1, 1]
+    assert list(build_topology(KNOWN, 2, 3).nodes) == [0, 1]
+    assert list(build_topology(survey(), 5, 2).nodes) == [0] * 5
 
 
 def test_ranks_that_share_cells_wait_for_the_link_only_where_it_lies_between_them() -> None:
@@ -45,7 +45,7 @@ def test_gradients_leave_a_node_once_for_each_of_its_ranks() -> None:
 
 
 def test_compressed_gradients_take_half_as_long_between_nodes_and_activations_from_stage_to_stage() -> None:
-    packed = Ways([0, 1], 1e10, SLOW, has_half_gradients=True)
+    packed = Topology([0, 1], 1e10, SLOW, has_half_gradients=True)
     assert packed.exchange(1, MB) == pytest.approx(2 * 0.001 + MB / 2 / 1e8)
     assert packed.adding(2, MB) == between([0, 1]).adding(2, MB), "what neighbours add is no gradient of a weight"
     plain, halved = (
