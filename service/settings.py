@@ -153,5 +153,5 @@ def read_token(home: Path, role: str) -> str:
     """Return a role's token. Raises ValueError if it is empty, which would disable authentication."""
     token = (home / f"{role}.token").read_text().strip()
     if not token:
-        raise ValueError(f"{home / role}.token is empty; remove it, and `muster up` makes a new one")
+        raise ValueError(f"{home / role}.token is empty; delete it and run `muster up` to create a new one")
     return token

@@ -50,7 +50,7 @@ def inspect(address: str, storage: str, key: str) -> list[NodeSeen]:
     try:
         ray.init(address=address, log_to_driver=False, logging_level="ERROR")
     except (RayError, ConnectionError, RuntimeError) as error:
-        raise ClusterAway(f"Ray does not answer at {address}: {error}") from error
+        raise ClusterAway(f"cannot connect to Ray at {address}: {error}") from error
     try:
         return [_seen(node, storage, key) for node in ray.nodes() if node["Alive"]]
     finally:

@@ -151,7 +151,7 @@ class Reconciler:
                     # Retry in every iteration, but report the error with exponential backoff.
                     if not self._queue.rests(job, self._now()):
                         log.exception("a job cannot be loaded", job=job)
-                        self._back_off(job, f"it cannot be loaded: {error}", self._now())
+                        self._back_off(job, f"the job cannot be loaded: {error}", self._now())
                     cache.stale.add(job)
                     if known is None:
                         resources, nodes = self._stores.jobs.held(job)
@@ -175,7 +175,7 @@ class Reconciler:
             self._cache.stale.add(job)
             self._queue.add_now(job)
         except Exception as error:
-            log.exception("a job's turn failed", job=job)
+            log.exception("reconciliation failed", job=job)
             self._back_off(job, f"{type(error).__name__}: {error}", now)
             self._cache.stale.add(job)
 
@@ -251,7 +251,7 @@ class Reconciler:
         gone = self._stores.jobs.gone_hosts({name.job for name in names})
         for name in names:
             if (node := gone.get((name.job, name.number))) is not None:
-                log.warning("ending a host that no row wants", host=str(name))
+                log.warning("terminating an orphaned host", host=str(name))
                 self._cluster.end(name, node)
 
 

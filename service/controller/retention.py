@@ -57,7 +57,7 @@ class Retention:
             except (Deposed, StoreAway):
                 raise
             except Exception as error:  # it must not hold up other jobs; the job's next checkpoint tries again
-                log.warning("old checkpoints stay", job=job, why=repr(error))
+                log.warning("checkpoint cleanup failed", job=job, why=repr(error))
             if self._stores.bulk.checkpoints(job)[-1][0] > reading.newest:  # published during the verification
                 self.look(reading.snapshot)
 

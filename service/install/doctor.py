@@ -49,7 +49,7 @@ def examine(settings: Settings) -> Iterator[Finding]:
     yield Finding("versions", True, ", ".join(f"{name} {version(name)}" for name in ("ray", "mindspore", "numpy")))
     yield _tokens(settings)
     free = shutil.disk_usage(settings.home).free
-    yield Finding("disk", free >= LEAST_FREE, f"{free >> 30} GiB free below {settings.home}")
+    yield Finding("disk", free >= LEAST_FREE, f"{free >> 30} GiB free in {settings.home}")
     yield from _database(settings)
     ray = _port("ray", *settings.ray_place)
     yield ray
@@ -62,9 +62,13 @@ def _tokens(settings: Settings) -> Finding:
     paths = [settings.home / f"{role}.token" for role in (*ROLES, "ray")]
     missing = [path.name for path in paths if not path.exists()]
     if missing:
-        return Finding("tokens", False, f"{', '.join(missing)} missing; `muster up` makes them")
+        return Finding("tokens", False, f"{', '.join(missing)} missing; run `muster up` to create them")
     open_ones = [path.name for path in paths if stat.S_IMODE(path.stat().st_mode) & 0o077]
-    text = f"{', '.join(open_ones)} can be read by others; chmod 600" if open_ones else "for their owner alone"
+    text = (
+        f"{', '.join(open_ones)} accessible to other users; run chmod 600"
+        if open_ones
+        else "accessible only to the owner"
+    )
     return Finding("tokens", not open_ones, text)
 
 
@@ -72,8 +76,8 @@ def _port(name: str, host: str, port: int | str) -> Finding:
     try:
         socket.create_connection((host, port), timeout=3).close()
     except OSError as error:
-        return Finding(name, False, f"nothing answers at {host}:{port} ({error}); `muster up` starts it")
-    return Finding(name, True, f"answers at {host}:{port}")
+        return Finding(name, False, f"cannot connect to {host}:{port} ({error}); start it with `muster up`")
+    return Finding(name, True, f"listening on {host}:{port}")
 
 
 def _storage(settings: Settings, *, sees_nodes: bool) -> Iterator[Finding]:
@@ -82,9 +86,9 @@ def _storage(settings: Settings, *, sees_nodes: bool) -> Iterator[Finding]:
     try:
         storage.put(key, nonce)
         is_well = storage.read(key) == nonce
-        yield Finding("storage", is_well, f"{settings.storage} keeps what is put there")
+        yield Finding("storage", is_well, f"write and read test in {settings.storage}")
         if sees_nodes and not any(process.name() == "raylet" for process in psutil.process_iter()):
-            text = "Ray does not run on this machine; ask the doctor where `muster serve` has ray or node"
+            text = "Ray is not running on this machine; run `muster doctor` on a machine that serves `ray` or `node`"
             yield Finding("nodes", False, text)
         elif sees_nodes:
             for node in inspect(settings.ray_address, str(settings.storage), key):
@@ -100,17 +104,17 @@ def _storage(settings: Settings, *, sees_nodes: bool) -> Iterator[Finding]:
 def _node(node: NodeSeen, nonce: bytes, settings: Settings) -> Iterator[Finding]:
     name = f"node {node.name}"
     if node.missing:
-        yield Finding(name, False, f"it runs no task: {node.missing}")
+        yield Finding(name, False, f"cannot run a Ray task: {node.missing}")
         return
     is_shared = node.found == nonce
-    text = "reads the storage" if is_shared else f"does not see the storage; mount it there at {settings.storage}"
+    text = "storage is readable" if is_shared else f"storage is not shared; mount it at {settings.storage}"
     yield Finding(name, is_shared, text)
     if abs(node.ahead) > MAX_CLOCK_DIFFERENCE_SECONDS:
-        yield Finding(name, False, f"its clock is {node.ahead:+.1f} s off; let both keep time (chrony, ntpd)")
+        yield Finding(name, False, f"clock skew is {node.ahead:+.1f} s; synchronize the clocks (chrony, ntpd)")
     for kind, counted in (node.counted or {}).items():
         there = (node.devices or {}).get(kind, 0)
         if counted != there:
-            text = f"Ray counts {counted} {kind}, and /dev shows {there}; start its Ray where the devices are seen"
+            text = f"Ray reports {counted} {kind}, but /dev has {there}; restart Ray with the devices visible"
             yield Finding(name, False, text)
 
 
@@ -124,10 +128,10 @@ def _database(settings: Settings) -> Iterator[Finding]:
                 ahead = (clock(connection) - datetime.now(UTC)).total_seconds()
         yield Finding("database", True, engine.url.render_as_string())
         if abs(ahead) > MAX_CLOCK_DIFFERENCE_SECONDS:
-            yield Finding("database", False, f"its clock is {ahead:+.1f} s off; let both keep time (chrony, ntpd)")
+            yield Finding("database", False, f"clock skew is {ahead:+.1f} s; synchronize the clocks (chrony, ntpd)")
         beat = Queries(engine, engine).heartbeat()
         age = None if beat is None else (datetime.now(UTC) - beat).total_seconds()
-        text = "none has led yet" if age is None else f"last looked {age:.0f} s ago"
+        text = "no heartbeat yet" if age is None else f"last heartbeat {age:.0f} s ago"
         yield Finding("controller", age is not None and age < BEAT, text)
     except ServiceError as error:
         yield Finding("database", False, str(error))

@@ -19,7 +19,7 @@ def prepare(settings: Settings) -> Settings:
     if not settings.database:
         refuse_network(settings.home / "muster.db")
     elif "@" in settings.database.partition("@")[2].partition("?")[0]:
-        raise Unsupported("the database's address has more than one @; in a user's name or password it is written %40")
+        raise Unsupported("the database URL has more than one @; encode it as %40 in the user name or password")
     settings.home.mkdir(parents=True, exist_ok=True, mode=0o700)
     settings.home.chmod(0o700)  # also if it already existed: the databases hold connection secrets
     for role in (*ROLES, "ray"):
@@ -58,7 +58,7 @@ def is_free(port: int, address: str = LOOPBACK) -> bool:
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             return False
-        raise ValueError(f"nothing can listen at {address}, port {port}: {error.strerror}") from error
+        raise ValueError(f"cannot listen on {address}, port {port}: {error.strerror}") from error
     return True
 
 

@@ -27,7 +27,7 @@ def trouble(supervisor_log: Path, since: int) -> str:
             if "service" in event and "why" in event:
                 ends[event["service"]] += 1
                 if ends[event["service"]] >= CRASH_LOOP_EXITS:
-                    return f"{event['service']} ends again and again: {event['why']}"
+                    return f"{event['service']} keeps exiting: {event['why']}"
     return ""
 
 

@@ -24,8 +24,8 @@ def refuse_network(file: Path) -> None:
     kind = kind_of(file, MOUNTS.read_text(errors="surrogateescape"))
     if kind.removeprefix("fuse.") in NETWORK:
         raise Unsupported(
-            f"{file.parent} is on {kind}, and SQLite needs a local disk: name a folder on one in MUSTER_HOME "
-            "(while Muster is down, all of this one can be copied there), or keep jobs in a PostgreSQL (--database)"
+            f"{file.parent} is on {kind}, but SQLite needs a local disk: set MUSTER_HOME to a local directory "
+            "(copy this one there while Muster is stopped), or use PostgreSQL (--database)"
         )
 
 

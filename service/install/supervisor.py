@@ -69,7 +69,7 @@ class Supervisor:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            log.error("these parts run on this machine already", parts=self.parts, home=str(self.settings.home))
+            log.error("components are already running here", parts=self.parts, home=str(self.settings.home))
             return 2
         # Orphans of a killed supervisor would still hold ports, the lease and memory.
         sweep(self._mark, name=SERVICE)
@@ -100,7 +100,7 @@ class Supervisor:
                 self._kill_hung_controller(service)
                 return
             why = last_words(self.settings.logs / f"{service.name}.log")
-            log.warning("a service ended", service=service.name, code=service.popen.returncode, why=why)
+            log.warning("service exited", service=service.name, code=service.popen.returncode, why=why)
             _end_session(service.popen.pid)
             service.failures = 0 if now - service.started > 30 else service.failures + 1
             service.not_before = now + min(BACKOFF[1], BACKOFF[0] * 2 ** min(service.failures, 8))
@@ -116,7 +116,7 @@ class Supervisor:
             try:
                 service.popen = _start(service, self.settings, self._mark)
             except OSError as error:  # out of memory or processes: keep the other components running
-                log.warning("a service cannot be started", service=service.name, why=str(error))
+                log.warning("service failed to start", service=service.name, why=str(error))
                 service.not_before = now + BACKOFF[1]
 
     def _kill_hung_controller(self, service: Service) -> None:
@@ -130,7 +130,7 @@ class Supervisor:
         with contextlib.suppress(psutil.Error):
             is_stopped = psutil.Process(service.popen.pid).status() == psutil.STATUS_STOPPED
             if now - service.seen > (STOPPED if is_stopped else HUNG):
-                log.warning("the controller hangs, and is ended", seconds=round(now - service.seen))
+                log.warning("killing the unresponsive controller", seconds=round(now - service.seen))
                 service.popen.kill()
 
     def _ray_is_gone(self) -> None:
@@ -148,7 +148,7 @@ class Supervisor:
         command = [
             sys.executable, "-m", "ray.scripts.scripts", "drain-node",
             "--address", self.settings.ray_address, "--reason", "DRAIN_NODE_REASON_PREEMPTION",
-            "--reason-message", "its supervisor was told to end", "--deadline-remaining-seconds", f"{DRAIN_SECONDS:.0f}",
+            "--reason-message", "supervisor is shutting down", "--deadline-remaining-seconds", f"{DRAIN_SECONDS:.0f}",
         ]  # fmt: skip
         environment = service_environment(self.settings) | {"RAY_ADDRESS": self.settings.ray_address}
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -156,7 +156,7 @@ class Supervisor:
                 command, env=environment, timeout=DRAIN_SECONDS, capture_output=True, text=True, check=False
             )
             if told.returncode != 0:
-                log.warning("no notice could be given", why=told.stderr[-500:])
+                log.warning("node drain request failed", why=told.stderr[-500:])
         wait_until(lambda: not self._has_ranks(), max(0.0, until - time.monotonic()))
 
     def _has_ranks(self) -> bool:

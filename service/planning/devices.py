@@ -34,7 +34,7 @@ class Device:
             )
         for name in wanted:
             if not _is_number(told[name]) or (name == "each" and told[name] != int(told[name])):
-                kind = "a whole number" if name == "each" else "a number"
+                kind = "an integer" if name == "each" else "a number"
                 raise ValueError(f"has {name}: {told[name]!r}, which must be {kind} above 0, without a unit")
         if not isinstance(told.get("mesh", False), bool):
             raise ValueError(f"has mesh: {told['mesh']!r}, which must be true or false")

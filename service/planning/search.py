@@ -66,8 +66,8 @@ def exhaustive(of: Stages) -> Partition | None:
     count, _, ways = of.seconds.shape
     if comb(of.layers - 1, count - 1) * ways**count > MAX_WAYS:
         raise ValueError(
-            f"an exhaustive search would try more than {MAX_WAYS:,} ways to deal {of.layers} layers to {count} stages; "
-            "take dynamic, which finds the same one"
+            f"exhaustive search would try over {MAX_WAYS:,} partitions of {of.layers} layers into {count} stages; "
+            "use --search dynamic, which finds the same optimum"
         )
     deals = (
         tuple(zip(layers, chosen, strict=True))

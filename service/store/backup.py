@@ -78,8 +78,8 @@ def _extract_databases(source: Path, folder: Path, settings: Settings) -> None:
         for name in [DUMP] if settings.database else FILES:
             member = archive.extractfile(members[name]) if name in members else None
             if member is None:
-                kind = "a PostgreSQL" if settings.database else "SQLite files"
-                raise Unsupported(f"{source} has no {name}; this Muster keeps its jobs in {kind}")
+                kind = "PostgreSQL" if settings.database else "SQLite"
+                raise Unsupported(f"{source} has no {name}; this installation needs a {kind} backup")
             with member, (folder / name).open("wb") as file:
                 shutil.copyfileobj(member, file)
 
@@ -92,7 +92,7 @@ def _require_no_leader(settings: Settings) -> None:
         is_led = until is not None and until > clock(connection)
     engine.dispose()
     if is_led:
-        raise Unsupported("a controller leads; stop every `muster serve controller`, and wait ten seconds")
+        raise Unsupported("a controller is active; stop every `muster serve controller` and wait 10 seconds")
 
 
 def _refuse_newer(settings: Settings) -> None:
@@ -104,7 +104,7 @@ def _refuse_newer(settings: Settings) -> None:
     found = any(is_newer(engine, schema) for schema in ("truth", "bulk"))
     engine.dispose()
     if found:
-        raise Unsupported("a newer Muster has changed this database; restore with that one, or into an empty database")
+        raise Unsupported("a newer Muster migrated this database; restore with that version or into an empty database")
 
 
 def _drop_newer(settings: Settings, dump: Path) -> None:
@@ -125,7 +125,7 @@ def _drop_newer(settings: Settings, dump: Path) -> None:
 def _run(*command: str, url: str) -> None:
     """Run a PostgreSQL client tool. The password goes in the environment, because arguments are visible in `ps`."""
     if shutil.which(command[0]) is None:
-        raise Unsupported(f"{command[0]} is not there; install Debian's postgresql-client")
+        raise Unsupported(f"{command[0]} was not found; install the postgresql-client package")
     place = sa.make_url(url).set(drivername="postgresql")
     environment = os.environ | ({} if place.password is None else {"PGPASSWORD": str(place.password)})
     plain = sa.URL.create("postgresql", place.username, None, place.host, place.port, place.database, place.query)

@@ -94,7 +94,7 @@ def _known(connection: Connection, node: str) -> tuple[str, str]:
     if not exact or not node:
         raise NotFound(f"there is no node {node!r}; `muster nodes` (GET /v1/nodes) lists them")
     if len(exact) > 1:
-        raise Conflict(f"{len(exact)} nodes are called {node!r}; say its id")
+        raise Conflict(f"{len(exact)} nodes match {node!r}; specify the full node id")
     return exact[0].id, exact[0].name
 
 

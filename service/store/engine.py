@@ -152,7 +152,7 @@ def _translate_errors() -> Iterator[None]:
     try:
         yield
     except OperationalError as error:
-        raise StoreAway(f"the database does not answer: {str(error.orig).strip()[:300]}") from error
+        raise StoreAway(f"the database is unavailable: {str(error.orig).strip()[:300]}") from error
     except sa.exc.TimeoutError as error:
         raise StoreAway("all connections to the database are busy") from error
 

@@ -72,11 +72,11 @@ def _read(listing: Listing) -> list[Any]:
         text = listing.cursor + "=" * (-len(listing.cursor) % 4)
         sort, value, job = json.loads(base64.b64decode(text, altchars=b"-_", validate=True))
         if sort != listing.sort or not isinstance(value, str) or not isinstance(job, str):
-            raise ValueError("it belongs to another order")
+            raise ValueError("it was issued for a different sort order")
         if "\0" in value + job:
-            raise ValueError("no text holds a NUL")
+            raise ValueError("it contains a NUL character")
         column = jobs.c[listing.sort.lstrip("-")]
         known = value if column is jobs.c.name else datetime.fromisoformat(value).astimezone(UTC)
         return [sa.literal(known, column.type), sa.literal(job, jobs.c.id.type)]
     except (ValueError, TypeError, OverflowError) as error:
-        raise ValueError(f"this is no cursor of a list in the order {listing.sort!r}: {error}") from error
+        raise ValueError(f"invalid cursor for sort order {listing.sort!r}: {error}") from error

@@ -34,7 +34,10 @@ class Series:
 
 
 def find_points(connection: Connection, job: str, series: Series) -> Rows:
-    """Return {name, step, value, generation, at} a point, or {name, first, step, min, max, mean, count} a bucket."""
+    """Return raw points or downsampled buckets.
+
+    A point is {name, step, value, generation, at}, and a bucket is {name, first, step, min, max, mean, count}.
+    """
     # List the metrics explicitly: the key is (job, name, step), so a step range needs the name to use the index.
     names = find_names(connection, job) if series.name is None else [series.name]
     where = [*_of(points, job, names), points.c.step > series.after]

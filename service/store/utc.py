@@ -15,7 +15,7 @@ class Utc(sa.types.TypeDecorator[datetime]):
     def process_bind_param(self, value: datetime | None, dialect: Any) -> datetime | None:
         """Refuse a value without a time zone; store others in UTC."""
         if value is not None and value.tzinfo is None:
-            raise ValueError("a naive datetime has no place in the store")
+            raise ValueError("cannot store a naive datetime")
         return None if value is None else value.astimezone(UTC)
 
     def process_result_value(self, value: datetime | None, dialect: Any) -> datetime | None:

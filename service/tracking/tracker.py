@@ -93,9 +93,9 @@ class Tracker:
         except StoreAway:
             raise
         except Exception as error:
-            log.warning("curves are not copied", job=job.id, to=place[1], error=repr(error))
+            log.warning("metrics export failed", job=job.id, to=place[1], error=repr(error))
             if place not in self.not_before:
-                text = f"its curves do not come to {place[1]}, which is tried again: {error}"
+                text = f"metrics export to {place[1]} failed and will be retried: {error}"
                 self.store.say(job.id, text[:2000], self.now())
             self.not_before[place] = self.now() + RETRY_AFTER
             with suppress(Exception):  # closing a broken writer may also fail

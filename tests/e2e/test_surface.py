@@ -146,13 +146,13 @@ def run_of(server: str, job: str) -> Any:
 def test_the_doctor_looks_at_every_node(muster: Muster) -> None:
     found = cli(muster.home, "doctor")
     assert found.returncode == 0, found.stdout
-    assert "reads the storage" in found.stdout
+    assert "storage is readable" in found.stdout
     token = muster.home / "reader.token"
     token.chmod(0o644)
     ill = cli(muster.home, "doctor")
     token.chmod(0o600)
     assert ill.returncode == 1
-    assert "reader.token can be read by others; chmod 600" in ill.stdout
+    assert "reader.token accessible to other users; run chmod 600" in ill.stdout
 
 
 def test_a_real_prometheus_reads_the_figures(muster: Muster, tmp_path: Path) -> None:

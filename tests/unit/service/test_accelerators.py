@@ -154,7 +154,7 @@ def test_a_device_of_ones_own_is_read_from_a_file(tmp_path: Path) -> None:
     [
         (MINE.replace("near", "far"), "must have the fields flops, memory, bandwidth, near, each"),
         (MINE.replace("96e9", "96GB"), "has memory: '96GB', which must be a number above 0, without a unit"),
-        (MINE.replace("16", "0.5"), "has each: 0.5, which must be a whole number above 0"),
+        (MINE.replace("16", "0.5"), "has each: 0.5, which must be an integer above 0"),
         (MINE + "mesh: 3", "has mesh: 3, which must be true or false"),
         ("[", "is neither YAML nor JSON"),
     ],

@@ -74,7 +74,7 @@ def test_nothing_is_restored_over_the_tables_of_a_newer_release(tmp_path: Path, 
     back_up(settings, archive)
     with writing(bench.engine) as connection:
         connection.exec_driver_sql("UPDATE alembic_version SET version_num = '9999'")
-    with pytest.raises(Unsupported, match="a newer Muster has changed this database"):
+    with pytest.raises(Unsupported, match="a newer Muster migrated this database"):
         restore(settings, archive)
     bench.close()
 

@@ -42,9 +42,9 @@ def test_the_line_that_says_most(tmp_path: Path, log: str, wanted: str) -> None:
 
 def test_a_part_that_ends_again_and_again_is_trouble_and_one_end_is_none(tmp_path: Path) -> None:
     log = tmp_path / "log"
-    end = json.dumps({"event": "a service ended", "service": "ray", "why": "no room"}) + "\n"
+    end = json.dumps({"event": "service exited", "service": "ray", "why": "no room"}) + "\n"
     log.write_text(3 * end)
     before = log.stat().st_size
-    assert trouble(log, 0) == "ray ends again and again: no room"
+    assert trouble(log, 0) == "ray keeps exiting: no room"
     log.write_text(5 * end)
     assert trouble(log, before) == ""

@@ -90,7 +90,7 @@ def test_an_address_that_is_not_this_machines_is_no_taken_port() -> None:
     with socket.create_server(("::1", 0), family=socket.AF_INET6) as taken:
         assert not is_free(taken.getsockname()[1], "::1")
     for address in ("192.0.2.1", "fd00::5", "no such name"):
-        with pytest.raises(ValueError, match="nothing can listen at"):
+        with pytest.raises(ValueError, match="cannot listen on"):
             is_free(0, address)
 
 

@@ -56,5 +56,5 @@ def test_a_stage_without_memory_gets_fewer_layers(search: object) -> None:
 
 def test_an_exhaustive_search_says_when_it_is_too_much() -> None:
     many = Stages(np.ones((32, 97, 3)), np.zeros(97), 64)
-    with pytest.raises(ValueError, match="take dynamic"):
+    with pytest.raises(ValueError, match="--search dynamic"):
         exhaustive(many)

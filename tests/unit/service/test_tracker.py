@@ -110,7 +110,7 @@ def test_what_keeps_curves_away_is_told_once_and_tried_again(bench: Bench) -> No
         bench.now += RETRY_AFTER + timedelta(seconds=1)
     events = Queries(bench.engine, bench.bulk_engine).events("j1", 0, 10)
     assert [event["kind"] for event in events] == ["SUBMITTED", "TRACKING"]
-    assert "do not come to tensorboard, which is tried again: no route" in events[1]["text"]
+    assert "export to tensorboard failed and will be retried: no route" in events[1]["text"]
     bench.broken = ""
     bench.finish()
     bench.tracker.turn()
