@@ -51,4 +51,7 @@ def find_degraded_layout(job: Job, ranks: int) -> Layout | None:
         refused = job.refused_layout
         if _is_degraded(refused, whole):  # the program does not support this size, but may support a smaller one
             ranks = min(ranks, refused.ranks - 1)
-    return shrink_layout(whole, ranks) if whole.min is not None and whole.min <= ranks < whole.ranks else None
+    if whole.min is None or not whole.min <= ranks < whole.ranks:
+        return None
+    degraded = shrink_layout(whole, ranks)
+    return degraded if degraded.ranks >= whole.min else None  # optimizer sharding rounds the size down

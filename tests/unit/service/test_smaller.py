@@ -8,7 +8,7 @@ import pytest
 from service.control.decide import decide
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer, claim_of
-from service.control.scheduling.degraded_layout import shrink_layout
+from service.control.scheduling.degraded_layout import find_degraded_layout, shrink_layout
 from service.control.spec.model import Layout
 from service.control.state.job import GenerationState, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
@@ -99,3 +99,9 @@ def test_the_least_ranks_of_a_job_may_be_those_of_a_smaller_replica() -> None:
         spec(layout=BOTH | {"min": 2}, ranks=ranks | {"min": 4})
     with pytest.raises(ValueError, match=r"layout\.min is 5, and a replica has 4 ranks; lower it"):
         spec(layout=BOTH | {"min": 5}, ranks=ranks)
+
+
+@pytest.mark.parametrize(("minimum", "expected"), [(2, Layout(tensor=2, min=2)), (3, None)])
+def test_degraded_layout_respects_the_minimum_after_rounding(minimum, expected):
+    state = job(spec=spec(layout={"tensor": 2, "optimizer": 2, "min": minimum}, ranks={"initial": 4, "max": 4}))
+    assert find_degraded_layout(state, 3) == expected
