@@ -1,24 +1,25 @@
-# The habits of this repository; `make help` lists them.
+# Development tasks; `make help` lists them.
 PYTHON ?= python3.11
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
+DOCS_VENV := .venv-docs
 SHELL := /bin/bash
 # Folders without quick tests, whose modules load MindSpore and MLflow for seconds.
 LOADS := tests/numerics tests/e2e tests/nodes
 HEAVY := mindspore or ray or slow or postgres or browser
 SUITE := ($(HEAVY)) and not endurance
 .DEFAULT_GOAL := help
-# Where this is set, each of the suite's hundreds of processes compiles all of its modules anew.
+# Without bytecode caching, hundreds of test processes would each recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-help: ## list the habits
+help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/  make \1\t\2/' | expand -t 18
 
-setup: $(STAMP) ## make the environment from the locked, hashed requirements (about 1.2 GB of downloads, 4.2 GB on disk)
+setup: $(STAMP) ## install the locked requirements into .venv (1.2 GB download, 4.2 GB on disk)
 
 $(STAMP): deploy/requirements.txt deploy/bootstrap.txt
-	@command -v $(PYTHON) >/dev/null || { echo "$(PYTHON) is not there; install Python 3.11 with venv"; exit 2; }
+	@command -v $(PYTHON) >/dev/null || { echo "$(PYTHON) was not found; install Python 3.11 with venv"; exit 2; }
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r deploy/bootstrap.txt
 	$(BIN)/python -P workers/host/packages/pip_config.py --quiet --require-hashes --compile-bytecode --python $(BIN)/python deploy/requirements.txt
@@ -26,17 +27,27 @@ $(STAMP): deploy/requirements.txt deploy/bootstrap.txt
 	@chmod +x $(BIN)/muster
 	@touch $@
 
-package: setup ## build the wheel of `muster`, for environments of others, into dist/
+package: setup ## build the wheel into dist/
 	$(BIN)/uv build --quiet --wheel --no-build-isolation --python $(BIN)/python --out-dir dist
 
-lock: ## resolve deploy/*.in anew into hashed requirements; runtime.txt is what the image takes
+lock: ## regenerate the lock files from deploy/*.in
 	$(BIN)/uv pip compile --quiet --generate-hashes --no-emit-index-url --no-header deploy/requirements-dev.in -o deploy/requirements.txt
 	$(BIN)/uv pip compile --quiet --generate-hashes --no-emit-index-url --no-header deploy/requirements.in -c deploy/requirements.txt -o deploy/runtime.txt
+	$(BIN)/uv pip compile --quiet --generate-hashes --no-emit-index-url --no-header deploy/docs.in -o deploy/docs.txt
 
-demo: setup ## one job, a killed rank, two rescales: the same weights (a few minutes after set-up)
+docs: $(DOCS_VENV)/.installed ## build the searchable documentation site into site/, and check its links
+	$(DOCS_VENV)/bin/mkdocs build
+	@echo "To browse and search the site, run: $(DOCS_VENV)/bin/mkdocs serve"
+
+$(DOCS_VENV)/.installed: deploy/docs.txt
+	$(PYTHON) -m venv --clear $(DOCS_VENV)
+	$(DOCS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes -r $<
+	@touch $@
+
+demo: setup ## kill a rank, rescale twice, and compare the weights with an uninterrupted run
 	PYTHONPATH=. $(BIN)/python examples/demo.py
 
-check: setup ## format, lint, strict types, import contracts, quick tests (less than a minute)
+check: setup ## check formatting, lint, types and import contracts, and run the quick tests
 	@$(MAKE) --no-print-directory --jobs 2 --output-sync=target lint quick
 
 lint:
@@ -47,19 +58,19 @@ lint:
 quick:
 	$(BIN)/pytest -q -n logical --dist worksteal -m "not ($(HEAVY) or endurance)" $(LOADS:%=--ignore=%)
 
-one: setup ## one test or a few: make one T="tests/unit/service/test_regroup.py -k second"
+one: setup ## run selected tests: make one T="tests/unit/service/test_regroup.py -k second"
 	$(BIN)/pytest -q $(T)
 
-system: # what the suite needs from Debian
+system: # Debian packages for the test suite
 	@missing=$$(dpkg-query -W -f='$${Package} $${db:Status-Status}\n' $$(cat deploy/apt.txt) 2>&1 | grep -v ' installed$$' || true); \
 	if [ -n "$$missing" ]; then \
 	  if [ $$(id -u) = 0 ]; then apt-get update -q && DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends $$(cat deploy/apt.txt); \
 	  else echo "needed as root: apt-get install -y $$(tr '\n' ' ' < deploy/apt.txt)"; exit 2; fi; fi
 
-test: system check ## the whole suite
+test: system check ## run the checks and the test suite
 	$(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder --durations=25 -m "$(SUITE)"
 
-endurance: system setup ## what make test leaves out or shows in a small way: hours of work for two cores
+endurance: system setup ## run the long tests that make test omits (hours on two cores)
 	$(BIN)/pytest -q -n 2 --dist loadfile --no-loadscope-reorder --durations=25 -m endurance
 	PYTHONPATH=. $(BIN)/python -m benchmarks.false_alarms --check
 	PYTHONPATH=. $(BIN)/python -m tests.control_plane.simulation --schedules 2000
@@ -69,10 +80,10 @@ bench: setup ## run the benchmarks in sequence on an idle machine; fails at the 
 	  PYTHONPATH=. $(BIN)/python -m benchmarks.$$name --check || failed="$$failed $$name"; done; \
 	test -z "$$failed" || { echo "failed or missed a goal:$$failed"; exit 1; }
 
-fmt: setup ## format and sort
+fmt: setup ## format the code and fix lint errors
 	$(BIN)/ruff format . && $(BIN)/ruff check --fix .
 
-clean: ## remove the environment and caches
-	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
+clean: ## remove the environments, the documentation site and caches
+	rm -rf $(VENV) $(DOCS_VENV) site .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-.PHONY: help setup package lock demo check lint quick one system test endurance bench fmt clean
+.PHONY: help setup package lock docs demo check lint quick one system test endurance bench fmt clean

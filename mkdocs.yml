@@ -1,0 +1,76 @@
+site_name: Muster
+strict: true
+
+theme:
+  name: material
+  font: false  # the default fonts come from a CDN
+  features: [content.code.copy, navigation.footer, search.highlight]
+
+plugins:
+  - search:
+      separator: '[\s,.:;=()\[\]/"]+'  # no hyphen, so that ZeRO-1 and all-reduce are single terms
+
+markdown_extensions:
+  - pymdownx.superfences
+  - toc: {permalink: true}
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+nav:
+  - Introduction: index.md
+  - tutorial.md
+  - tutorial.zh.md
+  - Guides:
+      - guides/programs.md
+      - guides/scripts.md
+      - guides/environments.md
+      - guides/jobs.md
+      - guides/parallelism.md
+      - guides/memory.md
+      - guides/planning.md
+      - guides/export.md
+      - guides/operations.md
+      - guides/cluster.md
+      - guides/npus.md
+  - Concepts:
+      - concepts/jobs.md
+      - concepts/fault-tolerance.md
+      - concepts/reproducibility.md
+  - Reference:
+      - reference/job-spec.md
+      - reference/program.md
+      - reference/cli.md
+      - reference/sdk.md
+      - reference/rest.md
+      - reference/errors.md
+      - reference/option-map.md
+      - reference/mindspore.md
+      - reference/operators.md
+      - reference/compatibility.md
+      - performance.md
+  - Internals:
+      - architecture.md
+      - decisions/numbers.md
+      - decisions/samples.md
+      - decisions/threads.md
+      - decisions/layouts.md
+      - decisions/optimizers.md
+      - decisions/planner.md
+      - decisions/memory.md
+      - decisions/grids.md
+      - decisions/compression.md
+      - decisions/wire.md
+      - decisions/regroup.md
+      - decisions/hangs.md
+      - decisions/records.md
+      - decisions/scripts.md
+      - decisions/forks.md
+      - decisions/cores.md
+      - decisions/convolutions.md
+      - decisions/devices.md
+      - decisions/shared-code.md
+      - decisions/dependencies.md

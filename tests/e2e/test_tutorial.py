@@ -1,0 +1,47 @@
+"""End-to-end run of the files and commands in docs/tutorial.md."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from service.settings import ROOT
+from tests.service_fixture import cli
+
+pytestmark = [pytest.mark.endurance, pytest.mark.mindspore, pytest.mark.ray]
+
+# Replaces the installation section, whose block is marked `sh`. The tutorial's `until` loops have no timeout.
+SETUP = """set -e
+muster() { PYTHONPATH="$CHECKOUT" "$PYTHON" -P -m api.cli "$@"; }
+python() { "$PYTHON" "$@"; }
+sleep() { ((SECONDS < 900)) || exit 124; command sleep "$@"; }
+"""
+
+
+def read_blocks(language):
+    return re.findall(rf"```{language}\n(.*?)```", (ROOT / "docs" / "tutorial.md").read_text("utf-8"), re.DOTALL)
+
+
+def test_the_tutorial_job_matches_its_baseline_and_exports_trained_weights(tmp_path):
+    home, folder = tmp_path / "home", tmp_path / "classifier"
+    folder.mkdir()
+    for name, language in (("program.py", "python"), ("job.yaml", "yaml")):
+        [block] = read_blocks(language)
+        (folder / name).write_text(block)
+    variables = {"MUSTER_HOME": str(home), "CHECKOUT": str(ROOT), "PYTHON": sys.executable, "COLUMNS": "160"}
+    command = ["bash", "-c", SETUP + "echo NEXT_BLOCK\n".join(read_blocks("bash"))]
+    log = tmp_path / "output"
+    try:
+        with log.open("w") as file:
+            run = subprocess.run(command, cwd=tmp_path, env=os.environ | variables, stdout=file, stderr=file)
+    finally:
+        cli(home, "down")
+
+    assert run.returncode == 0, log.read_text()
+    baseline, *_, result, _, accuracy = log.read_text().split("NEXT_BLOCK")
+    assert re.search(r"weights_sha256\W+([0-9a-f]{64})", baseline)[1] in result
+    assert "SUCCEEDED" in result
+    assert "RANK_CRASH" in result
+    assert float(re.search(r"accuracy: (\S+)", accuracy)[1]) > 0.95

@@ -1,0 +1,49 @@
+"""Terminology checks: the manual uses the standard terms that readers search for."""
+
+import re
+
+import pytest
+
+from service.settings import ROOT
+from tests.unit.docs.test_pages import MANUAL
+
+RETIRED = {
+    r"(leaves?|left) (no|a) trace|(same|other|equal) bits": "bitwise reproducible",
+    r"(go|goes|going|went) on": "resume, continue",
+    r"anew": "restart, again",
+    r"(stands?|stood|standing) still|standstills?": "stall",
+    r"told to go": "preempted, evicted",
+    r"lives? through": "tolerates",
+    r"whole numbers?": "integer",
+    r"so many": "the number of",
+    r"room": "capacity",
+    r"wish(es|ed)?": "request, desired state",
+    r"seats?|seating": "mesh position",
+    r"newcomers?": "joining rank",
+    r"strikes?|struck": "inject a fault",
+    r"twin": "baseline run",
+    r"dealt": "assigned",
+    r"roads?": "transfer mode",
+    r"survey": "cost profile",
+    r"story": "event history",
+    r"patience": "stabilization window, timeout",
+}
+
+
+def find_retired(markdown):
+    """Map each retired term in the prose to its replacement. Code and link targets keep their public names."""
+    prose = " ".join(re.sub(r"```.*?```|`[^`]*`|\]\([^)]*\)", "|", markdown, flags=re.DOTALL).lower().split())
+    return {match[0]: term for pattern, term in RETIRED.items() if (match := re.search(rf"\b({pattern})\b", prose))}
+
+
+def test_retired_terms_are_found_in_prose_only():
+    assert set(find_retired("Room for `--twin`: the job goes\non with its [history](story.md).")) == {"room", "goes on"}
+
+
+def test_the_manual_has_no_retired_terms():
+    assert {str(page): found for page in MANUAL if (found := find_retired(page.read_text("utf-8")))} == {}
+
+
+@pytest.mark.parametrize("term", ["zero-1", "gradient accumulation", "mixed precision", "startup timeout", "resume"])
+def test_a_guide_covers_the_search_term(term):
+    assert any(term in page.read_text("utf-8").lower() for page in (ROOT / "docs" / "guides").glob("*.md"))
