@@ -25,6 +25,7 @@ from workers.host.environment import FIXED
 
 CALLS = 20
 """MindSpore's auto-tuning tries another split of a kernel every five calls."""
+NO_KERNEL = "no CPU kernel"
 WITHOUT_KERNEL = frozenset({"optimizer Lamb"})
 HEAD = f"""# Bitwise reproducibility of operators and optimizers
 
@@ -83,7 +84,7 @@ def _guarded(compute: Any) -> dict[str, str]:
     try:
         result: dict[str, str] = compute()
     except Exception as error:  # noqa: BLE001 - an operator without a CPU kernel is a finding, not a failure
-        return {"error": first_line(error)}
+        return {"error": NO_KERNEL if "Unsupported op" in str(error) else f"fails: {first_line(error)}"}
     return result
 
 
@@ -156,7 +157,7 @@ def run_setting(setting: Setting, cases: Sequence[str] = ()) -> Found:
 def compare_runs(runs: Sequence[Found], case: str) -> str:
     """Return the verdict on one case."""
     if errors := [found[case]["error"] for found in runs if "error" in found[case]]:
-        return "no CPU kernel" if "Unsupported op" in errors[0] else f"fails: {errors[0]}"
+        return errors[0]
     digests = {found[case]["digest"] for found in runs}
     if "" in digests:
         return "differs between calls"

@@ -8,8 +8,8 @@ from mindspore import nn
 from mindspore.dataset import audio, text, transforms, vision
 from mindspore.dataset.engine import datasets
 
-LOOPS = "a training loop's part; Muster has its own"
-DEVICES = "for several devices; Muster divides the work"
+LOOPS = "replaced by Muster's training loop"
+DEVICES = "replaced by Muster's parallelism"
 UNTRIED: dict[str, str] = {
     **dict.fromkeys(
         (
@@ -26,23 +26,23 @@ UNTRIED: dict[str, str] = {
         ),
         DEVICES,
     ),
-    **dict.fromkeys(("Cell", "Optimizer", "LossBase", "CellDict", "CellList", "SequentialCell"), "nothing by itself"),
-    **dict.fromkeys(("DenseThor", "Conv2dThor", "EmbeddingThor", "EmbeddingLookupThor"), "only nn.thor uses it"),
-    **dict.fromkeys(("TrainOneStepCell", "WithLossCell"), "see the ways to write a program"),
-    "GraphCell": "of a MindIR file, which has no weights to train",
-    "Range": "makes a constant",
-    "SparseToDense": "takes a COOTensor, which no dataset gives",
-    "SparseTensorDenseMatmul": "takes a COOTensor's parts, which no dataset gives",
-    "SampledSoftmaxLoss": "takes the layer's weights as arguments, and draws classes with a sampler of its own",
+    **dict.fromkeys(("Cell", "Optimizer", "LossBase", "CellDict", "CellList", "SequentialCell"), "base class or container"),
+    **dict.fromkeys(("DenseThor", "Conv2dThor", "EmbeddingThor", "EmbeddingLookupThor"), "used only by nn.thor"),
+    **dict.fromkeys(("TrainOneStepCell", "WithLossCell"), "see Program patterns"),
+    "GraphCell": "loads a MindIR graph without trainable weights",
+    "Range": "returns a constant",
+    "SparseToDense": "takes a COOTensor, which datasets cannot produce",
+    "SparseTensorDenseMatmul": "takes a COOTensor's components, which datasets cannot produce",
+    "SampledSoftmaxLoss": "takes the layer's weights as arguments, and has its own class sampler",
     "thor": "takes the network, not its parameters; for Ascend and GPU",
     "DecodeVideo": "needs MindSpore built with FFmpeg", "VideoDecoder": "needs MindSpore built with FFmpeg",
     "JiebaTokenizer": "needs dictionaries that are not in the package",
     "SentencePieceTokenizer": "needs a model that is not in the package",
     "ToVectors": "needs word vectors that are not in the package",
-    "OBSMindDataset": "reads from a cloud's storage",
-    "RandomDataset": "makes up its samples anew in each epoch",
-    "PaddedDataset": "fills up a last batch, which Muster does not need",
-    "Plugin": "loads a library of the user's own",
+    "OBSMindDataset": "reads from cloud storage",
+    "RandomDataset": "generates new samples in each epoch",
+    "PaddedDataset": "pads the last batch, which Muster does not need",
+    "Plugin": "loads a user library",
 }  # fmt: skip
 
 
@@ -94,7 +94,7 @@ def why_untried(name: str) -> str:
         like = (
             "ImageFolderDataset, by index" if issubclass(made, datasets.MappableDataset) else "TextFileDataset, whole"
         )
-        return f"as its files are not here; it is read as {like}"
+        return f"needs external data; read like {like}"
     return UNTRIED.get(name, "no case yet")
 
 

@@ -1,9 +1,7 @@
-"""What do the generated pages of docs/ say? The spec's fields and the commands, from their own source.
-
-`python -m tests.unit.docs.pages` writes them.
-"""
+"""Generator of the reference pages in docs/reference. Run `python -m tests.unit.docs.pages` to update them."""
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,80 +12,131 @@ from api.cli.__main__ import app
 from service.control.health.failure import UNHURRIED
 from service.control.spec.model import Backoff, JobSpec, default_budgets
 from service.settings import ROOT
+from tests.unit.docs.sdk_page import sdk_page
+from workers.messages.reason import CATALOGS, ERROR_CODES
 
 Json = dict[str, Any]
-SPEC_HEAD = """# Fields of a job
+SPEC_HEAD = """# Job spec
 
-What `job.yaml` may hold, and `--set FIELD=VALUE` may change. Generated from `service/control/spec`; the same as a
-JSON Schema: `GET /v1/schema/job`.
-A field with a dot stands within another one: `ranks: {initial: 2}`, or `--set ranks.initial=2`.
+These are the fields of `job.yaml`. A dotted name is nested: write `ranks: {initial: 2}` in the file, or
+`--set ranks.initial=2` on the command line. Durations take seconds, or strings such as `90s`, `10m` and `1h30m`.
+This page is generated from the JSON Schema at `GET /v1/schema/job`.
 
-| field | takes | default | meaning |
+## Aliases
+
+Aliases are accepted as input. Stored specs and responses use the field names.
+
+| Alias | Field |
+|---|---|
+| `tensor_parallel` | `layout.tensor` |
+| `pipeline_parallel` | `layout.stages` |
+| `micro_batch_size` | `shard_batch` |
+| `global_batch_size` | `shards × shard_batch`. Give one factor, which must divide it; Muster derives the other. |
+
+## Fields
+
+| Field | Type | Default | Description |
 |---|---|---|---|
 """
-CLI_HEAD = """# Commands
+CLI_HEAD = """# CLI
 
-Generated from `api/cli`. `MUSTER_HOME` is the folder of the Muster that is meant (`~/.muster`); `MUSTER_URL` and
-`MUSTER_TOKEN` name one that runs elsewhere.
+Commands use the installation in `MUSTER_HOME` (default: `~/.muster`). For a remote one, set `MUSTER_URL` and
+`MUSTER_TOKEN`. This page is generated from the commands' help.
 
-Exit codes: 0 done; 1 the followed job or a local run failed, the job was cancelled, `doctor` found a fault, or a drill
-a broken promise; 2 wrong usage; 3 refused; 4 nothing answers.
+| Exit code | Meaning |
+|---|---|
+| 0 | Success. |
+| 1 | The followed job failed or was cancelled, or a local run, `doctor` check or drill failed. |
+| 2 | Invalid usage. |
+| 3 | The request was rejected. |
+| 4 | The service is unreachable. |
 """
-REST_HEAD = """# REST
+REST_HEAD = """# REST API
 
-The paths below answer at the address that `muster up` prints. Each wants a token, but for `/healthz` and `/readyz`:
+The API listens at the address that `muster up` prints. All endpoints except `/healthz` and `/readyz` need a
+[token](../guides/operations.md#security). In Python, use the [SDK](sdk.md).
 
-```
+```sh
 URL=http://127.0.0.1:8080 ; TOKEN="Authorization: Bearer $(cat ~/.muster/user.token)"
 curl -H "$TOKEN" "$URL/v1/jobs?phase=RUNNING"
-curl -H "$TOKEN" "$URL/v1/jobs/JOB?wait=60&until=end"      # when it has ended, at the latest after 60 s
-curl -H "$TOKEN" -N "$URL/v1/jobs/JOB/stream"              # server-sent events, to the job's end
+curl -H "$TOKEN" "$URL/v1/jobs/JOB?wait=60&until=end"   # long poll: wait up to 60 s for the job to end
+curl -H "$TOKEN" -N "$URL/v1/jobs/JOB/stream"           # server-sent events
 ```
 
-- The whole contract is `/v1/openapi.json`, that of a job's spec `/v1/schema/job`.
-- An error is an RFC 9457 document whose `errors` name the field, the value and the remedy.
-- `GET /v1/jobs` gives a page of `jobs`, and, while there are more, a `next` for the parameter `cursor`.
-- Other lists have `items`. To read on, give `events` and `logs` the last `id` as `after`, and the `metrics` of one
-  `name` the last `step`.
-- To submit: `PUT` the code folder as a zip under its SHA-256, then `POST` the spec with `bundle`.
-  With an `Idempotency-Key` a request that is sent twice makes one job.
-- In Python `from muster.client import Client` does all of this.
+- **Submitting:** `PUT` the zipped code folder under its SHA-256, then `POST` the spec with that digest as `bundle`.
+  Send an `Idempotency-Key` header to make retries safe.
+- **Errors** are RFC 9457 problem documents. Each entry of `errors` names the field, its value and the remedy.
+- **Pagination:** `GET /v1/jobs` returns `jobs` and `next`; pass `next` as `cursor`. Other lists return `items`. Pass
+  the last `id` as `after` for events and logs, or the last `step` for the metrics of one `name`.
 
-Generated from `api/rest/routes`.
+## Endpoints
 
-| | path | what it does |
+This table is generated from `/v1/openapi.json`, which also has the parameters and schemas.
+
+| Method | Path | Description |
 |---|---|---|
 """
-UNSAID = {
+ERRORS_HEAD = """# Troubleshooting
+
+Start with `muster status JOB` and `muster events JOB`, and look up the code in brackets below. `muster logs JOB` shows
+the ranks' output, and `muster doctor` checks the installation.
+
+| Symptom | What to do |
+|---|---|
+| The job stays `WAITING` | Check free capacity with `muster nodes`. Lower `ranks.min` or `resources`. |
+| Startup timeout | Raise [`limits.start`](../guides/jobs.md#setting-timeouts). |
+| A slow step is reported as a hang | Raise [`limits.step`](../concepts/fault-tolerance.md#hang-detection). |
+| Out of memory (OOM) | [Reduce memory use](../guides/memory.md), or [split the model](../guides/parallelism.md). |
+| The program fails | [Reproduce the error locally](../guides/programs.md#debugging). |
+| A rank cannot join | Compare its [numeric class](../concepts/reproducibility.md#numeric-class) with the job's. |
+| A script restarts from step 0 | See [what causes a rerun](../guides/scripts.md#what-causes-a-rerun). |
+| Low throughput | [Profile the job](../guides/jobs.md#profiling). |
+
+Codes are stable; wording is not. In JSON, fields such as `reason_parts` and `text_parts` hold the code as `kind` and
+its arguments as `values`, which can contain nested messages. The tables are generated from the message catalogs.
+"""
+ERROR_SECTIONS = {
+    "failures.json": "Rank, node and storage failures",
+    "refusals.json": "Program errors",
+    "resume.json": "Resuming scripts",
+}
+"""Titles of the catalogs whose file name is not a sufficient title."""
+IMPLICIT_DEFAULTS = {
     "budgets": f"`{json.dumps(default_budgets())}`",
     "backoff": f"`{Backoff().model_dump_json()}`; with `MEMORY` `{UNHURRIED.model_dump_json()}`",
 }
-"""What holds for kinds of failures that these fields do not name: no defaults of the schema."""
-OWN_PAGES = frozenset({"--help", "--install-completion", "--show-completion"})
+"""Per-failure-kind defaults, which the schema does not contain."""
+BUILTIN_OPTIONS = frozenset({"--help", "--install-completion", "--show-completion"})
 
 
 def spec_page() -> str:
-    """The spec's fields, those of its parts below them."""
+    """Render the job spec reference."""
     schema = JobSpec.model_json_schema()
     return SPEC_HEAD + "".join(_rows(schema, schema, ""))
 
 
 def _rows(schema: Json, part: Json, prefix: str) -> Iterator[str]:
     for name, field in part["properties"].items():
+        if field.get("x-hidden"):
+            continue
         inner = _resolved(schema, field)
-        default = "required" if name in part.get("required", ()) else UNSAID.get(name) or _shown(field.get("default"))
+        default = (
+            "required"
+            if name in part.get("required", ())
+            else IMPLICIT_DEFAULTS.get(name) or _shown(field.get("default"))
+        )
         if not prefix and name in schema["anyOf"][0]["required"]:
             default = "required without `script`"
         meaning = " ".join(field.get("description", inner.get("description", "")).split()).replace("|", "\\|")
         if "properties" in inner and not prefix:
-            yield f"| **`{name}`** | fields | | {meaning} |\n"
+            yield f"| **`{name}`** | object | | {meaning} |\n"
             yield from _rows(schema, inner, f"{name}.")
         else:
             yield f"| `{prefix}{name}` | {_kind(schema, field)} | {default} | {meaning} |\n"
 
 
 def _resolved(schema: Json, field: Json) -> Json:
-    """A field's schema, behind its reference and without its null."""
+    """Return a field's non-null schema, with its reference resolved."""
     options = [item for item in field.get("anyOf", [field]) if item.get("type") != "null"]
     found: Json = options[0]
     return schema["$defs"][found["$ref"].rpartition("/")[2]] if "$ref" in found else found
@@ -103,14 +152,13 @@ def _one_kind(schema: Json, field: Json) -> str:
     if "enum" in found or "const" in found:
         return ", ".join(f"`{item}`" for item in found.get("enum", [found.get("const")]))
     if found.get("type") == "array":
-        return f"a list of {_kind(schema, found['items'])}"
+        return f"list of {_kind(schema, found['items'])}"
     if "propertyNames" in found:
-        kinds = ", ".join(f"`{kind}`" for kind in found["propertyNames"]["enum"])
-        return f"by [kind](../concepts/jobs.md), {kinds}: {_kind(schema, found['additionalProperties'])}"
+        value = _kind(schema, found["additionalProperties"])
+        return f"map from [failure kind](../concepts/jobs.md#failure-kinds) to {value}"
     if "properties" in found:
-        return "fields " + ", ".join(f"`{name}`" for name in found["properties"])
-    words = {"integer": "a whole number", "number": "a number", "string": "text", "object": "names and values"}
-    return words.get(found.get("type", ""), "fields")
+        return "object with " + ", ".join(f"`{name}`" for name in found["properties"])
+    return str(found.get("type", "object"))
 
 
 def _shown(default: Any) -> str:
@@ -118,30 +166,34 @@ def _shown(default: Any) -> str:
 
 
 def cli_page() -> str:
-    """Each command with its arguments and options."""
+    """Render the CLI reference."""
     root: Any = typer.main.get_command(app)
     return CLI_HEAD + "".join(_commands(root, "muster"))
 
 
 def _commands(group: Any, path: str) -> Iterator[str]:
     for name, command in group.commands.items():
+        if command.hidden:
+            continue
         if hasattr(command, "commands"):
             yield from _commands(command, f"{path} {name}")
             continue
-        words = [_place(item) for item in command.params if item.param_type_name == "argument"]
+        words = [_usage(item) for item in command.params if item.param_type_name == "argument"]
         yield f"\n## `{' '.join([path, name, *words])}`\n\n{' '.join((command.help or '').split())}\n"
-        told = [(_place(item), _help(item)) for item in command.params if getattr(item, "help", None)]
-        told = [(place, text) for place, text in told if place.split(",")[0] not in OWN_PAGES]
-        yield "".join(["\n", *[f"- `{place}`: {' '.join(text.split())}\n" for place, text in told]]) if told else ""
+        options = [(_usage(item), _help(item)) for item in command.params if getattr(item, "help", None)]
+        options = [(usage, text) for usage, text in options if usage.split(",")[0] not in BUILTIN_OPTIONS]
+        yield (
+            "".join(["\n", *[f"- `{usage}`: {' '.join(text.split())}\n" for usage, text in options]]) if options else ""
+        )
 
 
 def _help(item: Any) -> str:
-    """What an option is for, with its default, unless the text says it, or it comes from this machine."""
-    is_said = not item.default or isinstance(item.default, bool | Path) or "default" in item.help
-    return item.help if is_said else f"{item.help} (default: {item.default})"
+    """Return an option's help, adding its default unless that is already stated or machine-specific."""
+    omit_default = not item.default or isinstance(item.default, bool | Path) or "default" in item.help
+    return item.help if omit_default else f"{item.help} (default: {item.default})"
 
 
-def _place(item: Any) -> str:
+def _usage(item: Any) -> str:
     if item.param_type_name == "argument":
         name = (item.metavar or item.name).upper()
         return name if item.required else f"[{name}]"
@@ -150,18 +202,46 @@ def _place(item: Any) -> str:
 
 
 def rest_page() -> str:
-    """Each path with its question."""
+    """Render the REST reference."""
     paths = json.loads((ROOT / "tests" / "unit" / "api" / "openapi.json").read_text(encoding="utf-8"))["paths"]
     rows = ((method.upper(), path, what["description"]) for path, methods in paths.items()
             for method, what in methods.items())  # fmt: skip
     return REST_HEAD + "".join(f"| {verb} | `{path}` | {text.partition(chr(10))[0]} |\n" for verb, path, text in rows)
 
 
-PAGES = {"job-spec.md": spec_page, "cli.md": cli_page, "rest.md": rest_page}
+def errors_page() -> str:
+    """Render one table of error codes per message catalog."""
+    page = ERRORS_HEAD
+    for name in dict.fromkeys([*ERROR_SECTIONS, *CATALOGS]):
+        rows = [
+            f'| <a id="{code}"></a>`{code}` | {_escape_template(english)} |\n'
+            for code, (english, _) in sorted(CATALOGS[name].items())
+            if code in ERROR_CODES
+        ]
+        if rows:
+            title = ERROR_SECTIONS.get(name, Path(name).stem.capitalize())
+            page += f"\n## {title}\n\n| Code | Message |\n|---|---|\n{''.join(rows)}"
+    return page
+
+
+def _escape_template(template: str) -> str:
+    """Escape Markdown outside code spans, so that names such as __len__ survive."""
+    text = " ".join(template.replace("{{", "{").replace("}}", "}").split())
+    escapes = {"__": r"\_\_", "*": r"\*", "|": r"\|", "<": "&lt;"}
+    return re.sub(r"`[^`]*`|__|[*|<]", lambda match: escapes.get(match[0], match[0]), text)
+
+
+PAGES = {
+    "job-spec.md": spec_page,
+    "cli.md": cli_page,
+    "rest.md": rest_page,
+    "sdk.md": sdk_page,
+    "errors.md": errors_page,
+}
 
 
 def main() -> None:
-    """Process entry."""
+    """Write all generated pages."""
     for name, page in PAGES.items():
         (ROOT / "docs" / "reference" / name).write_text(page(), encoding="utf-8")
 

@@ -1,28 +1,48 @@
-"""Do the generated pages say what the source says today, and does every link of the docs lead somewhere?"""
+"""Consistency of the manual with the source. `make docs` also checks link anchors."""
 
 import re
-from pathlib import Path
+import tomllib
 
 import pytest
 
+from api import VERSION
 from service.settings import ROOT
 from tests.unit.docs.pages import PAGES
 
-WRITTEN = [
-    ROOT / "README.md",
-    ROOT / "README.zh.md",
-    *sorted(set((ROOT / "docs").rglob("*.md")) - {ROOT / "docs" / "scripts.md"}),
-    ROOT / "deploy" / "README.md",
+DOCS = ROOT / "docs"
+MANUAL = [
+    *(ROOT / name for name in ("README.md", "README.zh.md", "CONTRIBUTING.md", "deploy/README.md")),
+    *sorted(DOCS.rglob("*.md")),
 ]
 
 
+def find_in_manual(pattern):
+    return [(page, match) for page in MANUAL for match in re.findall(pattern, page.read_text("utf-8"))]
+
+
 @pytest.mark.parametrize("name", PAGES)
-def test_a_generated_page_is_todays(name: str) -> None:
-    """Write them anew with `python -m tests.unit.docs.pages`."""
-    assert (ROOT / "docs" / "reference" / name).read_text(encoding="utf-8") == PAGES[name]()
+def test_a_generated_page_is_up_to_date(name):
+    """Regenerate the pages with `python -m tests.unit.docs.pages`."""
+    assert (DOCS / "reference" / name).read_text("utf-8").splitlines() == PAGES[name]().splitlines()
 
 
-@pytest.mark.parametrize("page", WRITTEN, ids=lambda page: page.name)
-def test_links_between_the_pages_lead_somewhere(page: Path) -> None:
-    links = re.findall(r"\]\((?!https?:|#)([^)#]+)", page.read_text(encoding="utf-8"))
-    assert [link for link in links if not (page.parent / link).exists()] == []
+def test_relative_links_resolve():
+    links = find_in_manual(r"\]\((?!https?:|#)([^)#]+)")
+    assert links
+    assert [(page.name, link) for page, link in links if not (page.parent / link).exists()] == []
+
+
+def test_source_paths_exist():
+    paths = find_in_manual(r"`((?:api|benchmarks|deploy|examples|service|tests|workers)/[\w./-]+)`")
+    assert paths
+    assert [(page.name, path) for page, path in paths if not (ROOT / path).exists()] == []
+
+
+def test_both_tutorials_have_the_same_code():
+    english, chinese = ((DOCS / name).read_text("utf-8").split("```") for name in ("tutorial.md", "tutorial.zh.md"))
+    assert english[1::2] == chinese[1::2]
+
+
+def test_the_version_matches_the_package_and_has_release_notes():
+    assert tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"] == VERSION
+    assert f"### {VERSION}\n" in (DOCS / "reference" / "compatibility.md").read_text("utf-8")
