@@ -2,16 +2,14 @@ site_name: Muster
 strict: true
 
 theme:
-  name: material
-  font: false  # the default fonts come from a CDN
-  features: [content.code.copy, navigation.footer, search.highlight]
+  name: readthedocs
+  highlightjs: false  # it would load from a CDN
+extra_css: [style.css]
 
 plugins:
-  - search:
-      separator: '[\s,.:;=()\[\]/"]+'  # no hyphen, so that ZeRO-1 and all-reduce are single terms
+  - search
 
 markdown_extensions:
-  - pymdownx.superfences
   - toc: {permalink: true}
 
 validation:
