@@ -9,7 +9,7 @@ from typing import Any
 import typer
 
 from api.cli.__main__ import app
-from service.control.health.failure import UNHURRIED
+from service.control.health.failure import MEMORY_BACKOFF
 from service.control.spec.model import Backoff, JobSpec, default_budgets
 from service.settings import ROOT
 from tests.unit.docs.sdk_page import sdk_page
@@ -103,7 +103,7 @@ ERROR_SECTIONS = {
 """Titles of the catalogs whose file name is not a sufficient title."""
 IMPLICIT_DEFAULTS = {
     "budgets": f"`{json.dumps(default_budgets())}`",
-    "backoff": f"`{Backoff().model_dump_json()}`; with `MEMORY` `{UNHURRIED.model_dump_json()}`",
+    "backoff": f"`{Backoff().model_dump_json()}`; with `MEMORY` `{MEMORY_BACKOFF.model_dump_json()}`",
 }
 """Per-failure-kind defaults, which the schema does not contain."""
 BUILTIN_OPTIONS = frozenset({"--help", "--install-completion", "--show-completion"})
