@@ -28,11 +28,13 @@ RETIRED = {
     r"story": "event history",
     r"patience": "stabilization window, timeout",
 }
+NOT_PROSE = re.compile(r"```.*?```|`[^`]*`|\]\([^)]*\)|<a [^>]*>|\{\w+\}|(--|\.)\w+", re.DOTALL)
+"""Code, link targets, message arguments, options and spec fields, which keep their public names."""
 
 
 def find_retired(markdown):
-    """Map each retired term in the prose to its replacement. Code and link targets keep their public names."""
-    prose = " ".join(re.sub(r"```.*?```|`[^`]*`|\]\([^)]*\)", "|", markdown, flags=re.DOTALL).lower().split())
+    """Map each retired term in the prose to its replacement."""
+    prose = " ".join(NOT_PROSE.sub("|", markdown).lower().split())
     return {match[0]: term for pattern, term in RETIRED.items() if (match := re.search(rf"\b({pattern})\b", prose))}
 
 
