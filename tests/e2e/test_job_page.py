@@ -156,3 +156,5 @@ def test_a_drill_whose_baseline_was_cancelled_is_inconclusive(tmp_path: Path) ->
         page.goto(f"{url}/jobs/{job}")
         expect(page.locator("#drills tbody")).to_contain_text("inconclusive")
         expect(page.locator("#story")).not_to_contain_text("comparison pending")
+        page.get_by_role("button", name="Rerun").click()  # over plain HTTP, which is not a secure context
+        expect(page.locator(".pill")).to_have_text("waiting")

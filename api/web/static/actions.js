@@ -1,7 +1,7 @@
 // Job action buttons, selected by job phase and user role.
 
 import { words } from "./i18n.js";
-import { confirm, el, notice, once, request, role, TERMINAL } from "./muster.js";
+import { confirm, el, idempotencyHeader, notice, once, request, role, TERMINAL } from "./muster.js";
 
 /** Run an API call and show its error, if any. */
 async function attempt(act) {
@@ -44,7 +44,7 @@ async function drill(path) {
 }
 
 const rerun = (path) => attempt(async () => {
-  const headers = { "Idempotency-Key": crypto.randomUUID() };
+  const headers = idempotencyHeader();
   location.assign(`/jobs/${(await request(`${path}/clone`, { method: "POST", body: {}, headers })).id}`);
 });
 

@@ -31,6 +31,9 @@ export async function request(path, { method = "GET", body, headers = {} } = {})
   return found;
 }
 
+/** Return a new Idempotency-Key header. crypto.randomUUID is unavailable over plain HTTP. */
+export const idempotencyHeader = () => ({ "Idempotency-Key": crypto.getRandomValues(new Uint8Array(16)).join("-") });
+
 /** Make an element. `properties` become attributes where the element has no such property; children are text or elements. */
 export function el(name, properties = {}, ...children) {
   const made = document.createElement(name);

@@ -1,7 +1,7 @@
 // Job submission page: edit a new or cloned spec as a form or YAML, upload the code and submit.
 
 import { fill, translateError, words } from "./i18n.js";
-import { el, once, request } from "./muster.js";
+import { el, idempotencyHeader, once, request } from "./muster.js";
 import { call } from "./exact.js";
 import { Form, reveal, visit } from "./form.js";
 import { findConflicts } from "./validation.js";
@@ -83,7 +83,7 @@ async function read() {
 
 async function send(spec, isDry) {
   const bundle = code.isChosen() ? { bundle: await code.upload() } : {};
-  const key = { "Idempotency-Key": [...crypto.getRandomValues(new Uint8Array(16))].join("-") };
+  const key = idempotencyHeader();
   if (!origin) return call(`/v1/jobs?dry_run=${isDry}`, { ...spec, ...bundle }, key);
   const dropped = Object.keys(origin.spec).filter((name) => name !== "bundle").map((name) => [name, null]);
   return call(`/v1/jobs/${origin.id}/clone?dry_run=${isDry}`, { ...Object.fromEntries(dropped), ...spec, ...bundle }, key);
