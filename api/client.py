@@ -71,7 +71,7 @@ class Client(Connection):
         try:
             return cls(load_settings(home).url, read_token(home, role))
         except FileNotFoundError as error:
-            raise NotReachable(f"nothing is up in {home}; start it with `muster up`") from error
+            raise NotReachable(f"Muster is not running in {home}; start it with `muster up`") from error
 
     def is_ready(self) -> bool:
         """Return whether the API responds and a controller is active."""
@@ -287,5 +287,5 @@ class Client(Connection):
 def _job_path(job: str) -> str:
     """Return a job's URL path, quoted so that user input cannot address another resource."""
     if not job:
-        raise ValueError("say a job's id")
+        raise ValueError("the job id is empty")
     return f"/v1/jobs/{quote(job, safe='')}"

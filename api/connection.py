@@ -57,7 +57,7 @@ class Connection:
         try:
             return answer.json()
         except ValueError as error:
-            raise NotReachable(f"{self._http.base_url}: no Muster answers there, but {answer.text[:80]!r}") from error
+            raise NotReachable(f"{self._http.base_url}: not a Muster API; it returned {answer.text[:80]!r}") from error
 
     def _post_idempotent(self, path: str, **options: Any) -> Any:
         """POST with an idempotency key, and retry once if the connection breaks."""
@@ -73,11 +73,11 @@ class Connection:
         try:
             answer = self._http.request(method, path, **options)
         except httpx.ConnectError as error:
-            raise NotReachable(f"nothing is up at {self._http.base_url}; start it with `muster up`") from error
+            raise NotReachable(f"Muster is not running at {self._http.base_url}; start it with `muster up`") from error
         except httpx.HTTPError as error:
-            raise NotReachable(f"{self._http.base_url} does not answer: {error}") from error
+            raise NotReachable(f"{self._http.base_url} did not respond: {error}") from error
         if answer.has_redirect_location:
-            raise NotReachable(f"{self._http.base_url} leads on to {answer.headers['location']}; use that address")
+            raise NotReachable(f"{self._http.base_url} redirects to {answer.headers['location']}; use that address")
         if answer.status_code >= 400:
             raise _parse_error(answer)
         return answer

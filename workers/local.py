@@ -221,7 +221,7 @@ def _raise_failures(ranks: Sequence[LocalRank], folder: Path) -> None:
             raise LocalFailed(f"rank {number} failed at step {failure.step}: {why}\n{failure.traceback}")
         if rank.exit is not None and rank.report.state not in ("finished", "stopped"):
             how = f"by signal {rank.exit.signal}" if rank.exit.signal else f"with exit code {rank.exit.code}"
-            raise LocalFailed(f"rank {number} ended {how} and no result\n{rank.exit.tail}")
+            raise LocalFailed(f"rank {number} ended {how} without a result\n{rank.exit.tail}")
 
 
 def run_local(

@@ -175,9 +175,9 @@ UNKNOWN = re.compile(r"Object contains unknown field `(?P<name>.*?)`(?: - at `\$
 def _convert_error(error: msgspec.ValidationError, outer: str = "") -> LocalRefused:
     """Convert a validation error in the spec or its section `outer`, with a suggestion for a misspelled field."""
     if (found := UNKNOWN.fullmatch(str(error))) is None:
-        return LocalRefused(f"the job's {outer or 'spec'}: {error}")
+        return LocalRefused(f"invalid job {outer or 'spec'}: {error}")
     place = [*filter(None, [outer or found["outer"]]), found["name"]]
-    return LocalRefused(f"the job's spec: {'.'.join(place)}: {describe_unknown_field(place, NAMES)}")
+    return LocalRefused(f"invalid job spec: {'.'.join(place)}: {describe_unknown_field(place, NAMES)}")
 
 
 def read_spec(path: Path, changes: Iterable[str] = ()) -> dict[str, Any]:
@@ -191,31 +191,31 @@ def read_spec(path: Path, changes: Iterable[str] = ()) -> dict[str, Any]:
 def checked(fields: dict[str, Any], ranks: int) -> LocalSpec:
     """Validate a spec for a run on `ranks` ranks. Raises LocalRefused."""
     if fields.get("script"):
-        raise LocalRefused("the job's spec: script: a script needs nothing of Muster's to be tried: `python SCRIPT`")
+        raise LocalRefused("invalid job spec: script: local runs take programs only; use `python SCRIPT`")
     try:
         # Not strict: 20.0 and "20" are accepted as integers, as in the service.
         spec = msgspec.convert(_normalize(fields), LocalSpec, strict=False)
     except msgspec.ValidationError as error:
         raise _convert_error(error) from error
     if (spec.steps is None) == (spec.epochs is None):
-        raise LocalRefused("the job's spec: give exactly one of epochs and steps")
+        raise LocalRefused("invalid job spec: set exactly one of epochs and steps")
     if spec.resources.gpu:
-        raise LocalRefused("the job's spec: resources.gpu: Muster trains on CPUs and NPUs; leave it out")
+        raise LocalRefused("invalid job spec: resources.gpu: only CPUs and NPUs are supported; remove it")
     if spec.layout.speeds is not None and not re.fullmatch(SPEEDS, spec.layout.speeds):
-        raise LocalRefused(f"layout.speeds is {spec.layout.speeds!r}; give a whole number from 1 on for each rank of a "
-                           "copy, as 2-1")  # fmt: skip
+        raise LocalRefused(f"layout.speeds is {spec.layout.speeds!r}; give one positive integer per rank of a "
+                           "model copy, such as 2-1")  # fmt: skip
     layout = layout_of(spec)
     each = layout.ranks
     if spec.layout.min is not None and spec.layout.min > each:
-        raise LocalRefused(f"layout.min is {spec.layout.min}, and a replica has {each} ranks; lower it")
+        raise LocalRefused(f"layout.min is {spec.layout.min}, but a replica has only {each} ranks; lower it")
     if layout.speeds and len(layout.speeds) != layout.network:
-        raise LocalRefused(f"layout.speeds is {spec.layout.speeds}, and a copy of the network has {layout.network} "
-                           "ranks; give a number for each")  # fmt: skip
+        raise LocalRefused(f"layout.speeds is {spec.layout.speeds}, but a model copy has {layout.network} "
+                           "ranks; give one speed per rank")  # fmt: skip
     if ranks % each:
-        raise LocalRefused(f"ranks is {ranks}, and a replica has {each} by the layout; give a multiple of {each}")
+        raise LocalRefused(f"ranks is {ranks}, but the layout needs {each} per replica; use a multiple of {each}")
     if not 1 <= ranks // layout.network <= spec.shard_count:
         most = spec.shard_count * layout.network
-        raise LocalRefused(f"ranks is {ranks}, outside [{each}, {most}]: a rank without a shard has no work")
+        raise LocalRefused(f"ranks is {ranks}, outside [{each}, {most}]: each rank needs at least one micro-batch")
     return spec
 
 
@@ -268,8 +268,8 @@ def npu_of(rank: int, part: float, visible: str) -> str:
     if not visible:
         return str(number)
     if number >= len(there := visible.split(",")):
-        raise LocalRefused(f"ranks is above {rank}, and ASCEND_RT_VISIBLE_DEVICES names {len(there)} NPUs; lower it, "
-                           "or let ranks share one: resources.npu=0.5")  # fmt: skip
+        raise LocalRefused(f"rank {rank} has no NPU: ASCEND_RT_VISIBLE_DEVICES lists {len(there)} NPUs; "
+                           "use fewer ranks, or let ranks share one: resources.npu=0.5")  # fmt: skip
     return there[number]
 
 

@@ -70,7 +70,7 @@ def up(
     """Start Muster on this machine. Omitted options keep their previous values."""
     folder = home()
     if lifetime.pid_of(folder) is not None:
-        out.print(f"already up: {load_settings(folder).url}; options count at a start, after `muster down`")
+        out.print(f"already up: {load_settings(folder).url}; to change options, run `muster down` first")
         return
     if lifetime.is_serving(_load_stored_settings()):
         raise ValueError(f"`muster serve` is running in {folder}; stop it first, or set another MUSTER_HOME")
@@ -100,7 +100,7 @@ def down() -> None:
         return
     jobs = _fetch_active_jobs(folder)
     if not lifetime.stop(pid):
-        err.print(f"the supervisor (process {pid}) did not end", soft_wrap=True)
+        err.print(f"the supervisor (process {pid}) did not exit", soft_wrap=True)
         raise typer.Exit(UNREACHABLE)
     out.print("down")
     if text := describe_interrupted_jobs(jobs):
@@ -162,9 +162,9 @@ def serve(
     wrong = [part for part in parts if part not in there]
     if wrong:
         meant = did_you_mean(wrong[0], there)
-        raise ValueError(f"{', '.join(wrong)}: no such part; {meant}there are {', '.join(there)}")
+        raise ValueError(f"{', '.join(wrong)}: unknown component; {meant}choose from {', '.join(there)}")
     if "controller" in parts and not {"ray", "node"} & set(parts):
-        raise ValueError("a controller needs Ray on its machine; add node, with --cpus 0 if no rank shall be there")
+        raise ValueError("a controller needs Ray on its machine; add node, with --cpus 0 to keep ranks off it")
     _check_cpus(cpus)
     if not (home() / "settings.json").exists():
         raise ValueError(f"{home()} has no settings.json; `muster configure` writes it")
@@ -209,7 +209,7 @@ def _send_node_request(node: str, what: NodeWish, reason: str, deadline: float |
     with connect() as client:
         show_nodes(client.wish_node(node, what, reason, deadline), as_json)
         if not as_json:
-            out.print("asked for; the table is from before, `muster nodes` shows the change within a second")
+            out.print("request accepted; `muster nodes` shows the change within a second")
 
 
 @command
@@ -232,12 +232,12 @@ def restore(source: Annotated[Path, typer.Argument(help="an archive from `muster
     from service.store import backup as store
 
     if lifetime.pid_of(home()) is not None:
-        raise ValueError("Muster is up, and would go on with what it knows; `muster down` first")
+        raise ValueError("cannot restore while Muster is running; run `muster down` first")
     settings = load_home_settings()
     store.restore(settings, source)
     kept = max(settings.home.glob("before-*"), key=lambda path: path.stat().st_mtime, default=None)
-    before = "" if settings.database or kept is None else f"; what was there before is in {kept}"
-    out.print(f"jobs, events and metrics are those of {source}{before}", soft_wrap=True)
+    before = "" if settings.database or kept is None else f"; the previous databases are in {kept}"
+    out.print(f"restored jobs, events and metrics from {source}{before}", soft_wrap=True)
 
 
 @command
@@ -258,9 +258,9 @@ def doctor(
             ["workers.tools.device_check", device, python, *(operator or [])],
             os.environ | {"PYTHONPATH": str(ROOT)},
         )
-        err.print("trying operators, copies and a job; for all operators this takes minutes")
+        err.print("testing operators, host-device transfers and a job; all operators take several minutes")
     else:
-        raise ValueError(f"--device {device}: ranks train on a cpu or an npu; give one of them")
+        raise ValueError(f"--device {device}: must be cpu or npu")
     ended = subprocess.run([sys.executable, "-P", "-m", *words], env=env, capture_output=True, text=True, check=False)
     found = [json.loads(line) for line in ended.stdout.splitlines()]
     if ended.returncode != 0 and all(item["is_well"] is not False for item in found):
@@ -286,7 +286,9 @@ def _merge_settings(**given: Any) -> Settings:
 def _check_cpus(cpus: float | None) -> None:
     """Raise ValueError unless Ray accepts the value as a node's CPU count."""
     if cpus is not None and (cpus < 0 or cpus != int(cpus)):
-        raise ValueError(f"--cpus {cpus:g}: a machine has a whole number of CPUs for ranks; a rank may take half a one")
+        raise ValueError(
+            f"--cpus {cpus:g}: must be a non-negative integer; only a job's resources.cpu may be fractional"
+        )
 
 
 def _load_stored_settings() -> Settings:
@@ -304,5 +306,5 @@ def _choose_port(wanted: int | None, listen: str | None) -> int | None:
     if wanted is None:
         return None if is_free(known.api_port, address) else 0
     if wanted and not is_free(wanted, address):
-        raise ValueError(f"port {wanted} is taken; choose another one, or none for a free one")
+        raise ValueError(f"port {wanted} is in use; choose another, or omit --port to pick a free one")
     return wanted

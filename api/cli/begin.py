@@ -23,13 +23,13 @@ def example(
 ) -> None:
     """Copy a bundled example into a new folder."""
     if name not in EXAMPLES:
-        there = f"{did_you_mean(name, EXAMPLES)}there are {', '.join(EXAMPLES)}"
-        raise ValueError(f"there is no example {name!r}; {there}")
+        there = f"{did_you_mean(name, EXAMPLES)}choose from {', '.join(EXAMPLES)}"
+        raise ValueError(f"unknown example {name!r}; {there}")
     source, folder = EXAMPLES[name], target or Path(name)
     if folder.exists():
-        raise ValueError(f"{folder} is there already; name another folder: `muster example {name} FOLDER`")
+        raise ValueError(f"{folder} already exists; choose another folder: `muster example {name} FOLDER`")
     shutil.copytree(source, folder, ignore=shutil.ignore_patterns("__pycache__"))
-    out.print(f"{folder}: change it, then `muster submit {folder} --follow`", soft_wrap=True)
+    out.print(f"{folder}: edit it, then run `muster submit {folder} --follow`", soft_wrap=True)
 
 
 @command

@@ -9,7 +9,16 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
-from api.cli.render import display_phase, end_text, format_cell, format_duration, sanitize, stale_warning, to_local_time
+from api.cli.render import (
+    display_phase,
+    end_text,
+    format_cell,
+    format_duration,
+    sanitize,
+    stale_warning,
+    to_local_time,
+    with_code,
+)
 from api.client import Client
 from api.connection import MusterError, NotReachable, is_transient
 from service.control.state.job import TERMINAL
@@ -92,7 +101,7 @@ class JobFeed:
             self._printed |= {text, event["text"]}
             if failure and failure in text:
                 continue  # the final summary reports the failure
-            yield _format_event(event["at"], event["kind"], text)
+            yield _format_event(event["at"], event["kind"], with_code(text, event.get("text_parts")))
         if found["phase"] == "WAITING" and reason not in self._printed:
             self._printed.add(reason)
             yield _format_event(found["as_of"], display_phase(found), reason)
@@ -118,7 +127,7 @@ def progress_items(job: Json, states: Sequence[str] = ()) -> list[str]:
     shown = [f"{job['step']}/{job['steps_total'] or '?'}"]
     if job["ranks"]:
         shown.append(f"ranks {job['ranks']}")
-    joins = "" if job["phase"] == "LAUNCHING" else "joins: "
+    joins = "" if job["phase"] == "LAUNCHING" else "joining: "
     shown += [f"{joins}{state}" for state in sorted(set(states))]
     if job.get("seconds_left") is not None and job["phase"] not in TERMINAL:
         shown.append(f"{format_duration(job.get('seconds_left'))} left")

@@ -22,13 +22,11 @@ from workers.local_spec import LocalFailed
 
 Follow = Annotated[bool, typer.Option("--follow", "-f", help="show progress until the job ends; Ctrl-C detaches")]
 LEFT_BEHIND = (
-    "is not in {folder}, the folder that goes along and in which the script works; "
-    "name one that holds both by --code, or give a whole path that every node has"
+    "is not in {folder}, the script's uploaded working directory; "
+    "pass a folder that contains both with --code, or use an absolute path that exists on every node"
 )
-FOLLOWED = (
-    "note: rank 0's output follows, `muster logs {job}` has that of all ranks; Ctrl-C ends the watching, not the job"
-)
-DETACHED = "note: `muster logs {job} --follow` shows what it prints"
+FOLLOWED = "note: showing rank 0's output (all ranks: `muster logs {job}`); Ctrl-C detaches and the job keeps running"
+DETACHED = "note: `muster logs {job} --follow` shows the job's output"
 """Printed only for scripts, because following a program does not show its output."""
 
 
@@ -46,7 +44,7 @@ def submit(
 ) -> None:
     """Submit a job."""
     if graphs and not dry_run:
-        raise ValueError("--graphs compiles the program here and trains nothing; give --dry-run with it")
+        raise ValueError("--graphs only compiles the program, so it requires --dry-run")
     body, beside = read_spec(spec)
     _note_new_params(body, changes or ())
     fields, folder = changed(body, changes or ()), code or beside
@@ -65,8 +63,8 @@ def _dump_graphs(fields: dict[str, Any], folder: Path) -> None:
     try:
         count = keep_graphs(fields, folder, target)
     except LocalFailed as error:
-        raise ValueError(f"{error}\nwhat MindSpore wrote until there is in {target}") from error
-    err.print(f"{count} files of graphs are in {target}", soft_wrap=True)
+        raise ValueError(f"{error}\npartial IR files are in {target}") from error
+    err.print(f"{count} IR files written to {target}", soft_wrap=True)
 
 
 @partial(command, allow_interspersed_args=False)
@@ -127,7 +125,9 @@ def _note_new_params(spec: dict[str, Any], changes: Iterable[str]) -> None:
     for name in names:
         if name.partition(".")[0] not in known:
             meant = did_you_mean(name, known)
-            err.print(f"note: params.{name} is new; {meant}there were: {', '.join(known) or 'none'}", soft_wrap=True)
+            err.print(
+                f"note: params.{name} is new; {meant}existing params: {', '.join(known) or 'none'}", soft_wrap=True
+            )
 
 
 def _report_submission(client: Client, done: Any, as_json: bool, is_followed: bool) -> None:
@@ -155,7 +155,7 @@ def _send_request(act: Callable[[Client], Any], as_json: bool) -> None:
             print(json.dumps(found))
         else:
             out.print(job_text(found), soft_wrap=True)
-            out.print("asked for; this is from before, and `muster status` shows how far it is", soft_wrap=True)
+            out.print("request accepted; it takes effect shortly (check with `muster status`)", soft_wrap=True)
 
 
 @command
@@ -182,10 +182,10 @@ def layout(
     names = [*Layout.model_fields, *LAYOUT_ALIASES]
     known = ", ".join(names)
     if not parts:
-        raise ValueError(f"the layout is empty; give some of {known}, or tensor=1 for a whole network on each rank")
+        raise ValueError(f"the layout is empty; set any of {known}, or tensor=1 for data parallelism only")
     for name, _, _ in parts:
         if name not in names:
-            raise ValueError(f"a layout has no {name!r}; {did_you_mean(name, names)}it may have {known}")
+            raise ValueError(f"unknown layout field {name!r}; {did_you_mean(name, names)}valid fields: {known}")
     fields = {name: int(value) if value.isdecimal() else value for name, _, value in parts}
     _send_request(lambda client: client.layout(job, **fields), as_json)
 

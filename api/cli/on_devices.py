@@ -35,13 +35,13 @@ def read_model(config: Path, changes: Sequence[str], length: int, *, approximate
     except ValueError as error:
         raise ValueError(f"{config} {error}") from error
     if not isinstance(fields, dict):
-        raise ValueError(f"{config} holds no fields; with --device it must be a transformer's config.json")
+        raise ValueError(f"{config} is not a JSON object; with --device it must be a transformer's config.json")
     return parse_config(fields, reduce(with_field, changes, Json()), length, approximate=approximate)
 
 
 def describe_model(parsed: ParsedModel) -> str:
     """Return the model's size, and the limits of that count."""
-    lines = [f"{parsed.model.weights:,} weights, samples of {parsed.model.length:,} tokens"]
+    lines = [f"{parsed.model.weights:,} parameters, sequence length {parsed.model.length:,}"]
     if parsed.untested:
         lines.append(f"Approximation: {parsed.untested}. Size, memory and step time may be far off.")
     if parsed.is_multimodal:
@@ -56,7 +56,7 @@ def load_cluster(device: str, network: float, memory: int) -> Cluster:
     elif device.upper() in devices():
         known = devices()[device.upper()]
     else:
-        raise ValueError(f"--device is {device!r}; known are {', '.join(devices())}, or name a .yaml file of your own")
+        raise ValueError(f"--device is {device!r}; choose from {', '.join(devices())}, or pass a .yaml file")
     return Cluster(replace(known, memory=memory) if memory else known, network * GBIT, REACHED)
 
 
@@ -85,14 +85,14 @@ def plan_on_devices(
     found = plans(model, cluster, count, batch, SEARCHES[search], ways)
     if not found:
         raise ValueError(
-            f"{count} devices cannot share the model and {batch} samples evenly; change --ranks or --batch"
+            f"no layout on {count} devices divides the model and a batch of {batch} evenly; change --ranks or --batch"
         )
     return [_plan_row(each) for each in found]
 
 
 def _check_choice(option: str, value: str, known: Mapping[str, object]) -> None:
     if value not in known:
-        raise ValueError(f"{option} is {value!r}; known are {', '.join(known)}")
+        raise ValueError(f"{option} is {value!r}; choose from {', '.join(known)}")
 
 
 def _plan_row(plan: Plan) -> Json:

@@ -76,18 +76,18 @@ def plan(
         found, limit, note = [layout | labels for layout in layouts], usable_memory(cluster), describe_model(parsed)
     elif not model.exists() and JOB.fullmatch(str(model)):
         _reject_options(
-            context, (*DEVICE_OPTIONS, *LOCAL_OPTIONS, "changes"), "for a job, which is planned as it was measured"
+            context, (*DEVICE_OPTIONS, *LOCAL_OPTIONS, "changes"), "for a job, which is planned from its stored profile"
         )
         found = [dict(each) for each in connect().rows(str(model), "layouts", ranks=ranks, memory=memory)]
     elif model.name == "config.json":
-        raise ValueError(f"{model} is a model's config; name its devices: --device A100")
+        raise ValueError(f"{model} is a model config; specify the accelerator, for example --device A100")
     else:
         _reject_options(context, DEVICE_OPTIONS, "without --device")
         each = _parse_speeds(speeds, ranks)
         survey = _measured(model, changes or (), cores)
         found, note = listed(choices(survey, ranks, each), limit), _describe_obstacle(survey)
     if not found:
-        raise ValueError(f"{ranks} ranks have no layout with a shard for each copy; raise shards, or take fewer ranks")
+        raise ValueError(f"no layout on {ranks} ranks gives each replica a micro-batch; raise shards or lower --ranks")
     show_plan(found, limit, note, as_json)
 
 
@@ -111,7 +111,7 @@ def _reject_options(context: typer.Context, idle: Collection[str], where: str) -
     for option in context.command.params:
         source = context.get_parameter_source(option.name or "")
         if option.name in idle and source is not None and source.name == "COMMANDLINE":
-            raise ValueError(f"{option.opts[0]} changes nothing {where}; leave it out")
+            raise ValueError(f"{option.opts[0]} has no effect {where}; remove it")
 
 
 def _parse_speeds(text: str, ranks: int) -> tuple[int, ...]:
@@ -125,7 +125,7 @@ def _parse_speeds(text: str, ranks: int) -> tuple[int, ...]:
 def _measured(folder: Path, changes: Sequence[str], cores: int) -> Survey:
     """Profile a program's cells on this machine. A nonzero `cores` overrides the measured core count."""
     if fixed := next((change for change in changes if change.startswith(("layout", *LAYOUT_ALIASES))), None):
-        raise ValueError(f"--set {fixed} changes nothing, as all layouts are listed; leave it out")
+        raise ValueError(f"--set {fixed} has no effect, because all layouts are listed; remove it")
     words = [str(folder), *(f"--set={change}" for change in changes)]
     survey = measure(sys.executable, words, os.environ | {"PYTHONPATH": str(ROOT)})
     if isinstance(survey, str):

@@ -19,7 +19,7 @@ def show_plan(found: list[Json], limit: int, note: str, as_json: bool) -> None:
         return
     show([_layout_row(choice, limit) for choice in found[:MAX_SHOWN]], "layout copies seconds MiB fits", as_json)
     needs = ", ".join(f"{name} {size >> 20:,}" for name, size in found[0]["needs"].items())
-    lines = [note, f"MiB of the first: {needs}"]
+    lines = [note, f"Memory of the first layout (MiB): {needs}"]
     if len(found) > MAX_SHOWN:
         lines.append(f"{MAX_SHOWN} of {len(found)} layouts; --json lists all")
     out.print("\n".join(filter(None, lines)), soft_wrap=True)
@@ -33,7 +33,7 @@ def _layout_row(choice: Json, limit: int) -> Json:
     written = ",".join(f"{name}={value}" for name, value in layout.items())
     lacks = -(-(choice["memory"] - limit) >> 20)
     return {"layout": written or None, "copies": choice["copies"], "seconds": choice["seconds"],
-            "MiB": choice["memory"] >> 20, "fits": "yes" if choice["fits"] else f"{lacks} MiB too much"}  # fmt: skip
+            "MiB": choice["memory"] >> 20, "fits": "yes" if choice["fits"] else f"{lacks} MiB over"}  # fmt: skip
 
 
 def _format_stages(values: Sequence[object]) -> str:

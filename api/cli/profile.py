@@ -40,4 +40,4 @@ def profile(
     )
     show(rows, " ".join(("rank", "steps", *names)), as_json)
     if not as_json:
-        out.print(f"medians in milliseconds; the timeline is {path}, for ui.perfetto.dev", soft_wrap=True)
+        out.print(f"medians in milliseconds; open the trace {path} in ui.perfetto.dev", soft_wrap=True)

@@ -77,7 +77,7 @@ def status(job: Job, as_json: AsJson = False) -> None:
         out.print(job_text(found), soft_wrap=True)
         lived = [generation_row(row) for row in parts["generations"]]
         show(lived, "number state hosts from_step ended_step outcome began_because", False)
-        coming = [row | {"rank": "joins"} for row in parts["newcomers"]]
+        coming = [row | {"rank": "joining"} for row in parts["newcomers"]]
         is_partitioned = any(row["stage"] or row["part"] for row in ranks)
         held = " stage part reduces waits" if is_partitioned else ""
         show(
@@ -86,7 +86,7 @@ def status(job: Job, as_json: AsJson = False) -> None:
             False,
         )
         for advice in advised:
-            out.print(f"to be faster: {advice['text']}", soft_wrap=True)
+            out.print(f"performance hint: {advice['text']}", soft_wrap=True)
 
 
 @command
@@ -134,7 +134,7 @@ def logs(
             return
         _print_lines(rows, as_json)
         if not rows:
-            err.print("its ranks have written nothing yet that fits", soft_wrap=True)
+            err.print("no matching log lines yet", soft_wrap=True)
         last = rows[-1]["id"] if rows else 0
         is_over = not follow
         while not is_over:

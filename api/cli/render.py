@@ -12,6 +12,7 @@ from rich.text import Text
 from api.rest.mistakes import format_errors
 from service.control.lifecycle.goodput import JOINING, STALL
 from service.control.state.job import TERMINAL
+from workers.messages.reason import error_code
 
 Json = Any
 """An API response, or a table row derived from one."""
@@ -60,7 +61,7 @@ def rank_row(rank: Json) -> Json:
     """Format a rank as a table row, with all-reduce and pipeline bubble time as percentages of a step."""
     memory = f"{rank['memory'] / (1 << 30):.2g}GiB" if rank["memory"] else None
     is_idle = rank["first_shard"] is not None and rank["first_shard"] == rank["end_shard"]
-    shards = {"first_shard": "repeats", "end_shard": "updates"} if is_idle else {}
+    shards = {"first_shard": "standby", "end_shard": None} if is_idle else {}
     shares = {"reduces": rank["reduce_share"], "waits": rank["bubble_share"]}
     named = {"memory": memory, "node": rank["node_name"] or rank["node"]}
     return rank | named | shards | {name: f"{100 * share:.0f}%" for name, share in shares.items()}
@@ -72,6 +73,12 @@ def generation_row(generation: Json) -> Json:
     return generation | {"began_because": generation["why"], "seconds": seconds}
 
 
+def with_code(text: str, parts: Json) -> str:
+    """Append a message's error code, if it has one, to its first line."""
+    first, newline, rest = text.partition("\n")
+    return f"{first} [{code}]{newline}{rest}" if (code := error_code(parts)) else text
+
+
 def event_lines(rows: list[Json]) -> Iterator[str]:
     """Format an event history. Continuation lines are indented and not wrapped."""
     kinds = max([len(row["kind"]) for row in rows], default=0)
@@ -79,21 +86,27 @@ def event_lines(rows: list[Json]) -> Iterator[str]:
     yield columns.format("id", "at", "generation", "kind", "text")
     for row in rows:
         first, *rest = sanitize(row["text"]).splitlines() or [""]
-        yield columns.format(row["id"], format_cell(row["at"]), format_cell(row["generation"]), row["kind"], first)
+        yield columns.format(
+            row["id"],
+            format_cell(row["at"]),
+            format_cell(row["generation"]),
+            row["kind"],
+            with_code(first, row.get("text_parts")),
+        )
         yield from (f"    {line}" for line in rest)
 
 
 def drill_text(drill: Json) -> str:
     """Return the report of a fire drill in Markdown."""
-    verdicts = {None: "nothing was proven", True: "the promise was kept", False: "THE PROMISE WAS BROKEN"}
-    said = {None: "not known", True: "yes", False: "NO"}
+    verdicts = {None: "inconclusive", True: "passed", False: "FAILED"}
+    said = {None: "unknown", True: "yes", False: "NO"}
     lines = [
         f"# Fire drill {drill['id']}: {verdicts[drill['holds']]}", "",
         f"- committed steps redone: {drill['steps_redone']}",
         f"- each sample exactly once: {said[drill['each_sample_once']]}",
-        f"- the same weights as its undisturbed twin: {said[drill['equals_twin']] if drill['twin'] else 'not asked'}",
+        f"- weights match the baseline run: {said[drill['equals_twin']] if drill['twin'] else 'not requested'}",
         f"- seed {drill['seed']}", "",
-        "| fault | host | found after s | trains again after s | steps redone | |", "|---|---:|---:|---:|---:|---|",
+        "| fault | host | detection (s) | recovery (s) | steps redone | |", "|---|---:|---:|---:|---:|---|",
     ]  # fmt: skip
     for strike in drill["strikes"]:
         cells = [format_cell(strike[name]) for name in ("fault", "host", "found", "back", "redone", "said")]
@@ -180,7 +193,7 @@ def format_duration(seconds: float | None) -> str | None:
 def describe_interrupted_jobs(jobs: list[Json] | None) -> str:
     """Describe the unfinished jobs after `muster down`. `jobs` is None if the API did not respond."""
     if jobs is None:
-        return "the API did not say which jobs wait for the next `muster up`; `muster jobs` shows them then"
+        return "the API did not respond; run `muster jobs` after the next `muster up` to see unfinished jobs"
     paused, active = (
         [job for job in jobs if job["desired_paused"] is is_paused and job["desired_run"] != "cancel"]
         for is_paused in (True, False)
@@ -188,7 +201,7 @@ def describe_interrupted_jobs(jobs: list[Json] | None) -> str:
     lines = []
     if active:
         count, each = ("1 job waits", "") if len(active) == 1 else (f"{len(active)} jobs wait", "each ")
-        how = f"{each}to go on from its newest checkpoint, if it has one"
+        how = f"{each}to resume from its latest checkpoint, if any"
         lines.append(f"{count} for the next `muster up`, {how}: {list_jobs(active)}")
     if paused:
         lines.append(f"paused until `muster resume`: {list_jobs(paused)}")
@@ -206,14 +219,14 @@ def stale_warning(job: Json) -> str | None:
     age = (datetime.now(UTC) - datetime.fromisoformat(job["as_of"])).total_seconds()
     if job["phase"] in TERMINAL or age <= STALE_SECONDS:
         return None
-    return f"as of {format_duration(age)} ago: no controller has looked since; see `muster up`"
+    return f"as of {format_duration(age)} ago: no controller update since then; see `muster up`"
 
 
 def format_api_error(status: int, detail: str, mistakes: list[Json]) -> str:
     """Format an error response, with one line per invalid field."""
     if len(mistakes) < 2:
-        return f"refused ({status}): {detail}"
-    return f"refused ({status}): {len(mistakes)} mistakes\n- " + format_errors(mistakes, "\n- ")
+        return f"error ({status}): {detail}"
+    return f"error ({status}): {len(mistakes)} problems\n- " + format_errors(mistakes, "\n- ")
 
 
 def _format_fault_counts(job: Json) -> str:
@@ -228,27 +241,27 @@ def end_text(job: Json) -> str:
     lines = [job_text(job | {"failure": None})]
     if found := USER_FRAME.findall(seen):
         file, line, code = found[-1]
-        lines += [f"Your line: {file}, line {line}", f"    {code}"]
+        lines += [f"In your code: {file}, line {line}", f"    {code}"]
     elif "Traceback" not in seen:
         lines += [seen] if seen else []
     if "Traceback" in seen:
-        lines.append(f"`muster status {job['id']}` has the whole traceback")
+        lines.append(f"`muster status {job['id']}` shows the full traceback")
     return sanitize("\n".join(lines))
 
 
 def job_text(job: Json) -> str:
     """Format a job's status summary."""
     is_met = job["phase"] in TERMINAL or job["desired_ranks"] in (None, job["ranks"])
-    asked = "" if is_met else f" (asked for: {job['desired_ranks']})"
+    asked = "" if is_met else f" (requested: {job['desired_ranks']})"
     lines = [
-        f"{job['name']} ({job['id']}): {display_phase(job)} — {job['reason']}",
+        f"{job['name']} ({job['id']}): {display_phase(job)} — {with_code(job['reason'], job.get('reason_parts'))}",
         f"step {job['step']}/{job['steps_total'] or '?'}  epoch {format_epoch(job)}  samples {job['samples']}  "
         f"ranks {job['ranks']}{asked}  generation {job['generation']}",
     ]
     if age := stale_warning(job):
         lines.append(age)
     elif job.get("seconds_left") is not None:
-        lines.append(f"{job['steps_per_second']:.3g} steps a second  {format_duration(job.get('seconds_left'))} left")
+        lines.append(f"{job['steps_per_second']:.3g} steps/s  {format_duration(job.get('seconds_left'))} left")
     if job["goodput"] is not None and job["generation"] > 1:
         lines.append(
             f"{_format_fault_counts(job)}  goodput {job['goodput']:.1%}  stalled {job['stalled_seconds']:.2f} s"

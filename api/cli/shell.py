@@ -75,7 +75,7 @@ def load_home_settings() -> Settings:
     try:
         return load_settings(home())
     except FileNotFoundError as error:
-        raise NotReachable(f"nothing is up in {home()}; start it with `muster up`") from error
+        raise NotReachable(f"Muster is not running in {home()}; start it with `muster up`") from error
 
 
 def connect() -> Client:
@@ -84,7 +84,7 @@ def connect() -> Client:
     if not url:
         return Client.of_home(home())
     if TOKEN not in os.environ:
-        raise ValueError(f"{URL} is set, and {TOKEN} is not; it must hold the user's or the operator's token")
+        raise ValueError(f"{URL} is set but {TOKEN} is not; set it to the user or operator token")
     return Client(url, os.environ[TOKEN])
 
 
@@ -142,10 +142,10 @@ def _handle_errors(function: Callable[..., None]) -> Callable[..., None]:
             os._exit(0)  # the reader closed the pipe, so the flush at a normal exit would fail too
         except OSError as error:
             text = f"{error.filename}: {error.strerror}" if error.filename else str(error)
-            err.print(f"refused: {text}", soft_wrap=True)
+            err.print(f"error: {text}", soft_wrap=True)
             raise typer.Exit(REFUSED) from error
         except (BundleError, ServiceError, TarError, ValueError) as error:
-            err.print(f"refused: {error}", soft_wrap=True)
+            err.print(f"error: {error}", soft_wrap=True)
             raise typer.Exit(REFUSED) from error
         except NotReachable as error:
             err.print(str(error), soft_wrap=True)

@@ -30,7 +30,7 @@ def wait_until_ready(settings: Settings, since: int) -> None:
         # Also wait for the node list, because `muster nodes` is often the next command.
         if client.is_ready() and client.nodes():
             return True
-        why = trouble(log, since) or ("" if lifetime.pid_of(settings.home) else f"it ended: {last_words(log)}")
+        why = trouble(log, since) or ("" if lifetime.pid_of(settings.home) else f"startup failed: {last_words(log)}")
         return bool(why)
 
     with Client.of_home(settings.home) as client, progress(settings, err) as show:
@@ -39,7 +39,7 @@ def wait_until_ready(settings: Settings, since: int) -> None:
         return
     if why and (pid := lifetime.pid_of(settings.home)) is not None:
         lifetime.stop(pid)  # the supervisor would restart the failing component forever
-    text = why or f"not ready after {MAX_START_SECONDS:g} s; it may still come, `muster down` ends it"
+    text = why or f"not ready after {MAX_START_SECONDS:g} s; still starting (`muster down` stops it)"
     err.print(f"{text}\nlogs: {settings.logs}", soft_wrap=True)
     raise typer.Exit(UNREACHABLE)
 
@@ -63,5 +63,5 @@ def progress(settings: Settings, console: Console) -> Iterator[Callable[[], None
 
 def format_startup(answering: Collection[str], seconds: float) -> str:
     """Format the startup status of each component."""
-    parts = [f"{part} {'is up' if part in answering else 'starts'}" for part in COMPONENTS]
+    parts = [f"{part} {'is up' if part in answering else 'is starting'}" for part in COMPONENTS]
     return f"starting Muster ({seconds:.0f} s): {', '.join(parts)}"

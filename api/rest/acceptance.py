@@ -25,7 +25,7 @@ def check_submission(draft: Draft, back: Backend) -> tuple[Checkpoint | None, li
     """Return the checkpoint to resume from, if any, and all validation errors."""
     mistakes = [*draft.errors, *_check_bundle(draft, back), *_check_devices(draft)]
     if "mlflow" in draft.fields.track and not back.has_mlflow:
-        text = "no MLflow server is set here; `muster up --mlflow URL` sets one"
+        text = "no MLflow server is configured; set one with `muster up --mlflow URL`"
         mistakes.append(field_error("track", draft.fields.track, text))
     if draft.fields.start_from is None:
         return None, mistakes
@@ -60,24 +60,26 @@ def _check_bundle_files(draft: Draft, data: bytes) -> Iterator[Json]:
         except bundle.BundleError as error:
             yield field_error("program", program, str(error))
     if python is not None and python.endswith(".txt") and not bundle.has_file(data, python):
-        yield field_error("python", python, "is not in the code folder, or .musterignore leaves it out")
+        yield field_error("python", python, "is not in the code folder, or is excluded by .musterignore")
 
 
 def _check_devices(draft: Draft) -> Iterator[Json]:
     asked, layout = draft.fields.resources, draft.fields.layout
     if asked.gpu:
-        text = "Muster trains on CPUs and NPUs, and would reserve the GPU without using it; leave it out"
+        text = "only CPUs and NPUs are supported; remove it"
         yield field_error("resources.gpu", asked.gpu, text)
     if asked.npu > 1:
-        yield field_error("resources.npu", asked.npu, "a rank trains on one NPU; give 1, and more ranks")
+        yield field_error("resources.npu", asked.npu, "each rank uses at most one NPU; set 1 and add ranks")
     for field, ranks in (("ranks.initial", draft.fields.ranks.initial), ("ranks.max", draft.fields.ranks.max or 1)):
         if problem := check_npu_script(draft.fields, ranks):
             yield field_error(field, ranks, problem)
     if asked.npu and layout.tensor > 1:
-        text = "needs functions of Python within compiled graphs, and NPUs run none; use layout.stages"
+        text = (
+            "tensor parallelism needs Python callbacks in compiled graphs, which NPUs do not support; use layout.stages"
+        )
         yield field_error("layout.tensor", layout.tensor, text)
     if asked.npu and layout.choice == "auto":
-        text = "is chosen by measuring beside the training, for which an NPU has no room; name a layout"
+        text = "auto profiles in a second process, which cannot share the NPU; set an explicit layout"
         yield field_error("layout", layout.choice, text)
 
 
@@ -88,8 +90,8 @@ def _find_source_checkpoint(start: StartFrom, back: Backend) -> Checkpoint | Jso
     except NotFound:
         return field_error("start_from.job", start.job, "there is no such job")
     found = find(back.storage, start.job, start.step)
-    there = "GET its checkpoints for the steps there are"
-    text = f"job {start.job} has no such checkpoint that verifies; {there}"
+    there = "`muster checkpoints` lists the available steps"
+    text = f"job {start.job} has no matching valid checkpoint; {there}"
     return found or field_error("start_from.step", start.step, text)
 
 
@@ -97,8 +99,8 @@ def _check_sampling_matches(draft: Draft, start: Checkpoint) -> Iterator[Json]:
     """Yield errors for fields that must match the source job."""
     spec, terms = draft.fields, start.manifest["head"].get("sampling")
     if (terms is None) != bool(spec.script):
-        text = "its checkpoints are of a script" if terms is None else "its checkpoints are of a program"
-        yield field_error("start_from.job", spec.start_from and spec.start_from.job, f"{text}, and this job is of none")
+        text = "its checkpoints are from a script" if terms is None else "its checkpoints are from a program"
+        yield field_error("start_from.job", spec.start_from and spec.start_from.job, f"{text}, but this job is not one")
     if terms is None or spec.script:
         return
     mine = {"shards": spec.shard_count, "shard_batch": spec.shard_batch, "seed": spec.seed}
@@ -106,7 +108,7 @@ def _check_sampling_matches(draft: Draft, start: Checkpoint) -> Iterator[Json]:
         # The default of shards depends on ranks.
         is_known = draft.knows(field, "ranks") if field == "shards" else draft.knows(field)
         if is_known and terms[field] != value:
-            text = f"must be {terms[field]}, as in the job whose checkpoint it goes on from: samples are dealt by it"
+            text = f"must be {terms[field]} to match the source job, because it determines the sample order"
             yield field_error(field, value, text)
 
 
@@ -119,8 +121,8 @@ def _check_steps_remain(draft: Draft, start: Checkpoint) -> Iterator[Json]:
     try:
         total = Sampling(**start.manifest["head"]["sampling"]).steps_total(spec.steps, spec.epochs)
     except ProgramError:
-        yield field_error(field, getattr(spec, field), "comes to more steps than can be counted; lower it")
+        yield field_error(field, getattr(spec, field), "exceeds the maximum number of steps; lower it")
         return
     if total <= start.step:
-        text = f"comes to {total} steps, and the checkpoint is at step {start.step} already; raise it"
+        text = f"gives {total} steps in total, but the checkpoint is already at step {start.step}; raise it"
         yield field_error(field, getattr(spec, field), text)

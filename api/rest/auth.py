@@ -101,12 +101,12 @@ class AuthMiddleware:
                 f"/login?{urlencode({'to': _path_with_query(request)})}" if path != "/" else "/login", 303
             )
         if role is None and request.headers.get("authorization", "").lower().startswith("bearer "):
-            return problem_response(401, "the token that was sent is not the user's or the operator's of this Muster")
+            return problem_response(401, "invalid token; send this service's user or operator token")
         if role is None:
-            return problem_response(401, "send 'Authorization: Bearer TOKEN' with the user's or the operator's token")
+            return problem_response(401, "send 'Authorization: Bearer TOKEN' with the user or operator token")
         if role is Role.READER and path != METRICS_PATH:
             return problem_response(
-                403, f"the reader's token opens {METRICS_PATH} alone; send the user's or the operator's"
+                403, f"the reader token is valid only for {METRICS_PATH}; send the user or operator token"
             )
         refused = check_request(request)
         if refused is not None:
@@ -135,7 +135,5 @@ def session_cookie_name(request: Request) -> str:
 async def operators_only(request: Request) -> None:
     """Respond with 403 unless the caller is an operator."""
     if request.state.role is not Role.OPERATOR:
-        text = "a user looks, submits, clones, pauses, resumes, saves and cancels; only an operator scales, drills and"
-        raise Problem(
-            403, f"{text} sends ranks or nodes away. This needs the token in operator.token; you sent the user's"
-        )
+        text = "scaling, layout changes, drills, and rank or node maintenance require the operator role;"
+        raise Problem(403, f"{text} send the token in operator.token instead of the user token")

@@ -51,24 +51,24 @@ def check_scale_request(job: str, spec: JobSpec, ranks: int) -> str | None:
         ("min", spec.least_ranks, "below") if ranks < spec.least_ranks else ("max", spec.most_ranks, "above")
     )
     if ranks > spec.busy_ranks and not spec.script:
-        text = f"a rank without a shard has no work, and the job has {spec.shard_count} shards for its whole life"
-        return f"{text}; begin anew: `muster clone {job} --set ranks.max={ranks} --set shards={ranks}`"
-    text = f"{side} ranks.{name}, which is {bound} for the job's whole life"
+        text = f"each rank needs at least one micro-batch, and shards is fixed at {spec.shard_count}"
+        return f"{text}; start a new job: `muster clone {job} --set ranks.max={ranks} --set shards={ranks}`"
+    text = f"{side} ranks.{name}, which is fixed at {bound}"
     if spec.script:
-        return f"{text}; begin anew: `muster clone {job} --set ranks.{name}={ranks}`"
-    return f"{text}; go on in a new job: `muster clone {job} --set ranks.{name}={ranks} --go-on`"
+        return f"{text}; start a new job: `muster clone {job} --set ranks.{name}={ranks}`"
+    return f"{text}; resume in a new job: `muster clone {job} --set ranks.{name}={ranks} --resume`"
 
 
 def check_layout_request(job: str, spec: JobSpec, layout: Layout, pinned: int | None) -> str | None:
     """Return why the job cannot switch to `layout` and what to do instead, or None if it can."""
     if spec.script:
-        return "layouts are for programs: a script spreads its network by itself"
+        return "layouts apply only to programs; a script configures its own parallelism"
     try:
         JobSpec.model_validate(spec.model_dump() | {"layout": layout.model_dump(), "shards": spec.shard_count})
     except ValidationError as error:
         said = error.errors()[0]["msg"].removeprefix("Value error, ")
         wish = " ".join(f"--set layout.{name}={value}" for name, value in layout.model_dump(exclude_none=True).items())
-        return f"only a new job can have it, `muster clone {job} --go-on {wish} --set ranks.…=…`: {said}"
+        return f"this layout requires a new job, `muster clone {job} --resume {wish} --set ranks.…=…`: {said}"
     if pinned is not None and (text := check_replica_multiple(pinned, layout.ranks)) is not None:
-        return f"{pinned} ranks are asked for, and {text}: `muster scale {job} …` first"
+        return f"the rank count is pinned to {pinned}, but {text}: run `muster scale {job} …` first"
     return None

@@ -22,16 +22,16 @@ from workers.jobfolder.names import describe_unknown_field, did_you_mean
 log = structlog.get_logger()
 MEDIA = "application/problem+json"
 TITLES = {
-    400: "The request cannot be understood",
+    400: "Bad request",
     401: "No valid token",
     403: "Not allowed",
     404: "Not found",
-    405: "This method is not for this path",
-    409: "Conflict with the present state",
-    411: "The length must be said first",
+    405: "Method not allowed",
+    409: "Conflict with the current state",
+    411: "Content-Length required",
     413: "Too large",
     415: "Wrong media type",
-    422: "The request is not acceptable",
+    422: "Validation failed",
     503: "Not ready",
 }
 
@@ -108,9 +108,9 @@ def field_errors(
 
 def _describe_unknown_field(place: Sequence[str], known: Collection[str] | None) -> str:
     if known is not None:
-        return f"there is no such field; {did_you_mean(place[-1], known)}there are {', '.join(known)}"
+        return f"unknown field; {did_you_mean(place[-1], known)}valid fields: {', '.join(known)}"
     text = describe_unknown_field(place, FIELDS)
-    return f"{text} /v1/schema/job has those there are" if text.endswith("?") else text
+    return f"{text} See /v1/schema/job for all fields" if text.endswith("?") else text
 
 
 def _body_fields(request: Request) -> Collection[str] | None:
@@ -161,7 +161,7 @@ async def _handle_error(request: Request, error: Exception) -> JSONResponse:
         case Conflict():
             return problem_response(409, str(error))
         case StoreAway():
-            log.warning("the database does not answer", why=str(error))  # host and user names stay out of the response
-            return problem_response(503, "the database does not answer; nothing was changed, try again")
+            log.warning("the database is unavailable", why=str(error))  # host and user names stay out of the response
+            return problem_response(503, "the database is unavailable; nothing was changed, try again")
         case _:
             return problem_response(503, str(error))

@@ -14,7 +14,7 @@ MAX_JSON_BYTES = 4 << 20
 def check_request(request: Request) -> tuple[int, str] | None:
     """Return a status and message for a wrong media type, an oversized body or a NUL in the URL."""
     if "\0" in request.scope["path"] or b"%00" in request.scope["query_string"]:
-        return 400, "the URL holds a NUL character, which nothing here is named with"
+        return 400, "the URL contains a NUL character"
     length = request.headers.get("content-length")
     is_chunked = "transfer-encoding" in request.headers
     if request.method not in ("POST", "PUT", "PATCH") or (length in (None, "0") and not is_chunked):
@@ -41,6 +41,6 @@ async def known_parameters(request: Request) -> None:
     known = sorted(field.alias for field in route.dependant.query_params)
     for name in request.query_params:
         if name not in known:
-            text = f"{did_you_mean(name, known)}this path knows {', '.join(known) or 'none'}"
-            problem = f"there is no such query parameter; {text}"
+            text = f"{did_you_mean(name, known)}this endpoint accepts {', '.join(known) or 'none'}"
+            problem = f"unknown query parameter; {text}"
             raise validation_problem(field_error(name, request.query_params[name], problem))

@@ -34,6 +34,6 @@ def test_a_drill_that_nothing_could_live_through_is_refused(muster: Muster) -> N
     eventually(lambda: muster.client.job(job)["phase"] == "RUNNING", 60)
     refused = cli(muster.home, "drill", job, "--faults", "node")
     assert refused.returncode == 3
-    assert "second node" in refused.stderr
+    assert "second schedulable node" in refused.stderr
     muster.client.cancel(job)
     muster.client.wait(job, 60)

@@ -206,7 +206,7 @@ def test_a_script_takes_the_place_of_a_program(page: Page, site: tuple[Bench, st
     expect(page.get_by_label("program", exact=True)).to_have_value("")
     page.get_by_label("epochs", exact=True).fill("3")
     press(page, "Validate")
-    expect(page.locator("#answer li")).to_have_text([re.compile("epochs.*give it as an argument")])
+    expect(page.locator("#answer li")).to_have_text([re.compile("epochs.*pass it as an argument")])
     page.get_by_label("epochs", exact=True).fill("")
     press(page, "Submit")
     assert stored(page, site[0])["script"] == ["train.py", "--rate", "0.1"]

@@ -54,5 +54,5 @@ def test_what_does_not_build_is_said() -> None:
     ended = plan(SPREAD, "--ranks", "2", "--set", "program=program:nothing")
     assert (ended.returncode, ended.stderr) == (
         3,
-        "refused: the program's module 'program' has no function 'nothing'\n",
+        "error: the program's module 'program' has no function 'nothing'\n",
     )

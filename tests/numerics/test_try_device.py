@@ -53,4 +53,4 @@ def test_a_device_that_is_not_there_is_named_with_a_remedy() -> None:
     said = " ".join(ended.stdout.split())
     assert "MindSpore finds none here; start Muster where CANN's set_env.sh was sourced" in said
     assert "lacks for NPUs: Load dynamic library: libmindspore_ascend.so" in said
-    assert "ranks train on a cpu or an npu" in asked("gpu").stderr
+    assert "must be cpu or npu" in asked("gpu").stderr

@@ -89,7 +89,7 @@ def files(data: bytes) -> dict[str, bytes]:
             _check_path_collisions([PurePosixPath(info.filename).as_posix() for info in plain])
             return {PurePosixPath(info.filename).as_posix(): _content(archive, info) for info in plain}
     except UNREADABLE as error:
-        raise BundleError(f"not a zip archive that can be read ({error}); pack the folder again") from error
+        raise BundleError(f"not a readable zip archive ({error}); pack the folder again") from error
 
 
 def has_file(data: bytes, name: str) -> bool:
@@ -150,7 +150,7 @@ def unpack(storage: Storage, digest: str, target: Path) -> Path:
     if data is None:
         raise BundleError(f"bundle {digest} is not in the storage")
     if digest_of(data) != digest:
-        raise BundleError(f"bundle {digest} has another checksum in the storage")
+        raise BundleError(f"bundle {digest} is corrupt in storage: checksum mismatch")
     target.parent.mkdir(parents=True, exist_ok=True)
     # Extract to a temporary directory and rename it, so that a crash cannot leave a partial bundle.
     made = Path(tempfile.mkdtemp(prefix=f".{target.name}-", dir=target.parent))
@@ -178,18 +178,18 @@ def _list_executables(data: bytes) -> list[str]:
 
 def _check_sizes(count: int, size: int) -> None:
     if count > MAX_FILES:
-        raise BundleError(f"{count} files, at most {MAX_FILES}; leave data out and read it from its own place")
+        raise BundleError(f"{count} files, at most {MAX_FILES}; keep datasets outside the code folder")
     if size > MAX_BYTES:
-        raise BundleError(f"{size} bytes, at most {MAX_BYTES}; leave data out and read it from its own place")
+        raise BundleError(f"{size} bytes, at most {MAX_BYTES}; keep datasets outside the code folder")
 
 
 def _check_directory(data: bytes) -> None:
     """Reject an oversized central directory before zipfile allocates an object per entry."""
     end = data.rfind(END)
     if end >= 20 and data[end - 20 : end - 16] == END_64:
-        raise BundleError("it is a ZIP64 archive, which no bundle needs to be; pack the folder again")
+        raise BundleError("ZIP64 archives are not supported; pack the folder again")
     if end >= 0 and int.from_bytes(data[end + 12 : end + 16], "little") > MAX_FILES * MAX_ENTRY:
-        raise BundleError(f"it has more than {MAX_FILES} files; leave data out and read it from its own place")
+        raise BundleError(f"it has more than {MAX_FILES} files; keep datasets outside the code folder")
 
 
 def _check_member(info: zipfile.ZipInfo) -> None:
@@ -200,13 +200,13 @@ def _check_member(info: zipfile.ZipInfo) -> None:
     if kind == stat.S_IFLNK:
         raise BundleError(f"{info.filename!r} is a link; put the file itself into the bundle")
     if kind not in (0, stat.S_IFREG, stat.S_IFDIR):
-        raise BundleError(f"{info.filename!r} is neither a file nor a folder; leave it out")
+        raise BundleError(f"{info.filename!r} is neither a file nor a folder; remove it")
 
 
 def _check_name(name: str) -> None:
     path = PurePosixPath(name)
     if UNNAMEABLE.search(name):
-        raise BundleError(f"{name!r} holds a control character or is not UTF-8; rename it")
+        raise BundleError(f"{name!r} contains a control character or is not UTF-8; rename it")
     if path.is_absolute() or ".." in path.parts or "\\" in name or not path.parts:
         raise BundleError(f"{name!r} leaves the bundle's folder; use plain relative names")
     if len(name.encode()) > 1024 or max(len(part.encode()) for part in path.parts) > 255:
@@ -229,7 +229,7 @@ def _content(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> bytes:
         # Read at most one byte more than the archive declares, so that a wrong size cannot fill the memory.
         content = member.read(info.file_size + 1)
     if len(content) != info.file_size:
-        raise BundleError(f"{info.filename!r} holds {len(content)} bytes and says {info.file_size}; pack it again")
+        raise BundleError(f"{info.filename!r} has {len(content)} bytes but declares {info.file_size}; pack it again")
     return content
 
 

@@ -33,8 +33,8 @@ STRING_FIELDS = frozenset({"name", "program", "bundle", "labels", "environment",
 CODING = re.compile(rb"#.*?coding[:=]\s*([-\w.]+)")
 """An encoding declaration in the first two lines (PEP 263)."""
 HINTS = (
-    (re.compile(r"^\s*```", re.MULTILINE), "the lines with ``` belong to the page it was copied from; leave them out"),
-    (re.compile("\u00a0"), "it holds a no-break space, as text from a web page does; type a plain one"),
+    (re.compile(r"^\s*```", re.MULTILINE), "remove the Markdown code fences (```)"),
+    (re.compile("\u00a0"), "the file contains a no-break space; replace it with a regular space"),
     (re.compile(r"^ *\t", re.MULTILINE), "indent with spaces, not with tabs"),
     (re.compile(r"^\s*//", re.MULTILINE), "a comment begins with #"),
 )
@@ -48,7 +48,7 @@ def read_spec(path: Path) -> tuple[dict[str, Any], Path]:
     try:
         return parse_job_file(decode_text(file.read_bytes())), file.parent
     except FileNotFoundError as error:
-        raise ValueError(f"{file} is not there; a job is a folder with a job.yaml and its program") from error
+        raise ValueError(f"{file} does not exist; a job is a folder with a job.yaml and its program") from error
     except OSError as error:
         raise ValueError(f"{file} cannot be read: {error.strerror}") from error
     except ValueError as error:
@@ -59,7 +59,7 @@ def of_script(script: Path, arguments: Sequence[str], ranks: int, code: Path | N
     """Return the spec of a script job and the folder to upload: `code`, or the script's folder."""
     file, folder = script.resolve(), (code or script.parent).resolve()
     if not file.is_relative_to(folder):
-        raise ValueError(f"{script} is not in {folder}, the folder that goes along; name one above it with --code")
+        raise ValueError(f"{script} is not in {folder}, the uploaded folder; select a parent folder with --code")
     words = [file.relative_to(folder).as_posix(), *arguments]
     return {"name": script.stem, "script": words, "ranks": {"initial": ranks}}, folder
 
@@ -119,11 +119,11 @@ def decode_text(data: bytes) -> str:
     try:
         return data.decode(encoding)
     except LookupError as error:
-        raise ValueError(f"names an encoding that is not known, {encoding}; save it as UTF-8") from error
+        raise ValueError(f"declares an unknown encoding, {encoding}; save it as UTF-8") from error
     except UnicodeDecodeError as error:
         line = data[: error.start].count(b"\n") + 1
-        text = f"is not {encoding.upper()} text: line {line} holds the byte 0x{data[error.start]:02x}"
-        raise ValueError(f"{text}; save it as UTF-8, or name its encoding in the first line: # coding: gbk") from error
+        text = f"is not {encoding.upper()} text: line {line} contains the byte 0x{data[error.start]:02x}"
+        raise ValueError(f"{text}; save it as UTF-8, or declare its encoding on line 1: # coding: gbk") from error
 
 
 def parse_job_file(text: str) -> dict[str, Any]:
@@ -132,7 +132,7 @@ def parse_job_file(text: str) -> dict[str, Any]:
         raise ValueError(f"has {len(text)} characters, above {MAX_JOB_FILE_CHARACTERS}; put data into the code folder")
     fields = _parse_document(text.removeprefix("\ufeff"), STRING_FIELDS)
     if not isinstance(fields, dict):
-        raise ValueError("must be a mapping of fields, as /v1/schema/job says")
+        raise ValueError("must be a mapping of fields; see /v1/schema/job")
     return fields
 
 
@@ -160,7 +160,7 @@ def with_field(body: dict[str, Any], change: str) -> dict[str, Any]:
     try:
         value = _parse_value(text.strip(), is_text=names[0] in STRING_FIELDS)
     except ValueError as error:
-        text = f"the value {error}; text may stand in quotes: '{name}=\"text\"'"
+        text = f"the value {error}; to pass a string, quote it: '{name}=\"text\"'"
         raise ValueError(f"--set {change}: {text}") from error
     body = rename_aliases(body)
     if names == [MICRO_BATCH] or name.strip().removeprefix("layout.") in LAYOUT_ALIASES:
@@ -219,7 +219,7 @@ def _describe_yaml_error(text: str, error: yaml.YAMLError, trouble: str) -> str:
     mark, problem = getattr(error, "problem_mark", None), getattr(error, "problem", None) or str(error)
     place = "" if mark is None else f"line {mark.line + 1}, column {mark.column + 1}: "
     if isinstance(error, yaml.constructor.ConstructorError):
-        return f"says something unclear, {place}{problem}"
+        return f"is ambiguous at {place}{problem}"
     hint = next((f"; {hint}" for pattern, hint in HINTS if pattern.search(text)), "")
     return f"is not {trouble}YAML ({place}{problem}){hint}"
 
@@ -244,5 +244,5 @@ def _check_serializable(value: Any) -> Any:
     try:
         json.dumps(value, allow_nan=False, ensure_ascii=False).encode()
     except (TypeError, ValueError) as error:
-        raise ValueError(f"holds what JSON cannot carry ({error}); leave it out, or write it as text") from error
+        raise ValueError(f"contains a value that JSON cannot represent ({error}); remove or quote it") from error
     return value

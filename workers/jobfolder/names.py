@@ -23,10 +23,10 @@ def describe_unknown_field(place: Sequence[str], fields: Fields) -> str:
     """Return the error message for the unknown field at path `place`, with a suggestion."""
     *outer, name = place
     if found := suggest_field(place, fields):
-        return f"there is no such field; did you mean {found}?"
+        return f"unknown field; did you mean {found}?"
     if here := _section_fields(outer, fields):
-        return f"there is no such field; those of {outer[0]} are {', '.join(here)}"
-    return f"there is no such field; is it one of the program's own, params.{name}?"
+        return f"unknown field; {outer[0]} accepts {', '.join(here)}"
+    return f"unknown field; is it a program parameter, params.{name}?"
 
 
 def suggest_field(place: Sequence[str], fields: Fields) -> str | None:
@@ -34,7 +34,7 @@ def suggest_field(place: Sequence[str], fields: Fields) -> str | None:
     *outer, name = place
     if near := get_close_matches(name, _section_fields(outer, fields), n=1, cutoff=WITHIN):
         return ".".join([*outer, *near])
-    if not outer and (near := get_close_matches(name, ALIASES, n=1, cutoff=0.75)):
+    if not outer and name not in SYNONYMS and (near := get_close_matches(name, ALIASES, n=1, cutoff=0.75)):
         return near[0]
     return SYNONYMS.get(name) or _find_closest_field(name, fields)
 

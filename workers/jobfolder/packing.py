@@ -37,7 +37,9 @@ class Selection:
         if not self.left_out:
             return []
         named = ", ".join(self.left_out[:MAX_PATHS_NAMED]) + ", …" * (len(self.left_out) > MAX_PATHS_NAMED)
-        return [f"left out, as {GITIGNORE} says: {named}; a line !NAME in {MUSTERIGNORE} keeps what the program reads"]
+        return [
+            f"excluded by {GITIGNORE}: {named}; add !NAME to {MUSTERIGNORE} to upload a file that the program needs"
+        ]
 
     def pack(self) -> tuple[str, bytes]:
         """Return the bundle's digest and bytes. Raises BundleError for an unreadable or invalid file."""
@@ -116,7 +118,7 @@ def select_files(folder: Path) -> Selection:
         if _check_limits(walk):
             walk = Walk(folder, uses_gitignore=True)
         if excess := _check_limits(walk):
-            remedy = f"name in {MUSTERIGNORE} what the program does not need, or read data from its own place"
+            remedy = f"list unneeded files in {MUSTERIGNORE}, or keep datasets outside the code folder"
             raise BundleError(f"{excess}; {remedy}")
     except OSError as error:
         raise _no_access(error) from error
@@ -133,13 +135,13 @@ def _check_limits(walk: Walk) -> str:
     if len(walk.files) > MAX_FILES:
         folders = Counter(path.relative_to(walk.folder).parent.as_posix() for path in walk.files)
         most = ", ".join(f"{name}/ {count}" for name, count in folders.most_common(MAX_PATHS_NAMED))
-        return f"the folder has {len(walk.files)} files, at most {MAX_FILES} can go along; most are in {most}"
+        return f"the folder has {len(walk.files)} files, above the limit of {MAX_FILES}; most are in {most}"
     sizes = {path: path.stat().st_size for path in walk.files}
     if sum(sizes.values()) <= MAX_BYTES:
         return ""
     largest = sorted(sizes, key=lambda path: -sizes[path])[:MAX_PATHS_NAMED]
     named = ", ".join(f"{path.relative_to(walk.folder).as_posix()} {_mib(sizes[path])}" for path in largest)
-    return f"the folder has {_mib(sum(sizes.values()))}, at most {_mib(MAX_BYTES)} can go along; the largest: {named}"
+    return f"the folder has {_mib(sum(sizes.values()))}, above the limit of {_mib(MAX_BYTES)}; the largest: {named}"
 
 
 def _mib(size: int) -> str:
@@ -148,10 +150,10 @@ def _mib(size: int) -> str:
 
 def _require_regular_file(path: Path) -> Path:
     if path.is_symlink():
-        remedy = f"copy what it leads to, or name it in {MUSTERIGNORE} and read the data by its absolute path"
-        raise BundleError(f"{path} is a link, which a bundle cannot hold; {remedy}")
+        remedy = f"copy its target, or list it in {MUSTERIGNORE} and read the data by its absolute path"
+        raise BundleError(f"{path} is a link, which cannot be bundled; {remedy}")
     if not path.is_file():
-        raise BundleError(f"{path} is neither a file nor a folder; name it in {MUSTERIGNORE}")
+        raise BundleError(f"{path} is neither a file nor a folder; list it in {MUSTERIGNORE}")
     return path
 
 

@@ -28,7 +28,7 @@ class _Loader(yaml.SafeLoader):
         if self.check_event(yaml.AliasEvent):
             mark = self.peek_event().start_mark  # type: ignore[no-untyped-call]
             raise _error_at(
-                mark, "aliases are not taken here; write the value out, or a text that begins with * in quotes"
+                mark, "YAML aliases are not supported; repeat the value, or quote a string that starts with *"
             )
         if self.depth == MAX_NESTING:  # Python's recursion limit would depend on the caller
             raise _error_at(self.peek_event().start_mark, "it is nested too deeply; flatten it")  # type: ignore[no-untyped-call]
@@ -46,9 +46,9 @@ class _Loader(yaml.SafeLoader):
                     key.start_mark, "a key must be plain text; put a value that begins with a bracket in quotes"
                 )
             if key.value in found:
-                raise _error_at(key.start_mark, f"{key.value!r} stands there twice; keep one")
+                raise _error_at(key.start_mark, f"{key.value!r} appears twice; keep one")
             if node.flow_style and ":" not in self.buffer[key.end_mark.index : value.start_mark.index]:
-                text = "has no value; a space follows the colon, and numbers have a point: {rate: 0.25}"
+                text = "has no value; put a space after the colon and use a decimal point: {rate: 0.25}"
                 raise _error_at(key.start_mark, f"{key.value!r} {text}")
             found[key.value] = self.construct_object(value, deep=deep)
         return found

@@ -30,10 +30,10 @@ def drill(job: str, wish: DrillWish, back: Back) -> DrillView:
     """Inject faults into a running job, waiting for recovery after each one."""
     row = back.queries.job(job)
     if row["phase"] not in (Phase.RUNNING, Phase.REGROUPING):
-        raise Conflict(f"job {job} does not train now ({row['phase']}); a drill needs ranks to strike")
+        raise Conflict(f"job {job} is not training ({row['phase']}); a drill requires a running job")
     if row["spec"].get("script"):
-        text = "which makes the steps since its newest checkpoint again: a drill proves that programs need not"
-        raise Conflict(f"job {job} runs a script, {text}. To see it go on, end a rank by its PID")
+        text = "which repeats the steps since its latest checkpoint; drills apply only to programs"
+        raise Conflict(f"job {job} runs a script, {text}. To test recovery, kill a rank by its PID")
     _require_second_node(wish.faults, back)
     seed = wish.seed if wish.seed is not None else secrets.randbelow(1 << 31)
     faults = sample_faults(wish.faults, wish.count or len(wish.faults), seed)
@@ -77,9 +77,7 @@ def _require_second_node(faults: Iterable[str], back: Backend) -> None:
         if node["is_alive"] and not node["closed"] and node["total"].get("CPU", 0) > 0
     ]
     if wrong and len(places) < 2:
-        problem = (
-            f"{', '.join(wrong)}: there must be a second node that takes ranks, or no replica is left; leave it out"
-        )
+        problem = f"{', '.join(wrong)}: requires a second schedulable node, so that a replica survives; remove it"
         raise Problem(422, f"faults: {problem}", [{"field": "faults", "value": wrong, "problem": problem}])
 
 

@@ -65,7 +65,7 @@ def weights(
     with _export_lock(back):
         found = _read_newest(back, job)
         if found is None:
-            raise Problem(404, f"job {job} has saved no weights yet; `muster checkpoint {job}` asks for some")
+            raise Problem(404, f"job {job} has saved no weights yet; `muster checkpoint {job}` requests a checkpoint")
         count = len(found.index.networks)
         if network is not None and network >= count:
             raise Problem(404, f"network is {network}, but the networks of job {job} are numbered 0 to {count - 1}")
@@ -79,7 +79,7 @@ def weights(
 def _export_lock(back: Backend) -> Iterator[None]:
     """Let one request at a time hold a job's weights in memory, and report why they cannot be exported."""
     if not back.exporting.acquire(blocking=False):
-        raise Problem(503, "another archive is being made, which takes much memory; try again in a while")
+        raise Problem(503, "another export is in progress; try again later")
     try:
         yield
     except ExportError as error:
@@ -183,5 +183,5 @@ def _convert_to_ckpt(data: bytes) -> bytes:
         command = [sys.executable, "-m", "workers.tools.convert_ckpt", str(source), str(target)]
         ended = subprocess.run(command, capture_output=True, text=True, timeout=CONVERT_TIMEOUT_SECONDS, check=False)
         if ended.returncode != 0:
-            raise Problem(503, f"the weights could not be written for MindSpore: {ended.stderr.strip()[-500:]}")
+            raise Problem(503, f"the weights could not be converted to .ckpt: {ended.stderr.strip()[-500:]}")
         return target.read_bytes()

@@ -43,9 +43,9 @@ def readyz(back: Back) -> Status:
     """Readiness check: the database responds and a controller has sent a recent heartbeat."""
     term, beat = back.queries.term(), back.queries.heartbeat()
     if term["term"] == 0:
-        raise Problem(503, "no controller has led yet")
+        raise Problem(503, "no controller has started yet")
     if beat is None or back.now() - beat > HEARTBEAT_TIMEOUT:
-        raise Problem(503, f"no controller leads: the cluster was last looked at {beat or 'never'}")
+        raise Problem(503, f"no controller is active; last heartbeat: {beat or 'never'}")
     return Status(status="ready", term=term["term"])
 
 
@@ -198,4 +198,4 @@ def _effective_spec(shown: JobView) -> JobSpec:
         return JobSpec.model_validate(shown.spec | wished)
     except ValidationError as error:
         text = format_errors(field_errors(error))
-        raise Problem(409, f"the job's spec was stored by another release and is not valid any more: {text}") from error
+        raise Problem(409, f"the job's spec was stored by another release and is no longer valid: {text}") from error

@@ -34,8 +34,8 @@ def layouts(
     """List layouts with estimated step time (seconds) and rank memory (bytes), the fastest that fits first."""
     shown, found = back.queries.job(job), back.storage.read(survey_key(job))
     if found is None:
-        text = "it is some minutes after a job with goal: plan has begun, or one that trains with layout: auto"
-        raise Problem(404, f"what the cells of job {job} take is not measured: {text}")
+        text = "one is available a few minutes after a job with goal: plan or layout: auto starts"
+        raise Problem(404, f"job {job} has no cost profile: {text}")
     survey = msgspec.json.decode(found, type=Survey)
     try:
         limit = parse_memory_limit(memory)

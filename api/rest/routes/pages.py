@@ -55,7 +55,7 @@ def _load_translations() -> dict[str, list[str]]:
     for path in sorted((WEB / "words").glob("*.json")):
         texts = json.loads(path.read_text(encoding="utf-8"))
         if twice := found.keys() & texts.keys():
-            raise ValueError(f"{path.name} names {sorted(twice)} again; one name, one text")
+            raise ValueError(f"{path.name} redefines the keys {sorted(twice)}")
         found |= texts
     return found
 
@@ -151,7 +151,7 @@ async def login(request: Request, auth: Auth) -> Response:
     """Exchange a token for a session cookie."""
     size = request.headers.get("content-length", "")
     if not size.isdecimal() or int(size) > MAX_FORM_BYTES:
-        raise Problem(413, f"a form with a token has at most {MAX_FORM_BYTES} bytes")
+        raise Problem(413, f"the login form is limited to {MAX_FORM_BYTES} bytes")
     sent = parse_qs((await request.body()).decode("ascii", "replace"))
     to = sent.get("to", ["/"])[0]
     role = auth.role_of_token(sent.get("token", [""])[0].strip())

@@ -46,7 +46,7 @@ def trace(
     back.queries.etag(job)
     parts = parts_of(back.storage, job, number, has_operators=operators)
     if not parts:
-        raise Problem(404, f"profile {number} of job {job} has nothing: {_why_empty(number, back.profiles.of(job))}")
+        raise Problem(404, f"profile {number} of job {job} has no data: {_why_empty(number, back.profiles.of(job))}")
     name = f'attachment; filename="{job}-{number}.trace.json"'
     return StreamingResponse(timeline(back.storage, parts), media_type=JSON, headers={"Content-Disposition": name})
 
@@ -55,7 +55,7 @@ def _why_empty(number: int, known: tuple[Profile, ...]) -> str:
     for item in known[-MAX_KEPT:]:
         if item.id == number:
             return "its steps are being recorded" if item.ended is None else item.said or "no rank recorded a step"
-    return f"there is none, or it is older than the newest {MAX_KEPT}, which are kept"
+    return f"it does not exist or has expired; only the latest {MAX_KEPT} are kept"
 
 
 def _view(item: Profile) -> ProfileView:

@@ -30,7 +30,7 @@ NO_NEW_JOB: dict[int | str, dict[str, Any]] = {
 }
 ZIP = {"required": True, "content": {"application/zip": {"schema": {"type": "string", "format": "binary"}}}}
 """OpenAPI request body of an upload, declared explicitly because the route streams it."""
-NPU_WARNING = "Muster was never tried on an NPU; `muster doctor --device npu` says what holds on yours"
+NPU_WARNING = "Muster is untested on NPU hardware; check your device with `muster doctor --device npu`"
 
 
 @router.get("/v1/schema/job")
@@ -43,7 +43,7 @@ def schema() -> dict[str, Any]:
 def translate(text: Written) -> Written:
     """Convert a job spec between YAML and JSON, resolving aliases in YAML. Nothing is validated or stored."""
     if (text.yaml is None) == (text.spec is None):
-        raise Problem(422, "give exactly one of yaml and spec")
+        raise Problem(422, "set exactly one of yaml and spec")
     try:
         fields = text.spec if text.spec is not None else parse_job_file(text.yaml or "")
         check_storable(fields)
@@ -132,7 +132,7 @@ def _collect_warnings(spec: JobSpec, back: Backend) -> list[str]:
     """Return likely mistakes in the spec, and reasons why the job may stay queued."""
     asked = spec.resources.memory
     small = (
-        [f"resources.memory is {asked} bytes; write {asked}MiB if that is meant"]
+        [f"resources.memory is {asked} bytes; write {asked}MiB if you meant MiB"]
         if 0 < asked < MIN_MEMORY_BYTES
         else []
     )
@@ -152,13 +152,13 @@ def _capacity_warnings(spec: JobSpec, back: Backend) -> list[str]:
         return []
     each = ", ".join(f"{name.lower()} {amount:g}" for name, amount in spec.resources.wanted().items())
     return [
-        f"it waits until the cluster is larger: {spec.least_ranks} × {{{each}}} are needed, {most} fit when it is empty"
+        f"the job stays queued until the cluster grows: it needs {spec.least_ranks} × {{{each}}}, but only {most} fit"
     ]
 
 
 def _store_bundle(back: Backend, digest: str, data: bytes) -> None:
     if bundle.digest_of(data) != digest:
-        raise Problem(422, f"the body's SHA-256 is {bundle.digest_of(data)}, not {digest}; it was changed on the way")
+        raise Problem(422, f"the body's SHA-256 is {bundle.digest_of(data)}, not {digest}; upload it again")
     bundle.files(data)  # rejects archives that ranks could not unpack
     back.storage.put(bundle.key(digest), data)
     back.wishes.add_bundle(digest, len(data), back.now())

@@ -64,7 +64,7 @@ def to_int(value: Any) -> Any:
 def _parse_decimal(value: str | float) -> Decimal | None:
     """Return the exact value, or None unless it is a finite number below 10^20. Raises ValueError for a comma."""
     if isinstance(value, str) and "," in value:
-        raise ValueError("holds a comma; write 1000 without one, and 0.25 with a point")
+        raise ValueError("contains a comma; write numbers as 1000 or 0.25")
     try:
         found = Decimal(value)
     except InvalidOperation:
@@ -75,7 +75,7 @@ def _parse_decimal(value: str | float) -> Decimal | None:
 def to_str(value: Any) -> Any:
     """Convert a number or boolean to a string."""
     if value is None:
-        raise ValueError('is empty; write "" for an empty text, or leave it out')
+        raise ValueError('is empty; write "" for an empty string, or remove it')
     return value if isinstance(value, dict | list) else as_text(value)
 
 
@@ -101,7 +101,7 @@ def normalize_speeds(value: Any) -> str:
     """Convert rank speeds, given as a list or a string, to the form `2-1`. Raises ValueError."""
     found = "-".join(map(str, value)) if isinstance(value, list | tuple) else str(to_str(value))
     if not re.fullmatch(SPEEDS, found):
-        raise ValueError("must be a whole number from 1 on for each rank of a copy, as 2-1")
+        raise ValueError("must be one positive integer per rank of a model copy, such as 2-1")
     return found
 
 
@@ -111,7 +111,7 @@ def normalize_name(value: str) -> str:
     if not 1 <= len(value) <= MAX_NAME_CHARACTERS or len(value.encode("utf-8", "replace")) > MAX_NAME_BYTES:
         raise ValueError(f"must have 1 to {MAX_NAME_CHARACTERS} characters, and at most {MAX_NAME_BYTES} bytes")
     if not value.translate(JOINERS).isprintable() or "/" in value or "\\" in value:
-        raise ValueError("must be one line that can be printed, without / and \\, since files are named by it")
+        raise ValueError("must be one printable line without / and \\, because it is used in file names")
     return value
 
 
@@ -145,9 +145,13 @@ def check_variables(value: dict[str, str]) -> dict[str, str]:
         raise ValueError(f"has {len(value)} variables, above {MAX_VARIABLES}; pass data through params")
     for name, text in value.items():
         if not VARIABLE.fullmatch(name):
-            raise ValueError(f"{name!r} is no name of a variable; use letters, digits and '_', no digit first")
+            raise ValueError(
+                f"{name!r} is not a valid variable name; use letters, digits and '_', with no leading digit"
+            )
+        if name in FIXED and name.endswith("_NUM_THREADS"):
+            raise ValueError(f"{name} is set by Muster; use the `threads` field to set the threads per rank")
         if (name in FIXED and name != "PYTHONPATH") or name.startswith("MUSTER_"):
-            raise ValueError(f"{name} is set by Muster, since equal bits or its own work rest on it; leave it out")
+            raise ValueError(f"{name} is set by Muster for reproducibility or internal use; remove it")
         if len(text) > MAX_VARIABLE_CHARACTERS:
             raise ValueError(f"{name} must be at most {MAX_VARIABLE_CHARACTERS} characters")
     return value
@@ -160,9 +164,9 @@ def find_param_warnings(params: dict[str, Any], path: str = "params") -> Iterato
             case dict():
                 yield from find_param_warnings(value, f"{path}.{key}")
             case "None":
-                yield f"{path}.{key} is the text 'None'; for no value write null"
+                yield f"{path}.{key} is the string 'None'; write null for no value"
             case str() if NUMBER.fullmatch(value):
-                yield f"{path}.{key} is the text {value!r}; a number has no quotes, and a point"
+                yield f"{path}.{key} is the string {value!r}; write numbers without quotes or commas"
 
 
 def _flatten(value: Any) -> tuple[int, list[Any]]:
@@ -182,15 +186,15 @@ def check_storable(value: Any) -> None:
     if depth > MAX_NESTING:
         raise ValueError(f"is nested deeper than {MAX_NESTING}; flatten it")
     if any(isinstance(leaf, int) and not -(1 << 63) <= leaf < 1 << 63 for leaf in leaves):
-        raise ValueError("holds an integer beyond 64 bits, which no message carries; write it as text")
+        raise ValueError("contains an integer beyond 64 bits; write it as a string")
     try:
         text = json.dumps(value, allow_nan=False, ensure_ascii=False, default=lambda part: None).encode()
     except ValueError as error:  # NaN, infinity, a lone surrogate, an integer of thousands of digits
-        raise ValueError(f"cannot be stored as JSON in UTF-8 ({error}); leave that value out") from error
+        raise ValueError(f"cannot be stored as JSON in UTF-8 ({error}); remove that value") from error
     if len(text) > MAX_JSON_BYTES:
         raise ValueError(f"has {len(text)} bytes as JSON, above {MAX_JSON_BYTES}; put data into the code folder")
     if b"\\u0000" in text:
-        raise ValueError("holds a NUL character, which no database column takes; leave it out")
+        raise ValueError("contains a NUL character, which the database cannot store; remove it")
 
 
 MAX_NUMBER = 1 << 31

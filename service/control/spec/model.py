@@ -57,7 +57,7 @@ class Section(BaseModel):
             return value
         if not isinstance(value, dict):
             names = list(cls.model_fields)
-            raise ValueError(f"must have fields of its own, {', '.join(names)}: write {{{names[0]}: ...}}")
+            raise ValueError(f"must be a mapping with the fields {', '.join(names)}: write {{{names[0]}: ...}}")
         return {key: item for key, item in value.items() if item is not None or key not in cls.model_fields}
 
     @field_validator("*")
@@ -122,16 +122,16 @@ class Layout(Section):
         if not isinstance(value, str):
             return value
         if value.strip().lower() != "auto":
-            raise ValueError("must be auto, or have fields of its own, as {tensor: 2}")
+            raise ValueError("must be auto, or a mapping such as {tensor: 2}")
         return {"choice": "auto"}
 
     @model_validator(mode="after")
     def _check_rank_counts(self) -> Self:
         if self.min is not None and self.min > self.ranks:
-            raise ValueError(f"layout.min is {self.min}, and a replica has {self.ranks} ranks; lower it")
+            raise ValueError(f"layout.min is {self.min}, but a replica has only {self.ranks} ranks; lower it")
         if self.speeds is not None and len(self.told.speeds) != self.network:
-            raise ValueError(f"layout.speeds is {self.speeds}, and a copy of the network has {self.network} ranks; "
-                             "give a number for each")  # fmt: skip
+            raise ValueError(f"layout.speeds is {self.speeds}, but a model copy has {self.network} ranks; "
+                             "give one speed per rank")  # fmt: skip
         return self
 
     @property
@@ -179,7 +179,7 @@ class Precision(Section):
     @classmethod
     def _reject_bf16(cls, value: str) -> str:
         if value == "bf16":
-            raise ValueError("is bf16, for which MindSpore has no kernels on CPUs, where Muster trains; use fp16")
+            raise ValueError("bf16 is not supported, because MindSpore has no CPU kernels for it; use fp16")
         return value
 
 
@@ -212,14 +212,14 @@ class Resources(Section):
     @classmethod
     def _check_device_fraction(cls, value: float) -> float:
         if value > 1 and value != int(value):
-            raise ValueError("must be whole above 1, since only a single device can be shared; round it")
+            raise ValueError("must be an integer if above 1, because only a single device can be shared")
         return value
 
     @field_validator("cpu", "gpu", "npu")
     @classmethod
     def _check_granularity(cls, value: float) -> float:
         if abs(value * UNIT - round(value * UNIT)) > 1e-6 * max(1.0, value):
-            raise ValueError(f"is finer than 1/{UNIT}, in which Ray counts; round it")
+            raise ValueError(f"is finer than Ray's resource granularity of 1/{UNIT}; round it")
         return value
 
     @field_validator("custom")
@@ -227,7 +227,7 @@ class Resources(Section):
     def _check_custom_names(cls, value: dict[str, float]) -> dict[str, float]:
         for name in value:
             if not name.strip() or name in ("CPU", "GPU", "NPU", "memory"):
-                raise ValueError(f"{name!r} is no name of a custom resource; use cpu, gpu, npu, memory, or a name")
+                raise ValueError(f"{name!r} is empty or reserved; use another name, or the cpu, npu or memory field")
             cls._check_granularity(value[name])
         return value
 
@@ -238,7 +238,7 @@ class Resources(Section):
 
 
 class CheckpointPolicy(Section):
-    """Checkpoint interval and retention."""
+    """Periodic checkpointing policy."""
 
     every_steps: Count = 0
     """Checkpoint interval, in steps. 0 disables step-based checkpoints."""
@@ -276,7 +276,7 @@ class Scaling(Section):
 
 
 class Limits(Section):
-    """Timeouts, in seconds or as durations such as 90s, 10m or 2h."""
+    """Timeouts of a job."""
 
     start: Timeout = 300
     """Startup timeout, in seconds: the time allowed until all ranks of a generation are training."""
@@ -443,8 +443,8 @@ class JobFields(Section):
     @classmethod
     def _python(cls, value: str | None) -> str | None:
         if value is not None and not (value.startswith("/") or value.endswith(".txt")):
-            raise ValueError("must be the whole path of a Python, as /opt/envs/ms/bin/python, or a list in the code "
-                             "folder, as requirements.txt")  # fmt: skip
+            raise ValueError("must be an absolute interpreter path, such as /opt/envs/ms/bin/python, or a file in the "
+                             "code folder, such as requirements.txt")  # fmt: skip
         return value
 
     @field_validator("bundle")
@@ -511,7 +511,7 @@ def check_replica_multiple(ranks: int, each: int) -> str | None:
     if ranks % each == 0:
         return None
     near = " or ".join(str(number) for number in (ranks - ranks % each, ranks - ranks % each + each) if number)
-    return f"by the layout a replica has {each} ranks; use {near}"
+    return f"must be a multiple of the replica size ({each} ranks); use {near}"
 
 
 def _without_auto_layout(spec: JobFields) -> JobFields:
@@ -521,7 +521,7 @@ def _without_auto_layout(spec: JobFields) -> JobFields:
 
 def _length_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
     if (spec.epochs is None) == (spec.steps is None):
-        yield ("epochs", "steps", "script"), "give exactly one of epochs and steps"
+        yield ("epochs", "steps", "script"), "set exactly one of epochs and steps"
 
 
 def _script_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -534,10 +534,10 @@ def _script_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
             spec.most_ranks,
         ):
             continue
-        remedy = "is for programs: leave it out, or leave `script` out"
+        remedy = "applies only to programs; remove it, or remove `script`"
         if name in SCRIPT_ARGUMENT_FIELDS:
             entry = " ".join(spec.script[: 1 if spec.script[0].endswith(".py") else 2])
-            remedy = f"is the script's own affair: give it as an argument, as in `script: {entry} --{name} …`"
+            remedy = f"is controlled by the script; pass it as an argument, as in `script: {entry} --{name} …`"
         yield ("script", name), f"{name} {remedy}"
 
 
@@ -557,22 +557,25 @@ def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
     if low > most:
         yield ("ranks",), f"ranks.min is {low}, above ranks.max {most}; lower min or raise max"
     elif not low <= first <= most:
-        yield ("ranks",), f"ranks.initial is {first}, outside [{low}, {most}]; choose it within min and max"
+        yield ("ranks",), f"ranks.initial is {first}, outside [{low}, {most}]; choose a value in that range"
     each = spec.layout.ranks
     # layout.min permits fewer ranks than one replica. Out-of-range counts were reported above.
     least, begin = 1 if low <= (spec.layout.min or 0) else low, first if low <= first <= most else 1
     for name, ranks in (("min", least), ("initial", begin), ("max", most)):
         if ranks > 1 and (text := check_replica_multiple(ranks, each)) is not None:
-            yield ("ranks", "layout"), f"ranks.{name} is {ranks}, and {text}"
+            yield ("ranks", "layout"), f"ranks.{name} is {ranks}, but {text}"
             break
     if spec.layout.min is not None and low > spec.layout.min:
-        text = f"ranks.min is {low}: the job would never have so few; leave one of the two out"
+        text = f"ranks.min is {low}, so a degraded replica can never be used; remove one of the two"
         yield ("ranks", "layout"), f"layout.min is {spec.layout.min}, and {text}"
     if spec.redundancy and spec.first_ranks < 2 * each:
-        text = f"half of the replicas repeat what the others compute; raise ranks.initial to {2 * each}"
-        yield ("ranks", "layout", "redundancy"), f"redundancy is 1, and ranks.initial {first} makes one replica: {text}"
+        text = f"a hot standby needs a second one; raise ranks.initial to {2 * each}"
+        yield (
+            ("ranks", "layout", "redundancy"),
+            f"redundancy is 1, and ranks.initial {first} gives only one replica: {text}",
+        )
     if spec.busy_ranks < most:
-        text = "a rank without a shard has no work: raise shards or lower ranks.max"
+        text = "each rank needs at least one micro-batch: raise shards or lower ranks.max"
         yield ("ranks", "shards"), f"shards is {spec.shard_count}, below ranks.max {most}; {text}"
     if spec.shard_count * spec.shard_batch >= MAX_NUMBER:
         batch = f"{spec.shard_count} × {spec.shard_batch}, a global batch of {MAX_NUMBER} or more samples"

@@ -41,8 +41,8 @@ def test_a_dry_run_checks_and_stores_nothing(bench: Bench) -> None:
     ("changes", "field", "words"),
     [
         ({"shards": 2}, "(whole)", "shards is 2, below ranks.max 4"),
-        ({"colour": "red"}, "colour", "is it one of the program's own, params.colour?"),
-        ({"path": "data"}, "path", "is it one of the program's own, params.path?"),
+        ({"colour": "red"}, "colour", "is it a program parameter, params.colour?"),
+        ({"path": "data"}, "path", "is it a program parameter, params.path?"),
         ({"epoch": 3}, "epoch", "did you mean epochs?"),
         ({"ranks": {"inital": 2}}, "ranks.inital", "did you mean ranks.initial?"),
         ({"ranks": {"colour": 2}}, "ranks.colour", "those of ranks are initial, min, max"),
@@ -70,7 +70,7 @@ def test_a_refusal_names_field_and_remedy(bench: Bench, changes: Json, field: st
 def test_a_bundle_must_be_what_its_name_says(bench: Bench) -> None:
     headers = {"content-type": "application/zip"}
     other = bench.user.put(f"/v1/bundles/{'0' * 64}", content=bench.data, headers=headers)
-    assert (other.status_code, "changed on the way" in other.json()["detail"]) == (422, True)
+    assert (other.status_code, "upload it again" in other.json()["detail"]) == (422, True)
     junk = b"not a zip"
     name = hashlib.sha256(junk).hexdigest()
     assert bench.user.put(f"/v1/bundles/{name}", content=junk, headers=headers).status_code == 422
@@ -131,7 +131,7 @@ def test_no_body_is_an_accident(bench: Bench, text: str) -> None:
 def test_a_mistyped_dry_run_does_not_submit(bench: Bench) -> None:
     answer = bench.user.post("/v1/jobs?dryrun=true", json=SPEC | {"bundle": bench.upload()})
     assert (answer.status_code, answer.json()["errors"][0]["field"]) == (422, "dryrun")
-    assert "did you mean dry_run? this path knows dry_run" in answer.json()["detail"]
+    assert "did you mean dry_run? this endpoint accepts dry_run" in answer.json()["detail"]
     assert bench.user.get("/v1/jobs").json()["jobs"] == []
     assert bench.user.get("/v1/jobs?page=2").status_code == 422
 
@@ -161,9 +161,9 @@ def test_an_operator_asks_for_another_layout(bench: Bench) -> None:
 @pytest.mark.parametrize(
     ("wish", "said"),
     [
-        ({"stages": 3}, "a replica has 3 ranks; use 3"),
+        ({"stages": 3}, "replica size (3 ranks); use 3"),
         ({"tensor": 0}, "greater than 0"),
-        ({"parts": 2}, "no such field"),
+        ({"parts": 2}, "unknown field"),
         ({"schedule": "fastest"}, "1f1b"),
     ],
 )
@@ -185,10 +185,10 @@ def test_a_scale_outside_the_spec_is_refused(bench: Bench, ranks: Any) -> None:
 @pytest.mark.parametrize(
     ("spec", "ranks", "remedy"),
     [
-        ({"initial": 2}, 3, "above ranks.max, which is 2 for the job's whole life; go on in a new job: "
-         "`muster clone j1 --set ranks.max=3 --go-on`"),
-        ({"initial": 3, "min": 2, "max": 3}, 1, "`muster clone j1 --set ranks.min=1 --go-on`"),
-        ({"initial": 2}, 5, "the job has 4 shards for its whole life; begin anew: "
+        ({"initial": 2}, 3, "above ranks.max, which is fixed at 2; resume in a new job: "
+         "`muster clone j1 --set ranks.max=3 --resume`"),
+        ({"initial": 3, "min": 2, "max": 3}, 1, "`muster clone j1 --set ranks.min=1 --resume`"),
+        ({"initial": 2}, 5, "shards is fixed at 4; start a new job: "
          "`muster clone j1 --set ranks.max=5 --set shards=5`"),
     ],
 )  # fmt: skip
@@ -269,7 +269,7 @@ def test_a_job_that_ended_cannot_be_scaled(bench: Bench) -> None:
 def test_readiness_tells_whether_a_controller_leads(bench: Bench) -> None:
     assert bench.client(None).get("/readyz").status_code == 503
     term = new_term(bench.engine, "test", NOW)
-    assert "last looked at never" in bench.client(None).get("/readyz").json()["detail"]
+    assert "last heartbeat: never" in bench.client(None).get("/readyz").json()["detail"]
     JobStore(bench.engine, term).show_nodes([Node("a", "a", {"CPU": 1.0})], at(-3))
     assert bench.client(None).get("/readyz").json() == {"status": "ready", "term": 1}
     JobStore(bench.engine, term).show_nodes([Node("a", "a", {"CPU": 1.0})], at(-60))

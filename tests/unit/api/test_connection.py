@@ -16,8 +16,8 @@ from tests.unit.api.bench import Bench
 @pytest.mark.parametrize(
     ("answer", "words"),
     [
-        (httpx.Response(308, headers={"location": "https://muster/v1/jobs"}), "leads on to https://muster/v1/jobs"),
-        (httpx.Response(200, text="<html>Sign in</html>"), "no Muster answers there"),
+        (httpx.Response(308, headers={"location": "https://muster/v1/jobs"}), "redirects to https://muster/v1/jobs"),
+        (httpx.Response(200, text="<html>Sign in</html>"), "not a Muster API"),
     ],
 )
 def test_an_address_that_is_not_musters_is_said_to_be_none(answer: httpx.Response, words: str) -> None:
@@ -29,7 +29,7 @@ def test_an_address_that_is_not_musters_is_said_to_be_none(answer: httpx.Respons
 
 def test_a_wrong_token_is_not_said_to_be_missing(bench: Bench) -> None:
     wrong, none = (bench.client(token).get("/v1/jobs").json()["detail"] for token in ("x" * 64, None))
-    assert "is not the user's or the operator's" in wrong
+    assert "invalid token" in wrong
     assert "send 'Authorization: Bearer TOKEN'" in none
 
 

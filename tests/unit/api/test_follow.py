@@ -61,7 +61,7 @@ def test_a_watched_job_may_have_any_metric_names() -> None:
 def test_it_says_once_that_no_controller_looks() -> None:
     waits = JOB | {"phase": "WAITING", "reason": "submitted"}
     text = shown(Watched(waits | {"as_of": ago(1)}, waits | {"as_of": ago(20)}, waits | {"as_of": ago(25)}, JOB))
-    assert text.count("no controller has looked since; see `muster up`") == 1
+    assert text.count("no controller update since then; see `muster up`") == 1
 
 
 def test_who_holds_the_room_is_told_with_what_it_waits_for() -> None:
@@ -85,7 +85,7 @@ def test_why_a_job_failed_is_told_once_with_the_users_own_line() -> None:
     looks = (failed | {"phase": "DRAINING", "as_of": ago(0)}, failed | {"phase": "FAILED"})
     text = shown(Watched(*looks, event={"kind": "EVIDENCE", "text": f"{why}:\n{traceback}"}))
     assert text.count(why) == 1
-    assert "Your line: program.py, line 50\n    float(value)" in text
+    assert "In your code: program.py, line 50\n    float(value)" in text
     assert "workers/program.py" not in text
     looks = (JOB | {"phase": "RUNNING", "as_of": ago(0)}, failed | {"phase": "FAILED"})
     text = shown(Watched(*looks, event={"kind": "DRAINING", "text": f"USER: {why}"}))
@@ -125,7 +125,7 @@ def test_the_own_line_of_a_script_is_found_in_its_job_s_folder() -> None:
         'Traceback (most recent call last):\n  File "/s/jobs/j1/files/tools/train.py", line 3, in <module>\n    f()\n'
     )
     failed = JOB | {"phase": "FAILED", "failure": {"text": "", "traceback": traceback}}
-    assert "Your line: tools/train.py, line 3\n    f()" in shown(Watched(failed))
+    assert "In your code: tools/train.py, line 3\n    f()" in shown(Watched(failed))
 
 
 def test_no_number_is_cut_in_a_narrow_terminal() -> None:
@@ -137,7 +137,7 @@ def test_no_number_is_cut_in_a_narrow_terminal() -> None:
         join_to_width(progress_items(starts, ["compiling", "building", "compiling"]), 200)
         == "0/?  ranks 2  building  compiling"
     )
-    assert join_to_width(progress_items(job, ["compiling"]), 40) == "2400/120000  ranks 2  joins: compiling"
+    assert join_to_width(progress_items(job, ["compiling"]), 42) == "2400/120000  ranks 2  joining: compiling"
     assert join_to_width(progress_items(job), 30) == "2400/120000  ranks 2"
     assert "2400/120000  ranks 2" in shown(Watched(job | {"phase": "SUCCEEDED", "seconds_left": None}), 80)
 
@@ -153,13 +153,13 @@ def test_the_status_tells_what_befell_a_job_and_how_long_it_takes() -> None:
     job = JOB | {"phase": "RUNNING", "generation": 4, "faults": 3, "rescales": 1, "as_of": ago(0),
                  "steps_per_second": 12.0, "seconds_left": 300.0}  # fmt: skip
     text = job_text(job)
-    assert "12 steps a second  5 min left" in text
+    assert "12 steps/s  5 min left" in text
     assert "3 faults  1 rescale  0 steps redone" in text
 
 
 def test_epochs_are_counted_as_people_count_them_and_an_ended_job_asks_for_no_ranks() -> None:
     job = JOB | {"phase": "RUNNING", "epoch": 3, "ranks": 2, "desired_ranks": 3, "as_of": ago(0), "spec": {"epochs": 4}}
-    assert "epoch 4/4  samples 9  ranks 2 (asked for: 3)" in job_text(job)
+    assert "epoch 4/4  samples 9  ranks 2 (requested: 3)" in job_text(job)
     assert "epoch 4  samples 9  ranks 0  generation" in job_text(job | {"phase": "CANCELLED", "ranks": 0, "spec": {}})
 
 

@@ -84,7 +84,7 @@ def test_one_archive_is_made_at_a_time(bench: Bench) -> None:
     job = bench.submit().json()["id"]
     with bench.app.state.backend.exporting:
         answer = bench.user.get(f"/v1/jobs/{job}/export")
-    assert (answer.status_code, "another archive" in answer.json()["detail"]) == (503, True)
+    assert (answer.status_code, "another export" in answer.json()["detail"]) == (503, True)
     assert bench.user.get(f"/v1/jobs/{job}/export").status_code == 200
 
 

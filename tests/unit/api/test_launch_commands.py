@@ -47,7 +47,7 @@ def test_command_expands_to_spec_fields(command, script, ranks, fields):
         ("msrun --worker_num=4 a.py", {"ranks": {"initial": 2}}, "implies ranks.initial=4"),
         ("A=1 python a.py", {"environment": {"A": "2"}}, "implies environment.A=1"),
         ("OMP_NUM_THREADS=4 python a.py", {}, "OMP_NUM_THREADS is set by Muster"),
-        ("venv/bin/python a.py", {}, "path of a Python"),
+        ("venv/bin/python a.py", {}, "absolute interpreter path"),
     ],
 )
 def test_invalid_command_gives_exactly_one_error(command, fields, problem):

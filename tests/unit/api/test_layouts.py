@@ -13,7 +13,7 @@ from workers.wire.costs import Link
 def test_layouts_are_listed_once_the_program_is_measured(bench: Bench) -> None:
     bench.submit(ranks={"initial": 4, "max": 4}, shards=4)
     answer = bench.user.get("/v1/jobs/j1/layouts")
-    assert (answer.status_code, "is not measured" in answer.json()["detail"]) == (404, True)
+    assert (answer.status_code, "has no cost profile" in answer.json()["detail"]) == (404, True)
     bench.storage.put(survey_key("j1"), msgspec.json.encode(SURVEY))
     found = bench.user.get("/v1/jobs/j1/layouts").json()["items"]
     assert {each["tensor"] * each["stages"] * each["copies"] for each in found} == {4}

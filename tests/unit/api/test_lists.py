@@ -91,7 +91,7 @@ def test_a_job_that_no_node_could_take_is_taken_with_a_warning(bench: Bench) -> 
     bench.lead().jobs.show_nodes([node("a", 4.0)], bench.now)
     assert bench.submit().json()["warnings"] == []
     (warning,) = bench.submit(resources={"cpu": 100}).json()["warnings"]
-    assert "it waits until the cluster is larger: 1 × {cpu 100} are needed, 0 fit" in warning
+    assert "until the cluster grows: it needs 1 × {cpu 100}, but only 0 fit" in warning
 
 
 def node(name: str, cpus: float) -> Any:

@@ -49,7 +49,7 @@ def test_a_failure_is_told_once_and_a_refusal_is_none(tmp_path: Path, monkeypatc
     assert failed.output.splitlines()[-1] == "failed: rank 0 failed at step 1: ValueError: a bug"
     refused = local(tmp_path, monkeypatch, bug, "--set", "steps")
     assert (refused.exit_code, refused.output.splitlines()) == (
-        3, ["refused: --set steps: it must be KEY=VALUE, for example steps=100"],
+        3, ["error: --set steps: it must be KEY=VALUE, for example steps=100"],
     )  # fmt: skip
 
 

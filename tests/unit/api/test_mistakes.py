@@ -25,18 +25,18 @@ def test_mistakes_of_every_kind_are_told_in_one_answer(bench: Bench) -> None:
     assert problems(bench, **wrong) == [
         ("epochs", "Input should be a valid "),
         ("resources.cpu", "Input should be greater "),
-        ("colour", "there is no such field; "),
+        ("colour", "unknown field; is it a p"),
         ("(whole)", "shards is 2, below ranks"),
         ("program", "program.py does not defi"),
-        ("resources.gpu", "Muster trains on CPUs an"),
-        ("track", "no MLflow server is set "),
+        ("resources.gpu", "only CPUs and NPUs are s"),
+        ("track", "no MLflow server is conf"),
         ("start_from.job", "there is no such job"),
     ]
 
 
 def test_all_that_does_not_fit_together_is_told(bench: Bench) -> None:
     assert problems(bench, steps=None, ranks={"initial": 9, "max": 8}) == [
-        ("(whole)", "give exactly one of epoc"),
+        ("(whole)", "set exactly one of epoch"),
         ("(whole)", "ranks.initial is 9, outs"),
         ("(whole)", "shards is 4, below ranks"),
     ]
@@ -74,16 +74,16 @@ def test_who_goes_on_from_a_checkpoint_learns_all_that_must_be_as_there(bench: B
     bench.save(first)
     start = {"start_from": {"job": first}}
     assert problems(bench, **start, shards=5, shard_batch=4, seed=1, steps=4) == [
-        ("shards", "must be 4, as in the job"),
-        ("shard_batch", "must be 8, as in the job"),
-        ("seed", "must be 0, as in the job"),
-        ("steps", "comes to 4 steps, and th"),
+        ("shards", "must be 4 to match the s"),
+        ("shard_batch", "must be 8 to match the s"),
+        ("seed", "must be 0 to match the s"),
+        ("steps", "gives 4 steps in total, "),
     ]
     assert problems(bench, **start, shards="x", steps=0) == [
         ("shards", "Input should be a valid "),
         ("steps", "Input should be greater "),
     ]
-    assert problems(bench, **start, steps=None, epochs=(1 << 31) - 1) == [("epochs", "comes to more steps than")]
+    assert problems(bench, **start, steps=None, epochs=(1 << 31) - 1) == [("epochs", "exceeds the maximum numb")]
 
 
 NAMES = [*JobSpec.model_fields, "epoch", "batch_size", "colour", "(whole)"]
@@ -102,7 +102,7 @@ def test_whatever_is_sent_either_is_a_spec_or_has_a_mistake(changes: Json) -> No
 def test_a_terminal_shows_each_of_several_mistakes_on_a_line_of_its_own() -> None:
     steps = {"field": "steps", "value": 0, "problem": "must be above 0"}
     whole = {"field": "(whole)", "value": None, "problem": "shards is 2; raise it"}
-    assert format_api_error(422, "steps is 0: must be above 0", [steps]) == "refused (422): steps is 0: must be above 0"
+    assert format_api_error(422, "steps is 0: must be above 0", [steps]) == "error (422): steps is 0: must be above 0"
     assert format_api_error(422, "", [steps, whole]).splitlines() == [
-        "refused (422): 2 mistakes", "- steps is 0: must be above 0", "- shards is 2; raise it",
+        "error (422): 2 problems", "- steps is 0: must be above 0", "- shards is 2; raise it",
     ]  # fmt: skip

@@ -36,14 +36,14 @@ def test_what_does_not_fit_says_by_how_much_and_what_memory_is_for(tmp_path: Pat
     (only,) = json.loads(all_)
     assert sum(only["needs"].values()) == only["memory"]
     _, shown = planned(str(tmp_path), "--ranks", "1", "--memory", "300MiB")
-    assert f"{-(-only['memory'] // 2**20) - 300} MiB too much" in shown
+    assert f"{-(-only['memory'] // 2**20) - 300} MiB over" in shown
     assert f"weights {only['needs']['weights'] >> 20}, gradients" in shown
 
 
 @pytest.mark.usefixtures("measured")
 def test_more_ranks_than_can_share_the_shards_are_refused(tmp_path: Path) -> None:
     assert planned(str(tmp_path), "--ranks", "997") == (
-        3, "refused: 997 ranks have no layout with a shard for each copy; raise shards, or take fewer ranks"
+        3, "error: no layout on 997 ranks gives each replica a micro-batch; raise shards or lower --ranks"
     )  # fmt: skip
 
 
@@ -52,11 +52,11 @@ def test_more_ranks_than_can_share_the_shards_are_refused(tmp_path: Path) -> Non
     [
         ("--memory 40", "--memory is '40': write a size with its unit: 2GB, 500MiB"),
         ("--memory much", "--memory is 'much': write a size with its unit"),
-        ("--set layout.tensor=2", "--set layout.tensor=2 changes nothing, as all layouts are listed"),
-        ("--batch 512", "--batch changes nothing without --device"),
+        ("--set layout.tensor=2", "--set layout.tensor=2 has no effect, because all layouts are listed"),
+        ("--batch 512", "--batch has no effect without --device"),
         ("--speeds 2-1", "--speeds has 2 numbers; give one for each of the 4 ranks"),
-        ("--speeds 2,1", "--speeds is '2,1': must be a whole number from 1 on for each rank"),
-        ("--cores 4 --device A100", "--cores changes nothing with --device"),
+        ("--speeds 2,1", "--speeds is '2,1': must be one positive integer per rank"),
+        ("--cores 4 --device A100", "--cores has no effect with --device"),
     ],
 )
 def test_what_means_nothing_is_refused_before_anything_is_measured(words: str, problem: str, tmp_path: Path) -> None:
@@ -73,4 +73,4 @@ def test_a_misspelt_field_of_a_config_is_refused(tmp_path: Path) -> None:
 
 def test_a_job_is_planned_as_it_was_measured() -> None:
     code, shown = planned("a1b2c3d4e5", "--ranks", "4", "--set", "shards=8")
-    assert (code, "--set changes nothing for a job" in shown) == (3, True)
+    assert (code, "--set has no effect for a job" in shown) == (3, True)

@@ -49,7 +49,7 @@ def test_the_steps_of_a_script_cannot_be_recorded_nor_its_network_spread(bench: 
     refused = bench.user.post(f"/v1/jobs/{job}/profile", json={"steps": 3})
     assert (refused.status_code, "runs a script" in refused.json()["detail"]) == (409, True)
     spread = bench.operator.post(f"/v1/jobs/{job}/layout", json={"tensor": 2})
-    assert (spread.status_code, "layouts are for programs" in spread.json()["detail"]) == (422, True)
+    assert (spread.status_code, "layouts apply only to programs" in spread.json()["detail"]) == (422, True)
     more = bench.operator.post(f"/v1/jobs/{job}/scale", json={"ranks": 3}).json()["detail"]
     assert f"`muster clone {job} --set ranks.max=3`" in more
 
@@ -66,7 +66,7 @@ def test_one_profile_is_made_at_a_time_and_the_newest_are_kept(bench: Bench) -> 
     bench.user.post(f"/v1/jobs/{job}/profile", json={})
     shown = bench.user.get(f"/v1/jobs/{job}/profiles").json()["items"]
     assert [item["id"] for item in shown] == list(range(3, MAX_KEPT + 3))
-    assert "older than the newest" in bench.user.get(f"/v1/jobs/{job}/profiles/1").json()["detail"]
+    assert "has expired" in bench.user.get(f"/v1/jobs/{job}/profiles/1").json()["detail"]
 
 
 def test_the_parts_of_all_ranks_are_one_timeline(bench: Bench) -> None:

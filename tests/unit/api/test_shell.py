@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 import api.cli.__main__  # noqa: F401 - its commands belong to the app
 from api.cli import shell
 from api.cli.follow import follow_drill
-from api.cli.render import drill_text, event_lines, job_row, sparkline, table
+from api.cli.render import drill_text, event_lines, job_row, job_text, sparkline, table
 from api.cli.shell import app, out
 from api.client import Client, NotReachable
 from service.control.scheduling.holders import Holder, held_by
@@ -101,6 +101,14 @@ def test_a_long_event_keeps_its_lines_whole() -> None:
     assert list(event_lines([event]))[-1].endswith(line)
 
 
+def test_status_and_events_show_the_error_code() -> None:
+    parts = {"kind": "of_rank", "values": {"why": {"kind": "refused_empty", "values": {}}}}
+    assert "cause [refused_empty]\ndetail" in job_text(JOB | {"reason": "cause\ndetail", "reason_parts": parts})
+    assert "[" not in job_text(JOB)
+    event = {"id": 1, "at": JOB["as_of"], "generation": 1, "kind": "FAILED", "text": "cause", "text_parts": parts}
+    assert list(event_lines([event]))[1].endswith("cause [refused_empty]")
+
+
 def test_what_users_wrote_is_shown_as_they_wrote_it() -> None:
     text = "ValueError: bad [/tag] in [red]data[/red] :warning:"
     assert text in " ".join(printed([{"text": text}], "text", 200))
@@ -178,7 +186,7 @@ def test_who_watches_a_job_waits_for_an_api_that_is_away(monkeypatch: pytest.Mon
     client.close()
 
 
-@pytest.mark.parametrize(("holds", "verdict"), [(False, "BROKEN"), (None, "nothing was proven"), (True, "was kept")])
+@pytest.mark.parametrize(("holds", "verdict"), [(False, "FAILED"), (None, "inconclusive"), (True, "passed")])
 def test_a_drill_that_comes_to_nothing_ends_too_and_its_report_says_what_was_seen(
     holds: bool | None, verdict: str
 ) -> None:
@@ -212,7 +220,7 @@ def test_only_a_start_asks_whether_a_port_is_free(tmp_path: Path, monkeypatch: p
             assert load_settings(tmp_path).api_port == port
         refused = CliRunner().invoke(app, ["up", "--port", str(port)])
         assert refused.exit_code != 0
-        assert f"port {port} is taken" in str(refused.exception) + refused.output
+        assert f"port {port} is in use" in str(refused.exception) + refused.output
 
 
 def test_in_a_narrow_terminal_numbers_keep_all_digits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -236,10 +244,10 @@ def test_a_dry_run_with_graphs_says_where_they_are_or_why_there_are_none(
     monkeypatch.setattr("api.cli.jobs.connect", lambda: nullcontext(Checking()))
     (tmp_path / "job.yaml").write_text("name: x")
     alone = CliRunner().invoke(app, ["submit", ".", "--graphs"])
-    assert (alone.exit_code, "give --dry-run with it" in alone.output) == (3, True)
+    assert (alone.exit_code, "requires --dry-run" in alone.output) == (3, True)
     monkeypatch.setattr("workers.tools.dump_graphs.keep_graphs", lambda *_: 12)
     kept = CliRunner().invoke(app, ["submit", ".", "--dry-run", "--graphs"])
-    assert (kept.exit_code, f"12 files of graphs are in {tmp_path}/graphs-" in kept.output) == (0, True)
+    assert (kept.exit_code, f"12 IR files written to {tmp_path}/graphs-" in kept.output) == (0, True)
     monkeypatch.setattr("workers.tools.dump_graphs.keep_graphs", fail)
     failed = CliRunner().invoke(app, ["submit", ".", "--dry-run", "--graphs"])
-    assert (failed.exit_code, "refused: it does not build: program.py, line 3" in failed.output) == (3, True)
+    assert (failed.exit_code, "error: it does not build: program.py, line 3" in failed.output) == (3, True)

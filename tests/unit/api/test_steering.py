@@ -25,7 +25,7 @@ def test_a_drill_needs_a_job_that_trains_and_faults_that_it_can_live_through(ben
     job = bench.submit().json()["id"]
     assert bench.user.post(f"/v1/jobs/{job}/drill", json={"faults": ["kill"]}).status_code == 403
     waits = bench.operator.post(f"/v1/jobs/{job}/drill", json={"faults": ["kill"]})
-    assert (waits.status_code, "does not train" in waits.json()["detail"]) == (409, True)
+    assert (waits.status_code, "is not training" in waits.json()["detail"]) == (409, True)
     assert bench.operator.post(f"/v1/jobs/{job}/drill", json={"faults": ["flood"]}).status_code == 422
     assert bench.user.get(f"/v1/jobs/{job}/drills").json() == {"items": []}
 
@@ -33,10 +33,10 @@ def test_a_drill_needs_a_job_that_trains_and_faults_that_it_can_live_through(ben
 @pytest.mark.parametrize(
     ("path", "wish", "words"),
     [
-        ("jobs/j1/scale", {"rank": 2}, "rank is 2: there is no such field; did you mean ranks? there are ranks"),
-        ("jobs/j1/layout", {"tensr": 2}, "tensr is 2: there is no such field; did you mean tensor? there are choice, "),
-        ("nodes/a/drain", {"colour": 2}, "colour is 2: there is no such field; there are reason, deadline"),
-        ("jobs/j1/drill?sed=7", {"faults": ["kill"]}, "this path knows none"),
+        ("jobs/j1/scale", {"rank": 2}, "rank is 2: unknown field; did you mean ranks? valid fields: ranks"),
+        ("jobs/j1/layout", {"tensr": 2}, "tensr is 2: unknown field; did you mean tensor? valid fields: choice, "),
+        ("nodes/a/drain", {"colour": 2}, "colour is 2: unknown field; valid fields: reason, deadline"),
+        ("jobs/j1/drill?sed=7", {"faults": ["kill"]}, "this endpoint accepts none"),
     ],
 )
 def test_a_wish_with_a_misspelt_name_is_answered_by_the_names_there_are(

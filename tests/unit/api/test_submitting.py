@@ -17,9 +17,9 @@ def test_what_may_be_meant_otherwise_is_said_and_taken(bench: Bench) -> None:
     params = {"rate": "0,25", "deep": {"norm": "None"}, "opt": "adam", "layers": 3, "dash": "-"}
     answer = bench.submit(params=params, resources={"memory": 2048}).json()
     assert answer["warnings"] == [
-        "params.rate is the text '0,25'; a number has no quotes, and a point",
-        "params.deep.norm is the text 'None'; for no value write null",
-        "resources.memory is 2048 bytes; write 2048MiB if that is meant",
+        "params.rate is the string '0,25'; write numbers without quotes or commas",
+        "params.deep.norm is the string 'None'; write null for no value",
+        "resources.memory is 2048 bytes; write 2048MiB if you meant MiB",
     ]
     assert bench.submit(resources={"memory": "2048MiB"}).json()["spec"]["resources"]["memory"] == 2 << 30
 
@@ -30,11 +30,11 @@ def test_a_device_that_would_not_be_used_is_refused(bench: Bench) -> None:
     for answer in (bench.submit(**wish), bench.user.post(f"/v1/jobs/{first}/clone", json=wish)):
         (error,) = answer.json()["errors"]
         assert (answer.status_code, error["field"]) == (422, "resources.gpu")
-        assert "trains on CPUs and NPUs, and would reserve the GPU without using it" in error["problem"]
+        assert "only CPUs and NPUs are supported" in error["problem"]
 
 
 def test_a_job_for_npus_is_taken_with_a_warning_and_what_they_cannot_do_refused(bench: Bench) -> None:
-    assert "was never tried on an NPU" in bench.submit(resources={"npu": 1}).json()["warnings"][0]
+    assert "untested on NPU hardware" in bench.submit(resources={"npu": 1}).json()["warnings"][0]
     for wish, field in (
         ({"resources": {"npu": 2}}, "resources.npu"),
         ({"resources": {"npu": 1}, "layout": {"tensor": 2}}, "layout.tensor"),
@@ -54,8 +54,8 @@ def test_a_body_that_is_no_json_is_refused_with_its_place(bench: Bench) -> None:
 def test_who_lacks_the_operators_token_learns_what_each_may_do(bench: Bench) -> None:
     job = bench.submit().json()["id"]
     said = bench.user.post(f"/v1/jobs/{job}/scale", json={"ranks": 2}).json()["detail"]
-    assert "a user looks, submits" in said
-    assert "only an operator scales" in said
+    assert "require the operator role" in said
+    assert "operator.token" in said
 
 
 def test_the_weights_of_the_newest_checkpoint_can_be_had_alone(bench: Bench) -> None:
@@ -81,4 +81,4 @@ def test_the_sdk_says_what_stayed_behind(bench: Bench, tmp_path: Path, monkeypat
     client = Client("http://muster", "t")
     client._http = bench.user
     (warning,) = client.submit(SPEC, code)["warnings"]
-    assert "as .gitignore says: model.ckpt; a line !NAME in .musterignore keeps" in warning
+    assert "excluded by .gitignore: model.ckpt; add !NAME to .musterignore" in warning

@@ -33,10 +33,10 @@ def job(name: str, **changes: Any) -> Json:
     [
         ([], []),
         ([job("cancelled", desired_run="cancel")], []),
-        ([job("a")], ["1 job waits for the next `muster up`", "newest checkpoint", "a (a1)"]),
+        ([job("a")], ["1 job waits for the next `muster up`", "latest checkpoint", "a (a1)"]),
         ([job("a"), job("b", desired_paused=True)], ["1 job waits", "paused until `muster resume`: b (b1)"]),
         ([job(name) for name in "abcdefg"], ["7 jobs wait", "d (d1), e (e1) and 2 more"]),
-        (None, ["the API did not say which jobs wait"]),
+        (None, ["the API did not respond"]),
     ],
 )
 def test_who_stops_muster_learns_which_jobs_wait(jobs: list[Json] | None, said: list[str]) -> None:
@@ -88,7 +88,7 @@ def test_muster_goes_down_though_the_api_is_gone_or_hangs(
     said = CliRunner().invoke(app, ["down"])
     is_over.set()
     assert (said.exit_code, said.stdout, stopped) == (0, "down\n", [7])
-    assert "the API did not say" in said.stderr
+    assert "the API did not respond" in said.stderr
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])

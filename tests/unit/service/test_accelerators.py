@@ -120,7 +120,7 @@ def test_the_command_reads_what_model_hubs_have(tmp_path: Path) -> None:
     ("config", "device", "text"),
     [
         (CONFIG, "A1", "--device is 'A1'; known are A100, H100, H200"),
-        ([], "A100", "holds no fields"),
+        ([], "A100", "is not a JSON object"),
         ({"hidden_size": 8}, "A100 --approximate", "num_hidden_layers is missing"),
         (LLAMA3 | {"num_local_experts": 8}, "A100", "has num_local_experts"),
         (CONFIG, "A100 --search random", "--search is 'random'; known are dynamic, exhaustive, greedy, genetic"),

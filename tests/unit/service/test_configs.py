@@ -106,5 +106,5 @@ def test_the_output_labels_approximations_only(tmp_path):
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_vision_language_model_is_planned_without_its_encoder(tmp_path, encoding):
     output = run_plan(tmp_path, QWEN3_VL_8B, encoding=encoding).stdout
-    assert "8,190,735,360 weights" in output
+    assert "8,190,735,360 parameters" in output
     assert "Language model only" in output

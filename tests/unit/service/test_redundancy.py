@@ -104,8 +104,8 @@ def test_shards_follow_the_ranks_that_compute() -> None:
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"ranks": {"initial": 1}}, "ranks.initial 1 makes one replica: .*; raise ranks.initial to 2"),
-        ({"layout": {"tensor": 2}}, "ranks.initial 2 makes one replica: .*; raise ranks.initial to 4"),
+        ({"ranks": {"initial": 1}}, "ranks.initial 1 gives only one replica: .*; raise ranks.initial to 2"),
+        ({"layout": {"tensor": 2}}, "ranks.initial 2 gives only one replica: .*; raise ranks.initial to 4"),
         ({"redundancy": 2}, "less than or equal to 1"),
     ],
 )

@@ -219,7 +219,7 @@ def test_a_start_takes_whole_replicas_on_as_few_nodes_as_possible() -> None:
 
 
 def test_a_wish_for_half_a_replica_is_refused_with_the_nearest_numbers() -> None:
-    assert check_scale_request("j1", spec(**PAIRS), 3) == "by the layout a replica has 2 ranks; use 2 or 4"
+    assert check_scale_request("j1", spec(**PAIRS), 3) == "must be a multiple of the replica size (2 ranks); use 2 or 4"
     assert check_scale_request("j1", spec(**PAIRS), 4) is None
 
 
@@ -236,7 +236,7 @@ def test_one_rank_stands_for_one_replica() -> None:
 
 @pytest.mark.parametrize(("ranks", "near"), [(3, "2 or 4"), (5, "4 or 6")])
 def test_ranks_that_make_no_whole_replicas_are_refused_with_those_that_do(ranks: int, near: str) -> None:
-    said = f"ranks.initial is {ranks}, and by the layout a replica has 2 ranks; use {near}"
+    said = f"ranks.initial is {ranks}, but must be a multiple of the replica size (2 ranks); use {near}"
     changes = {"layout": {"tensor": 2}, "shards": 8, "ranks": {"initial": ranks, "max": 8}}
     with pytest.raises(ValidationError, match=said):
         JobSpec.model_validate(spec().model_dump() | changes)

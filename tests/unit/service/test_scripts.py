@@ -163,13 +163,13 @@ def test_a_script_is_read_as_people_write_it_and_keeps_its_number_of_ranks() -> 
 @pytest.mark.parametrize(
     ("field", "value", "words"),
     [
-        ("epochs", 3, "give it as an argument, as in `script: train.py --epochs …`"),
-        ("params", {"a": 1}, "give it as an argument"),
-        ("program", "p:build", "leave it out, or leave `script` out"),
-        ("shard_batch", 8, "leave it out"),
-        ("layout", {"tensor": 2}, "leave it out"),
-        ("precision", {"compute": "fp16"}, "leave it out"),
-        ("shards", 8, "leave it out"),
+        ("epochs", 3, "pass it as an argument, as in `script: train.py --epochs …`"),
+        ("params", {"a": 1}, "pass it as an argument"),
+        ("program", "p:build", "remove it, or remove `script`"),
+        ("shard_batch", 8, "remove it"),
+        ("layout", {"tensor": 2}, "remove it"),
+        ("precision", {"compute": "fp16"}, "remove it"),
+        ("shards", 8, "remove it"),
         ("script", ["gpt2/config.json"], "cannot launch 'gpt2/config.json'"),
     ],
 )

@@ -95,9 +95,9 @@ def test_it_grows_to_a_whole_replica_while_it_trains() -> None:
 def test_the_least_ranks_of_a_job_may_be_those_of_a_smaller_replica() -> None:
     ranks = {"initial": 4, "min": 2, "max": 4}
     assert spec(layout=BOTH | {"min": 2}, ranks=ranks).least_ranks == 4
-    with pytest.raises(ValueError, match=r"layout\.min is 2, and ranks\.min is 4: the job would never have so few"):
+    with pytest.raises(ValueError, match=r"layout\.min is 2, and ranks\.min is 4, so a degraded replica can never"):
         spec(layout=BOTH | {"min": 2}, ranks=ranks | {"min": 4})
-    with pytest.raises(ValueError, match=r"layout\.min is 5, and a replica has 4 ranks; lower it"):
+    with pytest.raises(ValueError, match=r"layout\.min is 5, but a replica has only 4 ranks; lower it"):
         spec(layout=BOTH | {"min": 5}, ranks=ranks)
 
 

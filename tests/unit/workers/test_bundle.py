@@ -65,7 +65,7 @@ def test_a_bundle_is_unpacked_whole_and_verified(tmp_path: Path, storage: Folder
     assert (target / "数据 包" / "词表.txt").read_text() == "一二三"
     assert {path.name for path in tmp_path.iterdir()} == {"code", "s", "out"}, "nothing but the bundle is left"
     storage.put(bundle.key("0" * 64), data)
-    with pytest.raises(BundleError, match="another checksum"):
+    with pytest.raises(BundleError, match="checksum mismatch"):
         bundle.unpack(storage, "0" * 64, tmp_path / "out2")
     with pytest.raises(BundleError, match="not in the storage"):
         bundle.unpack(storage, "1" * 64, tmp_path / "out3")
@@ -157,8 +157,8 @@ def test_a_bundle_that_leaves_its_folder_is_refused(name: str) -> None:
 @pytest.mark.parametrize(
     ("data", "words"),
     [
-        (b"junk", "not a zip"),
-        (b"", "not a zip"),
+        (b"junk", "not a readable zip"),
+        (b"", "not a readable zip"),
         (archive(("x.py", "x"), mode=stat.S_IFLNK | 0o777), "is a link"),
         (archive(("x.py", "x"), mode=stat.S_IFIFO | 0o777), "neither a file nor a folder"),
         (archive(("x.py", "x"), method=zipfile.ZIP_LZMA), "compressed by method 14"),
@@ -168,11 +168,11 @@ def test_a_bundle_that_leaves_its_folder_is_refused(name: str) -> None:
         (archive(("x" * 256, "x")), "longer than 255 bytes"),
         (archive(("/".join(["x" * 200] * 6), "x")), "longer than 255 bytes, or 1024"),
         (archive(("a.py", "x")).replace(b"a.py", b"\0.py"), "control character"),
-        (archive(("x.py", "print()"))[:-30], "not a zip"),
+        (archive(("x.py", "print()"))[:-30], "not a readable zip"),
         (archive(("x.py", "train"), method=0).replace(b"train", b"trial"), "Bad CRC-32"),
         (changed(changed(archive(("x.py", "x")), b"PK\1\2", 8, b"\1"), b"PK\3\4", 6, b"\1"), "encrypted"),
-        (changed(archive(("x.py", "x" * 99)), b"PK\1\2", 24, b"\x09\0\0\0"), "holds 10 bytes and says 9|Bad CRC-32"),
-        (changed(archive(("词.py", "x")), "词".encode(), 0, b"\xff"), "not a zip"),
+        (changed(archive(("x.py", "x" * 99)), b"PK\1\2", 24, b"\x09\0\0\0"), "has 10 bytes but declares 9|Bad CRC-32"),
+        (changed(archive(("词.py", "x")), "词".encode(), 0, b"\xff"), "not a readable zip"),
     ],
 )
 def test_an_archive_that_is_not_plain_files_is_refused_with_its_reason(data: bytes, words: str) -> None:

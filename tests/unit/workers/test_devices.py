@@ -44,7 +44,7 @@ def test_devices_that_ray_was_not_to_see_are_not_missed(tmp_path: Path) -> None:
 def test_ranks_of_a_local_run_take_one_npu_after_the_other_or_share_them() -> None:
     assert [npu_of(rank, 1, "") for rank in range(3)] == ["0", "1", "2"]
     assert [npu_of(rank, 0.5, "4,7") for rank in range(4)] == ["4", "4", "7", "7"]
-    with pytest.raises(LocalFailed, match="names 2 NPUs; lower it, or let ranks share one"):
+    with pytest.raises(LocalFailed, match="lists 2 NPUs; use fewer ranks, or let ranks share one"):
         npu_of(2, 1, "4,7")
 
 

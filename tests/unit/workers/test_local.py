@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from api.rest import hints
@@ -19,6 +20,13 @@ def test_a_local_run_knows_the_fields_of_a_submitted_job() -> None:
     assert {name: set(inner) for name, inner in NAMES.items()} == {
         name: set(inner) for name, inner in hints.FIELDS.items()
     }
+
+
+def test_defaults_that_affect_training_match_the_service() -> None:
+    service = JobSpec.model_validate(FIELDS | {"name": "a", "bundle": "0" * 64}).model_dump()
+    local = msgspec.to_builtins(checked(FIELDS, 1))
+    different = {name for name in service if service[name] != local[name]}
+    assert different == {"name", "bundle", "resources", "checkpoint", "limits", "scaling"}
 
 
 def test_shards_follow_ranks_as_in_the_service() -> None:
@@ -39,17 +47,17 @@ def test_they_follow_the_ranks_that_would_compute_there(changes: dict[str, Any],
 @pytest.mark.parametrize(
     ("changes", "ranks", "words"),
     [
-        ({"shrads": 3}, 1, r"shrads: there is no such field; did you mean shards\?"),
+        ({"shrads": 3}, 1, r"shrads: unknown field; did you mean shards\?"),
         ({"memory": "1GB"}, 1, r"did you mean resources.memory\?"),
-        ({"colour": "red"}, 1, r"is it one of the program's own, params.colour\?"),
+        ({"colour": "red"}, 1, r"is it a program parameter, params.colour\?"),
         ({"limits": {"strat": 3}}, 1, r"limits.strat: .* did you mean limits.start\?"),
         ({"backoff": {"HANG": {"inital": 3}}}, 1, r"did you mean backoff.initial\?"),
         ({"shard_batch": "x"}, 1, r"got `str` - at `\$.shard_batch`"),
         ({"shard_batch": 0}, 1, r"`\$.shard_batch`"),
         ({"checkpoint": {"every": 3}}, 1, r"checkpoint.every: .* did you mean checkpoint.every_steps\?"),
-        ({"checkpoint": {"colour": 3}}, 1, "those of checkpoint are every_steps, every_seconds, keep"),
+        ({"checkpoint": {"colour": 3}}, 1, "checkpoint accepts every_steps, every_seconds, keep"),
         ({"epochs": 1}, 1, "exactly one of epochs and steps"),
-        ({"resources": {"gpu": 1}}, 1, "trains on CPUs and NPUs; leave it out"),
+        ({"resources": {"gpu": 1}}, 1, "only CPUs and NPUs are supported"),
         ({"resources": {"npu": 2}}, 1, r"`float` <= 1.0 - at `\$.resources.npu`"),
         ({}, 5, r"ranks is 5, outside \[1, 4\]"),
         ({}, 0, r"ranks is 0, outside \[1, 4\]"),
@@ -62,7 +70,7 @@ def test_a_spec_that_cannot_be_is_refused_by_name(changes: dict[str, Any], ranks
 
 def test_a_misspelt_layout_is_refused_by_name_before_it_is_measured() -> None:
     """By `muster plan`, which leaves the layout itself aside."""
-    with pytest.raises(LocalFailed, match=r"layout.tensr: there is no such field; did you mean layout.tensor\?"):
+    with pytest.raises(LocalFailed, match=r"layout.tensr: unknown field; did you mean layout.tensor\?"):
         ranks_of({"layout": {"tensr": 2}})
 
 

@@ -52,7 +52,7 @@ def test_what_git_ignores_goes_along_while_there_is_room(tmp_path: Path, small: 
     folder(place, outputs__model=2000)
     assert packed(place) == {"program.py", ".gitignore"}
     assert select_files(place).warnings() == [
-        "left out, as .gitignore says: data/, outputs/; a line !NAME in .musterignore keeps what the program reads"
+        "excluded by .gitignore: data/, outputs/; add !NAME to .musterignore to upload a file that the program needs"
     ]
     (place / ".musterignore").write_text("!data/\n")
     assert packed(place) == {"program.py", ".gitignore", ".musterignore", "data/words"}
@@ -62,10 +62,12 @@ def test_a_folder_that_is_too_large_names_its_largest_files(
     tmp_path: Path, small: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place = folder(tmp_path, data__a=3 << 20, b=1 << 20)
-    with pytest.raises(BundleError, match=r"largest: data/a 3\.0 MiB, b 1\.0 MiB.*; name in \.musterignore"):
+    with pytest.raises(
+        BundleError, match=r"largest: data/a 3\.0 MiB, b 1\.0 MiB.*; list unneeded files in \.musterignore"
+    ):
         pack(place)
     monkeypatch.setattr(packing, "MAX_FILES", 2)
-    with pytest.raises(BundleError, match=r"3 files, at most 2 .*most are in \./ 2, data/ 1"):
+    with pytest.raises(BundleError, match=r"3 files, above the limit of 2; most are in \./ 2, data/ 1"):
         pack(place)
 
 
@@ -73,7 +75,7 @@ def test_a_folder_that_is_too_large_names_its_largest_files(
 def test_a_link_that_is_ignored_does_no_harm(tmp_path: Path, name: str) -> None:
     place = folder(tmp_path / "code")
     (place / "data").symlink_to(tmp_path)
-    with pytest.raises(BundleError, match=r"data is a link.*name it in \.musterignore"):
+    with pytest.raises(BundleError, match=r"data is a link.*list it in \.musterignore"):
         pack(place)
     (place / name).write_text("data\n")
     assert packed(place) == {"program.py", name}
