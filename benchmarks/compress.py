@@ -14,7 +14,7 @@ from benchmarks.report import Report, median, options
 from tests.fork_servers import SERVERS
 from workers.jobfolder.jobfile import read_spec
 from workers.local import run_local
-from workers.numerics.rounding import round_off
+from workers.numerics.rounding import round_to_bf16
 
 EXAMPLES = Path(__file__).parent.parent / "examples"
 SEEDS = {"digits": 4, "topics_gpt": 1}
@@ -33,7 +33,7 @@ def rounding_ms(size: int) -> float:
     values, times = np.ones(size, np.float32), []
     for _ in range(9):
         began = time.perf_counter()
-        round_off(values)
+        round_to_bf16(values)
         times.append(time.perf_counter() - began)
     return 1000 * median(times)
 

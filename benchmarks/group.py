@@ -7,11 +7,11 @@ from datetime import timedelta
 from multiprocessing.connection import Connection
 from typing import Any
 
-from workers.collectives.forming import form
 from workers.collectives.links import listen
-from workers.collectives.memory import Memory
-from workers.numerics.grid import is_many
-from workers.numerics.sampling import deal
+from workers.collectives.memory import SharedMemory
+from workers.collectives.rendezvous import form_group
+from workers.numerics.grid import needs_grid
+from workers.numerics.sampling import split_evenly
 from workers.wire.protocol import Member, Plan, Restore
 
 Body = Callable[..., Any]
@@ -19,10 +19,10 @@ HERE = "127.0.0.1"
 
 
 def _member(rank: int, body: Body, args: tuple[Any, ...], channel: Connection, host: str) -> None:
-    listener = listen(host, Memory() if host == HERE else None)
+    listener = listen(host, SharedMemory() if host == HERE else None)
     channel.send(listener.address)
     plan: Plan = channel.recv()
-    group = form(plan, rank, listener, timedelta(seconds=120))
+    group = form_group(plan, rank, listener, timedelta(seconds=120))
     channel.send(body(group, plan, *args))
     channel.recv()
     group.close()
@@ -46,9 +46,9 @@ def run_group(
         channels.append(ours)
         processes.append(process)
     addresses = [channel.recv() for channel in channels]
-    shares = deal(shards, count)
+    shares = split_evenly(shards, count)
     members = tuple(Member(rank, rank, address, *shares[rank]) for rank, address in enumerate(addresses))
-    plan = Plan("bench", 1, 1, members, secrets.token_hex(32), Restore(0), is_grid=is_many(count))
+    plan = Plan("bench", 1, 1, members, secrets.token_hex(32), Restore(0), is_grid=needs_grid(count))
     for channel in channels:
         channel.send(plan)
     results = [channel.recv() for channel in channels]

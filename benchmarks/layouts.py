@@ -17,7 +17,7 @@ from benchmarks.peers.torch_run import python, run_torch
 from benchmarks.report import Report, median, options
 from service.settings import ROOT
 from workers.local import run_local
-from workers.numerics.schedules import RUNS
+from workers.numerics.schedules import VIRTUAL_STAGES
 
 GPT, CHAIN, SUMS = (ROOT / "benchmarks" / "programs" / name for name in ("gpt", "chain", "sums"))
 PEER = str(Path(__file__).parent / "peers" / "gpt_step.py")
@@ -87,7 +87,7 @@ def pipeline(report: Report, pause: float, stages: int, shards: int, schedule: s
     layout = {"stages": stages, "schedule": schedule}
     ranks = train(CHAIN, layout, shards=shards, steps=8, pace_ms=1000 * pause)
     share = mean((rank["step_graph"] + rank["step_paced"]) / rank["step_whole"] for rank in ranks)
-    theory = shards / (shards + (stages - 1) / (RUNS if schedule == "interleaved" else 1))
+    theory = shards / (shards + (stages - 1) / (VIRTUAL_STAGES if schedule == "interleaved" else 1))
     name = f"paced, {stages} stages, {shards} shards, {schedule}"
     report_efficiency(report, name, 1000 * max(rank["step_whole"] for rank in ranks) / shards, share, theory)
 

@@ -89,9 +89,9 @@ def _guarded(compute: Any) -> dict[str, str]:
 
 
 def _operator(case: Any, is_beside: bool) -> dict[str, str]:
-    from workers.compute.checks.determinism import operated
+    from workers.compute.checks.determinism import run_operator
 
-    digests = operated(case, CALLS)
+    digests = run_operator(case, CALLS)
     found = {"digest": "".join(digests[0]) if len(set(digests)) == 1 else ""}
     if is_beside:
         found["partition"] = "equal" if _beside_another(case) == digests[0] else "differs"
@@ -117,9 +117,9 @@ def _beside_another(case: Any) -> tuple[str, str]:
 
 
 def _optimizer(make: Any) -> dict[str, str]:
-    from workers.compute.checks.determinism import updated
+    from workers.compute.checks.determinism import run_optimizer
 
-    return {"digest": updated(make)}
+    return {"digest": run_optimizer(make)}
 
 
 def _train_something() -> None:

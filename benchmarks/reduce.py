@@ -15,8 +15,8 @@ from benchmarks.report import Report, median, options, p95
 from workers.collectives import tree
 from workers.collectives.exchange import HostGroup
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
+from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import cover
-from workers.numerics.seating import place_of
 from workers.wire.headers import Header, ShardRecord
 from workers.wire.protocol import Plan
 
@@ -34,7 +34,7 @@ GLOO = str(Path(__file__).parent / "peers" / "gloo_reduce.py")
 def reduce_seconds(group: HostGroup, plan: Plan, size: int, shards: int, repeats: int) -> list[float]:
     """Return this rank's all-reduce latencies in seconds, with a barrier before each call. Verifies the first sum."""
     layout = lay_out([("values", "gradient", (size // 4,))])
-    place = place_of(plan, group.rank)
+    place = find_groups(plan, group.rank)
     zeros = aligned_zeros if group.memory is None else group.memory.floats
     reduce = tree.TreeReduce(group, layout, place.ranges, zeros(layout.size))
     mine, result = {}, layout.empty()
@@ -46,7 +46,7 @@ def reduce_seconds(group: HostGroup, plan: Plan, size: int, shards: int, repeats
     header = Header(0, 0, 1, False, b"", records)
     seconds = []
     for _ in range(repeats + 2):
-        reduce.talk(header)
+        reduce.gather_headers(header)
         # The reduction overwrites its inputs, which does not affect the timing of later calls.
         began = time.perf_counter()
         totals = reduce.collect(header, shards, mine)

@@ -19,9 +19,9 @@ from benchmarks.group import run_group
 from benchmarks.pages import Watch, newest_page
 from benchmarks.report import Report, median, options, p95
 from benchmarks.service import DIGITS, GPT, MLP, Json, Service, environment_of, running
-from workers.collectives.buffers import raw
+from workers.collectives.buffers import as_bytes
 from workers.collectives.exchange import HostGroup
-from workers.collectives.port import Parcel
+from workers.collectives.group import Outgoing
 from workers.local_spec import read_spec
 from workers.wire.protocol import Plan
 
@@ -55,12 +55,12 @@ def bandwidth_body(group: HostGroup, _plan: Plan, size: int, repeats: int) -> li
     """Time transfers of `size` bytes from rank 0 to rank 1, in seconds."""
     data, seconds = np.ones(size // 4, np.float32), []
     for _ in range(repeats):
-        group.exchange({1 - group.rank: Parcel(b"ready")}, {1 - group.rank: ()})
+        group.exchange({1 - group.rank: Outgoing(b"ready")}, {1 - group.rank: ()})
         began = time.perf_counter()
         if group.rank == 0:
-            group.exchange({1: Parcel(b"state", [raw(data)])}, {})
+            group.exchange({1: Outgoing(b"state", [as_bytes(data)])}, {})
         else:
-            group.exchange({}, {0: [raw(data)]})
+            group.exchange({}, {0: [as_bytes(data)]})
         seconds.append(time.perf_counter() - began)
     return seconds
 

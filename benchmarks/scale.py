@@ -15,11 +15,11 @@ from benchmarks.control import Plane, kill
 from benchmarks.group import run_group
 from benchmarks.report import Report, median, options
 from workers.collectives.exchange import HostGroup
-from workers.collectives.grid_reduce import Lent
-from workers.collectives.reduce import Reduce, reducing
+from workers.collectives.grid_reduce import SharedBuffers
+from workers.collectives.reduce import Reduce, create_all_reduce
 from workers.errors import PeerLost
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
-from workers.numerics.seating import place_of
+from workers.numerics.mesh import find_groups
 from workers.wire.headers import Header, ShardRecord
 from workers.wire.protocol import Plan
 
@@ -38,14 +38,14 @@ def waited_for_a_core() -> float:
 
 def exchange(group: HostGroup, plan: Plan) -> tuple[float, float, float]:
     """Return the CPU seconds for rendezvous and for one header exchange, and the time of failure detection."""
-    formed, place = time.process_time(), place_of(plan, group.rank)
-    reduce = reducing(plan, group, place, lay_out([]), aligned_zeros(0), Lent(aligned_zeros))
+    formed, place = time.process_time(), find_groups(plan, group.rank)
+    reduce = create_all_reduce(plan, group, place, lay_out([]), aligned_zeros(0), SharedBuffers(aligned_zeros))
     records = (ShardRecord(group.rank, 16, 0.5, 16.0, b"x" * 32, {"loss": (8.0, 16.0)}),)
     header = Header(0, 0, 1, False, b"", records)
-    reduce.talk(header)
+    reduce.gather_headers(header)
     began = time.process_time()
     for _ in range(STEPS):
-        reduce.talk(header)
+        reduce.gather_headers(header)
     spent = (time.process_time() - began) / STEPS
     return formed, spent, dies(group) if group.rank == group.size // 2 else knows(group, reduce, header)
 
@@ -64,7 +64,7 @@ def knows(group: HostGroup, reduce: Reduce, header: Header) -> float:
     rest = threading.Timer(AT_REST / 2, lambda: before.append(waited_for_a_core()))
     rest.start()
     try:
-        reduce.talk(header)
+        reduce.gather_headers(header)
     except PeerLost:
         known = time.monotonic() - (waited_for_a_core() - before[0])
         group.close()

@@ -19,7 +19,7 @@ from benchmarks.peers.torch_run import python, run_torch
 from benchmarks.report import Report, median, options, p95
 from benchmarks.service import DIGITS, MLP, Service, environment_of, running
 from workers.collectives.exchange import HostGroup
-from workers.numerics.seating import place_of
+from workers.numerics.mesh import find_groups
 from workers.wire.protocol import Plan
 
 SCRIPT = str(Path(__file__).parent / "peers" / "msrun_step.py")
@@ -41,7 +41,7 @@ def bare_steps(group: HostGroup, plan: Plan, code: str, batch: int, steps: int, 
     from workers.wire.protocol import Cadence, Work
 
     os.environ.update({"GLOG_v": "3", "MUSTER_ROAD": road} | environment_of(Path(code)))  # before oneDNN loads
-    place, shards = place_of(plan, group.rank), plan.members[-1].end
+    place, shards = find_groups(plan, group.rank), plan.members[-1].end
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
         work = Work(

@@ -31,8 +31,8 @@ from workers.host.output import Output
 from workers.host.packages.cache import depends_on_code
 from workers.host.process import RankProcess, spawn, sweep
 from workers.local_spec import LocalFailed, LocalRefused, LocalSpec, checked, layout_of, npu_of, read_spec, work_of
-from workers.numerics.grid import is_many
-from workers.numerics.sampling import deal
+from workers.numerics.grid import needs_grid
+from workers.numerics.sampling import split_evenly
 from workers.storage.folder import FolderStorage
 from workers.storage.verifying import find
 from workers.weights.reading import read_weights
@@ -183,7 +183,7 @@ class LocalRun:
         plan = Plan(
             "local", generation, TERM, members, secrets.token_hex(32), restore, tuple(leaving),
             layout=first, smaller=None if last == first else last, givers=self._members(givers),
-            given_in=self.ranks[givers[0]].layout if givers else Layout(), is_grid=is_many(len(members)),
+            given_in=self.ranks[givers[0]].layout if givers else Layout(), is_grid=needs_grid(len(members)),
         )  # fmt: skip
         for host in {member.host for member in members} | {*leaving}:
             with contextlib.suppress(OSError):  # the rank has died: its peers will report that
@@ -194,7 +194,7 @@ class LocalRun:
         if not hosts:
             return ()
         each = self.ranks[hosts[0]].layout.network
-        shares = deal(self.spec.shard_count, -(-len(hosts) // each))
+        shares = split_evenly(self.spec.shard_count, -(-len(hosts) // each))
         return tuple(
             Member(rank, host, self.ranks[host].report.address, *shares[rank // each])
             for rank, host in enumerate(hosts)

@@ -15,7 +15,7 @@ from workers.jobfolder import jobfile
 from workers.jobfolder.aliases import AliasError, parse_duration, resolve_aliases
 from workers.jobfolder.jobfile import changed
 from workers.jobfolder.names import describe_unknown_field
-from workers.numerics.seating import computing
+from workers.numerics.mesh import count_active_ranks
 from workers.wire.protocol import SPEEDS, Cadence, Layout, Precision, Work, speeds_in
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
@@ -158,7 +158,7 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     def shard_count(self) -> int:
         """Number of micro-batches per step, with the same default as in the service."""
         each = layout_of(self).ranks
-        return self.shards or computing(max(each, self.ranks.max or self.ranks.initial), each, self.redundancy)
+        return self.shards or count_active_ranks(max(each, self.ranks.max or self.ranks.initial), each, self.redundancy)
 
 
 NAMES = {

@@ -29,9 +29,9 @@ def prepare() -> None:
     """Initialize this process like a rank."""
     os.environ.setdefault("GLOG_v", "4")
     from workers.compute.device.runtime import choose_device
-    from workers.data.chance import rule_chance
+    from workers.data.seeding import install_seeding
 
-    rule_chance()
+    install_seeding()
     choose_device(1)
     os.chdir(tempfile.mkdtemp())  # MindSpore writes files to the working directory
 

@@ -44,7 +44,7 @@ from service.control.state.membership import (
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from service.control.state.replicas import assign_seats
 from workers.messages.reason import Reason, in_ranks
-from workers.numerics.grid import is_many
+from workers.numerics.grid import needs_grid
 from workers.wire.reports import RankReport
 
 
@@ -98,7 +98,7 @@ def _waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
 
 def _plan(draft: Draft, nodes: tuple[str, ...], secret: str) -> None:
     job, number = draft.job, draft.next_number
-    if is_many(len(nodes)) and not job.spec.redundancy:
+    if needs_grid(len(nodes)) and not job.spec.redundancy:
         nodes = tuple(sorted(nodes))  # hierarchical all-reduce starts with neighbors: keep them on one node
     if job.spec.goal == "plan":
         nodes = tuple(dict.fromkeys(nodes))  # profiling needs only one rank per node

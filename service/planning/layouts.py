@@ -14,9 +14,9 @@ from service.planning.cores import Slowed
 from service.planning.needs import Needs
 from service.planning.pipeline import StageCost, pipeline_seconds
 from service.planning.ways import Topology, build_topology
-from workers.numerics.cuts import Borders, cut
-from workers.numerics.sampling import deal, deal_by
-from workers.numerics.schedules import Schedule, runs_of
+from workers.numerics.sampling import split_by_cost, split_evenly
+from workers.numerics.schedules import Schedule, count_virtual_stages
+from workers.numerics.stage_partition import StageRanges, partition_stages
 from workers.wire.costs import CellCost, Cost, Survey
 
 SCHEDULES: Final[tuple[Schedule, ...]] = ("1f1b", "interleaved")
@@ -54,7 +54,7 @@ class Cut:
     cost: Cost
     tensor: int
     schedule: Schedule
-    borders: Borders
+    borders: StageRanges
     slow: Sequence[Slow]
     """One entry per data-parallel replica."""
     ways: Topology
@@ -110,7 +110,9 @@ def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Topology) -> 
             each = [tuple(rows[begin : begin + stages]) for begin in range(0, len(rows), stages)]
             speeds = [1 / max(stage) for stage in zip(*each, strict=True)]
             for schedule in SCHEDULES if stages > 1 else SCHEDULES[:1]:
-                if (borders := cut(seconds, has_weights, speeds * runs_of(schedule))) is not None:
+                if (
+                    borders := partition_stages(seconds, has_weights, speeds * count_virtual_stages(schedule))
+                ) is not None:
                     yield Cut(cost, tensor, schedule, borders, each, ways)
 
 
@@ -123,7 +125,7 @@ def _computing_seconds(of: Cut, survey: Survey) -> float:
         pipeline_seconds(
             of.schedule,
             [replace(run, forward=run.forward * many, backward=run.backward * many)
-             for run, many in zip(runs, slow * runs_of(of.schedule), strict=True)],
+             for run, many in zip(runs, slow * count_virtual_stages(of.schedule), strict=True)],
             copies, _slowed(of, survey, copies.total()),
         )
         for slow, copies in by_slowness.items()
@@ -139,7 +141,7 @@ def _runs(of: Cut, survey: Survey) -> list[StageCost]:
     shares = [sum(cell.forward for cell in cells[begin:end]) / forward for begin, end in of.borders]
     pause, backward = survey.pause / of.tensor / len(shares), cost.shard - cost.loss + adding
     sent = given / 2 if survey.has_half_activations else given
-    hops = of.ways.hops(of.tensor, of.stages, sent) * runs_of(of.schedule)
+    hops = of.ways.hops(of.tensor, of.stages, sent) * count_virtual_stages(of.schedule)
     runs = [StageCost((forward + adding / 3) * share, backward * share, pause, hop)
             for share, hop in zip(shares, hops, strict=True)]  # fmt: skip
     runs[-1] = replace(runs[-1], backward=runs[-1].backward + cost.loss)
@@ -149,9 +151,9 @@ def _runs(of: Cut, survey: Survey) -> list[StageCost]:
 def _shares(of: Cut, runs: Sequence[StageCost], shards: int) -> Sequence[int]:
     """Return the number of micro-batches per data-parallel replica."""
     if len(set(of.slow)) == 1:
-        return [end - begin for begin, end in deal(shards, len(of.slow))]
+        return [end - begin for begin, end in split_evenly(shards, len(of.slow))]
     loads = [sum(run.backward for run in runs[stage :: of.stages]) for stage in range(of.stages)]
-    return deal_by(shards, [max(load * many for load, many in zip(loads, slow, strict=True)) for slow in of.slow])
+    return split_by_cost(shards, [max(load * many for load, many in zip(loads, slow, strict=True)) for slow in of.slow])
 
 
 def _slowed(of: Cut, survey: Survey, copies: int) -> Slowed:

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from service.planning.cores import Rank, Slowed, Task, simulate_makespan
-from workers.numerics.schedules import FORWARD, Backward, Schedule, passes, runs_of
+from workers.numerics.schedules import FORWARD, Backward, Schedule, count_virtual_stages, schedule_passes
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ def pipeline_seconds(
     `copies` maps a micro-batch count to the number of data-parallel replicas that have it. `slowed` models CPU
     contention.
     """
-    ranks = len(stages) // runs_of(schedule)
+    ranks = len(stages) // count_virtual_stages(schedule)
     all_ = [
         Rank(alike, [*_turns(schedule, stages, shards, rank)][::-1])
         for shards, alike in copies.items()
@@ -42,8 +42,8 @@ def pipeline_seconds(
 
 def _turns(schedule: Schedule, stages: Sequence[StageCost], shards: int, rank: int) -> Iterator[Task]:
     """Yield one rank's tasks in schedule order."""
-    ranks, last = len(stages) // runs_of(schedule), len(stages) - 1
-    for each in passes(schedule, ranks, rank, range(shards)):
+    ranks, last = len(stages) // count_virtual_stages(schedule), len(stages) - 1
+    for each in schedule_passes(schedule, ranks, rank, range(shards)):
         number, is_backward = each.run * ranks + rank, isinstance(each, Backward)
         cost, back = stages[number], stages[number - 1].travel
         before, after = ((shards, False, other, each.shard) for other in (number - 1, number))

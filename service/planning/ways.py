@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from workers.numerics.sampling import deal
+from workers.numerics.sampling import split_evenly
 from workers.wire.costs import Link, Survey
 
 INTRA_NODE_LATENCY = 1e-4
@@ -63,6 +63,6 @@ class Topology:
 
 def build_topology(survey: Survey, ranks: int, nodes: int) -> Topology:
     """Return the topology of `ranks` ranks placed evenly and contiguously on `nodes` nodes."""
-    dealt = deal(ranks, min(ranks, nodes) if survey.link else 1)
+    dealt = split_evenly(ranks, min(ranks, nodes) if survey.link else 1)
     placed = [node for node, (begin, end) in enumerate(dealt) for _ in range(begin, end)]
     return Topology(placed, survey.copied, survey.link, survey.has_half_gradients)

@@ -14,7 +14,7 @@ from service.settings import ROOT
 from service.store.jobs import RankRow
 from tests.e2e.served import chromium, enter, served
 from tests.unit.api.test_profiles import end, running
-from workers.rank.trace import Made, Mark, clock_events
+from workers.rank.trace import Mark, StepSpan, clock_events
 from workers.storage.profiles import put_part
 from workers.wire.activity import Activity
 
@@ -57,7 +57,7 @@ def test_a_profile_is_asked_for_drawn_and_downloaded_on_the_jobs_page(tmp_path: 
         expect(page.locator("#profile-state")).to_have_text("Profiling 5 steps…")
         for rank, host in ((0, 1), (1, 2)):
             marks = [Mark(10.0, Activity.FETCH), Mark(10.1, Activity.COMPUTE), Mark(10.4, Activity.IDLE)]
-            clock = clock_events(host, rank, [Made(7, 10.0, 10.4, {"whole": 0.4})], marks)
+            clock = clock_events(host, rank, [StepSpan(7, 10.0, 10.4, {"whole": 0.4})], marks)
             put_part(bench.storage, job, 1, host, {"muster": clock})
         end(bench, job)
         drawing = page.get_by_role("img", name="Time breakdown of step 7 on 2 ranks")

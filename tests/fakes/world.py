@@ -17,8 +17,8 @@ from service.cluster.port import Order
 from service.control.state.observation import Capacity, Dead, HostSeen, Node, Reporting, Starting
 from service.errors import ClusterAway
 from workers.host.outbox import Outbox
-from workers.numerics.seating import computing, copies_of
-from workers.rank.reporting import tells
+from workers.numerics.mesh import count_active_ranks, list_dp_replicas
+from workers.rank.reporting import is_reporter
 from workers.storage.folder import Storage
 from workers.storage.lineage import Checkpoint, counting, publish, read_lineage, result_key
 from workers.wire.costs import CellCost, Cost, Link, Survey
@@ -322,7 +322,7 @@ class World:
         profiled = max(host.wanted_profile for host in group)
         for rank, host in enumerate(group):
             host.unsaved.append(point)
-            if tells(rank, len(group)):
+            if is_reporter(rank, len(group)):
                 host.outbox.add((point,))
             shard = self.random.choice((1.0, 2.0, 4.0))
             host.say(step=step, applied=step, samples=step * 32, step_seconds=8.0, shard_seconds=shard, load=0.5,
@@ -418,12 +418,12 @@ class FakeCluster:
         host.term = command.term
         match command:
             case Plan():
-                firsts = [command.members[copy[0]] for copy in copies_of(command)]  # the others compute the same
+                firsts = [command.members[copy[0]] for copy in list_dp_replicas(command)]  # the others compute the same
                 dealt = [shard for member in firsts for shard in range(member.begin, member.end)]
                 assert dealt == list(range(host.order.work.shards)), "every shard is dealt once, in order"
                 each, redundancy = command.layout.ranks, int(command.job in self._world.redundant)
                 busy = [member.begin < member.end for member in command.members]
-                wanted = computing(len(busy), each, redundancy)
+                wanted = count_active_ranks(len(busy), each, redundancy)
                 is_mixed = command.smaller is not None
                 assert is_mixed or busy == [rank < wanted for rank in range(len(busy))], f"others are idle: {command}"
                 host.plan = command

@@ -11,9 +11,9 @@ from datetime import timedelta
 import msgspec
 
 from tests.unit.workers.test_collectives import LAYOUT, SHARDS, sums_of
-from workers.collectives.forming import form
 from workers.collectives.links import listen
-from workers.collectives.memory import Memory
+from workers.collectives.memory import SharedMemory
+from workers.collectives.rendezvous import form_group
 from workers.collectives.timing import time_link
 from workers.collectives.tree import TreeReduce
 from workers.errors import PeerLost
@@ -23,7 +23,7 @@ from workers.wire.protocol import Plan
 
 def main() -> None:
     """Process entry: `member HOST RANK [stay|time]`; one that stays talks once more when told to."""
-    memory, rank = Memory(), int(sys.argv[2])
+    memory, rank = SharedMemory(), int(sys.argv[2])
     listener = listen(sys.argv[1], memory)
     _say(listener.address)
     plan = msgspec.json.decode(sys.stdin.readline(), type=Plan)
@@ -31,7 +31,7 @@ def main() -> None:
         _say(msgspec.json.encode(time_link(plan, rank, listener)).decode())
         return
     try:
-        group = form(plan, rank, listener, timedelta(seconds=30))
+        group = form_group(plan, rank, listener, timedelta(seconds=30))
     except PeerLost as error:
         _say(f"lost {error.rank} {'cut' if error.is_cut else 'closed'}")
         return
@@ -41,12 +41,12 @@ def main() -> None:
     header = Header(0, 0, 1, False, b"", records)
     for _ in range(2):
         tree.finish(tree.collect(header, SHARDS, sums_of(SHARDS, *ranges[rank])), result)
-    tree.talk(header)
+    tree.gather_headers(header)
     if "stay" in sys.argv:
         _say("waits")
         sys.stdin.readline()
         try:
-            tree.talk(header)
+            tree.gather_headers(header)
         except PeerLost as error:
             _say(f"lost {error.rank} {'cut' if error.is_cut else 'closed'}")
     _say(f"{hashlib.sha256(result.tobytes()).hexdigest()} {len(group.near)}")

@@ -15,7 +15,7 @@ import pytest
 from service.settings import ROOT
 from tests.network import ip, needs_root, slow_down
 from tests.unit.workers.test_collectives import SHARDS, reduce_with
-from workers.numerics.sampling import deal
+from workers.numerics.sampling import split_evenly
 from workers.wire.costs import Link
 from workers.wire.protocol import Member, Plan, Restore
 
@@ -74,7 +74,7 @@ def members(names: tuple[str, str], *more: str) -> Iterator[tuple[list[Node], Pl
             nodes.append(node)
         dealt = tuple(
             Member(rank, rank, node.address, *share)
-            for rank, (node, share) in enumerate(zip(nodes, deal(SHARDS, 2), strict=True))
+            for rank, (node, share) in enumerate(zip(nodes, split_evenly(SHARDS, 2), strict=True))
         )
         yield nodes, Plan("job", 1, 1, dealt, secrets.token_hex(32), Restore(0))
 

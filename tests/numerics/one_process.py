@@ -17,9 +17,9 @@ from workers.compute.engine.evaluation import evaluate
 from workers.errors import ProgramError
 from workers.local_spec import checked, read_spec, work_of
 from workers.numerics.flat_buffer import merge
-from workers.numerics.metrics import means
+from workers.numerics.metrics import aggregate_metrics
 from workers.numerics.reduction import combine
-from workers.numerics.sampling import deal
+from workers.numerics.sampling import split_evenly
 from workers.rank.session import Prepared, prepare
 from workers.wire.activity import ActivityPage
 from workers.wire.protocol import Precision, Work
@@ -31,7 +31,7 @@ def step(prepared: Prepared, index: int, ranks: int, page: ActivityPage) -> floa
     """Make one step as so many ranks would; return its loss."""
     model, sampling = prepared.step.model, prepared.step.sampling
     sums, records = {}, []
-    for share in reversed(deal(sampling.shards, ranks)):
+    for share in reversed(split_evenly(sampling.shards, ranks)):
         computed = prepared.step.compute(index, share, page, lambda: None)
         sums |= computed.sums
         records += computed.records
@@ -49,16 +49,16 @@ def step(prepared: Prepared, index: int, ranks: int, page: ActivityPage) -> floa
         model.reduced[part] = total[part] / np.float32(divisors.get(section.kind, 1.0))
     prepared.step.release(list(sums.values()))
     prepared.step.apply(index)
-    return means(tuple(records))["loss"]
+    return aggregate_metrics(tuple(records))["loss"]
 
 
 def evaluated(prepared: Prepared, ranks: int) -> str:
     """Return what so many ranks find in an evaluation, if there is one."""
     sampling = prepared.step.sampling
-    shares = reversed(deal(sampling.shards, ranks))
+    shares = reversed(split_evenly(sampling.shards, ranks))
     records = [record for share in shares
                for record in evaluate(prepared.step.model, sampling.shards, sampling.shard_batch, share)]  # fmt: skip
-    return str(means(tuple(sorted(records, key=lambda record: record.shard)), "eval_") or "")
+    return str(aggregate_metrics(tuple(sorted(records, key=lambda record: record.shard)), "eval_") or "")
 
 
 def train(work: Work, page: ActivityPage) -> dict[str, Any]:

@@ -91,7 +91,7 @@ def apply_gradients(model):
             gradient = make_gradient(whole.name, whole.shape, step)
             model.slots[item.name].view(model.reduced)[...] = take_slice(gradient, item)
         model.apply()
-    model.road.bind()
+    model.transfer.bind()
 
 
 def train_plain(params, steps):

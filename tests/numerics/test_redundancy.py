@@ -11,7 +11,7 @@ from tests.numerics.runs import SPREAD
 from tests.numerics.test_handover import fields
 from tests.numerics.test_regroup import SPEC, crew, like
 from workers.local import LocalRun, run_local
-from workers.numerics.seating import computing
+from workers.numerics.mesh import count_active_ranks
 from workers.wire.protocol import Member
 from workers.wire.reports import Result
 
@@ -22,7 +22,7 @@ class Doubled(LocalRun):
     """Half of its replicas compute no shards, as the controller plans it with `redundancy`."""
 
     def _members(self, hosts: Sequence[int]) -> tuple[Member, ...]:
-        busy = computing(len(hosts), self.ranks[0].layout.ranks, 1)
+        busy = count_active_ranks(len(hosts), self.ranks[0].layout.ranks, 1)
         end = self.spec.shard_count
         rest = [Member(rank, hosts[rank], self.ranks[hosts[rank]].report.address, end, end)
                 for rank in range(busy, len(hosts))]  # fmt: skip

@@ -11,7 +11,7 @@ from mindspore import Parameter, Tensor, nn, ops
 
 from tests.fork_servers import SERVERS
 from tests.numerics.test_regroup import SPEC, TINY, crew, like, undisturbed
-from workers.compute.device.transfer import Copied, InPlace, Road, road_between
+from workers.compute.device.transfer import CopyTransfer, Transfer, ZeroCopyTransfer, create_transfer
 from workers.local import LocalRun, run_local
 from workers.wire.reports import Result
 
@@ -40,18 +40,18 @@ def _graphs() -> Iterator[None]:
     ms.set_context(mode=mode)
 
 
-@pytest.fixture(params=[InPlace, Copied])
-def made(request: pytest.FixtureRequest) -> tuple[Road, Network, Any]:
+@pytest.fixture(params=[ZeroCopyTransfer, CopyTransfer])
+def made(request: pytest.FixtureRequest) -> tuple[Transfer, Network, Any]:
     """A road, its network, which has run twice, and the array that it takes."""
     network, x = Network(), np.full(4, 3, np.float32)
-    road: Road = request.param({"weight": network.weight, "calls": network.calls}, [network.key])
+    road: Transfer = request.param({"weight": network.weight, "calls": network.calls}, [network.key])
     for _ in range(2):
         road.run(network, road.inputs([x]))
     road.bind()
     return road, network, x
 
 
-def test_a_graph_sees_what_was_written_and_arrays_see_what_it_changed(made: tuple[Road, Network, Any]) -> None:
+def test_a_graph_sees_what_was_written_and_arrays_see_what_it_changed(made: tuple[Transfer, Network, Any]) -> None:
     road, network, x = made
     road.views["weight"][...] = [1, 2, 3, 4]
     road.draw([np.int32(5)])
@@ -64,7 +64,7 @@ def test_a_graph_sees_what_was_written_and_arrays_see_what_it_changed(made: tupl
     assert road.detached() == []
 
 
-def test_inputs_are_what_their_arrays_hold_when_the_graph_runs(made: tuple[Road, Network, Any]) -> None:
+def test_inputs_are_what_their_arrays_hold_when_the_graph_runs(made: tuple[Transfer, Network, Any]) -> None:
     road, network, x = made
     inputs = road.inputs([x])
     for value in (2, 5):
@@ -73,7 +73,7 @@ def test_inputs_are_what_their_arrays_hold_when_the_graph_runs(made: tuple[Road,
         assert road.output(output).tolist() == [value] * 4
 
 
-def test_each_bit_survives_the_way(made: tuple[Road, Network, Any]) -> None:
+def test_each_bit_survives_the_way(made: tuple[Transfer, Network, Any]) -> None:
     """The smallest numbers, which calculations may take for zero, and what a NaN carries."""
     road, network, x = made
     odd = np.array([1, 0x80000000, 0x7FC12345, 0x00012345], np.uint32)
@@ -86,7 +86,7 @@ def test_copies_share_no_memory_even_on_a_cpu(monkeypatch: pytest.MonkeyPatch) -
     """Otherwise no test here would notice what devices do not do."""
     monkeypatch.setenv("MUSTER_ROAD", "copied")
     network, x = Network(), np.full(4, 3, np.float32)
-    road = road_between({"weight": network.weight, "calls": network.calls}, [network.key])
+    road = create_transfer({"weight": network.weight, "calls": network.calls}, [network.key])
     outputs = road.run(network, road.inputs([x]))
     before, given = road.views["weight"], road.output(outputs)
     outputs.asnumpy()[...] = 0

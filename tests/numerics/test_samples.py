@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 from workers.compute.loading.building import with_samples
-from workers.data.chance import rule_chance
 from workers.data.feed import Feed
+from workers.data.seeding import install_seeding
 from workers.errors import ProgramError
 from workers.program import Program
 
@@ -29,7 +29,7 @@ def _as_in_a_rank() -> Iterator[None]:
     import mindspore as ms
 
     plain = ms.dataset.transforms.transforms.TensorOperation.__call__
-    rule_chance()
+    install_seeding()
     ms.set_seed(3)
     yield
     ms.dataset.transforms.transforms.TensorOperation.__call__ = plain

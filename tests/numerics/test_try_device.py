@@ -36,8 +36,8 @@ def test_a_fault_is_no_missing_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
     def fails(case: Case, calls: int) -> NoReturn:
         raise RuntimeError("Launch kernel failed: MatMul")
 
-    monkeypatch.setattr(repeating, "operated", fails)
-    assert list(repeating.repeated(["matmul"])) == [("matmul", False, "fails: Launch kernel failed: MatMul")]
+    monkeypatch.setattr(repeating, "run_operator", fails)
+    assert list(repeating.check_determinism(["matmul"])) == [("matmul", False, "fails: Launch kernel failed: MatMul")]
 
 
 def test_a_python_that_no_job_could_have_is_named() -> None:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from tests.regroup.membership import Membership, is_closed, is_whole, put
 from tests.regroup.search import Wrong
 from workers.errors import DivergenceError
-from workers.rank.regroup import GoOn, LeaveFor, after_step, committed, followed, start_of
+from workers.rank.regroup import Continue, LeaveFor, after_step, committed, find_partial_step, start_of
 from workers.wire.headers import Header
 
 SEATS = (0, 1, 0, 1)
@@ -116,7 +116,7 @@ def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: 
     match rank.stage:
         case "form":
             return go(world, host, "compare")
-        case "compare" if (step := followed(tuple(headers))) is not None:
+        case "compare" if (step := find_partial_step(tuple(headers))) is not None:
             if rank.is_summed and step == rank.applied:
                 world = put(world, host, applied=step + 1, is_summed=False)
             return go(world, host, "compare again")
@@ -134,7 +134,7 @@ def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: 
             match after_step(rank.generation, headers):
                 case LeaveFor(generation):
                     after = put(after, host, verdict=generation)
-                case GoOn():
+                case Continue():
                     pass
             return go(after, host, "gather")
         case "gather":

@@ -6,7 +6,7 @@ A world has `ranks`, `plans`, `told` and `notes`. It must not know what a rank d
 from functools import cache
 from typing import Any, TypeVar
 
-from workers.rank.regroup import ends_at_once
+from workers.rank.regroup import aborts_generation
 from workers.wire.protocol import Member, Plan
 
 World = TypeVar("World", bound=Any)
@@ -54,7 +54,7 @@ def hear(world: World, generation: int, host: int) -> World:
     if rank.stage in ACTIVE:
         is_formed = rank.stage != "form"
         mine, newer = (plan_of(number, world.plans[number - 1]) for number in (rank.generation, generation))
-        if ends_at_once(mine, is_formed, newer):
+        if aborts_generation(mine, is_formed, newer):
             return put(after, host, stage="parked")
     return after
 

@@ -23,7 +23,7 @@ from tests.regroup.membership import (
     with_plan,
 )
 from tests.regroup.search import Wrong, run, search
-from workers.rank.regroup import GoOn, LeaveFor, after_step, committed, start_of
+from workers.rank.regroup import Continue, LeaveFor, after_step, committed, start_of
 from workers.wire.headers import Header
 
 RANKS = 3
@@ -170,7 +170,7 @@ def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: 
             match after_step(rank.generation, headers):
                 case LeaveFor(generation):
                     after = put(after, host, verdict=generation)
-                case GoOn():
+                case Continue():
                     pass
             return go(after, host, "gather")
         case "gather":

@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.collectives.port import Arrival
+from workers.collectives.group import Received
 from workers.numerics.flat_buffer import FlatLayout, Floats
-from workers.numerics.rounding import halves_of, widen
+from workers.numerics.rounding import pack_bf16, unpack_bf16
 
 
-def raw(array: NDArray[Any]) -> memoryview:
+def as_bytes(array: NDArray[Any]) -> memoryview:
     """Return a zero-copy byte view of a contiguous array.
 
     NumPy's buffer protocol does not support extension dtypes such as bfloat16.
@@ -23,14 +23,14 @@ def raw(array: NDArray[Any]) -> memoryview:
     return memoryview(array.reshape(-1).view(np.uint8).data)
 
 
-def settle(arrival: Arrival, buffers: Sequence[memoryview]) -> None:
+def copy_received(arrival: Received, buffers: Sequence[memoryview]) -> None:
     """Copy a received message into `buffers`, unless it was received in place."""
     for came, given in zip(arrival.buffers, buffers, strict=True):
         if came is not given:
             np.copyto(np.frombuffer(given, np.uint8), np.frombuffer(came, np.uint8))
 
 
-class Packing:
+class GradientCodec:
     """Compresses the rounded gradients at the start of a flat buffer for `far`, the peers on other nodes."""
 
     def __init__(self, layout: FlatLayout, far: Container[int]) -> None:
@@ -41,8 +41,8 @@ class Packing:
         """Return the bytes to send for a slice that starts at offset `begin` of the flat buffer."""
         count = self._count(peer, flat, begin)
         if count == 0:
-            return raw(flat)
-        return raw(np.concatenate((halves_of(flat[:count]), flat[count:].view(np.uint16))))
+            return as_bytes(flat)
+        return as_bytes(np.concatenate((pack_bf16(flat[:count]), flat[count:].view(np.uint16))))
 
     def sent_to(self, peers: Collection[int], flat: Floats, begin: int) -> dict[int, memoryview]:
         """Return the bytes to send to each peer, compressing the slice at most once."""
@@ -52,12 +52,12 @@ class Packing:
 
     def place(self, peer: int, flat: Floats, begin: int) -> memoryview:
         """Return the receive buffer for a slice. Compressed data fills the end of the slice's own memory."""
-        return raw(flat.view(np.uint16)[self._count(peer, flat, begin) :])
+        return as_bytes(flat.view(np.uint16)[self._count(peer, flat, begin) :])
 
     def open(self, peer: int, flat: Floats, begin: int) -> None:
         """Decompress a received slice in place."""
         if count := self._count(peer, flat, begin):
-            widen(flat.view(np.uint16)[count : 2 * count], flat[:count])
+            unpack_bf16(flat.view(np.uint16)[count : 2 * count], flat[:count])
 
     def taken(self, peer: int, buffer: memoryview, flat: Floats, begin: int) -> Floats:
         """Return a received slice: decompressed into `flat`, or a view of `buffer` if it was not compressed."""

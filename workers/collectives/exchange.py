@@ -8,24 +8,123 @@ directly from the peer's memory. Headers and payloads are opaque to this module.
 import contextlib
 import select
 import socket
+import struct
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from workers.collectives.links import SILENCE_SECONDS, Bell, is_silent
-from workers.collectives.memory import Borrowed, Memory
-from workers.collectives.message import FRAME, LENT, MAGIC, READS, Receiving, Sending
-from workers.collectives.port import Arrival, Parcel
+from workers.collectives.group import Outgoing, Received
+from workers.collectives.links import SILENCE_SECONDS, AbortSignal, is_silent
+from workers.collectives.memory import LOAN, PeerMemory, SharedMemory
 from workers.errors import PeerLost, StepAborted, WireError
 from workers.messages.reason import Reason
 from workers.wire.protocol import Plan
 
-MIN_LENT_BYTES = 1 << 15
+MIN_SHARED_BYTES = 1 << 15
 """Minimum payload for shared memory. Smaller payloads are cheaper to send over the socket."""
 SILENCE_POLL_SECONDS = 1.0
 """Idle time after which the TCP state is checked for unreachable nodes."""
 DONE = object()
+FRAME = struct.Struct("!4sIQIQB")
+"""MAGIC, generation, sequence number, header size, payload size, flags."""
+READS, LENT = 1, 2
+"""READS: the sender can read the receiver's memory. LENT: the payload consists of shared-memory handles."""
+MAGIC = b"MUST"
+MAX_HEADER_BYTES = 16 << 20
+MAX_VECTORS = 64
+
+
+class PendingSend:
+    """A send in progress."""
+
+    __slots__ = ("_pieces",)
+    interest = select.POLLOUT
+
+    def __init__(self, pieces: list[memoryview | bytes]) -> None:
+        self._pieces = pieces
+
+    def advance(self, sock: socket.socket) -> bool:
+        """Send without blocking and return whether the message is complete."""
+        pieces = self._pieces
+        while pieces:
+            try:
+                sent = sock.sendmsg(pieces[:MAX_VECTORS])
+            except BlockingIOError:
+                return False
+            while pieces and sent >= len(pieces[0]):
+                sent -= len(pieces.pop(0))
+            if sent:
+                pieces[0] = memoryview(pieces[0])[sent:]
+        return True
+
+
+class PendingReceive:
+    """A receive in progress.
+
+    `number` is the expected (generation, sequence number). `near` is the peer's shared memory, if mapped.
+    """
+
+    __slots__ = ("_buffers", "_frame", "_header", "_loans", "_near", "_number", "_pieces", "flags")
+    interest = select.POLLIN
+
+    def __init__(self, number: tuple[int, int], buffers: Sequence[memoryview], near: PeerMemory | None) -> None:
+        self._number, self._buffers, self._near = number, buffers, near
+        self.flags = 0
+        self._loans = self._header = bytearray()
+        self._frame: bytearray | None = bytearray(FRAME.size)
+        self._pieces: list[bytearray | memoryview] = [self._frame]
+
+    def advance(self, sock: socket.socket) -> bool:
+        """Receive without blocking and return whether the message is complete."""
+        pieces = self._pieces
+        while pieces:
+            try:
+                taken = sock.recvmsg_into(pieces[:MAX_VECTORS])[0]
+            except BlockingIOError:
+                return False
+            if taken == 0:
+                raise ConnectionResetError(Reason.of("closed_connection"))
+            while pieces and taken >= len(pieces[0]):
+                taken -= len(pieces.pop(0))
+            if taken:
+                pieces[0] = memoryview(pieces[0])[taken:]
+            if not pieces and self._frame is not None:
+                self._open(self._frame)
+        return True
+
+    def _open(self, frame: bytearray) -> None:
+        """Validate the frame and queue receive buffers for the header and payload."""
+        magic, generation, sequence, header, payload, self.flags = FRAME.unpack(frame)
+        is_lent = self.flags & LENT
+        expected = LOAN.size * len(self._buffers) if is_lent else sum(map(len, self._buffers))
+        if magic != MAGIC or (generation, sequence) != self._number:
+            wanted = "{1} of {0}".format(*self._number)
+            raise WireError(f"message {sequence} of generation {generation}, not {wanted}")
+        if header > MAX_HEADER_BYTES or payload != expected:
+            raise WireError(f"sizes {header} + {payload} bytes, expected at most {MAX_HEADER_BYTES} + {expected}")
+        self._frame = None
+        if header:
+            self._header = bytearray(header)
+            self._pieces.append(self._header)
+        if is_lent:
+            self._loans = bytearray(payload)
+            self._pieces.append(self._loans)
+        elif payload:
+            self._pieces += [buffer for buffer in self._buffers if len(buffer)]
+
+    def arrival(self) -> Received:
+        """Return the complete message. Raise OSError or WireError if its shared memory is unreadable."""
+        header = bytes(self._header)
+        if not self._loans:
+            return Received(header, self._buffers)
+        if self._near is None:
+            raise WireError("loans of memory that cannot be read from here")
+        loans = [bytes(self._loans[at : at + LOAN.size]) for at in range(0, len(self._loans), LOAN.size)]
+        views = [self._near.view(loan) for loan in loans]
+        if [len(view) for view in views] != [len(buffer) for buffer in self._buffers]:
+            raise WireError(f"loans of {[len(view) for view in views]} bytes, not of what was agreed")
+        return Received(header, views)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,16 +133,16 @@ class Connections:
 
     links: Mapping[int, socket.socket]
     """An authenticated connection to each peer."""
-    near: Mapping[int, Borrowed]
+    near: Mapping[int, PeerMemory]
     """The memory of the peers on the same node."""
-    memory: Memory | None
+    memory: SharedMemory | None
     """This rank's shared memory, if available."""
 
 
 class HostGroup:
-    """The Group of one generation over TCP and shared memory (see port.Group for the contract)."""
+    """The Group of one generation over TCP and shared memory (see Group for the contract)."""
 
-    def __init__(self, plan: Plan, rank: int, connections: Connections, bell: Bell) -> None:
+    def __init__(self, plan: Plan, rank: int, connections: Connections, abort_signal: AbortSignal) -> None:
         self.rank = rank
         self.size = len(plan.members)
         nodes = [member.address.rpartition(":")[0] for member in plan.members]
@@ -65,42 +164,42 @@ class HostGroup:
         self._posting: dict[int, threading.Thread] = {}
         """The thread of the latest asynchronous send, by peer."""
         if self.memory is not None:
-            self.memory.lend_in(plan.generation)
+            self.memory.set_generation(plan.generation)
         self.waiting = 0.0
         """Seconds spent blocked on peers."""
-        self._bell = bell
-        # Polled by `look` between micro-batches to detect a closed connection without consuming pending data.
+        self._abort_signal = abort_signal
+        # Polled by `poll` between micro-batches to detect a closed connection without consuming pending data.
         self._ends = select.poll()
         self._peers = {link.fileno(): peer for peer, link in self.links.items()}
         for number in self._peers:
             self._ends.register(number, select.POLLRDHUP)
 
     def exchange(
-        self, outgoing: Mapping[int, Parcel], incoming: Mapping[int, Sequence[memoryview]], work: Iterable[None] = ()
-    ) -> dict[int, Arrival]:
-        """See port.Group.exchange."""
+        self, outgoing: Mapping[int, Outgoing], incoming: Mapping[int, Sequence[memoryview]], work: Iterable[None] = ()
+    ) -> dict[int, Received]:
+        """See Group.exchange."""
         self._sequence += 1
         for peer in self._posting.keys() & outgoing.keys():
             self._posting.pop(peer).join()
-        open_parts: dict[int, list[Sending | Receiving]] = {}
+        open_parts: dict[int, list[PendingSend | PendingReceive]] = {}
         for peer, parcel in outgoing.items():
             # Most small messages complete without blocking.
-            send = Sending(self._message(peer, parcel))
+            send = PendingSend(self._message(peer, parcel))
             if not self._advance(peer, send):
                 open_parts[peer] = [send]
         takes = {}
         for peer, buffers in incoming.items():
             number = self._generation, self._turn(peer, self._taken)
-            take = takes[peer] = Receiving(number, buffers, self.near.get(peer))
+            take = takes[peer] = PendingReceive(number, buffers, self.near.get(peer))
             if not self._advance(peer, take):
                 open_parts.setdefault(peer, []).append(take)
         if open_parts:
             self._wait_for(open_parts, iter(work), has_work=work != ())
         return {peer: self._arrival(peer, take) for peer, take in takes.items()}
 
-    def post(self, peer: int, parcel: Parcel) -> None:
-        """See port.Group.post."""
-        send, before = Sending(self._message(peer, parcel)), self._posting.get(peer)
+    def post(self, peer: int, parcel: Outgoing) -> None:
+        """See Group.post."""
+        send, before = PendingSend(self._message(peer, parcel)), self._posting.get(peer)
         if before is None or not before.is_alive():
             try:
                 if send.advance(self.links[peer]):
@@ -110,7 +209,7 @@ class HostGroup:
         self._posting[peer] = threading.Thread(target=self._post, args=(peer, send, before), daemon=True)
         self._posting[peer].start()
 
-    def _post(self, peer: int, send: Sending, before: threading.Thread | None) -> None:
+    def _post(self, peer: int, send: PendingSend, before: threading.Thread | None) -> None:
         """Send in the background, in order. A lost connection is noticed by the next exchange, which raises."""
         if before is not None:
             before.join()
@@ -121,32 +220,32 @@ class HostGroup:
                 ready.poll()
 
     def confirm(self) -> None:
-        """See port.Group.confirm."""
+        """See Group.confirm."""
         for peer in self._borrowed:
-            if not self.near[peer].stands(self._generation):
+            if not self.near[peer].is_valid(self._generation):
                 raise PeerLost(peer, Reason.of("left_reading"))
 
-    def look(self) -> None:
-        """See port.Group.look."""
-        if self._bell.why is not None:
-            raise StepAborted(self._bell.why)
+    def poll(self) -> None:
+        """See Group.poll."""
+        if self._abort_signal.why is not None:
+            raise StepAborted(self._abort_signal.why)
         for number, _ in self._ends.poll(0):
             raise PeerLost(self._peers[number], Reason.of("closed_connection"))
 
     def abort(self, why: str) -> None:
-        """See port.Group.abort."""
-        self._bell.ring(why)
+        """See Group.abort."""
+        self._abort_signal.set(why)
 
     def close(self) -> None:
-        """See port.Group.close."""
+        """See Group.close."""
         # Invalidate the shared buffers first: a peer that is still reading must find out before they are overwritten.
         if self.memory is not None:
-            self.memory.lend_in(0)
+            self.memory.set_generation(0)
         for sock in self.links.values():
             with contextlib.suppress(OSError):  # the peer has closed it
                 sock.shutdown(socket.SHUT_RDWR)  # a background send would otherwise keep it open
             sock.close()
-        self._bell.close()
+        self._abort_signal.close()
 
     def _turn(self, peer: int, turns: dict[int, int] | None) -> int:
         """Return the sequence number of the next message to or from a peer."""
@@ -155,10 +254,10 @@ class HostGroup:
         turns[peer] += 1
         return turns[peer]
 
-    def _message(self, peer: int, parcel: Parcel) -> list[memoryview | bytes]:
+    def _message(self, peer: int, parcel: Outgoing) -> list[memoryview | bytes]:
         rest = [buffer for buffer in parcel.buffers if len(buffer)]
         payload, flags = sum(map(len, rest)), READS if peer in self.near else 0
-        if payload >= MIN_LENT_BYTES and peer in self._readers and (loans := self._loans(parcel.buffers)) is not None:
+        if payload >= MIN_SHARED_BYTES and peer in self._readers and (loans := self._loans(parcel.buffers)) is not None:
             payload, flags, rest = len(loans), flags | LENT, [memoryview(loans)]
         frame = FRAME.pack(MAGIC, self._generation, self._turn(peer, self._sent), len(parcel.header), payload, flags)
         return [frame + parcel.header, *rest]
@@ -170,7 +269,7 @@ class HostGroup:
         loans = [self.memory.loan(buffer) for buffer in buffers]
         return b"".join(loan for loan in loans if loan) if all(loans) else None
 
-    def _arrival(self, peer: int, take: Receiving) -> Arrival:
+    def _arrival(self, peer: int, take: PendingReceive) -> Received:
         if take.flags & READS:
             self._readers.add(peer)
         if take.flags & LENT:
@@ -181,11 +280,11 @@ class HostGroup:
             raise PeerLost(peer, Reason.of("peer_memory_unreadable", why=error)) from error
 
     def _wait_for(
-        self, open_parts: dict[int, list[Sending | Receiving]], work: Iterator[None], *, has_work: bool
+        self, open_parts: dict[int, list[PendingSend | PendingReceive]], work: Iterator[None], *, has_work: bool
     ) -> None:
         """Complete all pending sends and receives, overlapping them with `work`."""
         silent, ready = set[int](), select.poll()
-        ready.register(self._bell.ear, select.POLLIN)
+        ready.register(self._abort_signal.reader, select.POLLIN)
         for peer, parts in open_parts.items():
             ready.register(self.links[peer], _interest(parts))
         while open_parts:
@@ -196,7 +295,7 @@ class HostGroup:
                 silent = self._refuse_silent(open_parts, silent)
             for number, _ in events:
                 if number not in self._peers:
-                    raise StepAborted(self._bell.why or "aborted")
+                    raise StepAborted(self._abort_signal.why or "aborted")
                 self._serve(self._peers[number], open_parts, ready)
             has_work = has_work and next(work, DONE) is not DONE
 
@@ -208,7 +307,7 @@ class HostGroup:
             raise PeerLost(lost[0], text, is_cut=True, also=tuple(lost[1:]))
         return silent
 
-    def _serve(self, peer: int, open_parts: dict[int, list[Sending | Receiving]], ready: select.poll) -> None:
+    def _serve(self, peer: int, open_parts: dict[int, list[PendingSend | PendingReceive]], ready: select.poll) -> None:
         """Advance the pending send and receive of one peer."""
         left = [part for part in open_parts[peer] if not self._advance(peer, part)]
         if not left:
@@ -218,12 +317,12 @@ class HostGroup:
             open_parts[peer] = left
             ready.modify(self.links[peer], _interest(left))
 
-    def _advance(self, peer: int, part: Sending | Receiving) -> bool:
+    def _advance(self, peer: int, part: PendingSend | PendingReceive) -> bool:
         try:
             return part.advance(self.links[peer])
         except (OSError, WireError) as error:
             raise PeerLost(peer, str(error)) from error
 
 
-def _interest(parts: Sequence[Sending | Receiving]) -> int:
+def _interest(parts: Sequence[PendingSend | PendingReceive]) -> int:
     return parts[0].interest | parts[-1].interest

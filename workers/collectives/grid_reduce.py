@@ -11,23 +11,23 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 import numpy as np
 from msgspec import Raw
 
-from workers.collectives.buffers import Packing, settle
-from workers.collectives.port import Arrival, Group, Parcel
-from workers.collectives.tree import CHUNK, Totals, TreeReduce, add_up, totals_of
+from workers.collectives.buffers import GradientCodec, copy_received
+from workers.collectives.group import Group, Outgoing, Received
+from workers.collectives.tree import CHUNK, Totals, TreeReduce, sum_subtree, totals_of
 from workers.numerics.flat_buffer import FlatLayout, Floats, Section, slices
 from workers.numerics.grid import distances, grid_of
+from workers.numerics.mesh import RankGroups
 from workers.numerics.reduction import Subtree, cover
-from workers.numerics.seating import Place
 from workers.wire.headers import Header
 from workers.wire.protocol import decode, encode
 
 Buffers = Mapping[int, Sequence[memoryview]]
 """Send or receive buffers, by peer."""
-AT_ONCE = 64
+HEADERS_PER_DECODE = 64
 """Number of headers decoded per call."""
 
 
-class Lent:
+class SharedBuffers:
     """Named shared-memory buffers. They live as long as the process, so later generations reuse them."""
 
     def __init__(self, zeros: Callable[[int], Floats]) -> None:
@@ -45,18 +45,20 @@ class Lent:
 class GridReduce:
     """Hierarchical all-reduce for one generation. See TreeReduce for `shared`."""
 
-    def __init__(self, group: Group, layout: FlatLayout, place: Place, shared: Floats, lent: Lent) -> None:
+    def __init__(
+        self, group: Group, layout: FlatLayout, place: RankGroups, shared: Floats, lent: SharedBuffers
+    ) -> None:
         self._group, self._lent = group, lent
-        grid = grid_of(place.column, group.size)
-        self._ranges = dict(zip(place.column, place.ranges, strict=True))
+        grid = grid_of(place.dp_group, group.size)
+        self._ranges = dict(zip(place.dp_group, place.ranges, strict=True))
         block, lane = grid.blocks[grid.block_of(group.rank)], grid.lane_of(group.rank)
         self._mates = [rank for rank in block if rank != group.rank]
         """The other ranks in this rank's block."""
         cuts = slices(layout.size, len(grid.lanes))
         self._cuts = {rank: slice(*cut) for rank, cut in zip(block, cuts, strict=False)}
         """The slice that each rank of the block reduces. One rank may have none."""
-        self._packing = Packing(layout, group.far)
-        self._layout = _part(layout, self._cuts.get(group.rank, slice(0, 0)))
+        self._packing = GradientCodec(layout, group.far)
+        self._layout = _slice_layout(layout, self._cuts.get(group.rank, slice(0, 0)))
         spans = [(self._ranges[each[0]][0], self._ranges[each[-1]][1]) for each in grid.blocks]
         self._span = spans[grid.block_of(group.rank)]
         """The block's range of micro-batches."""
@@ -74,24 +76,24 @@ class GridReduce:
         """Seconds spent adding along the tree."""
         return self._adding + (self._lane.adding if self._lane is not None else 0.0)
 
-    def talk(self, header: Header) -> tuple[Header, ...]:
+    def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""
         count, rank = self._group.size, self._group.rank
         heard = [Raw(encode(header))]
         """Headers in reverse ring order, starting with this rank's."""
         for turn in distances(count):
             to, of = ([(rank + way * far) % count for far in turn] for way in (1, -1))
-            came = self._exchange(encode(heard), dict.fromkeys(to, ()), dict.fromkeys(of, ()))
+            received = self._exchange(encode(heard), dict.fromkeys(to, ()), dict.fromkeys(of, ()))
             for far, other in zip(turn, of, strict=True):
-                heard += decode(list[Raw], came[other].header)[: count - far]
+                heard += decode(list[Raw], received[other].header)[: count - far]
         # Decode in batches: hundreds of headers may exceed the message size limit.
-        parts = (heard[begin : begin + AT_ONCE] for begin in range(0, count, AT_ONCE))
+        parts = (heard[begin : begin + HEADERS_PER_DECODE] for begin in range(0, count, HEADERS_PER_DECODE))
         headers = [header for part in parts for header in decode(list[Header], encode(part))]
         return tuple(headers[(rank - other) % count] for other in range(count))
 
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers, reduce-scatter `mine` within the block, and start the lane's all-reduce."""
-        headers = self.talk(header)
+        headers = self.gather_headers(header)
         sums = self._add_block(shards, mine) if self._mates else mine
         theirs = self._lane.gather(shards, sums) if self._lane is not None else {}
         return totals_of(headers, shards, sums, theirs)
@@ -110,7 +112,7 @@ class GridReduce:
         cuts = {peer: cut for peer, cut in self._cuts.items() if peer != self._group.rank}
         places = {peer: [self._packing.place(peer, result[cut], cut.start)] for peer, cut in cuts.items()}
         for peer, arrival in self._exchange(b"", sent, places).items():
-            settle(arrival, places[peer])
+            copy_received(arrival, places[peer])
             self._packing.open(peer, result[cuts[peer]], cuts[peer].start)
         self._group.confirm()
 
@@ -130,10 +132,10 @@ class GridReduce:
             peer: [pack.place(peer, self._place(peer, node), own.start) for node in theirs]
             for peer, theirs in nodes.items()
         }
-        came = self._exchange(b"", sent, places)
+        received = self._exchange(b"", sent, places)
         began = time.perf_counter()
         parts = {node: flat[own] for node, flat in mine.items()}
-        for peer, arrival in came.items():
+        for peer, arrival in received.items():
             for node, buffer in zip(nodes[peer], arrival.buffers, strict=True):
                 parts[node] = pack.taken(peer, buffer, self._place(peer, node), own.start)
         sums = {node: self._sum(place, node, parts) for place, node in enumerate(cover(shards, *self._span))}
@@ -150,7 +152,7 @@ class GridReduce:
             for begin in range(section.begin, section.end, CHUNK):
                 cut = slice(begin, min(begin + CHUNK, section.end))
                 target = total[cut]
-                found = add_up(section.kind, node, {part: flat[cut] for part, flat in below.items()}, target)
+                found = sum_subtree(section.kind, node, {part: flat[cut] for part, flat in below.items()}, target)
                 if found is not target:
                     np.copyto(target, found)
         return total
@@ -161,14 +163,14 @@ class GridReduce:
             self._inbox[peer, node] = np.empty(self._layout.size, dtype=np.float32)
         return self._inbox[peer, node]
 
-    def _exchange(self, header: bytes, sent: Buffers, places: Buffers) -> dict[int, Arrival]:
+    def _exchange(self, header: bytes, sent: Buffers, places: Buffers) -> dict[int, Received]:
         began = time.perf_counter()
-        came = self._group.exchange({peer: Parcel(header, buffers) for peer, buffers in sent.items()}, places)
+        received = self._group.exchange({peer: Outgoing(header, buffers) for peer, buffers in sent.items()}, places)
         self._exchanging += time.perf_counter() - began
-        return came
+        return received
 
 
-def _part(layout: FlatLayout, cut: slice) -> FlatLayout:
+def _slice_layout(layout: FlatLayout, cut: slice) -> FlatLayout:
     """Return the layout of one slice of the vector."""
     sections = [
         Section(section.kind, max(section.begin, cut.start) - cut.start, min(section.end, cut.stop) - cut.start)

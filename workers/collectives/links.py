@@ -11,7 +11,7 @@ import struct
 from collections.abc import Generator
 from dataclasses import dataclass
 
-from workers.collectives.memory import PLACE, Memory
+from workers.collectives.memory import LOCATOR, SharedMemory
 from workers.errors import WireError
 from workers.wire.protocol import Plan
 
@@ -23,14 +23,14 @@ YES = b"\1"
 
 
 @dataclass(frozen=True, slots=True)
-class Proven:
+class AuthenticatedPeer:
     """An authenticated peer's rank and shared-memory locator."""
 
     rank: int
     place: bytes
 
 
-Talk = Generator[bytes | int, bytes, Proven]
+HandshakeSteps = Generator[bytes | int, bytes, AuthenticatedPeer]
 """One side of the handshake. Yields bytes to send or a byte count to receive, and returns the peer."""
 
 
@@ -39,7 +39,7 @@ class Listener:
     """A rank's listening socket and optional shared memory. Unlike connections, both outlive a generation."""
 
     socket: socket.socket
-    memory: Memory | None = None
+    memory: SharedMemory | None = None
 
     @property
     def address(self) -> str:
@@ -48,7 +48,7 @@ class Listener:
         return f"{host}:{port}"
 
 
-def listen(host: str, memory: Memory | None = None) -> Listener:
+def listen(host: str, memory: SharedMemory | None = None) -> Listener:
     """Bind a listener on a free port of `host`."""
     sock = socket.create_server((host, 0), family=family_of(host), backlog=128)
     sock.setblocking(False)
@@ -84,58 +84,58 @@ def is_silent(sock: socket.socket) -> bool:
     return bool((retransmits or probes) and since > SILENCE_SECONDS * 1000)
 
 
-class Bell:
+class AbortSignal:
     """A pollable signal that aborts a wait for peers. Any thread can set it, and it stays set."""
 
     def __init__(self) -> None:
         self.why: str | None = None
-        self.ear, self._ring = socket.socketpair()
+        self.reader, self._writer = socket.socketpair()
 
-    def ring(self, why: str) -> None:
+    def set(self, why: str) -> None:
         """Abort current and future waits with the given reason."""
         self.why = why
         try:
-            self._ring.send(b"!")
+            self._writer.send(b"!")
         except OSError:
             return  # already closed, so no thread is waiting
 
     def close(self) -> None:
         """Close both ends."""
-        self.ear.close()
-        self._ring.close()
+        self.reader.close()
+        self._writer.close()
 
 
-def calling(plan: Plan, me: int, peer: int, place: bytes) -> Talk:
+def run_client_handshake(plan: Plan, me: int, peer: int, place: bytes) -> HandshakeSteps:
     """Run the client side of the handshake. Raise WireError if authentication fails."""
     nonce = secrets.token_bytes(NONCE_BYTES)
     yield HELLO.pack(MAGIC, plan.generation, me, peer) + nonce
-    answer = yield NONCE_BYTES + PLACE.size + DIGEST_BYTES
-    theirs, proof = answer[NONCE_BYTES : NONCE_BYTES + PLACE.size], answer[NONCE_BYTES + PLACE.size :]
-    if not hmac.compare_digest(proof, _proof(plan, peer, me, nonce + theirs)):
+    answer = yield NONCE_BYTES + LOCATOR.size + DIGEST_BYTES
+    theirs, proof = answer[NONCE_BYTES : NONCE_BYTES + LOCATOR.size], answer[NONCE_BYTES + LOCATOR.size :]
+    if not hmac.compare_digest(proof, _sign(plan, peer, me, nonce + theirs)):
         raise WireError("the peer does not know this generation's secret")
-    yield place + _proof(plan, me, peer, answer[:NONCE_BYTES] + place)
+    yield place + _sign(plan, me, peer, answer[:NONCE_BYTES] + place)
     if (yield len(YES)) != YES:
         raise WireError("the peer refused")
-    return Proven(peer, theirs)
+    return AuthenticatedPeer(peer, theirs)
 
 
-def answering(plan: Plan, me: int, place: bytes) -> Talk:
+def run_server_handshake(plan: Plan, me: int, place: bytes) -> HandshakeSteps:
     """Run the server side of the handshake. Raise WireError if the client is not a member of the plan."""
     hello = yield HELLO.size + NONCE_BYTES
     magic, generation, peer, hearer = HELLO.unpack(hello[: HELLO.size])
     if magic != MAGIC or generation != plan.generation or hearer != me:
         raise WireError(f"a hello of generation {generation} for rank {hearer}")
     nonce = secrets.token_bytes(NONCE_BYTES)
-    yield nonce + place + _proof(plan, me, peer, hello[HELLO.size :] + place)
-    answer = yield PLACE.size + DIGEST_BYTES
-    theirs, proof = answer[: PLACE.size], answer[PLACE.size :]
-    if not hmac.compare_digest(proof, _proof(plan, peer, me, nonce + theirs)):
+    yield nonce + place + _sign(plan, me, peer, hello[HELLO.size :] + place)
+    answer = yield LOCATOR.size + DIGEST_BYTES
+    theirs, proof = answer[: LOCATOR.size], answer[LOCATOR.size :]
+    if not hmac.compare_digest(proof, _sign(plan, peer, me, nonce + theirs)):
         raise WireError("the caller does not know this generation's secret")
     yield YES
-    return Proven(int(peer), theirs)
+    return AuthenticatedPeer(int(peer), theirs)
 
 
-def _proof(plan: Plan, speaker: int, hearer: int, said: bytes) -> bytes:
+def _sign(plan: Plan, speaker: int, hearer: int, said: bytes) -> bytes:
     """Return the sender's HMAC over the receiver's nonce and the sender's shared-memory locator."""
     text = f"{plan.job}|{plan.generation}|{speaker}|{hearer}|".encode() + said
     return hmac.digest(bytes.fromhex(plan.secret), text, "sha256")
@@ -144,21 +144,21 @@ def _proof(plan: Plan, speaker: int, hearer: int, said: bytes) -> bytes:
 class Handshake:
     """A handshake in progress on a non-blocking socket."""
 
-    def __init__(self, sock: socket.socket, talk: Talk) -> None:
+    def __init__(self, sock: socket.socket, talk: HandshakeSteps) -> None:
         self.socket = sock
         self._talk = talk
         self._out = bytearray()
         self._got = bytearray()
         self._want = 0
-        self._peer: Proven | None = None
-        self._go_on(None)
+        self._peer: AuthenticatedPeer | None = None
+        self._resume(None)
 
     @property
     def wants_to_send(self) -> bool:
         """Whether outgoing data is pending."""
         return bool(self._out)
 
-    def advance(self) -> Proven | None:
+    def advance(self) -> AuthenticatedPeer | None:
         """Advance without blocking and return the peer once authenticated. May raise OSError or WireError."""
         try:
             while self._peer is None or self._out:
@@ -170,12 +170,12 @@ class Handshake:
                     raise WireError("the connection ended within the hello")
                 self._got += piece
                 if len(self._got) == self._want:
-                    self._go_on(bytes(self._got))
+                    self._resume(bytes(self._got))
         except BlockingIOError:
             return None
         return self._peer
 
-    def _go_on(self, data: bytes | None) -> None:
+    def _resume(self, data: bytes | None) -> None:
         """Resume the handshake generator until it needs input."""
         self._got.clear()
         try:

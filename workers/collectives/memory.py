@@ -23,12 +23,12 @@ from workers.numerics.flat_buffer import Floats
 
 PAGE = 4096
 """Size of a segment's header. Buffers start after it."""
-PROOF = struct.Struct("!16sQ")
+SEGMENT_HEADER = struct.Struct("!16sQ")
 """Segment header: the owner's nonce and the segment's serial number."""
 TERM = struct.Struct("=Q")
 """The generation in which loans are valid."""
 TERM_AT = 64
-PLACE = struct.Struct("!16sII16s")
+LOCATOR = struct.Struct("!16sII16s")
 """Shared-memory locator: node, process id, file descriptor, nonce."""
 LOAN = struct.Struct("!IIQQ")
 """Buffer handle: the segment's file descriptor and serial number, offset, size."""
@@ -37,7 +37,7 @@ SEALS = 0x1 | 0x2 | 0x4
 """No more seals, no shrinking (which would kill a reader), no growing."""
 ONE_WRITER = 0x10
 """No other mapping may write; since Linux 5.1."""
-NOWHERE = bytes(PLACE.size)
+NO_LOCATOR = bytes(LOCATOR.size)
 
 
 def node_id() -> bytes:
@@ -47,7 +47,7 @@ def node_id() -> bytes:
 
 
 @dataclass(frozen=True, slots=True)
-class _Piece:
+class _Segment:
     """One memfd."""
 
     number: int
@@ -59,25 +59,25 @@ class _Piece:
     size: int
 
 
-class Memory:
+class SharedMemory:
     """Allocator of buffers that peers on the same node can read without a copy."""
 
     def __init__(self) -> None:
         self._nonce = secrets.token_bytes(16)
-        self._pieces: list[_Piece] = []
+        self._pieces: list[_Segment] = []
         self._head = self._piece(0)
 
     @property
     def place(self) -> bytes:
         """The locator that peers use to map this memory."""
-        return PLACE.pack(node_id(), os.getpid(), self._head.number, self._nonce)
+        return LOCATOR.pack(node_id(), os.getpid(), self._head.number, self._nonce)
 
     def floats(self, size: int) -> Floats:
         """Allocate a zeroed, 64-byte-aligned vector of `size` floats."""
         piece = self._piece(size * 4)
         return np.frombuffer(piece.map, dtype=np.float32, count=size, offset=PAGE)
 
-    def lend_in(self, generation: int) -> None:
+    def set_generation(self, generation: int) -> None:
         """Mark buffer handles as valid in `generation`. 0 invalidates them.
 
         Peers check the mark after reading, so a stalled rank detects that it may have read another step's data.
@@ -99,15 +99,15 @@ class Memory:
             os.close(piece.number)
         self._pieces = []
 
-    def _piece(self, size: int) -> _Piece:
+    def _piece(self, size: int) -> _Segment:
         serial = len(self._pieces)
         number = os.memfd_create(f"muster-{serial}", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         os.ftruncate(number, PAGE + size)
         mapped = mmap.mmap(number, PAGE + size)
         _seal(number)
-        PROOF.pack_into(mapped, 0, self._nonce, serial)
+        SEGMENT_HEADER.pack_into(mapped, 0, self._nonce, serial)
         address = int(np.frombuffer(mapped, np.uint8).__array_interface__["data"][0])
-        piece = _Piece(number, serial, mapped, address, PAGE + size)
+        piece = _Segment(number, serial, mapped, address, PAGE + size)
         self._pieces.append(piece)
         return piece
 
@@ -125,21 +125,21 @@ def _seal(number: int) -> None:
         fcntl.fcntl(number, F_ADD_SEALS, SEALS)
 
 
-def open_memory() -> Memory | None:
+def open_memory() -> SharedMemory | None:
     """Return a shared-memory allocator, or None if unsupported. Ranks then fall back to TCP."""
     try:
-        return Memory()
+        return SharedMemory()
     except (OSError, AttributeError) as error:  # Python has no memfd_create where its C library had none
         logging.getLogger("muster").info("ranks here cannot read each other's memory, and exchange over TCP: %s", error)
         return None
 
 
-class Borrowed:
+class PeerMemory:
     """A peer's memory, mapped for one generation."""
 
     def __init__(self, place: bytes) -> None:
         """Map the peer's first segment. Raise OSError or WireError if it is inaccessible."""
-        node, self._process, number, self._nonce = PLACE.unpack(place)
+        node, self._process, number, self._nonce = LOCATOR.unpack(place)
         if node != node_id():
             raise WireError("the peer is on another node")
         self._pieces: dict[int, mmap.mmap] = {}
@@ -153,7 +153,7 @@ class Borrowed:
             raise WireError(f"a loan of {size} bytes at {offset}, outside of its piece of {len(mapped)}")
         return memoryview(mapped)[offset : offset + size]
 
-    def stands(self, generation: int) -> bool:
+    def is_valid(self, generation: int) -> bool:
         """Return whether the peer's buffers, and thus all reads so far, are still valid in `generation`."""
         return bool(TERM.unpack_from(self._head, TERM_AT)[0] == generation)
 
@@ -163,15 +163,15 @@ class Borrowed:
             mapped = mmap.mmap(opened, 0, prot=mmap.PROT_READ)
         finally:
             os.close(opened)
-        if PROOF.unpack_from(mapped, 0) != (self._nonce, serial):
+        if SEGMENT_HEADER.unpack_from(mapped, 0) != (self._nonce, serial):
             raise WireError("the number was another file's meanwhile")
         self._pieces[serial] = mapped
         return mapped
 
 
-def reach(place: bytes) -> Borrowed | None:
+def map_peer_memory(place: bytes) -> PeerMemory | None:
     """Map a peer's shared memory. Return None if it is inaccessible, for example on another node."""
     try:
-        return Borrowed(place)
+        return PeerMemory(place)
     except (OSError, ValueError, WireError):
         return None

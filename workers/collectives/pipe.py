@@ -12,8 +12,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.collectives.buffers import raw, settle
-from workers.collectives.port import Group, Parcel
+from workers.collectives.buffers import as_bytes, copy_received
+from workers.collectives.group import Group, Outgoing
 from workers.numerics.flat_buffer import Floats, aligned_bytes, aligned_zeros
 from workers.wire.activity import Activity, ActivityPage
 from workers.wire.protocol import decode, encode
@@ -21,25 +21,25 @@ from workers.wire.protocol import decode, encode
 Array = NDArray[Any]
 
 
-What = tuple[str, int, int]
+TransferId = tuple[str, int, int]
 """Identifies a transfer: "input" or "gradient" (of the output), the stage, and the micro-batch."""
 
 
-class Form(msgspec.Struct, frozen=True, array_like=True):
+class ArrayHeader(msgspec.Struct, frozen=True, array_like=True):
     """The header sent before an array."""
 
-    what: What
+    what: TransferId
     kind: str
     """The dtype. Empty for an acknowledgement of the oldest unread array."""
     shape: tuple[int, ...]
 
 
-READ = Form(("", 0, 0), "", ())
+ACK = ArrayHeader(("", 0, 0), "", ())
 MAX_UNREAD = 16
 """Maximum unacknowledged arrays per neighbour. Bounds memory use when the neighbour is slower."""
 
 
-class Pipe:
+class StageChannel:
     """A rank's channel to the adjacent pipeline stages.
 
     `zeros` allocates shared memory. `kind` is the dtype in which float32 arrays are sent.
@@ -54,7 +54,7 @@ class Pipe:
         self._free: list[Floats] = []
         self._unread: defaultdict[int, deque[Floats]] = defaultdict(deque)
         """Send buffers by neighbour, which must not change until acknowledged."""
-        self._came: defaultdict[What, deque[Array]] = defaultdict(deque)
+        self._received: defaultdict[TransferId, deque[Array]] = defaultdict(deque)
         """Received arrays that have not been requested yet."""
         self.waited = 0.0
         """The seconds that this rank has waited for its neighbours."""
@@ -70,59 +70,59 @@ class Pipe:
         self.before, self.after = before, after
         self._free += [buffer for given in self._unread.values() for buffer in given]
         self._unread.clear()
-        self._came.clear()
+        self._received.clear()
 
-    def give(self, rank: int, what: What, array: Array) -> None:
+    def send(self, rank: int, what: TransferId, array: Array) -> None:
         """Send an array to a neighbour. Blocks only if MAX_UNREAD arrays are unacknowledged."""
         while len(self._unread[rank]) >= MAX_UNREAD:
-            self._hear(rank)
+            self._receive_next(rank)
         if array.dtype == np.float32:
             array = array.astype(self._kind, copy=False)
-        buffer = self._room(array.nbytes)
-        place = raw(buffer)[: array.nbytes]
+        buffer = self._get_buffer(array.nbytes)
+        place = as_bytes(buffer)[: array.nbytes]
         np.frombuffer(place, array.dtype)[:] = array.reshape(-1)
-        self._entered.post(rank, Parcel(encode(Form(what, array.dtype.name, array.shape))))
-        self._entered.post(rank, Parcel(b"", [place]))
+        self._entered.post(rank, Outgoing(encode(ArrayHeader(what, array.dtype.name, array.shape))))
+        self._entered.post(rank, Outgoing(b"", [place]))
         self._unread[rank].append(buffer)
 
-    def take(self, rank: int, what: What) -> Array:
+    def receive(self, rank: int, what: TransferId) -> Array:
         """Wait for an array from a neighbour."""
-        while not self._came[what]:
-            self._hear(rank)
-        return self._came[what].popleft()
+        while not self._received[what]:
+            self._receive_next(rank)
+        return self._received[what].popleft()
 
     def drain(self) -> None:
         """Wait until all sends are acknowledged."""
         for rank, given in self._unread.items():
             while given:
-                self._hear(rank)
+                self._receive_next(rank)
 
     @property
     def _entered(self) -> Group:
         assert self._group is not None, "nobody gives or takes before the first generation"
         return self._group
 
-    def _hear(self, rank: int) -> None:
+    def _receive_next(self, rank: int) -> None:
         """Wait for the next message from a neighbour."""
         group, began = self._entered, time.perf_counter()
         assert self._page is not None, "it comes with the group"
         with self._page.within(Activity.SEND):  # lets hang detection blame the neighbour
-            form = decode(Form, group.exchange({}, {rank: ()})[rank].header)
+            form = decode(ArrayHeader, group.exchange({}, {rank: ()})[rank].header)
             self.waited += time.perf_counter() - began
-            if form == READ:
+            if form == ACK:
                 self._free.append(self._unread[rank].popleft())
                 return
             taken = _aligned(form.kind, form.shape)
-            places = [raw(taken)]
-            settle(group.exchange({}, {rank: places})[rank], places)
+            places = [as_bytes(taken)]
+            copy_received(group.exchange({}, {rank: places})[rank], places)
             group.confirm()
-        group.post(rank, Parcel(encode(READ)))
+        group.post(rank, Outgoing(encode(ACK)))
         if taken.dtype == self._kind != np.float32:
             narrow, taken = taken, _aligned("float32", form.shape)
             taken[...] = narrow
-        self._came[form.what].append(taken)
+        self._received[form.what].append(taken)
 
-    def _room(self, size: int) -> Floats:
+    def _get_buffer(self, size: int) -> Floats:
         needed = 1 << (-(-size // 4) - 1).bit_length()  # powers of two improve buffer reuse
         fitting = [index for index, buffer in enumerate(self._free) if len(buffer) >= needed]
         return self._free.pop(fitting[0]) if fitting else self._zeros(needed)

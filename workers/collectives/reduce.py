@@ -3,13 +3,13 @@
 from collections.abc import Mapping
 from typing import Protocol
 
-from workers.collectives.grid_reduce import GridReduce, Lent
+from workers.collectives.grid_reduce import GridReduce, SharedBuffers
+from workers.collectives.group import Group
 from workers.collectives.mixed_reduce import MixedReduce
-from workers.collectives.port import Group
 from workers.collectives.tree import Totals, TreeReduce
 from workers.numerics.flat_buffer import FlatLayout, Floats
+from workers.numerics.mesh import RankGroups
 from workers.numerics.reduction import Subtree
-from workers.numerics.seating import Place
 from workers.wire.headers import Header
 from workers.wire.protocol import Plan
 
@@ -27,7 +27,7 @@ class Reduce(Protocol):
         """Seconds spent adding along the tree."""
         ...
 
-    def talk(self, header: Header) -> tuple[Header, ...]:
+    def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""
         ...
 
@@ -40,10 +40,12 @@ class Reduce(Protocol):
         ...
 
 
-def reducing(plan: Plan, group: Group, place: Place, layout: FlatLayout, shared: Floats, lent: Lent) -> Reduce:
+def create_all_reduce(
+    plan: Plan, group: Group, groups: RankGroups, layout: FlatLayout, shared: Floats, lent: SharedBuffers
+) -> Reduce:
     """Create the all-reduce that suits the plan. See TreeReduce for `shared`."""
     if plan.smaller is not None:
         return MixedReduce(group, layout, plan, shared, lent)
     if plan.is_grid:
-        return GridReduce(group, layout, place, shared, lent)
-    return TreeReduce(group, layout, place.ranges, shared, place.column)
+        return GridReduce(group, layout, groups, shared, lent)
+    return TreeReduce(group, layout, groups.ranges, shared, groups.dp_group)

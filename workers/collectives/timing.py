@@ -7,14 +7,14 @@ from datetime import timedelta
 import msgspec
 
 from workers.collectives.exchange import HostGroup
-from workers.collectives.forming import form
+from workers.collectives.group import Outgoing
 from workers.collectives.links import Listener
-from workers.collectives.port import Parcel
+from workers.collectives.rendezvous import form_group
 from workers.errors import PeerLost
 from workers.wire.costs import Link
 from workers.wire.protocol import Layout, Plan
 
-FORM_LIMIT = timedelta(seconds=30)
+RENDEZVOUS_TIMEOUT = timedelta(seconds=30)
 """Rendezvous timeout. Both sides receive the request at the same time."""
 SERIES = 3
 """Repetitions, of which the fastest counts: the first warms up the TCP window, and training may interfere."""
@@ -37,7 +37,7 @@ def time_link(pair: Plan, host: int, listener: Listener) -> Link | None:
     """Measure the link between the two members of `pair`. Both must call this. Return None if the peer is lost."""
     rank = next(member.rank for member in pair.members if member.host == host)
     try:
-        with closing(form(pair, rank, Listener(listener.socket), FORM_LIMIT)) as group:
+        with closing(form_group(pair, rank, Listener(listener.socket), RENDEZVOUS_TIMEOUT)) as group:
             turn = min(_seconds(group, 1 - rank, TURNS, 0) for _ in range(SERIES))
             load = min(_seconds(group, 1 - rank, LOADS, LOAD_BYTES) for _ in range(SERIES))
     except PeerLost:
@@ -50,5 +50,5 @@ def _seconds(group: HostGroup, other: int, times: int, size: int) -> float:
     sent, taken = memoryview(bytes(size)), memoryview(bytearray(size))
     began = time.perf_counter()
     for _ in range(times):
-        group.exchange({other: Parcel(b"", (sent,))}, {other: (taken,)})
+        group.exchange({other: Outgoing(b"", (sent,))}, {other: (taken,)})
     return (time.perf_counter() - began) / times

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from workers.collectives.buffers import Packing, settle
-from workers.collectives.port import Arrival, Group, Parcel
+from workers.collectives.buffers import GradientCodec, copy_received
+from workers.collectives.group import Group, Outgoing, Received
 from workers.numerics.flat_buffer import FlatLayout, Floats, Kind, average, merged, slices
-from workers.numerics.metrics import in_order
+from workers.numerics.metrics import collect_records
 from workers.numerics.reduction import Subtree, combine_below, cover, tree_sum
 from workers.wire.headers import Header
 from workers.wire.protocol import decode, encode
@@ -54,7 +54,7 @@ class TreeReduce:
     `shared` is the buffer from which peers read this rank's result, at least half the size of the layout. It is
     separate from the optimizer's input, which user code may overwrite while a slower peer is still reading.
 
-    `column` is the data-parallel group (default: all ranks), and `ranges` gives each of its ranks' micro-batches.
+    `dp_group` is the data-parallel group (default: all ranks), and `ranges` gives each of its ranks' micro-batches.
     Headers are all-gathered across the whole generation.
     """
 
@@ -64,20 +64,20 @@ class TreeReduce:
         layout: FlatLayout,
         ranges: Sequence[tuple[int, int]],
         shared: Floats,
-        column: Sequence[int] | None = None,
+        dp_group: Sequence[int] | None = None,
     ) -> None:
         self._group = group
         self._layout = layout
-        column = range(group.size) if column is None else column
-        self._ranges = dict(zip(column, ranges, strict=True))
-        self._peers = [rank for rank in column if rank != group.rank]
-        self._others = [rank for rank in range(group.size) if rank not in column]
-        self._pieces = max(1, -(-layout.size // (PIECE * len(column)))) if group.far else 1
+        dp_group = range(group.size) if dp_group is None else dp_group
+        self._ranges = dict(zip(dp_group, ranges, strict=True))
+        self._peers = [rank for rank in dp_group if rank != group.rank]
+        self._others = [rank for rank in range(group.size) if rank not in dp_group]
+        self._pieces = max(1, -(-layout.size // (PIECE * len(dp_group)))) if group.far else 1
         self._cuts = {
             rank: [slice(begin + low, begin + high) for low, high in slices(end - begin, self._pieces)]
-            for rank, (begin, end) in zip(column, slices(layout.size, len(column)), strict=True)
+            for rank, (begin, end) in zip(dp_group, slices(layout.size, len(dp_group)), strict=True)
         }
-        self._packing = Packing(layout, group.far)
+        self._packing = GradientCodec(layout, group.far)
         self._shared = shared
         self._inbox: dict[tuple[int, Subtree], Floats] = {}
         self.exchanging = 0.0
@@ -85,7 +85,7 @@ class TreeReduce:
         self.adding = 0.0
         """Seconds spent adding along the tree."""
 
-    def talk(self, header: Header) -> tuple[Header, ...]:
+    def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""
         silent = dict.fromkeys((*self._peers, *self._others), ((), ()))
         return self._ordered(header, self._exchange(encode(header), silent))
@@ -93,8 +93,8 @@ class TreeReduce:
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers and exchange the first piece of `mine`, this rank's partial sums."""
         load = {**self._load(0, shards, mine), **dict.fromkeys(self._others, ((), ()))}
-        came = self._exchange(encode(header), load)
-        return totals_of(self._ordered(header, came), shards, mine, self._sums(shards, came, 0))
+        received = self._exchange(encode(header), load)
+        return totals_of(self._ordered(header, received), shards, mine, self._sums(shards, received, 0))
 
     def gather(self, shards: int, mine: Mapping[Subtree, Floats]) -> Mapping[Subtree, Floats]:
         """Exchange the first piece of `mine` only; return the peers' sums."""
@@ -105,13 +105,13 @@ class TreeReduce:
         theirs = totals.theirs
         for turn in range(1, self._pieces + 2):
             load = self._load(turn, totals.shards, totals.mine, result)
-            came = self._exchange(b"", load, self._add(turn - 1, theirs, totals, result))
+            received = self._exchange(b"", load, self._add(turn - 1, theirs, totals, result))
             began = time.perf_counter()
             if turn < self._pieces:
-                theirs = self._sums(totals.shards, came, turn)
+                theirs = self._sums(totals.shards, received, turn)
             if turn >= 2:
-                for peer, arrival in came.items():
-                    settle(Arrival(b"", arrival.buffers[-1:]), load[peer][1][-1:])
+                for peer, arrival in received.items():
+                    copy_received(Received(b"", arrival.buffers[-1:]), load[peer][1][-1:])
                     cut = self._cuts[peer][turn - 2]
                     self._packing.open(peer, result[cut], cut.start)
             # Validate shared-memory reads before sending or applying anything derived from them.
@@ -141,23 +141,23 @@ class TreeReduce:
                 places.append(self._packing.place(peer, result[cut], cut.start))
         return load
 
-    def _exchange(self, header: bytes, load: Load, work: Iterable[None] = ()) -> dict[int, Arrival]:
+    def _exchange(self, header: bytes, load: Load, work: Iterable[None] = ()) -> dict[int, Received]:
         """Exchange `load`, if any, and complete `work`, overlapping the two."""
         began, added = time.perf_counter(), self.adding
-        rest, came = iter(work), dict[int, Arrival]()
+        rest, received = iter(work), dict[int, Received]()
         if load:
-            outgoing = {peer: Parcel(header, sent) for peer, (sent, _) in load.items()}
-            came = self._group.exchange(outgoing, {peer: places for peer, (_, places) in load.items()}, rest)
+            outgoing = {peer: Outgoing(header, sent) for peer, (sent, _) in load.items()}
+            received = self._group.exchange(outgoing, {peer: places for peer, (_, places) in load.items()}, rest)
         for _ in rest:
             pass
         self.exchanging += time.perf_counter() - began - (self.adding - added)
-        return came
+        return received
 
-    def _sums(self, shards: int, came: Mapping[int, Arrival], piece: int) -> dict[Subtree, Floats]:
+    def _sums(self, shards: int, received: Mapping[int, Received], piece: int) -> dict[Subtree, Floats]:
         """Extract the peers' partial sums from their messages."""
         begin, found = self._cuts[self._group.rank][piece].start, dict[Subtree, Floats]()
         for peer in self._peers:
-            for node, buffer in zip(cover(shards, *self._ranges[peer]), came[peer].buffers, strict=False):
+            for node, buffer in zip(cover(shards, *self._ranges[peer]), received[peer].buffers, strict=False):
                 found[node] = self._packing.taken(peer, buffer, self._place(peer, node, piece), begin)
         return found
 
@@ -177,7 +177,7 @@ class TreeReduce:
 
     @staticmethod
     def _add_chunk(kind: Kind, pieces: Mapping[Subtree, Floats], totals: Totals, target: Floats) -> None:
-        average(kind, add_up(kind, (0, totals.shards), pieces, target), totals.weight, totals.samples, target)
+        average(kind, sum_subtree(kind, (0, totals.shards), pieces, target), totals.weight, totals.samples, target)
 
     def _stretches(self, base: int, limit: int) -> Iterator[tuple[Kind, int, int]]:
         for section in self._layout.sections:
@@ -197,8 +197,8 @@ class TreeReduce:
         own = self._cuts[self._group.rank]
         return slice(own[piece].start - own[0].start, own[piece].stop - own[0].start)
 
-    def _ordered(self, mine: Header, came: Mapping[int, Arrival]) -> tuple[Header, ...]:
-        theirs = {rank: decode(Header, arrival.header) for rank, arrival in came.items()}
+    def _ordered(self, mine: Header, received: Mapping[int, Received]) -> tuple[Header, ...]:
+        theirs = {rank: decode(Header, arrival.header) for rank, arrival in received.items()}
         return tuple(mine if rank == self._group.rank else theirs[rank] for rank in range(self._group.size))
 
 
@@ -206,13 +206,13 @@ def totals_of(
     headers: tuple[Header, ...], shards: int, mine: Mapping[Subtree, Floats], theirs: Mapping[Subtree, Floats]
 ) -> Totals:
     """Build the all-reduce state from all headers and the partial sums of this rank's slice."""
-    records = in_order(headers)
+    records = collect_records(headers)
     weight = tree_sum([record.weight for record in records])
     samples = tree_sum([float(record.samples) for record in records])
     return Totals(headers, weight, samples, shards, mine, theirs)
 
 
-def add_up(kind: Kind, node: Subtree, pieces: Mapping[Subtree, Floats], target: Floats) -> Floats:
+def sum_subtree(kind: Kind, node: Subtree, pieces: Mapping[Subtree, Floats], target: Floats) -> Floats:
     """Sum one subtree. If any addition is needed, the left edge accumulates in `target` to avoid a copy."""
     first = pieces[min(pieces)]
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from workers.data.parts import whole
+from workers.data.collate import narrow_to_int32
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 
@@ -49,7 +49,7 @@ class Columns:
         return all(isinstance(value, np.ndarray) and value.dtype.kind in "biufc" for value in self.values)
 
 
-def take(dataset: Any) -> Any:
+def as_indexable(dataset: Any) -> Any:
     """Wrap a dataset for indexed access. Raise ProgramError if its type is unsupported."""
     if isinstance(dataset, Columns):
         return dataset
@@ -108,5 +108,5 @@ def _column(part: Any) -> Any:
     if array.dtype.kind not in "biufc":
         return part if isinstance(part, list) else array
     if array.dtype == np.int64:
-        return whole(array)
+        return narrow_to_int32(array)
     return array.astype(np.float32) if array.dtype == np.float64 else array

@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.data.chance import OWN, seed_sample
-from workers.data.dataset import Columns, take
-from workers.data.parts import in_order, names_taken, stack
+from workers.data.collate import get_argument_names, order_columns, stack
+from workers.data.dataset import Columns, as_indexable
+from workers.data.seeding import GENERATOR_MONITOR, seed_sample
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import aligned_bytes
@@ -25,7 +25,7 @@ UNSEEDED = Reason.of("refused_reread")
 
 
 @dataclass(frozen=True, slots=True)
-class Fed:
+class LoadedBatch:
     """A batch, and the ids of the samples in it, in order."""
 
     ids: Ids
@@ -57,24 +57,24 @@ class Feed:
     """Reads batches out of a dataset of any kind."""
 
     def __init__(self, dataset: Any, program: Program, seed: int, training: bool = True) -> None:
-        self.dataset = take(dataset)
+        self.dataset = as_indexable(dataset)
         self._transform = program.transform if training else None
         self._collate = program.collate
-        self._takes = (names_taken(program.network), program.loss is not None)
+        self._takes = (get_argument_names(program.network), program.loss is not None)
         self._seed = seed
         self._first: tuple[Ids, int, tuple[Array, ...]] | None = None
         self.length = len(self.dataset)
         if self.length == 0:
             raise ProgramError(Reason.of("refused_empty"))
 
-    def fetch(self, ids: Ids, epoch: int) -> Fed:
+    def fetch(self, ids: Ids, epoch: int) -> LoadedBatch:
         """Return the batch of `ids`. All random numbers in it depend on (seed, epoch, index) alone."""
         if isinstance(self.dataset, Columns) and self.dataset.is_plain and not (self._transform or self._collate):
-            return Fed(ids, tuple(_rows(column, ids) for column in self._ordered(self.dataset.batch())))
-        before = OWN.states()
+            return LoadedBatch(ids, tuple(_rows(column, ids) for column in self._ordered(self.dataset.batch())))
+        before = GENERATOR_MONITOR.states()
         fed = self._read(ids, epoch)
-        if OWN.is_in_doubt(before):
-            with OWN.aside():
+        if GENERATOR_MONITOR.needs_recheck(before):
+            with GENERATOR_MONITOR.aside():
                 again = self._read(ids, epoch)
             if not _are_equal(fed.arrays, again.arrays):
                 raise ProgramError(UNSEEDED)
@@ -87,7 +87,7 @@ class Feed:
         if self._first is None:
             return
         ids, epoch, arrays = self._first
-        with OWN.aside():
+        with GENERATOR_MONITOR.aside():
             again = self._read(ids, epoch)
         if not _are_equal(arrays, again.arrays):
             raise ProgramError(Reason.of("heard_samples_changed"))
@@ -98,7 +98,7 @@ class Feed:
             return tuple(value[index] for value in self.dataset.values)
         return self.dataset[index]
 
-    def _read(self, ids: Ids, epoch: int) -> Fed:
+    def _read(self, ids: Ids, epoch: int) -> LoadedBatch:
         if hasattr(self.dataset, "read_ahead"):
             self.dataset.read_ahead(ids)
         items: list[Any] = []
@@ -114,13 +114,13 @@ class Feed:
         for array in batch:
             if len(array) != len(ids):
                 raise ProgramError(Reason.of("refused_collated", found=len(array), wanted=len(ids)))
-        return Fed(np.asarray(fed, dtype=np.int64), tuple(to_aligned(np.asarray(array)) for array in batch))
+        return LoadedBatch(np.asarray(fed, dtype=np.int64), tuple(to_aligned(np.asarray(array)) for array in batch))
 
     def _item(self, index: int, epoch: int) -> Any:
         seed_sample(self._seed, epoch, index)
         item = self.dataset[index]
         if self._transform or self._collate:
-            item = own_copy(item)
+            item = copy_sample(item)
         if self._transform is None:
             return item
         key = np.array([self._seed ^ (epoch << 32), index], dtype=np.uint64)
@@ -129,21 +129,21 @@ class Feed:
     def _ordered(self, batch: Any) -> tuple[Any, ...]:
         """Return a batch's columns in the network's argument order."""
         if isinstance(batch, Mapping):
-            return in_order(batch, *self._takes)
+            return order_columns(batch, *self._takes)
         return tuple(batch) if isinstance(batch, tuple | list) else (batch,)
 
 
-def own_copy(item: Any) -> Any:
+def copy_sample(item: Any) -> Any:
     """Return an item with copies of its arrays, since a program may write into them: the dataset must not change."""
     match item:
         case np.ndarray():
             return item.copy()
         case tuple() if type(item) is tuple:
-            return tuple(map(own_copy, item))
+            return tuple(map(copy_sample, item))
         case list():
-            return list(map(own_copy, item))
+            return list(map(copy_sample, item))
         case dict():
-            return {name: own_copy(part) for name, part in item.items()}
+            return {name: copy_sample(part) for name, part in item.items()}
         case _:
             return item
 

@@ -81,25 +81,25 @@ def _rows(dataset: Any) -> Rows:
     below = [_rows(child) for child in dataset.children]
     match dataset:
         case nodes.MapDataset():
-            return Operated(below[0], dataset.operations, dataset.input_columns, dataset.output_columns)
+            return MapNode(below[0], dataset.operations, dataset.input_columns, dataset.output_columns)
         case nodes.RenameDataset():
-            return Renamed(below[0], dict(zip(dataset.input_column_names, dataset.output_column_names, strict=True)))
+            return RenameNode(below[0], dict(zip(dataset.input_column_names, dataset.output_column_names, strict=True)))
         case nodes.ProjectDataset():
-            return Renamed(below[0], {name: name for name in dataset.columns}, is_all=True)
+            return RenameNode(below[0], {name: name for name in dataset.columns}, is_all=True)
         case nodes.TakeDataset() | nodes.SkipDataset():
             order = _order(dataset.children[0], len(below[0]))
             count = dataset.count if dataset.count >= 0 else len(order)
-            return Chosen(below[0], order[:count] if isinstance(dataset, nodes.TakeDataset) else order[count:])
+            return SubsetNode(below[0], order[:count] if isinstance(dataset, nodes.TakeDataset) else order[count:])
         case nodes.ConcatDataset():
-            return Joined(below)
+            return ConcatNode(below)
         case nodes.ZipDataset():
-            return Beside(below)
+            return ZipNode(below)
         case nodes.ShuffleDataset() | nodes.RepeatDataset():
             return below[0]
     if below:
         raise ProgramError(Reason.of("refused_pipeline", why=Reason.of("refused_has", name=name)))
     source, chosen = open_source(dataset)
-    return source if chosen is None else Chosen(source, chosen)
+    return source if chosen is None else SubsetNode(source, chosen)
 
 
 def _order(dataset: Any, length: int) -> Ids:
@@ -109,7 +109,7 @@ def _order(dataset: Any, length: int) -> Ids:
     return np.random.Generator(np.random.Philox(key=length)).permutation(length)
 
 
-class Above:
+class UnaryNode:
     """A pipeline node with one input."""
 
     def __init__(self, below: Rows) -> None:
@@ -123,7 +123,7 @@ class Above:
         self.below.read_ahead(ids)
 
 
-class Operated(Above):
+class MapNode(UnaryNode):
     """The node for map()."""
 
     def __init__(self, below: Rows, operations: Sequence[Callable[..., Any]], inputs: Any, outputs: Any) -> None:
@@ -148,7 +148,7 @@ class Operated(Above):
         return {places.get(name, name): new[places[name]] if name in places else row[name] for name in row}
 
 
-class Renamed(Above):
+class RenameNode(UnaryNode):
     """The node for rename() and project()."""
 
     def __init__(self, below: Rows, names: dict[str, str], is_all: bool = False) -> None:
@@ -163,7 +163,7 @@ class Renamed(Above):
         return {self.names.get(name, name): value for name, value in row.items()}
 
 
-class Chosen(Above):
+class SubsetNode(UnaryNode):
     """The node for take(), skip(), split() and samplers."""
 
     def __init__(self, below: Rows, ids: Ids) -> None:
@@ -182,7 +182,7 @@ class Chosen(Above):
         return self.below.row(int(self.ids[index]))
 
 
-class Joined:
+class ConcatNode:
     """The node for concat()."""
 
     def __init__(self, parts: Sequence[Rows]) -> None:
@@ -205,7 +205,7 @@ class Joined:
         return self.parts[number].row(index - int(self.ends[number]) + len(self.parts[number]))
 
 
-class Beside:
+class ZipNode:
     """The node for zip()."""
 
     def __init__(self, parts: Sequence[Rows]) -> None:

@@ -42,10 +42,10 @@ def open_source(dataset: Any) -> tuple[Any, Ids | None]:
         plain = copy.copy(dataset)
         plain.sampler, plain.dataset_size = ds.SequentialSampler(), None
         rows = MindRecordSource(plain) if isinstance(dataset, ds.MindDataset) else FileSource(plain)
-    return rows, _chosen(dataset.sampler, len(rows))
+    return rows, _run_samplers(dataset.sampler, len(rows))
 
 
-def _chosen(sampler: Any, length: int) -> Ids | None:
+def _run_samplers(sampler: Any, length: int) -> Ids | None:
     """Return the indices that the program's samplers choose, found by running them; None if they choose all."""
     chain = []
     while sampler is not None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from workers.host.hang_rules import Look, Standing, follow, suspect
+from workers.host.hang_rules import ProcessSample, SampleHistory, add_sample, detect_hang
 from workers.host.process import RankProcess
 from workers.wire.activity import Activity, read_activity
 from workers.wire.reports import RankReport, Stuck
@@ -30,7 +30,7 @@ class HangWatcher:
 
     def __init__(self, process: RankProcess, patience: float) -> None:
         self._process, self._patience = process, patience
-        self._standing: Standing | None = None
+        self._standing: SampleHistory | None = None
         self._usual = 0.0
         self._stuck: Stuck | None = None
 
@@ -47,9 +47,9 @@ class HangWatcher:
         if phase is Activity.SAVE:  # a thread writes the checkpoint
             phase = Activity.IDLE if report.trouble else phase  # no timeout during a storage outage
             state = "D" if _waits_for_disk(self._process.pid) else state
-        self._standing = follow(self._standing, Look(time.monotonic(), state, cpu, phase, step))
+        self._standing = add_sample(self._standing, ProcessSample(time.monotonic(), state, cpu, phase, step))
         self._usual = report.step_seconds or self._usual
-        found = suspect(self._standing, self._usual, self._patience)
+        found = detect_hang(self._standing, self._usual, self._patience)
         if _kind(found) != _kind(self._stuck):
             self._stuck = found if found is None or found.how == "waiting" else self._with_evidence(found)
         return self._stuck

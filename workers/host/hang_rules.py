@@ -33,7 +33,7 @@ WAITING_SHARE = 1 / 6
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class ProcessSample:
     """One sample of a rank's process."""
 
     at: float
@@ -46,34 +46,34 @@ class Look:
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class SampleHistory:
     """A summary of a rank's samples."""
 
-    last: Look
+    last: ProcessSample
     """The latest sample."""
     entered: float
     """The start time of the current activity."""
-    lived: Look
+    lived: ProcessSample
     """The latest sample with a sign of life."""
     stopped: float | None
     """The time at which a signal stopped the process, or None if it is running."""
 
 
-def follow(before: Standing | None, look: Look) -> Standing:
+def add_sample(before: SampleHistory | None, look: ProcessSample) -> SampleHistory:
     """Update the summary with a new sample."""
     stopped = look.at if look.state == "T" else None
     if before is None or look.at - before.last.at > MAX_LOOK_GAP_SECONDS:
-        return Standing(look, look.at, look, stopped)
+        return SampleHistory(look, look.at, look, stopped)
     if stopped is not None and before.stopped is not None:
         stopped = before.stopped
     has_moved = (look.phase, look.step) != (before.last.phase, before.last.step)
     # State R: it runs, or waits for a core. State D: it waits for a disk, which is not its fault.
     is_alive = has_moved or look.state in "RD" or look.cpu - before.lived.cpu >= MIN_CPU_SECONDS
     entered = look.at if has_moved or look.state == "D" else before.entered
-    return Standing(look, entered, look if is_alive else before.lived, stopped)
+    return SampleHistory(look, entered, look if is_alive else before.lived, stopped)
 
 
-def suspect(standing: Standing, usual: float, patience: float) -> Stuck | None:
+def detect_hang(standing: SampleHistory, usual: float, patience: float) -> Stuck | None:
     """Return the suspected hang, or None.
 
     `usual` is the typical step time in seconds, or 0 if unknown. `patience` is the spec's `limits.step`.

@@ -39,7 +39,7 @@ class Output:
                 data = data[:ended]
             self._taken += len(data)
             if data and not self._is_kept:
-                _give_back(file.fileno(), self._taken - TAIL_BYTES)
+                _punch_hole(file.fileno(), self._taken - TAIL_BYTES)
         return lines + _lines(data)
 
     def tail(self) -> str:
@@ -73,7 +73,7 @@ def _lines(data: bytes) -> list[str]:
     return found
 
 
-def _give_back(file: int, size: int) -> None:
+def _punch_hole(file: int, size: int) -> None:
     """Free the blocks of a file's first `size` bytes, if the file system can do that."""
     if size > 0:
         ctypes.CDLL(None).fallocate(file, PUNCH_HOLE, ctypes.c_long(0), ctypes.c_long(size))

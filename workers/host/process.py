@@ -125,7 +125,7 @@ def spawn(
     mine, theirs = socket.socketpair()
     written = folder / "output.log"
     kills = kills_for_memory()
-    niceness = NEWCOMER_NICENESS if gives_way and may_hurry() else 0
+    niceness = NEWCOMER_NICENESS if gives_way and can_restore_priority() else 0
     late = {name: env[name] for name in LATE if name in env}
     asked = Fork(f"{MARK}={mark}", str(folder.resolve()), late, niceness, os.getpid())
     with written.open("ab") as output, theirs, contextlib.ExitStack() as undone:
@@ -137,16 +137,16 @@ def spawn(
     return RankProcess(mark, forked, mine, folder, Output(written), kills, low_priority_until)
 
 
-def may_hurry() -> bool:
+def can_restore_priority() -> bool:
     """Return whether a lowered priority can be restored, by trying it in a throwaway thread.
 
     Unprivileged users cannot restore it, and neither can root in a container.
     """
     with ThreadPoolExecutor(1) as pool:
-        return pool.submit(_goes_and_comes_back).result()
+        return pool.submit(_try_restore_priority).result()
 
 
-def _goes_and_comes_back() -> bool:
+def _try_restore_priority() -> bool:
     before = os.getpriority(os.PRIO_PROCESS, 0)
     os.nice(1)
     try:

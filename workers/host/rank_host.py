@@ -16,17 +16,17 @@ from pathlib import Path
 import msgspec
 
 from workers.errors import ForkFailed, ProgramError, UnfitNode, WorkerError
+from workers.host.cost_profiler import CostProfiler
 from workers.host.devices import wait_free
 from workers.host.environment import environment
 from workers.host.fault_injection import strike
 from workers.host.forking import ForkServers
 from workers.host.health import examine
 from workers.host.interpreters import check_imports, has_own_python, has_started, job_interpreter, record_start
-from workers.host.kept_rank import KeptRank
 from workers.host.outbox import Outbox
 from workers.host.packages.errors import UnfitPython
 from workers.host.process import RankProcess, folder_of, mark_of, spawn, sweep
-from workers.host.surveying import Surveying
+from workers.host.supervised_rank import SupervisedRank
 from workers.jobfolder.bundle import unpack
 from workers.messages.reason import Reason
 from workers.storage.folder import open_storage
@@ -66,14 +66,14 @@ class RankHost:
         self._scratch = Path(folder)
         self._servers = ForkServers(self._scratch, kind=SCRIPT if self._work.script else PROGRAM)
         self._changed = threading.Condition()
-        self._telling = threading.Lock()
+        self._command_lock = threading.Lock()
         self._outbox = Outbox()
-        self._rank: KeptRank | None = None
-        self._standby: KeptRank | None = None
-        self._former: KeptRank | None = None
+        self._rank: SupervisedRank | None = None
+        self._standby: SupervisedRank | None = None
+        self._former: SupervisedRank | None = None
         """The rank that a standby replaced, until it exits."""
         self._is_ending = False
-        self._surveying = Surveying(
+        self._surveying = CostProfiler(
             self._work, lambda: self._here(self._work), lambda found: self._change(survey=found)
         )
         self._report = HostReport(
@@ -108,7 +108,7 @@ class RankHost:
         """Forward a command to the rank. Return Refused if its term or generation is stale."""
         told = decode_command(command)
         # The term check and the send must be atomic with respect to a newer controller's commands.
-        with self._telling:
+        with self._command_lock:
             seen = (self._report.term, self._report.generation)
             if told.term < seen[0] or told.generation < seen[1]:
                 return encode(Refused(f"term {told.term}, generation {told.generation}: this host has seen {seen}"))
@@ -126,7 +126,7 @@ class RankHost:
                         send_frame(self._rank.process.channel, command)
                         self._change(term=told.term, is_news=False)  # the command repeats until it is done
                     case Plan():
-                        self._pass_on(told, command)
+                        self._forward_plan(told, command)
                         self._change(term=told.term, generation=told.generation)
             except OSError as error:
                 return encode(Refused(f"the rank process is gone: {error}"))
@@ -184,7 +184,7 @@ class RankHost:
         if health.wrong or health.apart:
             raise UnfitNode(Reason.of("refused_node", why=health.wrong or health.apart))
 
-    def _start(self, work: Work, folder: Path) -> KeptRank:
+    def _start(self, work: Work, folder: Path) -> SupervisedRank:
         try:
             here, process = self._spawn(work, folder)
         except UnfitPython as error:
@@ -195,7 +195,7 @@ class RankHost:
         if self._is_ending:
             process.kill()
         send_frame(process.channel, encode(here))
-        return KeptRank(process, work, self._outbox, self._hear)
+        return SupervisedRank(process, work, self._outbox, self._hear)
 
     def _spawn(self, work: Work, folder: Path) -> tuple[Work, RankProcess]:
         here, outer, python = self._here(work)
@@ -220,7 +220,7 @@ class RankHost:
         python = job_interpreter(work, code, self._scratch)
         return msgspec.structs.replace(work, code=str(code)), variables, python
 
-    def _pass_on(self, plan: Plan, command: bytes) -> None:
+    def _forward_plan(self, plan: Plan, command: bytes) -> None:
         """Forward a plan to the rank, and to the standby if it is a member."""
         assert self._rank is not None, "a command is refused before it has started"
         with self._changed:
@@ -244,9 +244,9 @@ class RankHost:
             before.dismiss()
         if told.layout is not None:
             work = msgspec.structs.replace(self._work, layout=told.layout, seat=told.seat, is_newcomer=True)
-            threading.Thread(target=self._stand_by, args=(work,), name="standby", daemon=True).start()
+            threading.Thread(target=self._run_standby, args=(work,), name="standby", daemon=True).start()
 
-    def _stand_by(self, work: Work) -> None:
+    def _run_standby(self, work: Work) -> None:
         folder = self._folder / f"standby-{self._report.seq}"
         try:
             rank = self._start(work, folder)
@@ -261,7 +261,7 @@ class RankHost:
             rank.dismiss()
         rank.run()
 
-    def _hear(self, rank: KeptRank, is_news: bool) -> None:
+    def _hear(self, rank: SupervisedRank, is_news: bool) -> None:
         """Publish a rank's status. Promote a standby once it has started training."""
         with self._changed:
             if rank is self._standby and rank.report.lived > 0:

@@ -18,7 +18,7 @@ def square_sum(gradient: Floats) -> float:
     return float(np.square(gradient.reshape(-1), dtype=np.float64).sum())
 
 
-def factor(squares: Mapping[str, float], limit: float | None, scale: float) -> np.float32:
+def compute_clip_factor(squares: Mapping[str, float], limit: float | None, scale: float) -> np.float32:
     """Return the clipping coefficient (at most 1) for maximum norm `limit` and loss scale `scale`."""
     norm = math.sqrt(tree_sum([squares[name] for name in sorted(squares)])) / scale
     return np.float32(limit / norm if limit is not None and norm > limit else 1.0)

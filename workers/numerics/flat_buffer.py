@@ -11,7 +11,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.numerics.rounding import round_off
+from workers.numerics.rounding import round_to_bf16
 
 Floats = NDArray[np.float32]
 Bytes = NDArray[np.uint8]
@@ -101,7 +101,7 @@ def merged(kind: Kind, left: Floats, right: NDArray[Any], into: Floats | None) -
     add = np.maximum if kind == "max" else np.add
     total: Floats = add(left, right, out=into, dtype=np.float32, casting="same_kind")
     if kind == "rounded":
-        round_off(total)
+        round_to_bf16(total)
     return total
 
 
@@ -115,7 +115,7 @@ def average(kind: Kind, total: Floats, weight: float, samples: float, into: Floa
         case _ if total is not into:
             np.copyto(into, total)
     if kind == "rounded":
-        round_off(into)
+        round_to_bf16(into)
 
 
 def lay_out(values: Sequence[tuple[str, Kind, tuple[int, ...]]]) -> FlatLayout:

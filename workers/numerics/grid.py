@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from math import isqrt
 
-from workers.numerics.sampling import deal
-from workers.numerics.seating import place_of
+from workers.numerics.mesh import find_groups
+from workers.numerics.sampling import split_evenly
 from workers.wire.protocol import Plan
 
 MAX_MESH = 32
@@ -18,7 +18,7 @@ FANOUT = 8
 """Radix of the header all-gather: each rank sends to seven peers per round."""
 
 
-def is_many(ranks: int) -> bool:
+def needs_grid(ranks: int) -> bool:
     """Return whether this many ranks require hierarchical all-reduce."""
     return ranks > MAX_MESH
 
@@ -51,7 +51,9 @@ class Grid:
     def blocks(self) -> tuple[tuple[int, ...], ...]:
         """The blocks, the longer ones first."""
         count = len(self.ranks)
-        return tuple(self.ranks[begin:end] for begin, end in deal(count, count if self.is_flat else isqrt(count)))
+        return tuple(
+            self.ranks[begin:end] for begin, end in split_evenly(count, count if self.is_flat else isqrt(count))
+        )
 
     @cached_property
     def lanes(self) -> tuple[tuple[int, ...], ...]:
@@ -80,7 +82,7 @@ class Grid:
 @lru_cache(maxsize=16)
 def grid_of(ranks: tuple[int, ...], members: int) -> Grid:
     """Return the grid of a data-parallel group, flat for a small subgroup. Cached: it is requested once per rank."""
-    return Grid(ranks, is_flat=len(ranks) < members and not is_many(len(ranks)))
+    return Grid(ranks, is_flat=len(ranks) < members and not needs_grid(len(ranks)))
 
 
 def peers_of(plan: Plan, rank: int) -> frozenset[int]:
@@ -88,10 +90,10 @@ def peers_of(plan: Plan, rank: int) -> frozenset[int]:
     count = len(plan.members)
     if not plan.is_grid:
         return frozenset(range(count)) - {rank}
-    place = place_of(plan, rank)
-    found = {place.before, place.after, *place.row, *place.sharers}
+    place = find_groups(plan, rank)
+    found = {place.before, place.after, *place.tp_group, *place.zero_group}
     found |= {(rank + way * far) % count for turn in distances(count) for far in turn for way in (1, -1)}
-    for ranks in {place.column, place.twins}:
+    for ranks in {place.dp_group, place.state_peers}:
         found |= grid_of(ranks, count).beside(rank)
     if rank < plan.layout.network:  # rank 0 gathers the first replica's weights to hash them
         found |= {0} if rank else set(range(plan.layout.network))

@@ -3,22 +3,22 @@
 The scale depends only on the committed steps, so it is unaffected by the layout and by restarts.
 """
 
-FIRST = 2.0**16
-LEAST = 1.0
+INITIAL_SCALE = 2.0**16
+MIN_SCALE = 1.0
 """Minimum loss scale. A non-finite loss at this scale fails the job."""
-CALM_STEPS = 2000
+GROWTH_INTERVAL = 2000
 """Number of steps without overflow after which the scale doubles."""
 
 
-def first(asked: float | str | None, compute: str) -> float:
+def resolve_loss_scale(asked: float | str | None, compute: str) -> float:
     """Return the loss scale to send to the ranks. 0 means dynamic scaling."""
     if asked is None:
         return 0.0 if compute == "fp16" else 1.0
     return 0.0 if isinstance(asked, str) else asked
 
 
-def follow(scale: float, calm: int, *, overflows: bool) -> tuple[float, int]:
+def update_loss_scale(scale: float, calm: int, *, overflows: bool) -> tuple[float, int]:
     """Return the next loss scale and the updated count of steps without overflow."""
     if overflows:
-        return max(LEAST, scale / 2), 0
-    return (scale * 2, 0) if calm + 1 == CALM_STEPS else (scale, calm + 1)
+        return max(MIN_SCALE, scale / 2), 0
+    return (scale * 2, 0) if calm + 1 == GROWTH_INTERVAL else (scale, calm + 1)

@@ -12,12 +12,12 @@ from workers.wire.headers import Header, ShardRecord
 from workers.wire.protocol import Plan
 
 
-def in_order(headers: tuple[Header, ...]) -> tuple[ShardRecord, ...]:
+def collect_records(headers: tuple[Header, ...]) -> tuple[ShardRecord, ...]:
     """Return all micro-batch records, sorted by index."""
     return tuple(sorted((record for header in headers for record in header.shards), key=lambda item: item.shard))
 
 
-def means(records: tuple[ShardRecord, ...], prefix: str = "") -> dict[str, float]:
+def aggregate_metrics(records: tuple[ShardRecord, ...], prefix: str = "") -> dict[str, float]:
     """Return each metric's weighted mean, and the loss for a training step."""
     found: dict[str, float] = {}
     if not prefix and records:
@@ -30,7 +30,7 @@ def means(records: tuple[ShardRecord, ...], prefix: str = "") -> dict[str, float
     return found
 
 
-def refuse_not_finite(index: int, records: tuple[ShardRecord, ...], plan: Plan, rank: int) -> None:
+def check_finite_losses(index: int, records: tuple[ShardRecord, ...], plan: Plan, rank: int) -> None:
     """End the step if a loss is not finite: LossNotFinite on the rank that computed it, PeerLost on the others."""
     for record in records:
         if not math.isfinite(record.loss):
@@ -41,7 +41,7 @@ def refuse_not_finite(index: int, records: tuple[ShardRecord, ...], plan: Plan, 
             raise PeerLost(owner, why)
 
 
-def refuse_weightless(index: int, weight: float) -> None:
+def check_nonzero_weight(index: int, weight: float) -> None:
     """Raise LossNotFinite if the total loss weight, which divides the gradients, is zero."""
     if weight == 0:
         raise LossNotFinite(Reason.of("refused_weights", step=index + 1))

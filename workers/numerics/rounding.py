@@ -11,16 +11,16 @@ from numpy.typing import NDArray
 
 Floats = NDArray[np.float32]
 Halves = NDArray[np.uint16]
-AT_ONCE = 1 << 15
+CHUNK = 1 << 15
 """Values rounded at a time, chosen to keep temporaries in the cache."""
 
 
-def round_off(values: NDArray[Any]) -> None:
+def round_to_bf16(values: NDArray[Any]) -> None:
     """Round float32 values to bfloat16 precision in place, with ties to even."""
     assert values.flags.c_contiguous, "others would be copied, and the copy rounded"
     flat = values.reshape(-1).view(np.uint32)
-    for begin in range(0, flat.size, AT_ONCE):
-        bits = flat[begin : begin + AT_ONCE]
+    for begin in range(0, flat.size, CHUNK):
+        bits = flat[begin : begin + CHUNK]
         np.add(bits, ((bits >> 16) & 1) + np.uint32(0x7FFF), out=bits)
         bits &= np.uint32(0xFFFF0000)
 
@@ -28,16 +28,16 @@ def round_off(values: NDArray[Any]) -> None:
 def rounded(values: NDArray[Any]) -> Floats:
     """Return a copy rounded to bfloat16 precision."""
     copy = values.astype(np.float32)
-    round_off(copy)
+    round_to_bf16(copy)
     return copy
 
 
-def halves_of(values: Floats) -> Halves:
+def pack_bf16(values: Floats) -> Halves:
     """Return the upper 16 bits of already rounded values."""
     return (values.view(np.uint32) >> 16).astype(np.uint16)
 
 
-def widen(halves: Halves, values: Floats) -> None:
+def unpack_bf16(halves: Halves, values: Floats) -> None:
     """Expand bfloat16 bit patterns into `values`. The arrays may overlap."""
     bits = values.view(np.uint32)
     bits[:] = halves

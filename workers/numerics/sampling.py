@@ -94,14 +94,14 @@ class Sampling:
         return epochs * self.used + min(rest * self.global_batch, self.used)
 
 
-def deal(shards: int, ranks: int) -> tuple[tuple[int, int], ...]:
+def split_evenly(shards: int, ranks: int) -> tuple[tuple[int, int], ...]:
     """Split `shards` items evenly into one contiguous range [begin, end) per rank, larger ranges first."""
     small, extra = divmod(shards, ranks)
     borders = [rank * small + min(rank, extra) for rank in range(ranks + 1)]
     return tuple(pairwise(borders))
 
 
-def deal_by(shards: int, seconds: Sequence[float]) -> tuple[int, ...]:
+def split_by_cost(shards: int, seconds: Sequence[float]) -> tuple[int, ...]:
     """Return the micro-batch counts (at least one per rank) that minimize the time of the slowest rank.
 
     `seconds` is each rank's time per micro-batch.

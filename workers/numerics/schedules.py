@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 Schedule = Literal["1f1b", "gpipe", "interleaved"]
-RUNS = 2
+VIRTUAL_STAGES = 2
 """Virtual stages per rank in the interleaved schedule, which shrinks the pipeline bubble."""
 FORWARD = 1 / 3
 """The fraction of a micro-batch's artificial delay (`pace_ms`) spent in the forward pass."""
@@ -34,12 +34,12 @@ class Backward:
 Pass = Forward | Backward
 
 
-def runs_of(schedule: Schedule) -> int:
+def count_virtual_stages(schedule: Schedule) -> int:
     """Return the number of virtual stages per rank."""
-    return RUNS if schedule == "interleaved" else 1
+    return VIRTUAL_STAGES if schedule == "interleaved" else 1
 
 
-def passes(schedule: Schedule, stages: int, stage: int, shards: Sequence[int]) -> tuple[Pass, ...]:
+def schedule_passes(schedule: Schedule, stages: int, stage: int, shards: Sequence[int]) -> tuple[Pass, ...]:
     """Return a stage's forward and backward passes in execution order.
 
     GPipe runs all forward passes first. 1F1B alternates after a warmup of two micro-batches per later stage; one would
@@ -64,10 +64,10 @@ def _interleaved(stages: int, stage: int, shards: Sequence[int]) -> tuple[Pass, 
     arrive when they are needed.
     """
     groups = [shards[begin : begin + stages] for begin in range(0, len(shards), stages)]
-    forward = [Forward(shard, run) for group in groups for run in range(RUNS) for shard in group]
-    backward = [Backward(shard, run) for group in groups for run in reversed(range(RUNS)) for shard in group]
+    forward = [Forward(shard, run) for group in groups for run in range(VIRTUAL_STAGES) for shard in group]
+    backward = [Backward(shard, run) for group in groups for run in reversed(range(VIRTUAL_STAGES)) for shard in group]
     rest = len(shards) % stages  # an incomplete last group needs a longer warmup to avoid deadlock
-    ahead = min(len(forward), 2 * (stages - 1 - stage) + (RUNS - 1) * stages + max(0, rest - 1))
+    ahead = min(len(forward), 2 * (stages - 1 - stage) + (VIRTUAL_STAGES - 1) * stages + max(0, rest - 1))
     order: list[Pass] = [*forward[:ahead]]
     for index, each in enumerate(forward[ahead:]):
         order += [each, backward[index]]

@@ -62,7 +62,7 @@ def measure_contention(others: Others, work: Work, run: Callable[[], object]) ->
         return None
     for _ in range(ROUNDS):  # interleaved, because machine speed varies over time
         for ranks, seconds in found.items():
-            with _at_work(others[: ranks - 1], cores if ranks > 1 else os.sched_getaffinity(0)):
+            with _under_load(others[: ranks - 1], cores if ranks > 1 else os.sched_getaffinity(0)):
                 seconds.append(_mean(run, SECONDS / ROUNDS))
     alone = fmean(found[1])
     return Contention(alone, tuple((ranks / len(cores), fmean(seconds) / alone) for ranks, seconds in found.items()))
@@ -78,7 +78,7 @@ def _mean(run: Callable[[], object], seconds: float) -> float:
 
 
 @contextmanager
-def crowd() -> Iterator[Others]:
+def start_load_generators() -> Iterator[Others]:
     """Start the load-generating processes. Sending Work builds a program; sending None starts or stops the load."""
     is_alone = len(os.listdir("/proc/self/task")) == 1
     context = multiprocessing.get_context("fork") if is_alone else multiprocessing.get_context("spawn")
@@ -129,10 +129,10 @@ def _cores_for(work: Work) -> list[int]:
 
 
 @contextmanager
-def _at_work(others: Others, cores: Iterable[int]) -> Iterator[None]:
+def _under_load(others: Others, cores: Iterable[int]) -> Iterator[None]:
     """Run the load generators and pin this process to `cores` within the context."""
     before = os.sched_getaffinity(0)
-    _allow(cores)
+    _set_affinity(cores)
     for other in others:
         other.send(None)
     try:
@@ -142,10 +142,10 @@ def _at_work(others: Others, cores: Iterable[int]) -> Iterator[None]:
             other.send(None)
         for other in others:
             other.recv()
-        _allow(before)
+        _set_affinity(before)
 
 
-def _allow(cores: Iterable[int]) -> None:
+def _set_affinity(cores: Iterable[int]) -> None:
     """Set the CPU affinity of all threads of this process."""
     for name in os.listdir("/proc/self/task"):
         with suppress(ProcessLookupError):

@@ -1,7 +1,7 @@
 """Cost profile of a program on this machine, printed as JSON for `muster plan`.
 
 The program is built as in training, once unpartitioned and once as a tensor-parallel partition. With `--of-work`, a
-host supplies the job configuration on standard input (workers/host/surveying.py).
+host supplies the job configuration on standard input (workers/host/cost_profiler.py).
 """
 
 import argparse
@@ -22,11 +22,11 @@ from workers.compute.cells.chain import chain_of, is_chain
 from workers.compute.engine.model import Array, Model
 from workers.compute.engine.step import Step
 from workers.compute.optimizers.sharding import UnshardableOptimizer
-from workers.compute.pipeline_parallel.partition import last_of, samples_like, survey_cells
+from workers.compute.pipeline_parallel.partition import make_dummy_tensor, make_last_stage_runner, profile_cells
 from workers.error_text import summarize
 from workers.errors import WorkerError
 from workers.messages.reason import Reason
-from workers.profiling.contention import Contention, Others, crowd, measure_contention, shard_of
+from workers.profiling.contention import Contention, Others, measure_contention, shard_of, start_load_generators
 from workers.profiling.interleaved_timing import time_interleaved
 from workers.profiling.process import encode_error, refuse_too_large
 from workers.rank.session import prepare
@@ -64,7 +64,7 @@ def survey(work: Work, others: Others = ()) -> Survey:
     variants = [_compile(whole, first)]
     if whole.model.program.on_gradients is not None:
         obstacle = Reason.of("heard_optimizer_on_gradients")
-    parts, tensor_obstacle = 1 if obstacle else whole.row.most, ""
+    parts, tensor_obstacle = 1 if obstacle else whole.tp_group.most, ""
     if parts > 1:
         first = msgspec.structs.replace(first, layout=Layout(tensor=parts))
         try:
@@ -75,16 +75,18 @@ def survey(work: Work, others: Others = ()) -> Survey:
     found, part = costs[0], costs[1] if parts > 1 else None
     machine, cores = int(psutil.virtual_memory().total), len(os.sched_getaffinity(0)) if others else 0
     halved = work.precision.gradients == "bf16", work.precision.activations == "fp16"
-    result = Survey(found, parts, part, process, _copied(), work.shards, cores, work.pace_seconds, machine, *halved)
+    result = Survey(
+        found, parts, part, process, _measure_copy_bandwidth(), work.shards, cores, work.pace_seconds, machine, *halved
+    )
     return msgspec.structs.replace(result, sharding_obstacle=str(obstacle), tensor_obstacle=str(tensor_obstacle))
 
 
 def _compile(step: Step, work: Work) -> Variant:
     """Compile everything that will be timed, and measure the activation memory."""
     batch = step.feed.fetch(step.sampling.ids(0, 0), 0).arrays
-    growth = _grown(lambda: step.model.gradient(batch))
+    growth = _measure_rss_growth(lambda: step.model.gradient(batch))
     shard_of(step)()
-    activation_bytes = _kept(step.model, batch, growth)
+    activation_bytes = _measure_activations(step.model, batch, growth)
     step.apply()
     return Variant(step, work, batch, activation_bytes)
 
@@ -106,16 +108,16 @@ def _build_cost(variant: Variant, shard: float, update: float, contention: Conte
     step, slowdown = variant.step, () if contention is None else contention.slowdown
     state = sum(view.nbytes for view in step.model.views.values())
     cells, loss = _cells(step, variant.batch, shard)
-    return Cost(cells, shard, update, state, variant.activation_bytes, next(step.row.sums), loss, slowdown)
+    return Cost(cells, shard, update, state, variant.activation_bytes, next(step.tp_group.sums), loss, slowdown)
 
 
-def _kept(model: Model, arrays: Sequence[Array], first: int) -> int:
+def _measure_activations(model: Model, arrays: Sequence[Array], first: int) -> int:
     """Return a micro-batch's activation memory in bytes. Fall back to `first`, the RSS growth of the first run."""
     half, double = [array[: -(-len(array) // 2)] for array in arrays], [np.concatenate((item, item)) for item in arrays]
     try:
         # A half batch reuses freed activation memory, so its growth measures the overhead of one more graph.
-        graph = _grown(lambda: model.gradient(half))
-        return max(0, _grown(lambda: model.gradient(double)) - graph)
+        graph = _measure_rss_growth(lambda: model.gradient(half))
+        return max(0, _measure_rss_growth(lambda: model.gradient(double)) - graph)
     except Exception:  # noqa: BLE001 - the network takes no other batch, which MindSpore says in many ways
         return first
 
@@ -126,7 +128,7 @@ def _cells(step: Step, arrays: Sequence[Array], shard: float) -> tuple[tuple[Cel
     if not is_chain(program.network) or program.loss is None or program.on_gradients is not None:
         return (CellCost(shard, sum(item.nbytes for item in step.model.weights), 0),), 0.0
     cells = list(chain_of(program, "layout.stages").values())
-    forms, seconds = survey_cells(cells, [arrays])  # in training mode, since dropout takes time
+    forms, seconds = profile_cells(cells, [arrays])  # in training mode, since dropout takes time
     borders = forms[len(arrays[0])]
     trained = {item.name for item in step.model.weights}
     untrained = set(step.model.weight_names()) - trained
@@ -137,7 +139,7 @@ def _cells(step: Step, arrays: Sequence[Array], shard: float) -> tuple[tuple[Cel
     gives = [int(np.prod(shape)) * np.dtype(kind).itemsize for kind, shape in borders[1:]]
     loss = 0.0
     if len(cells) > 1 and weights[-1]:
-        run = last_of(program, step.model.weights, (samples_like({0: borders[-2]}, 0), *arrays[1:]))
+        run = make_last_stage_runner(program, step.model.weights, (make_dummy_tensor({0: borders[-2]}, 0), *arrays[1:]))
         share = seconds[-1] / sum(seconds)
         loss = max(0.0, _seconds(run) - share * shard) / (1 - share)
     return tuple(CellCost(*each) for each in zip(seconds, weights, gives, frozen, strict=True)), loss
@@ -153,7 +155,7 @@ def _seconds(run: Callable[[], object]) -> float:
     return min(found[2:])
 
 
-def _grown(run: Callable[[], object]) -> int:
+def _measure_rss_growth(run: Callable[[], object]) -> int:
     """Return the RSS growth in bytes caused by `run`."""
     before = _memory()
     run()
@@ -164,7 +166,7 @@ def _memory() -> int:
     return int(psutil.Process().memory_info().rss)
 
 
-def _copied() -> float:
+def _measure_copy_bandwidth() -> float:
     source, target = np.ones(COPIED, np.uint8), np.empty(COPIED, np.uint8)
     return COPIED / _seconds(lambda: np.copyto(target, source))
 
@@ -205,7 +207,7 @@ def main() -> int:
         try:
             work = _read_job_work() if asked.of_work else _of_folder(asked.folder, asked.set, scratch)
             os.chdir(scratch)  # MindSpore writes dump files to the working directory on failure
-            with nullcontext(()) if asked.of_work else crowd() as others:
+            with nullcontext(()) if asked.of_work else start_load_generators() as others:
                 answer.write(msgspec.json.encode(survey(work, others)))
         except WorkerError as error:
             answer.write(encode_error(Reason.from_error(error)))

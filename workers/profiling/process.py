@@ -12,7 +12,7 @@ from workers.errors import ProgramError
 from workers.messages.reason import Json, Reason
 from workers.wire.costs import Survey
 
-MAX_TOLD = 4000
+MAX_STDERR_BYTES = 4000
 """Bytes of stderr to report when the profiler fails without a message."""
 TOO_LARGE = Reason.of("refused_too_large")
 
@@ -32,7 +32,7 @@ def measure(python: str, words: Sequence[str], environment: Mapping[str, str], w
     if ended.returncode:
         with contextlib.suppress(msgspec.DecodeError):  # the process may have died before it could report
             return Reason(*msgspec.json.decode(ended.stdout, type=tuple[str, Json | None]))
-        return (ended.stdout or ended.stderr[-MAX_TOLD:]).decode(errors="replace").strip() or Reason.of(
+        return (ended.stdout or ended.stderr[-MAX_STDERR_BYTES:]).decode(errors="replace").strip() or Reason.of(
             "profiler_terminated"
         )
     return msgspec.json.decode(ended.stdout, type=Survey)

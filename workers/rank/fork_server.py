@@ -102,14 +102,14 @@ class ForkServer:
         os.dup2(output, 1)
         os.dup2(output, 2)
         os.nice(asked.niceness)
-        let_read(asked.host)
+        allow_ptrace(asked.host)
         del os.environ[ROOM]
         os.environ.update(asked.late)
         # Forking after the MindSpore import is untested on NPUs, so start a fresh interpreter there.
         if not self._can_fork or asked.late.get(VISIBLE):
             os.set_inheritable(channel, True)
             os.execv(sys.executable, [sys.executable, "-m", self._kind.entry, str(channel)])
-        show(asked.mark, asked.host)
+        set_process_title(asked.mark, asked.host)
         sys.path[0] = asked.folder
         importlib.import_module(self._kind.entry).live(channel)
         raise AssertionError("a rank ends its process")
@@ -124,7 +124,7 @@ class ForkServer:
                 self._hosts.pop(pid).send(str(os.waitstatus_to_exitcode(status)).encode())
 
 
-def let_read(host: int) -> None:
+def allow_ptrace(host: int) -> None:
     """Allow a host and its children to ptrace this process, so that py-spy can capture a hung rank's stack.
 
     Distributions such as Ubuntu otherwise allow only ancestors to do so.
@@ -132,7 +132,7 @@ def let_read(host: int) -> None:
     ctypes.CDLL(None).prctl(PR_SET_PTRACER, ctypes.c_ulong(host))
 
 
-def show(mark: str, host: int) -> None:
+def set_process_title(mark: str, host: int) -> None:
     """Overwrite the inherited command line and environment in /proc with this rank's title and marker."""
     fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     command, command_end, environment, environment_end = (int(field) for field in fields[45:49])

@@ -10,16 +10,16 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 import xxhash
 
-from workers.collectives.buffers import raw, settle
-from workers.collectives.port import Group, Parcel
+from workers.collectives.buffers import as_bytes, copy_received
+from workers.collectives.group import Group, Outgoing
 from workers.errors import DivergenceError
 from workers.messages.reason import Reason
 from workers.numerics.state import Array, State
-from workers.rank.agree import StateExtras
+from workers.rank.state_sync import StateExtras
 from workers.wire.protocol import Plan, decode, encode
 
 
-class Held(msgspec.Struct, frozen=True, array_like=True):
+class Inventory(msgspec.Struct, frozen=True, array_like=True):
     """A sender's tensor inventory and non-tensor state."""
 
     tensors: dict[str, int]
@@ -27,12 +27,12 @@ class Held(msgspec.Struct, frozen=True, array_like=True):
     extras: StateExtras
 
 
-def gives(plan: Plan, host: int, address: str) -> bool:
+def is_sender(plan: Plan, host: int, address: str) -> bool:
     """Return whether this rank is a sender in the plan. Another rank on its host may be a receiver."""
     return any((giver.host, giver.address) == (host, address) for giver in plan.givers)
 
 
-def joint(plan: Plan) -> Plan:
+def build_transfer_plan(plan: Plan) -> Plan:
     """Return the plan of the temporary group, with senders before receivers."""
     stays = {giver.host for giver in plan.givers if plan.counts_on(giver.host, giver.address)}
     everybody = (*plan.givers, *(member for member in plan.members if member.host not in stays))
@@ -42,29 +42,29 @@ def joint(plan: Plan) -> Plan:
     return msgspec.structs.replace(plan, members=members, secret=secret, is_grid=False, smaller=None)
 
 
-def give(state: State, group: Group, takers: Sequence[int], extras: StateExtras) -> None:
+def send_state(state: State, group: Group, takers: Sequence[int], extras: StateExtras) -> None:
     """Send each receiver the tensors that it requests."""
-    held = Held({name: array.nbytes for name, array in state.arrays.items()}, extras)
-    group.exchange(dict.fromkeys(takers, Parcel(encode(held))), {})
+    held = Inventory({name: array.nbytes for name, array in state.arrays.items()}, extras)
+    group.exchange(dict.fromkeys(takers, Outgoing(encode(held))), {})
     parcels = {}
     for taker, asked in group.exchange({}, dict.fromkeys(takers, ())).items():
         tensors = _bytes(state.arrays, decode(list[str], asked.header))
-        parcels[taker] = Parcel(_digest(tensors), tensors)
+        parcels[taker] = Outgoing(_digest(tensors), tensors)
     group.exchange(parcels, {})
 
 
-def take(state: State, group: Group, givers: Sequence[int], near: Collection[int]) -> StateExtras:
+def receive_state(state: State, group: Group, givers: Sequence[int], near: Collection[int]) -> StateExtras:
     """Receive this rank's tensors and return the non-tensor state. `near` lists the senders on this node.
 
     Raises DivergenceError if a tensor is missing or fails its checksum.
     """
-    came = group.exchange({}, dict.fromkeys(givers, ()))
-    held = {giver: decode(Held, arrival.header) for giver, arrival in came.items()}
-    asked = choose_givers(state.names, {giver: each.tensors for giver, each in held.items()}, near, group.rank)
-    group.exchange({giver: Parcel(encode(names)) for giver, names in asked.items()}, {})
+    received = group.exchange({}, dict.fromkeys(givers, ()))
+    held = {giver: decode(Inventory, arrival.header) for giver, arrival in received.items()}
+    asked = choose_senders(state.names, {giver: each.tensors for giver, each in held.items()}, near, group.rank)
+    group.exchange({giver: Outgoing(encode(names)) for giver, names in asked.items()}, {})
     places = {giver: _bytes(state.arrays, names) for giver, names in asked.items()}
     for giver, arrival in group.exchange({}, places).items():
-        settle(arrival, places[giver])
+        copy_received(arrival, places[giver])
         if _digest(places[giver]) != arrival.header:
             raise DivergenceError(Reason.of("refused_handover", rank=giver))
     group.confirm()
@@ -73,7 +73,7 @@ def take(state: State, group: Group, givers: Sequence[int], near: Collection[int
     return extras
 
 
-def choose_givers(
+def choose_senders(
     wanted: Sequence[str], held: Mapping[int, Mapping[str, int]], near: Collection[int], taker: int
 ) -> dict[int, list[str]]:
     """Choose a sender for each tensor, preferring the same node and then the lowest load.
@@ -94,7 +94,7 @@ def choose_givers(
 
 
 def _bytes(arrays: Mapping[str, Array], names: Sequence[str]) -> list[memoryview]:
-    return [raw(arrays[name]) for name in names]
+    return [as_bytes(arrays[name]) for name in names]
 
 
 def _digest(tensors: Sequence[memoryview]) -> bytes:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from workers.compute.device.profiler import Operators
 from workers.errors import StorageError
 from workers.rank.host_channel import HostChannel
-from workers.rank.trace import Made, Mark, clock_events, operator_events
+from workers.rank.trace import Mark, StepSpan, clock_events, operator_events
 from workers.storage.folder import Storage
 from workers.storage.profiles import MINDSPORE, MUSTER, put_part
 from workers.wire.activity import Activity, ActivityPage
@@ -39,7 +39,7 @@ class Recording:
     def __init__(self, number: int, until: int, rank: int, ranks: int) -> None:
         self.number, self.until, self.rank = number, until, rank
         self._most = MAX_EVENTS // ranks
-        self.made: list[Made] = []
+        self.made: list[StepSpan] = []
         self.marks: list[Mark] = []
         self._since_1970 = time.time() - time.perf_counter()
         self.operators = Operators()
@@ -53,7 +53,7 @@ class Recording:
         """Record a completed step."""
         took = {name: getattr(spent, name) for name in spent.__slots__ if name not in COUNTS}
         now = self._now()
-        self.made.append(Made(step, now - spent.whole, now, took))
+        self.made.append(StepSpan(step, now - spent.whole, now, took))
 
     def parts(self, host: int) -> dict[str, bytes]:
         """Return the recording as Chrome trace events."""

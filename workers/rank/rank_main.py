@@ -50,7 +50,7 @@ class Stopwatch:
         self.since = now
 
 
-def take_full_share() -> None:
+def restore_priority() -> None:
     """Give all threads and child processes, such as dataset workers, the host's priority."""
     with contextlib.suppress(PermissionError, ProcessLookupError):  # the priority was never lowered
         os.setpriority(os.PRIO_PGRP, os.getpid(), os.getpriority(os.PRIO_PROCESS, os.getppid()))
@@ -87,7 +87,7 @@ def run(channel: HostChannel, work: Work) -> None:
     page = ActivityPage(Path("phase"))
     channel.say(state="building")
     if work.goal == "plan":
-        from workers.rank.measuring import measure
+        from workers.rank.planning_job import measure
 
         measure(work, channel, listener)
         return
@@ -100,7 +100,7 @@ def run(channel: HostChannel, work: Work) -> None:
         digests = {f"{name} of seat {work.seat}": digest for name, digest in digests.items()}
     watch.lap("probe")
     if work.is_newcomer:
-        take_full_share()
+        restore_priority()
     channel.say(state="ready", address=listener.address, probe=digests, numeric_class=prepared.numeric_class,
                 load=prepared.step.load)  # fmt: skip
     session = Session(work, prepared, channel, open_storage(work.storage), page)

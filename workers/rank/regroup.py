@@ -15,7 +15,7 @@ from workers.wire.reports import Result
 
 
 @dataclass(frozen=True, slots=True)
-class GoOn:
+class Continue:
     """Stay in this generation."""
 
     save: bool
@@ -29,7 +29,7 @@ class LeaveFor:
     generation: int
 
 
-Verdict = GoOn | LeaveFor
+Verdict = Continue | LeaveFor
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ def after_step(generation: int, headers: Sequence[Header]) -> Verdict:
     plans = {header.plan for header in headers}
     if len(plans) == 1 and min(plans) > generation:
         return LeaveFor(min(plans))
-    return GoOn(any(header.save for header in headers))
+    return Continue(any(header.save for header in headers))
 
 
 def committed(headers: Sequence[Header]) -> int:
@@ -70,7 +70,7 @@ def committed(headers: Sequence[Header]) -> int:
     return min(header.applied for header in headers)
 
 
-def ends_at_once(plan: Plan, is_formed: bool, newer: Plan) -> bool:
+def aborts_generation(plan: Plan, is_formed: bool, newer: Plan) -> bool:
     """Return whether a newer plan aborts the generation immediately, even during an exchange.
 
     It does during the rendezvous, and when it drops a member: that member may be dead, so the step might never finish.
@@ -81,7 +81,7 @@ def ends_at_once(plan: Plan, is_formed: bool, newer: Plan) -> bool:
     return not is_formed or any(member.host not in counted_on for member in plan.members)
 
 
-def followed(headers: tuple[Header, ...]) -> int | None:
+def find_partial_step(headers: tuple[Header, ...]) -> int | None:
     """Return the step that some members have applied or started and the others must complete, or None.
 
     Flags for older steps are ignored, since a rank that skipped generations may be stale.
@@ -103,28 +103,28 @@ class Start:
     """Ranks that copy it from them."""
 
 
-def start_of(headers: Sequence[Header], column: Sequence[int] | None = None) -> Start:
-    """Select the highest applied step and find its holders among `column` (default: all ranks).
+def start_of(headers: Sequence[Header], dp_group: Sequence[int] | None = None) -> Start:
+    """Select the highest applied step and find its holders among `dp_group` (default: all ranks).
 
-    The ranks of `column` must hold the same partition. Raises DivergenceError if none has that step, or if their
+    The ranks of `dp_group` must hold the same partition. Raises DivergenceError if none has that step, or if their
     digests differ.
     """
-    column = range(len(headers)) if column is None else column
+    dp_group = range(len(headers)) if dp_group is None else dp_group
     step = max(header.applied for header in headers)
     if step < 0:
         raise DivergenceError(Reason.of("refused_holders"))
-    holders = [rank for rank in column if headers[rank].applied == step]
+    holders = [rank for rank in dp_group if headers[rank].applied == step]
     if not holders:
         raise DivergenceError(Reason.of("refused_part_lost", step=step))
     digests = {headers[rank].state for rank in holders}
     if len(digests) > 1:
         names = ", ".join(f"rank {rank}: {headers[rank].state.hex()[:12]}" for rank in holders)
         raise DivergenceError(Reason.of("refused_states", step=step, names=names))
-    behind = tuple(rank for rank in column if headers[rank].applied != step)
+    behind = tuple(rank for rank in dp_group if headers[rank].applied != step)
     return Start(step, tuple(holders), behind)
 
 
-def copies(start: Start, peers: Callable[[int], Container[int]]) -> Iterator[Mapping[int, tuple[int, ...]]]:
+def plan_copy_rounds(start: Start, peers: Callable[[int], Container[int]]) -> Iterator[Mapping[int, tuple[int, ...]]]:
     """Yield the rounds of the state copy, each mapping a receiver to all its up-to-date peers.
 
     `peers` gives a rank's connections. One round suffices unless a receiver is not connected to any holder.

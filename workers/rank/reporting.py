@@ -9,24 +9,24 @@ from collections.abc import Iterable
 from workers.numerics.sampling import Sampling
 from workers.rank.host_channel import HostChannel
 from workers.rank.regroup import committed
-from workers.rank.saving import Saving
+from workers.rank.saving import SaveScheduler
 from workers.rank.step_times import StepTimes
 from workers.wire.headers import Header
 from workers.wire.reports import Record
 
-MAX_TELLERS = 16
+MAX_REPORTERS = 16
 """Maximum number of ranks that report each step's metrics. The redundancy covers rank failures."""
 
 
-def tells(rank: int, size: int) -> bool:
+def is_reporter(rank: int, size: int) -> bool:
     """Return whether a rank reports metrics. Reporters are evenly spaced to spread them across nodes."""
-    return rank % -(-size // MAX_TELLERS) == 0
+    return rank % -(-size // MAX_REPORTERS) == 0
 
 
 class Reporting:
     """The records of the steps that not all members have applied yet."""
 
-    def __init__(self, channel: HostChannel, saving: Saving, sampling: Sampling) -> None:
+    def __init__(self, channel: HostChannel, saving: SaveScheduler, sampling: Sampling) -> None:
         self._channel, self._saving, self._sampling = channel, saving, sampling
         self._pending: list[tuple[int, Record]] = []
         self._tells = True
@@ -49,7 +49,7 @@ class Reporting:
     def enter(self, after: int, rank: int, size: int) -> None:
         """Enter a generation and discard the records of steps later than `after`, which were not applied."""
         self._pending = [item for item in self._pending if item[0] <= after]
-        self._tells = tells(rank, size)
+        self._tells = is_reporter(rank, size)
 
     def commit(self, headers: tuple[Header, ...], generation: int, applied: int) -> None:
         """Report the steps that all members have applied, and release the records of those steps."""

@@ -1,4 +1,4 @@
-"""Checkpoint scheduling, and recovery from writers lost during a save.
+"""Checkpointing on a rank: scheduling, manifest metadata, and recovery from writers lost during a save.
 
 Each rank writes one shard, and rank 0 publishes the manifest once all are complete. A save can span generations.
 """
@@ -6,22 +6,30 @@ Each rank writes one shard, and rank 0 publishes the manifest once all are compl
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
-from workers.numerics.state import Array
+import msgspec
+
+from workers.collectives.group import Group
+from workers.numerics.mesh import find_groups
+from workers.numerics.sampling import Sampling
+from workers.numerics.state import Array, State
+from workers.rank.host_channel import HostChannel
 from workers.storage.checkpoint import Save, Saver
+from workers.storage.folder import Storage
+from workers.weights.index import Origins
 from workers.wire.activity import Activity, ActivityPage
-from workers.wire.protocol import Cadence, Plan
+from workers.wire.protocol import Cadence, Plan, Work
 from workers.wire.reports import Record
 
-Look = Callable[[], None]
+Poll = Callable[[], None]
 """Polled during a wait. Raises to abort it, for example when a peer is lost."""
 MAX_CARRIED_RECORDS = 10_000
 """Maximum records embedded in a checkpoint. Older ones have already reached the store."""
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
+class StartedSave:
     """The most recently started save: its step and its writers' hosts, publisher first."""
 
     step: int
@@ -45,7 +53,7 @@ class WishedSave:
         return saved < self._least
 
 
-class Saving:
+class SaveScheduler:
     """One rank's checkpoint schedule and save in progress."""
 
     def __init__(self, cadence: Cadence, saver: Saver, page: ActivityPage) -> None:
@@ -55,7 +63,7 @@ class Saving:
         # Records since the last save. Checkpoints embed them, so they survive the loss of a host's outbox.
         self._unsaved: deque[Record] = deque(maxlen=MAX_CARRIED_RECORDS)
         self._in_save: tuple[Record, ...] = ()
-        self._begun: Begun | None = None
+        self._begun: StartedSave | None = None
         self._began_at = time.monotonic()
         self._is_owed = False
         self._wished = WishedSave()
@@ -118,28 +126,81 @@ class Saving:
         """Return the records for the next save, including those of the current one, which may never be published."""
         return (*self._in_save, *self._unsaved)[-MAX_CARRIED_RECORDS:]
 
-    def begin(self, save: Save, state: Mapping[str, Array], plan: Plan, look: Look = lambda: None) -> None:
-        """Begin a save of the state, which carries the records kept so far. `look`: see `wait`."""
+    def begin(self, save: Save, state: Mapping[str, Array], plan: Plan, poll: Poll = lambda: None) -> None:
+        """Begin a save of the state, which carries the records kept so far. `poll`: see `wait`."""
         hosts = tuple(member.host for member in plan.members)
         if self._begun is not None:
             # Stop waiting for writers that left gracefully: their death would go unnoticed.
             self._saver.lose([writer for writer, host in enumerate(self._begun.hosts) if host not in hosts])
-        self._saver.begin(save, state, self._enter_save(save.step, look))
+        self._saver.begin(save, state, self._enter_save(save.step, poll))
         self._in_save = self.records()
         self._unsaved.clear()
-        self._begun = Begun(save.step, hosts)
+        self._begun = StartedSave(save.step, hosts)
         self._began_at, self._is_owed = time.monotonic(), False
 
-    def wait(self, step: int, look: Look = lambda: None) -> None:
-        """Wait until this rank's part of the current save is done. `look` is polled and may raise."""
-        self._saver.wait(self._enter_save(step, look))
+    def wait(self, step: int, poll: Poll = lambda: None) -> None:
+        """Wait until this rank's part of the current save is done. `poll` is polled and may raise."""
+        self._saver.wait(self._enter_save(step, poll))
 
-    def _enter_save(self, step: int, look: Look) -> Look:
+    def _enter_save(self, step: int, poll: Poll) -> Poll:
         """Publish the SAVE activity. Return a poll function that switches to GATHER while waiting for others."""
         self._page.enter(Activity.SAVE, step)
 
         def announce() -> None:
             self._page.enter(Activity.GATHER if self._saver.waits else Activity.SAVE, step)
-            look()
+            poll()
 
         return announce
+
+
+class Checkpointing:
+    """Starts a rank's checkpoint saves and reports them to its host."""
+
+    def __init__(
+        self, work: Work, sampling: Sampling, channel: HostChannel, storage: Storage, page: ActivityPage
+    ) -> None:
+        self._job, self._sampling, self._channel, self._page = work.job, sampling, channel, page
+        self.numeric_class: dict[str, str] = {}
+        """The software and hardware properties that determine bitwise results."""
+        self.origins: Origins = {}
+        self.duplicates: frozenset[str] = frozenset()
+        """Replicated tensors that other ranks write in this generation."""
+        self.saving = SaveScheduler(work.checkpoint, Saver(storage, self._published, channel.tell_trouble), page)
+
+    def begin(self, state: State, evaluation: dict[str, float], plan: Plan, group: Group) -> None:
+        """Begin a save of the state, with the metrics of its last evaluation, unless it was begun before."""
+        if self.saving.has(state.step):
+            return
+        head = {
+            "samples": self._sampling.samples_before(state.step),
+            "ledger": state.ledger.hex(),
+            "epoch_ledger": state.epoch_ledger.hex(),
+            "evaluation": evaluation,
+            "sampling": asdict(self._sampling),
+            "class": self.numeric_class,
+            "records": msgspec.to_builtins(self.saving.records()),
+        }
+        state_peers = find_groups(plan, group.rank).state_peers
+        share, weights = (state_peers.index(group.rank), len(state_peers)), frozenset(state.weights)
+        origins = msgspec.to_builtins(self.origins)
+        save = Save(
+            self._job,
+            state.step,
+            plan.generation,
+            group.rank,
+            group.size,
+            head,
+            weights,
+            share,
+            self.duplicates,
+            origins,
+        )
+        others = state.arrays if plan.is_smaller(group.rank) else state.others  # full replicas write these
+        mine = {name: array for name, array in state.arrays.items() if name not in others}
+        self.saving.begin(save, mine, plan, group.poll)
+        self._page.enter(Activity.IDLE, state.step)
+
+    def _published(self, save: Save, number: int) -> None:
+        """Report a published checkpoint. Called by the saver's thread."""
+        self.saving.note_published(save.step)
+        self._channel.tell_checkpoint(save.generation, save.step, number)

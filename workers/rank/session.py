@@ -11,14 +11,14 @@ from pathlib import Path
 
 import msgspec
 
-from workers.collectives.forming import form
-from workers.collectives.links import Bell, Listener
-from workers.collectives.port import Group
-from workers.collectives.row import Row
-from workers.compute.cells.precision import with_borders
-from workers.compute.checks.loss_check import rehearse
+from workers.collectives.group import Group
+from workers.collectives.links import AbortSignal, Listener
+from workers.collectives.rendezvous import form_group
+from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.compute.cells.precision import add_boundary_casts
+from workers.compute.checks.loss_check import check_loss
 from workers.compute.checks.probe import numeric_class, probe
-from workers.compute.device.runtime import choose_device, settle
+from workers.compute.device.runtime import choose_device, reset_modes
 from workers.compute.device.thread_pools import describe_thread_limit
 from workers.compute.engine.model import Model
 from workers.compute.engine.side_effects import describe_python_state, read_numeric_attributes
@@ -32,8 +32,7 @@ from workers.compute.optimizers.lr_checks import compare_rate
 from workers.compute.optimizers.search import OptimizerSearch
 from workers.compute.optimizers.sharding import Placement
 from workers.compute.optimizers.unsharded import UnshardedNetwork
-from workers.compute.pipeline_parallel.build import build_stages
-from workers.compute.pipeline_parallel.step import StagedStep
+from workers.compute.pipeline_parallel.execution import PipelineStep, build_stages
 from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
 from workers.compute.tensor_parallel.sums import drop_remote_partitions
 from workers.data.feed import Feed
@@ -41,13 +40,13 @@ from workers.errors import ProgramError, StepAborted, WorkerError
 from workers.jobfolder.misspelling import notes_of
 from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import Floats, aligned_zeros
+from workers.numerics.mesh import Mesh
 from workers.numerics.sampling import Sampling
-from workers.numerics.seating import Mesh
 from workers.numerics.state import State
 from workers.program import Context
-from workers.rank.handover import gives, joint
+from workers.rank.handover import build_transfer_plan, is_sender
 from workers.rank.host_channel import HostChannel
-from workers.rank.regroup import Finished, Left, Stopped, ends_at_once
+from workers.rank.regroup import Finished, Left, Stopped, aborts_generation
 from workers.rank.trainer import Trainer
 from workers.storage.folder import Storage
 from workers.storage.lineage import put_result
@@ -56,7 +55,7 @@ from workers.wire.activity import Activity, ActivityPage
 from workers.wire.protocol import Plan, Work
 from workers.wire.reports import Result
 
-FORM_LIMIT = timedelta(minutes=30)
+RENDEZVOUS_TIMEOUT = timedelta(minutes=30)
 """Rendezvous timeout. It is long because a joining rank waits for the current step. A newer plan aborts the wait."""
 
 
@@ -86,14 +85,14 @@ class Prepared:
             self.notes.extend(describe_python_state(attributes, read_numeric_attributes(network)))
             # A joining rank skips these checks: the running ranks have done them and are waiting.
             if not self.is_newcomer and type(self.step) is Step:
-                self.notes.extend(note for note in rehearse(self.step, self.state) if note)
+                self.notes.extend(note for note in check_loss(self.step, self.state) if note)
         except WorkerError:
             raise
         except Exception as error:
             types = tuple(str(array.dtype) for array in self.step.model.given)
             samples = len(self.step.model.given[0]) if types else 0
             given = Given(types, samples, self.step.sampling.shard_batch)
-            if advice := of_graph(error, given) or of_build(error, partial(_brought, self.code)):
+            if advice := of_graph(error, given) or of_build(error, partial(_find_asset, self.code)):
                 raise ProgramError(advice) from error
             raise
         return digests
@@ -107,7 +106,7 @@ def prepare(work: Work, zeros: Callable[[int], Floats] = aligned_zeros, *, for_p
     try:
         return _build(work, zeros, device, for_planning=for_planning)
     except Exception as error:
-        if advice := of_build(error, partial(_brought, Path(work.code))):
+        if advice := of_build(error, partial(_find_asset, Path(work.code))):
             raise ProgramError(advice) from error
         raise
 
@@ -116,11 +115,11 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
     code = Path(work.code)
     context = Context(work.seed, work.params, code, work.steps, work.shards * work.shard_batch)
     mesh = Mesh(work.layout, work.seat)
-    row = Row(work.layout.tensor, mesh.tensor_rank, zeros, mesh.get_speeds(mesh.stage))
-    program = build(work.entry, code, context, row)
+    tp_group = TensorParallelGroup(work.layout.tensor, mesh.tensor_rank, zeros, mesh.get_speeds(mesh.stage))
+    program = build(work.entry, code, context, tp_group)
     loss_names = record_loss_names(program)
     refuse_free_gradients(program, work.layout)
-    notes = [*notes_of(work.params, code), *settle()]
+    notes = [*notes_of(work.params, code), *reset_modes()]
     if not (work.legacy_numerics or work.npu):
         notes += describe_thread_limit(work.threads)
     feed = Feed(program.dataset, program, work.seed)
@@ -130,19 +129,19 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
     program = drop_remote_partitions(program)
     if context.marked:
         batch = feed.fetch(sampling.ids(0, 0), 0).arrays
-        notes += slice_marked(program, context.marked, batch, row, unties=work.legacy_numerics)
+        notes += slice_marked(program, context.marked, batch, tp_group, unties=work.legacy_numerics)
     recompute(program.network, work.recompute)
-    program = with_borders(program, work.precision)
+    program = add_boundary_casts(program, work.precision)
     step: Step
     if work.layout.stages > 1:
-        stages = build_stages(work, program, feed, sampling, row, placement)
-        step = StagedStep(stages, feed, sampling, context, work.pace_seconds / work.layout.network, row)
+        stages = build_stages(work, program, feed, sampling, tp_group, placement)
+        step = PipelineStep(stages, feed, sampling, context, work.pace_seconds / work.layout.network, tp_group)
     else:
         whole = Model(program, zeros, placement, work.precision)
-        step = Step(whole, feed, sampling, context, work.pace_seconds / work.layout.network, row)
+        step = Step(whole, feed, sampling, context, work.pace_seconds / work.layout.network, tp_group)
     model = step.model
-    if row.ranks > row.most == 1:
-        notes.append(Reason.of("heard_note_alike", ranks=row.ranks))
+    if tp_group.ranks > tp_group.most == 1:
+        notes.append(Reason.of("heard_note_alike", ranks=tp_group.ranks))
     notes += compare_schedule(model.optimizer, context.steps)
     notes += compare_rate(model.optimizer, context.batch)
     state = State(model.views, model.weight_names(), others=model.others, unsharded_optimizer=model.unsharded_optimizer)
@@ -152,7 +151,7 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
     return Prepared(step, state, numbers, [*notes, *model.notes], work.is_newcomer, code, obstacle, origins)
 
 
-def _brought(code: Path, name: str) -> str:
+def _find_asset(code: Path, name: str) -> str:
     """Return the relative path of a missing file if it exists in the code folder instead, or ""."""
     inner = os.path.relpath(name)
     return inner if not inner.startswith("..") and (code / inner).exists() else ""
@@ -180,13 +179,13 @@ class Session:
         PeerLost when a member is lost, StepAborted when a newer plan ends this generation.
         """
         # The member may be this host's standby, in which case this rank may still have to send it the state.
-        is_giver = gives(plan, self.work.host, listener.address)
+        is_giver = is_sender(plan, self.work.host, listener.address)
         is_member = plan.counts_on(self.work.host, listener.address)
         if plan.givers and (is_giver or is_member):
             self._hand_over(plan, listener, is_giver=is_giver)
         if is_member:
             return self._train(plan, listener)
-        self._stand_back(plan)
+        self._park(plan)
         return False
 
     def _train(self, plan: Plan, listener: Listener) -> bool:
@@ -213,13 +212,13 @@ class Session:
 
     def _hand_over(self, plan: Plan, listener: Listener, *, is_giver: bool) -> None:
         """Send or receive the state in a temporary process group."""
-        group_plan, givers = joint(plan), len(plan.givers)
+        group_plan, givers = build_transfer_plan(plan), len(plan.givers)
         among = group_plan.members[:givers] if is_giver else group_plan.members[givers:]
         rank = next(member.rank for member in among if member.host == self.work.host)
         with self._connected(group_plan, rank, listener, is_short=True) as group:
             (self._trainer.give if is_giver else self._trainer.take)(group_plan, group)
 
-    def _stand_back(self, plan: Plan) -> None:
+    def _park(self, plan: Plan) -> None:
         """Park and keep the state, in case the ranks that received it fail."""
         self._trainer.end(plan, partial(self._refuse_newer, plan))
         self._trainer.profiling.end()
@@ -230,12 +229,14 @@ class Session:
     @contextmanager
     def _connected(self, plan: Plan, rank: int, listener: Listener, *, is_short: bool = False) -> Iterator[Group]:
         """Open a process group for the context. With `is_short`, any newer plan aborts it immediately."""
-        began, bell = time.monotonic(), Bell()
-        self._channel.interrupt_by(lambda newer: _ring(bell, ends_at_once(plan, False, newer), newer))
+        began, abort_signal = time.monotonic(), AbortSignal()
+        self._channel.interrupt_by(lambda newer: _abort_if(abort_signal, aborts_generation(plan, False, newer), newer))
         try:
-            group = form(plan, rank, listener, FORM_LIMIT, bell)
+            group = form_group(plan, rank, listener, RENDEZVOUS_TIMEOUT, abort_signal)
             self._book(form=time.monotonic() - began)
-            self._channel.interrupt_by(lambda newer: _ring(bell, ends_at_once(plan, not is_short, newer), newer))
+            self._channel.interrupt_by(
+                lambda newer: _abort_if(abort_signal, aborts_generation(plan, not is_short, newer), newer)
+            )
             try:
                 yield group
             finally:
@@ -265,6 +266,6 @@ class Session:
         self._channel.say(state="finished", generation=plan.generation, result=result)
 
 
-def _ring(bell: Bell, is_over: bool, newer: Plan) -> None:
+def _abort_if(abort_signal: AbortSignal, is_over: bool, newer: Plan) -> None:
     if is_over:
-        bell.ring(f"generation {newer.generation} is planned")
+        abort_signal.set(f"generation {newer.generation} is planned")

@@ -5,7 +5,7 @@ import time
 from collections import deque
 from dataclasses import replace
 
-from workers.collectives.port import Group
+from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce
 from workers.compute.engine.step import Clock
 
@@ -14,7 +14,7 @@ MIN_STEPS_MEASURED = 4
 """With fewer steps nothing is reported."""
 STEPS_OF_SUMMARY = 500
 """Number of most recent steps in the final summary."""
-TOLD = "step_seconds", "shard_seconds", "reduce_seconds", "bubble_seconds"
+REPORT_FIELDS = "step_seconds", "shard_seconds", "reduce_seconds", "bubble_seconds"
 """The fields of a rank's report."""
 
 
@@ -64,9 +64,9 @@ class StepTimes:
     def told(self) -> dict[str, float]:
         """Return the fields of a rank's report."""
         if len(self._steps) < MIN_STEPS_MEASURED:
-            return dict.fromkeys(TOLD, 0.0)
+            return dict.fromkeys(REPORT_FIELDS, 0.0)
         kept = (self._steps, self._shards or (0.0,), self._reduces, self._bubbles)
-        return dict(zip(TOLD, map(statistics.median, kept), strict=True))
+        return dict(zip(REPORT_FIELDS, map(statistics.median, kept), strict=True))
 
     def summary(self, whole: Clock) -> dict[str, float]:
         """Return the median time breakdown of a step. `whole` supplies the total step and micro-batch counts."""

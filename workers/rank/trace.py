@@ -23,7 +23,7 @@ class Mark(NamedTuple):
     activity: Activity
 
 
-class Made(NamedTuple):
+class StepSpan(NamedTuple):
     """A completed step: its number, start and end times, and time breakdown in seconds."""
 
     step: int
@@ -32,7 +32,7 @@ class Made(NamedTuple):
     took: dict[str, float]
 
 
-def clock_events(host: int, rank: int, made: Sequence[Made], marks: Sequence[Mark], label: str = "") -> bytes:
+def clock_events(host: int, rank: int, made: Sequence[StepSpan], marks: Sequence[Mark], label: str = "") -> bytes:
     """Return a rank's step and activity events. `label` annotates the rank in the viewer."""
     events = [_named("process_name", host, 0, name=f"rank {rank}"), _named("thread_name", host, 0, name="Muster"),
               _named("process_sort_index", host, 0, sort_index=rank)]  # fmt: skip

@@ -9,27 +9,37 @@ from collections.abc import Callable
 
 import msgspec
 
-from workers.collectives.grid_reduce import Lent
-from workers.collectives.port import Group
-from workers.collectives.reduce import Reduce, reducing
+from workers.collectives.grid_reduce import SharedBuffers
+from workers.collectives.group import Group
+from workers.collectives.reduce import Reduce, create_all_reduce
 from workers.collectives.tree import TreeReduce
 from workers.compute.engine.evaluation import evaluate
 from workers.compute.engine.step import Step
-from workers.numerics.metrics import in_order, means, refuse_not_finite, refuse_weightless
-from workers.numerics.seating import Place, place_of
+from workers.numerics.mesh import RankGroups, find_groups
+from workers.numerics.metrics import aggregate_metrics, check_finite_losses, check_nonzero_weight, collect_records
 from workers.numerics.state import State
-from workers.rank.agree import StateExtras, agree
-from workers.rank.checkpointing import Checkpointing
 from workers.rank.deduplication import announce_keys, find_duplicates
-from workers.rank.handover import give, take
+from workers.rank.handover import receive_state, send_state
 from workers.rank.host_channel import HostChannel
 from workers.rank.profiling import Profiling
-from workers.rank.regroup import Finished, GoOn, LeaveFor, Left, Outcome, Stopped, Verdict, after_step, followed
+from workers.rank.regroup import (
+    Continue,
+    Finished,
+    LeaveFor,
+    Left,
+    Outcome,
+    Stopped,
+    Verdict,
+    after_step,
+    find_partial_step,
+)
 from workers.rank.reporting import Reporting
 from workers.rank.restoring import notes_of_class, refuse_other_start, restore
+from workers.rank.saving import Checkpointing
+from workers.rank.state_sync import StateExtras, synchronize_state
+from workers.rank.step_commit import StepCommit
 from workers.rank.step_times import StepWatch
-from workers.rank.whole_steps import WholeSteps
-from workers.rank.whole_weights import weights_sha256
+from workers.rank.weights_hash import weights_sha256
 from workers.storage.folder import Storage
 from workers.storage.lineage import number_of
 from workers.wire.activity import Activity, ActivityPage
@@ -56,8 +66,8 @@ class Trainer:
         self._reporting = Reporting(channel, self._saving, step.sampling)
         self.profiling = Profiling(work, channel, storage, page)
         self._holds_state = False
-        self._whole = WholeSteps(step)
-        self._lent = Lent(step.row.zeros)
+        self._step_commit = StepCommit(step)
+        self._shared_buffers = SharedBuffers(step.tp_group.zeros)
         self._evaluation: dict[str, float] = {}
         self.moved_at = time.monotonic()
         """When the last step was applied, or a generation began."""
@@ -79,57 +89,57 @@ class Trainer:
 
     def run(self, plan: Plan, group: Group) -> Outcome:
         """Train in this generation until it ends. PeerLost when a peer is lost: the state stays as last applied."""
-        model, place = self.step.model, place_of(plan, group.rank)
-        tree = reducing(plan, group, place, model.layout, model.shared, self._lent)
-        self._agree(plan, group, tree, place)
-        self.step.enter(group, place, self.page)
+        model, groups = self.step.model, find_groups(plan, group.rank)
+        tree = create_all_reduce(plan, group, groups, model.layout, model.shared, self._shared_buffers)
+        self._agree(plan, group, tree, groups)
+        self.step.enter(group, groups, self.page)
         if plan.is_closing:
             return self._close(plan, group, tree)
         # The previous generation may have ended during this step's evaluation or save, so repeat them.
-        self._after_step(plan, group, tree, place, is_called=False)
+        self._after_step(plan, group, tree, groups, is_called=False)
         while self.state.step < self.steps_total:
-            match self._one_step(plan, group, tree, place):
+            match self._one_step(plan, group, tree, groups):
                 case LeaveFor():
-                    self._commit(self._talk(plan, tree), plan)
+                    self._commit(self._gather_headers(plan, tree), plan)
                     return Left(self.state.step)
-                case GoOn(save):
-                    self._after_step(plan, group, tree, place, is_called=save)
-        return self._finish(plan, group, tree, place)
+                case Continue(save):
+                    self._after_step(plan, group, tree, groups, is_called=save)
+        return self._finish(plan, group, tree, groups)
 
-    def end(self, plan: Plan, look: Callable[[], None] = lambda: None) -> None:
-        """Finish this rank's checkpoint shard before leaving. `look` is polled and may raise."""
+    def end(self, plan: Plan, poll: Callable[[], None] = lambda: None) -> None:
+        """Finish this rank's checkpoint shard before leaving. `poll` is polled and may raise."""
         self._saving.enter(plan, self.state.step + 1)
-        self._saving.wait(self.state.step, look)
+        self._saving.wait(self.state.step, poll)
 
     def give(self, plan: Plan, group: Group) -> None:
         """Send the state to the receivers of a resharding group (handover.py)."""
         givers, model = len(plan.givers), self.step.model
         before = msgspec.structs.replace(plan, members=plan.members[:givers], layout=plan.given_in)
-        place = place_of(before, group.rank)
-        tree = TreeReduce(group, model.layout, place.ranges, model.shared, place.column)
-        self._reconcile(before, group, tree, place)
-        give(self.state, group, range(givers, group.size), self._extras())
+        groups = find_groups(before, group.rank)
+        tree = TreeReduce(group, model.layout, groups.ranges, model.shared, groups.dp_group)
+        self._reconcile(before, group, tree, groups)
+        send_state(self.state, group, range(givers, group.size), self._extras())
 
     def take(self, plan: Plan, group: Group) -> None:
         """Receive the state from the senders of a resharding group."""
-        opening, model = self._opening(plan, has_twins=False), self.step.model
+        opening, model = self._opening(plan, has_state_peers=False), self.step.model
         tree = TreeReduce(group, model.layout, ((0, 0),), model.shared, (group.rank,))
         # Take part in the header exchanges by which the senders first synchronize their state.
-        headers = tree.talk(opening)
+        headers = tree.gather_headers(opening)
         self.moved_at = time.monotonic()  # the senders have finished their last step
-        if followed(headers) is not None:
-            tree.talk(opening)
-        tree.talk(opening)
+        if find_partial_step(headers) is not None:
+            tree.gather_headers(opening)
+        tree.gather_headers(opening)
         self._saving.take_published(max(header.saved for header in headers))
         nodes = [member.address.rpartition(":")[0] for member in plan.members]
         givers = range(len(plan.givers))
         near = [giver for giver in givers if nodes[giver] == nodes[group.rank]]
-        self._take_over(take(self.state, group, givers, near), -1)
+        self._take_over(receive_state(self.state, group, givers, near), -1)
         self._holds_state = True
 
-    def _agree(self, plan: Plan, group: Group, tree: Reduce, place: Place) -> None:
+    def _agree(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> None:
         began = time.monotonic()
-        self._reconcile(plan, group, tree, place)
+        self._reconcile(plan, group, tree, groups)
         self._holds_state = True
         self._reporting.enter(self.state.step, group.rank, group.size)
         self._saving.enter(plan, self.state.step)
@@ -140,77 +150,79 @@ class Trainer:
                       entered=self.state.step, steps_total=self.steps_total, seconds=seconds,
                       **self._reporting.position(self.state.step), **self._reporting.times.told())  # fmt: skip
 
-    def _reconcile(self, plan: Plan, group: Group, tree: Reduce, place: Place) -> None:
+    def _reconcile(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> None:
         """Complete any partly applied step and synchronize to the members' latest state."""
-        has_twins = len(place.twins) > 1
+        has_state_peers = len(groups.state_peers) > 1
         keys = announce_keys(self.state.arrays.keys() - self.state.others, plan.layout, group.rank)
-        headers = tree.talk(msgspec.structs.replace(self._opening(plan, has_twins=has_twins), tensor_keys=keys))
+        headers = tree.gather_headers(
+            msgspec.structs.replace(self._opening(plan, has_state_peers=has_state_peers), tensor_keys=keys)
+        )
         self.checkpointing.duplicates = find_duplicates(self.state.names, headers, plan.layout, group.rank)
-        if followed(headers) is not None:
-            if self._whole.must_follow(headers, self.state.step):
-                self._apply(plan, self._whole.records)  # the ZeRO-1 all-gather follows below
-            headers = tree.talk(self._opening(plan, has_twins=has_twins))
-        self._whole.end()
+        if find_partial_step(headers) is not None:
+            if self._step_commit.must_follow(headers, self.state.step):
+                self._apply(plan, self._step_commit.records)  # the ZeRO-1 all-gather follows below
+            headers = tree.gather_headers(self._opening(plan, has_state_peers=has_state_peers))
+        self._step_commit.end()
         applied = headers[group.rank].applied
         self._saving.take_published(max(header.saved for header in headers))
-        came = agree(self.state, group, tree, headers, self._extras(), plan)
-        self.step.share(group, place, self.page)
-        if came is not None and plan.restore is not None:
-            refuse_other_start(self.channel.report.restored, applied, came.step)
-        if came is not None:
-            self._take_over(came, applied)
+        received = synchronize_state(self.state, group, tree, headers, self._extras(), plan)
+        self.step.share(group, groups, self.page)
+        if received is not None and plan.restore is not None:
+            refuse_other_start(self.channel.report.restored, applied, received.step)
+        if received is not None:
+            self._take_over(received, applied)
 
-    def _take_over(self, came: StateExtras, applied: int) -> None:
+    def _take_over(self, received: StateExtras, applied: int) -> None:
         """Adopt another rank's evaluation, and its records for the steps after `applied`."""
-        self._evaluation = came.evaluation
-        self._reporting.take_over(came.pending, applied)
-        for record in came.unsaved:
+        self._evaluation = received.evaluation
+        self._reporting.take_over(received.pending, applied)
+        for record in received.unsaved:
             if record.step > applied:
                 self._saving.keep(record)
 
-    def _opening(self, plan: Plan, *, has_twins: bool) -> Header:
+    def _opening(self, plan: Plan, *, has_state_peers: bool) -> Header:
         """Return this rank's opening header. The costly digest is included only if a peer holds the same state."""
         applied = self.state.step if self._holds_state else -1
-        digest = self.state.digest() if has_twins and self._holds_state else b""
+        digest = self.state.digest() if has_state_peers and self._holds_state else b""
         header = msgspec.structs.replace(self._header(plan), applied=applied, state=digest)
-        return self._whole.told(header)
+        return self._step_commit.told(header)
 
     def _extras(self) -> StateExtras:
         state = self.state
         pending, unsaved = self._reporting.pending(), self._saving.records()
         return StateExtras(state.step, state.ledger, state.epoch_ledger, self._evaluation, pending, unsaved)
 
-    def _after_step(self, plan: Plan, group: Group, tree: Reduce, place: Place, *, is_called: bool) -> None:
+    def _after_step(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups, *, is_called: bool) -> None:
         """Evaluate and save if due. All members decide identically, and the call is safe to repeat."""
         every = self.work.evaluate_every
         if every > 0 and self.state.step % every == 0 and 0 < self.state.step < self.steps_total:
-            self._evaluate(plan, tree, place)
+            self._evaluate(plan, tree, groups)
         # The last step's state is saved by _finish, together with its evaluation.
         if self.state.step < self.steps_total and (is_called or self._saving.is_due_after(self.state.step)):
             self.checkpointing.begin(self.state, self._evaluation, plan, group)
 
-    def _one_step(self, plan: Plan, group: Group, tree: Reduce, place: Place) -> Verdict:
+    def _one_step(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> Verdict:
         index, watch = self.state.step, StepWatch(self.step.clock, tree, group)
-        computed = self.step.compute(index, place.shards, self.page, group.look)
+        computed = self.step.compute(index, groups.shards, self.page, group.poll)
         mine = dict(computed.sums)
         try:
             occupied = self.step.sampling.occupied(index)
-            header = self._header(plan, computed.records if place.speaks else ())
+            header = self._header(plan, computed.records if groups.reports_loss else ())
             self.page.enter(Activity.SEND, index)
             totals = tree.collect(header, occupied, mine)
             self._commit(totals.headers, plan)
-            records = in_order(totals.headers)
+            records = collect_records(totals.headers)
             if not self.step.model.may_overflow():
-                refuse_not_finite(index, records, plan, group.rank)
-            refuse_weightless(index, totals.weight)
+                check_finite_losses(index, records, plan, group.rank)
+            check_nonzero_weight(index, totals.weight)
             self.page.enter(Activity.GATHER, index)
             tree.finish(totals, self.step.model.reduced)
             if plan.layout.ranks > 1:
-                self._whole.agree(self._header(plan), tree, records)
+                self._step_commit.agree(self._header(plan), tree, records)
         finally:
             self.step.release(list(mine.values()))
         self.page.enter(Activity.APPLY, index)
-        self._apply(plan, records, lambda: self.step.share(group, place, self.page))
+        self._apply(plan, records, lambda: self.step.share(group, groups, self.page))
         self.page.enter(Activity.IDLE, self.state.step)
         spent = watch.end()
         self._reporting.times.add(spent)
@@ -219,21 +231,21 @@ class Trainer:
 
     def _apply(self, plan: Plan, records: tuple[ShardRecord, ...], share: Callable[[], None] = lambda: None) -> None:
         sampling, index = self.step.sampling, self.state.step
-        if not self._whole.is_begun:
-            self.step.apply(index, self._whole.squares if plan.layout.ranks > 1 else None)
-            self._whole.is_begun = bool(self.step.model.others)
+        if not self._step_commit.is_begun:
+            self.step.apply(index, self._step_commit.squares if plan.layout.ranks > 1 else None)
+            self._step_commit.is_begun = bool(self.step.model.others)
         share()
-        self._whole.end()
+        self._step_commit.end()
         fed = tuple((record.shard, record.ids) for record in records)
         epoch = self.state.feed(fed, sampling.ends_epoch(index))
         self.state.step = index + 1
         self.moved_at = time.monotonic()
-        for name, value in (self.step.model.metrics() | means(records)).items():
-            self._later(plan, "metric", name, value)
+        for name, value in (self.step.model.metrics() | aggregate_metrics(records)).items():
+            self._buffer_record(plan, "metric", name, value)
         if epoch is not None:
-            self._later(plan, "epoch", epoch.hex(), float(sampling.epoch_of(index)))
+            self._buffer_record(plan, "epoch", epoch.hex(), float(sampling.epoch_of(index)))
 
-    def _later(self, plan: Plan, kind: str, name: str, value: float) -> None:
+    def _buffer_record(self, plan: Plan, kind: str, name: str, value: float) -> None:
         """Keep a record until its step is committed."""
         self._reporting.later(Record(kind, plan.generation, self.state.step, name, value))
 
@@ -241,10 +253,10 @@ class Trainer:
         self.profiling.hear(headers)
         self._reporting.commit(headers, plan.generation, self.state.step)
 
-    def _talk(self, plan: Plan, tree: Reduce, records: tuple[ShardRecord, ...] = ()) -> tuple[Header, ...]:
+    def _gather_headers(self, plan: Plan, tree: Reduce, records: tuple[ShardRecord, ...] = ()) -> tuple[Header, ...]:
         """All-gather the headers outside an all-reduce. The SEND activity lets hang detection blame a peer."""
         self.page.enter(Activity.SEND, self.state.step)
-        headers = tree.talk(msgspec.structs.replace(self._header(plan), shards=records))
+        headers = tree.gather_headers(msgspec.structs.replace(self._header(plan), shards=records))
         self.page.enter(Activity.IDLE, self.state.step)
         return headers
 
@@ -257,34 +269,34 @@ class Trainer:
 
     def _close(self, plan: Plan, group: Group, tree: Reduce) -> Stopped:
         """Save the state that all members hold, and end once it is published."""
-        self._commit(self._talk(plan, tree), plan)
+        self._commit(self._gather_headers(plan, tree), plan)
         self.channel.say(state="saving")
         self.checkpointing.begin(self.state, self._evaluation, plan, group)
         self._wait_saved(tree, plan, group)
         return Stopped(self.state.step)
 
     def _wait_saved(self, tree: Reduce, plan: Plan, group: Group) -> None:
-        self._saving.wait(self.state.step, group.look)
+        self._saving.wait(self.state.step, group.poll)
         # Barrier: no member exits before rank 0 has published the checkpoint.
-        self._talk(plan, tree)
+        self._gather_headers(plan, tree)
 
-    def _evaluate(self, plan: Plan, tree: Reduce, place: Place) -> None:
+    def _evaluate(self, plan: Plan, tree: Reduce, groups: RankGroups) -> None:
         if self.step.model.program.evaluate is None:
             return
         self.page.enter(Activity.EVALUATE, self.state.step)
         self.channel.say(state="evaluating")
-        records = evaluate(self.step.model, self.work.shards, self.work.shard_batch, place.shards)
+        records = evaluate(self.step.model, self.work.shards, self.work.shard_batch, groups.shards)
         self.step.end_exchanges()
         self.step.drop_metrics()
-        headers = self._talk(plan, tree, records if place.speaks else ())
-        self._evaluation = means(in_order(headers), prefix="eval_")
+        headers = self._gather_headers(plan, tree, records if groups.reports_loss else ())
+        self._evaluation = aggregate_metrics(collect_records(headers), prefix="eval_")
         for name, value in self._evaluation.items():
-            self._later(plan, "metric", name, value)
+            self._buffer_record(plan, "metric", name, value)
         self._commit(headers, plan)
 
-    def _finish(self, plan: Plan, group: Group, tree: Reduce, place: Place) -> Finished:
-        self._commit(self._talk(plan, tree), plan)
-        self._evaluate(plan, tree, place)
+    def _finish(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> Finished:
+        self._commit(self._gather_headers(plan, tree), plan)
+        self._evaluate(plan, tree, groups)
         self.channel.say(state="saving")
         self.checkpointing.begin(self.state, self._evaluation, plan, group)
         self._wait_saved(tree, plan, group)

@@ -108,7 +108,7 @@ def wait_for_pieces(storage: Storage, save: Save, is_lost: Callable[[int], bool]
     return pieces
 
 
-def publish_whole(storage: Storage, save: Save, pieces: list[Json]) -> int | None:
+def publish_manifest(storage: Storage, save: Save, pieces: list[Json]) -> int | None:
     """Publish the manifest and return its number; None when a later step is published already."""
     body = {"kind": "checkpoint", "job": save.job, "step": save.step, "generation": save.generation}
     return publish(storage, save.job, body | {"head": save.head, "pieces": pieces})
@@ -118,10 +118,10 @@ class Saver:
     """Writes checkpoints in a background thread, one at a time."""
 
     def __init__(
-        self, storage: Storage, told: Callable[[Save, int], None], warn: Callable[[str], None] = lambda why: None
+        self, storage: Storage, notify: Callable[[Save, int], None], warn: Callable[[str], None] = lambda why: None
     ) -> None:
         self._storage = storage
-        self._told = told
+        self._notify = notify
         self._warn = warn
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
@@ -129,9 +129,9 @@ class Saver:
         self.waits = False
         """Whether the current save is only waiting for other writers."""
 
-    def begin(self, save: Save, state: Mapping[str, Array], look: Callable[[], None] = lambda: None) -> None:
+    def begin(self, save: Save, state: Mapping[str, Array], poll: Callable[[], None] = lambda: None) -> None:
         """Wait for the previous save, copy this writer's tensors, and write them in the background."""
-        self.wait(look)
+        self.wait(poll)
         self._lost = set()
         place, among = save.share or (save.writer, save.writers)
         mine = assign({name: array.nbytes for name, array in state.items()}, among)[place]
@@ -140,15 +140,15 @@ class Saver:
         self._thread = threading.Thread(target=self._run, args=(save, copies), name="saver", daemon=True)
         self._thread.start()
 
-    def wait(self, look: Callable[[], None] = lambda: None) -> None:
+    def wait(self, poll: Callable[[], None] = lambda: None) -> None:
         """Wait for the current save and re-raise its error, such as LossNotFinite for non-finite weights.
 
-        `look` is polled and may raise, so that the publisher does not wait forever for a lost writer.
+        `poll` is polled and may raise, so that the publisher does not wait forever for a lost writer.
         """
         while self._thread is not None:
             self._thread.join(POLL_SECONDS)
             if self._thread.is_alive():
-                look()
+                poll()
             else:
                 self._thread = None
         if self._error is not None:
@@ -186,9 +186,9 @@ class Saver:
             write_piece(self._storage, save, copies)
             if save.writer == 0:
                 pieces = self._wait_for_pieces(save, lost)
-                number = None if pieces is None else publish_whole(self._storage, save, pieces)
+                number = None if pieces is None else publish_manifest(self._storage, save, pieces)
                 if number is not None:
-                    self._told(save, number)
+                    self._notify(save, number)
         except (OSError, StorageError, MemoryError) as error:
             return error
         return None

@@ -128,7 +128,7 @@ class FolderStorage:
         try:
             with contextlib.suppress(FileNotFoundError):
                 return path.read_bytes()
-            self._ask_anew(path.parent)
+            self._refresh_nfs_cache(path.parent)
             return path.read_bytes()
         except FileNotFoundError:
             return None
@@ -183,7 +183,7 @@ class FolderStorage:
             raise StorageError(Reason.of("refused_key", key=repr(key)))
         return path
 
-    def _ask_anew(self, folder: Path) -> None:
+    def _refresh_nfs_cache(self, folder: Path) -> None:
         """Open a directory to refresh the NFS lookup cache, which can hide a new file for up to a minute.
 
         Raises FileNotFoundError if the directory does not exist.
@@ -193,7 +193,7 @@ class FolderStorage:
         except FileNotFoundError:
             if folder == self._root:
                 raise
-            self._ask_anew(folder.parent)
+            self._refresh_nfs_cache(folder.parent)
             os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
 
     @staticmethod

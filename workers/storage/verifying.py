@@ -20,7 +20,7 @@ def read_pieces(storage: Storage, checkpoint: Checkpoint) -> Iterator[bytes | Br
             found = None if data is None else (len(data), hashlib.sha256(data).hexdigest())
             why = _why_broken(piece, found)
         except StorageError as error:
-            data, why = None, _unless_away(storage, checkpoint, error)
+            data, why = None, _describe_read_error(storage, checkpoint, error)
         if data is None or why is not None:
             yield Broken(checkpoint.number, _describe_damage(checkpoint, piece, why))
             return
@@ -33,7 +33,7 @@ def why_broken(storage: Storage, checkpoint: Checkpoint) -> str | None:
         try:
             why = _why_broken(piece, storage.digest(piece["key"]))
         except StorageError as error:
-            why = _unless_away(storage, checkpoint, error)
+            why = _describe_read_error(storage, checkpoint, error)
         if why is not None:
             return _describe_damage(checkpoint, piece, why)
     return None
@@ -52,7 +52,7 @@ def _why_broken(piece: Json, found: tuple[int, str] | None) -> str | None:
     return None if found[1] == piece["sha256"] else Reason.of("other_checksum")
 
 
-def _unless_away(storage: Storage, checkpoint: Checkpoint, error: StorageError) -> str:
+def _describe_read_error(storage: Storage, checkpoint: Checkpoint, error: StorageError) -> str:
     """Describe an unreadable shard. Raise StorageError during a storage outage, as the checkpoint may be intact."""
     storage.read(key(checkpoint.manifest["job"], checkpoint.number))
     return Reason.of("heard_unreadable", why=error)

@@ -203,7 +203,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The address of a running rank, which a joining rank must be able to reach."""
     layout: Layout = Layout()
     seat: int = 0
-    """The rank's index within its replica (workers/numerics/seating.py)."""
+    """The rank's index within its replica (workers/numerics/mesh.py)."""
     precision: Precision = Precision()
     recompute: str | list[str] = "none"
     """The cells that use activation recomputation (workers/compute/loading/recomputing.py)."""

@@ -12,7 +12,7 @@ from service.control.ranks.standby import hosts_with_standby
 from service.control.spec.model import JobSpec
 from service.control.state.membership import get_rank_report
 from workers.messages.reason import Reason
-from workers.numerics.sampling import deal, deal_by
+from workers.numerics.sampling import split_by_cost, split_evenly
 
 
 def assign_by_speed(draft: Draft, wanted: Sequence[int]) -> tuple[int, ...]:
@@ -45,11 +45,13 @@ def assign_micro_batches(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[
     if any(known) or min(ranks) < max(ranks):
         # An unmeasured replica is assumed to have the median speed, scaled by its size.
         usual = median([one * count for one, count in zip(known, ranks, strict=False) if one] or [1.0])
-        shares = deal_by(spec.shard_count, [one or usual / count for one, count in zip(known, ranks, strict=False)])
+        shares = split_by_cost(
+            spec.shard_count, [one or usual / count for one, count in zip(known, ranks, strict=False)]
+        )
     elif busy == len(ranks):
         return ()
     else:
-        shares = tuple(end - begin for begin, end in deal(spec.shard_count, busy))
+        shares = tuple(end - begin for begin, end in split_evenly(spec.shard_count, busy))
     return (*shares, *[0] * (len(ranks) - busy))
 
 
@@ -66,7 +68,7 @@ def propose_rebalance(draft: Draft) -> Reason | None:
         return None
     if not has_stabilized(draft, live.live_at):
         return None
-    anew = deal_by(job.spec.shard_count, seconds)
+    anew = split_by_cost(job.spec.shard_count, seconds)
     now, then = _slowest(shares, seconds), _slowest(anew, seconds)
     if not is_accepted(draft, Proposal(now, then, is_rebalance=True)):
         schedule_reevaluation(draft)

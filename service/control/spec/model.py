@@ -31,7 +31,7 @@ from service.control.spec.coercion import (
     to_int,
 )
 from workers.jobfolder.aliases import rename_layout_aliases
-from workers.numerics.seating import computing
+from workers.numerics.mesh import count_active_ranks
 from workers.wire import protocol
 
 UNIT = 10_000
@@ -461,7 +461,7 @@ class JobFields(Section):
 
     def computing(self, ranks: int) -> int:
         """Return how many of `ranks` compute micro-batches. The rest are hot standbys."""
-        return computing(ranks, self.layout.ranks, self.redundancy)
+        return count_active_ranks(ranks, self.layout.ranks, self.redundancy)
 
     @property
     def busy_ranks(self) -> int:

@@ -12,7 +12,7 @@ from typing import Any
 
 from service.control.spec.model import Backoff, JobSpec, Layout, Ranks
 from workers.messages.reason import NOTHING, Reason
-from workers.numerics.sampling import deal
+from workers.numerics.sampling import split_evenly
 
 Json = dict[str, Any]
 SUBMITTED = Reason.of("submitted")
@@ -146,7 +146,11 @@ class Generation:
 
     def ranges(self, shards: int, each: int = 1) -> tuple[tuple[int, int], ...]:
         """Return each rank's micro-batch range [begin, end). The `each` ranks of a data-parallel replica share one."""
-        dealt = pairwise(accumulate(self.shares, initial=0)) if self.shares else deal(shards, len(self.hosts) // each)
+        dealt = (
+            pairwise(accumulate(self.shares, initial=0))
+            if self.shares
+            else split_evenly(shards, len(self.hosts) // each)
+        )
         return tuple(part for part in dealt for _ in range(each))
 
     @property

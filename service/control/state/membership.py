@@ -11,7 +11,7 @@ from itertools import combinations
 from service.control.state.job import Generation, Job, Json
 from service.control.state.observation import Dead, HostSeen, Reporting, Seen
 from workers.messages.reason import Reason
-from workers.numerics.grid import is_many
+from workers.numerics.grid import needs_grid
 from workers.wire.protocol import THREAD_POOL
 from workers.wire.reports import Exit, HostReport, RankReport
 
@@ -56,7 +56,7 @@ def get_rank_report(seen: Seen, number: int) -> RankReport | None:
 
 def forms_grid(members: Sequence[int], seen: Seen) -> bool:
     """Return whether to use hierarchical all-reduce: the group must be large, and every rank must support it."""
-    return is_many(len(members)) and all(
+    return needs_grid(len(members)) and all(
         isinstance(sight := seen.host(number), Reporting) and sight.report.knows_grids for number in members
     )
 

@@ -90,7 +90,7 @@ def share_no_weights(step):
     import workers.compute.engine.step
     from workers.errors import StepAborted
 
-    share, calls = workers.compute.engine.step.share_updates, []
+    share, calls = workers.compute.engine.step.all_gather_weights, []
 
     def share_or_abort(*given):
         calls.append(1)
@@ -98,14 +98,14 @@ def share_no_weights(step):
             raise StepAborted("told to stop before the weights are shared")
         share(*given)
 
-    workers.compute.engine.step.share_updates = share_or_abort
+    workers.compute.engine.step.all_gather_weights = share_or_abort
 
 
 def start_scale(scale):
     """Multiply the first loss by another number."""
     import workers.compute.cells.loss_scale
 
-    workers.compute.cells.loss_scale.FIRST = scale
+    workers.compute.cells.loss_scale.INITIAL_SCALE = scale
 
 
 def chain():

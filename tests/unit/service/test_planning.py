@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from service.planning.layouts import Choice, choices, slowness
 from service.planning.pipeline import StageCost, pipeline_seconds
-from workers.numerics.schedules import RUNS
+from workers.numerics.schedules import VIRTUAL_STAGES
 from workers.wire.costs import CellCost, Cost, Survey
 
 MB = 1 << 20
@@ -39,7 +39,9 @@ def test_equal_stages_wait_only_while_the_pipeline_fills_and_empties(stages: int
 
 def test_two_shorter_stages_on_each_rank_wait_less() -> None:
     whole, half = StageCost(1, 2), StageCost(0.5, 1)
-    assert pipeline_seconds("interleaved", [half] * 4 * RUNS, {16: 1}) < pipeline_seconds("1f1b", [whole] * 4, {16: 1})
+    assert pipeline_seconds("interleaved", [half] * 4 * VIRTUAL_STAGES, {16: 1}) < pipeline_seconds(
+        "1f1b", [whole] * 4, {16: 1}
+    )
 
 
 @given(st.integers(1, 16), st.integers(1, 6), st.integers(1, 16))

@@ -9,7 +9,7 @@ from workers.collectives.exchange import HostGroup
 from workers.collectives.tree import TreeReduce
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.state import EMPTY, Array, State
-from workers.rank.agree import StateExtras, agree
+from workers.rank.state_sync import StateExtras, synchronize_state
 from workers.wire.headers import Header
 from workers.wire.reports import Record
 
@@ -28,9 +28,9 @@ def test_those_behind_get_state_and_untold_records_of_the_one_ahead() -> None:
         state = State(arrays, ("w",), step, bytes([step]) * 32)
         ranges = tuple((member.begin, member.end) for member in rank.plan.members)
         tree = TreeReduce(group, LAYOUT, ranges, aligned_zeros(LAYOUT.size))
-        headers = tree.talk(Header(step, step if holds else -1, 1, False, state.digest(), ()))
+        headers = tree.gather_headers(Header(step, step if holds else -1, 1, False, state.digest(), ()))
         extras = StateExtras(step, state.ledger, EMPTY, {}, ((step, point(step)),), (point(5), point(step)))
-        came = agree(state, group, tree, headers, extras, rank.plan)
+        came = synchronize_state(state, group, tree, headers, extras, rank.plan)
         return state.step, state.ledger, arrays["w"].tobytes(), arrays["v"].tobytes(), came
 
     with members(3) as ranks:

@@ -11,7 +11,7 @@ import pytest
 from service.control.effects import work_of
 from tests.builders import job
 from tests.eventually import eventually
-from workers.host import kept_rank, process
+from workers.host import process, supervised_rank
 from workers.host.forking import Forked, ForkServers
 from workers.host.outbox import Outbox
 from workers.profiling import interleaved_timing
@@ -31,7 +31,9 @@ def test_a_change_of_load_does_not_change_the_ratio(monkeypatch, cost, change_at
     assert part / whole == pytest.approx(0.6)
 
 
-@pytest.mark.skipif(not process.may_hurry(), reason="ranks start at a low priority only where it can be raised again")
+@pytest.mark.skipif(
+    not process.can_restore_priority(), reason="ranks start at a low priority only where it can be raised again"
+)
 def test_the_low_priority_of_a_rank_that_is_not_ready_expires(tmp_path, monkeypatch):
     rank = subprocess.Popen(["sleep", "60"], process_group=0)
     loader = subprocess.Popen(["sleep", "60"], process_group=rank.pid)
@@ -48,10 +50,10 @@ def test_the_low_priority_of_a_rank_that_is_not_ready_expires(tmp_path, monkeypa
 
     monkeypatch.setattr(process, "fork", fork)
     monkeypatch.setattr(process, "LOW_PRIORITY_SECONDS", 0.02)
-    monkeypatch.setattr(kept_rank, "RANK_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(supervised_rank, "RANK_POLL_SECONDS", 0.01)
     started = process.spawn("m", tmp_path, {}, ForkServers(tmp_path), gives_way=True)
     before = read_niceness()
-    kept = kept_rank.KeptRank(started, work_of(job(), 1, str(tmp_path)), Outbox(), lambda *_: None)
+    kept = supervised_rank.SupervisedRank(started, work_of(job(), 1, str(tmp_path)), Outbox(), lambda *_: None)
     host = threading.Thread(target=kept.run)
     host.start()
     try:

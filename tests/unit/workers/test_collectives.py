@@ -16,17 +16,17 @@ import pytest
 
 from tests.eventually import eventually
 from workers.collectives.exchange import HostGroup
-from workers.collectives.forming import form
-from workers.collectives.grid_reduce import Lent
-from workers.collectives.links import Bell, Listener, listen
-from workers.collectives.memory import Memory
-from workers.collectives.port import Parcel
-from workers.collectives.reduce import reducing
+from workers.collectives.grid_reduce import SharedBuffers
+from workers.collectives.group import Outgoing
+from workers.collectives.links import AbortSignal, Listener, listen
+from workers.collectives.memory import SharedMemory
+from workers.collectives.reduce import create_all_reduce
+from workers.collectives.rendezvous import form_group
 from workers.errors import PeerLost, StepAborted
 from workers.numerics.flat_buffer import FlatLayout, Floats, aligned_zeros, lay_out
+from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import Subtree, combine, cover
-from workers.numerics.sampling import deal
-from workers.numerics.seating import place_of
+from workers.numerics.sampling import split_evenly
 from workers.wire.headers import Header, ShardRecord
 from workers.wire.protocol import Layout, Member, Plan, Restore
 
@@ -56,8 +56,10 @@ def members(
     is_grid: bool = False,
 ) -> Iterator[list[Rank]]:
     """Ranks on so many nodes by their addresses; the first `near` of them let their memory be read."""
-    listeners = [listen(hosts.format(1 + rank % nodes), Memory() if rank < near else None) for rank in range(count)]
-    shares = deal(shards, count)
+    listeners = [
+        listen(hosts.format(1 + rank % nodes), SharedMemory() if rank < near else None) for rank in range(count)
+    ]
+    shares = split_evenly(shards, count)
     dealt = tuple(Member(rank, rank, item.address, *shares[rank]) for rank, item in enumerate(listeners))
     plan = Plan("job", 1, 1, dealt, secrets.token_hex(32), Restore(0), layout=layout, is_grid=is_grid)
     try:
@@ -75,7 +77,7 @@ def together(ranks: list[Rank], act: Callable[[Rank, HostGroup], Any]) -> list[A
 
     def one(rank: Rank) -> None:
         try:
-            group = form(rank.plan, rank.rank, rank.listener, LIMIT)
+            group = form_group(rank.plan, rank.rank, rank.listener, LIMIT)
             try:
                 results[rank.rank] = act(rank, group)
             finally:
@@ -95,7 +97,7 @@ def together(ranks: list[Rank], act: Callable[[Rank, HostGroup], Any]) -> list[A
 def test_ranks_speak_ipv6_too() -> None:
     def swap(rank: Rank, group: HostGroup) -> bytes:
         peer = 1 - rank.rank
-        return group.exchange({peer: Parcel(b"from %d" % rank.rank)}, {peer: ()})[peer].header
+        return group.exchange({peer: Outgoing(b"from %d" % rank.rank)}, {peer: ()})[peer].header
 
     with members(2, hosts="::{}") as ranks:
         assert together(ranks, swap) == [b"from 1", b"from 0"]
@@ -131,8 +133,8 @@ def reduce_with(count: int, occupied: int, *, near: int = 0, nodes: int = 1, is_
         records = tuple(ShardRecord(shard, 3 + shard, 0.5, 2.0, b"", {}) for shard in range(begin, min(end, occupied)))
         header = Header(0, 0, 1, False, b"", records)
         zeros = aligned_zeros if group.memory is None else group.memory.floats
-        place, result = place_of(rank.plan, rank.rank), LAYOUT.empty()
-        tree = reducing(rank.plan, group, place, LAYOUT, zeros(LAYOUT.size), Lent(zeros))
+        place, result = find_groups(rank.plan, rank.rank), LAYOUT.empty()
+        tree = create_all_reduce(rank.plan, group, place, LAYOUT, zeros(LAYOUT.size), SharedBuffers(zeros))
         for _ in range(2):  # that a peer reads one's memory is known from its first message on
             mine = {}
             for node, flat in sums_of(occupied, begin, end).items():
@@ -141,7 +143,7 @@ def reduce_with(count: int, occupied: int, *, near: int = 0, nodes: int = 1, is_
             totals = tree.collect(header, occupied, mine)
             assert totals.weight == 2.0 * occupied
             tree.finish(totals, result)
-        tree.talk(header)  # all have read what was lent
+        tree.gather_headers(header)  # all have read what was lent
         return result.tobytes()
 
     with members(count, near=near, nodes=nodes, is_grid=is_grid) as ranks:
@@ -159,7 +161,7 @@ def test_the_bits_do_not_depend_on_the_number_of_ranks(occupied: int) -> None:
 
 @pytest.mark.parametrize("occupied", [1, 3, 5])
 def test_the_bits_do_not_depend_on_the_road(occupied: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.collectives.exchange.MIN_LENT_BYTES", 1)
+    monkeypatch.setattr("workers.collectives.exchange.MIN_SHARED_BYTES", 1)
     assert {reduce_with(count, occupied, near=5) for count in (1, 2, 3, 4, 5)} == {reduce_with(2, occupied)}
 
 
@@ -167,7 +169,7 @@ def test_the_bits_do_not_depend_on_the_road(occupied: int, monkeypatch: pytest.M
 def test_the_bits_do_not_depend_on_the_pieces_that_travel(near: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Between nodes one piece is added while others are on their way; some ranks may read each other's memory."""
     whole = reduce_with(2, SHARDS)
-    monkeypatch.setattr("workers.collectives.exchange.MIN_LENT_BYTES", 1)
+    monkeypatch.setattr("workers.collectives.exchange.MIN_SHARED_BYTES", 1)
     for piece in (1 << 18, 16, 5):
         monkeypatch.setattr("workers.collectives.tree.PIECE", piece)
         assert {reduce_with(count, SHARDS, near=near, nodes=2) for count in (2, 3, 4)} == {whole}
@@ -175,7 +177,7 @@ def test_the_bits_do_not_depend_on_the_pieces_that_travel(near: int, monkeypatch
 
 @pytest.mark.parametrize("near", [0, 7])
 def test_the_bits_do_not_depend_on_who_is_connected_with_whom(near: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.collectives.exchange.MIN_LENT_BYTES", 1)
+    monkeypatch.setattr("workers.collectives.exchange.MIN_SHARED_BYTES", 1)
     for occupied in (1, 5, SHARDS):
         found = {reduce_with(count, occupied, near=near, is_grid=True) for count in (1, 2, 3, 4, 5, 7, 9)}
         assert found == {reduce_with(2, occupied)}
@@ -186,12 +188,12 @@ def test_peer_death_hangs_the_group() -> None:
 
     def act(rank: Rank, group: HostGroup) -> float:
         peers = [peer for peer in range(3) if peer != rank.rank]
-        group.exchange(dict.fromkeys(peers, Parcel(b"all are there")), dict.fromkeys(peers, ()))
+        group.exchange(dict.fromkeys(peers, Outgoing(b"all are there")), dict.fromkeys(peers, ()))
         if rank.rank == 2:
             return 0.0
         began = time.monotonic()
         with pytest.raises(PeerLost) as caught:
-            group.exchange({2: Parcel(b"x")}, {2: ()})
+            group.exchange({2: Outgoing(b"x")}, {2: ()})
         assert caught.value.rank == 2
         return time.monotonic() - began
 
@@ -209,7 +211,7 @@ def test_an_abort_ends_an_exchange_that_waits() -> None:
         with pytest.raises(StepAborted, match="a newer plan"):
             group.exchange({}, {1: ()})
         with pytest.raises(StepAborted, match="a newer plan"):
-            group.look()
+            group.poll()
         return "aborted"
 
     with members(2) as ranks:
@@ -217,15 +219,15 @@ def test_an_abort_ends_an_exchange_that_waits() -> None:
 
 
 def look(group: HostGroup) -> bool:
-    group.look()
+    group.poll()
     return False
 
 
 def test_a_look_between_shards_sees_a_closed_end_behind_what_was_sent() -> None:
     def act(rank: Rank, group: HostGroup) -> str:
         if rank.rank == 1:
-            group.look()
-            group.exchange({0: Parcel(b"last words")}, {})
+            group.poll()
+            group.exchange({0: Outgoing(b"last words")}, {})
             return "left"
         with pytest.raises(PeerLost, match="closed its connection"):
             eventually(lambda: look(group))
@@ -248,25 +250,28 @@ def test_a_dead_member_ends_a_formation_at_once() -> None:
 def test_a_bell_ends_a_formation_that_a_stopped_member_holds_up() -> None:
     """The listener of a stopped process takes connections and never answers."""
     with members(3) as ranks:
-        bell = Bell()
-        threading.Timer(0.2, bell.ring, args=("a newer plan",)).start()
+        abort_signal = AbortSignal()
+        threading.Timer(0.2, abort_signal.set, args=("a newer plan",)).start()
         with pytest.raises(StepAborted, match="a newer plan"):
-            form(ranks[2].plan, 2, ranks[2].listener, LIMIT, bell)
+            form_group(ranks[2].plan, 2, ranks[2].listener, LIMIT, abort_signal)
 
 
 def test_a_member_that_gives_up_ends_the_formation_of_the_others() -> None:
     with members(3) as ranks:
-        bell = Bell()
-        threading.Timer(0.5, bell.ring, args=("a newer plan",)).start()
+        abort_signal = AbortSignal()
+        threading.Timer(0.5, abort_signal.set, args=("a newer plan",)).start()
         waits: list[Any] = [None, None]
 
-        def one(rank: Rank, mine: Bell) -> None:
+        def one(rank: Rank, mine: AbortSignal) -> None:
             try:
-                form(rank.plan, rank.rank, rank.listener, LIMIT, mine)
+                form_group(rank.plan, rank.rank, rank.listener, LIMIT, mine)
             except (PeerLost, StepAborted) as error:
                 waits[rank.rank] = error
 
-        threads = [threading.Thread(target=one, args=(rank, bell if rank.rank else Bell())) for rank in ranks[:2]]
+        threads = [
+            threading.Thread(target=one, args=(rank, abort_signal if rank.rank else AbortSignal()))
+            for rank in ranks[:2]
+        ]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -284,7 +289,7 @@ def test_a_stranger_is_not_let_in(change: dict[str, Any]) -> None:
 
         def one(rank: Rank) -> None:
             with pytest.raises(PeerLost):
-                form(rank.plan, rank.rank, rank.listener, waits)
+                form_group(rank.plan, rank.rank, rank.listener, waits)
             results[rank.rank] = "refused"
 
         threads = [threading.Thread(target=one, args=(rank,)) for rank in ranks]
@@ -308,12 +313,12 @@ def test_sizes_that_were_not_agreed_are_refused() -> None:
         other = 1 - rank.rank
         buffer = bytearray(8 if rank.rank == 0 else 4)
         try:
-            group.exchange({other: Parcel(b"h", [memoryview(b"12345678")])}, {other: [memoryview(buffer)]})
+            group.exchange({other: Outgoing(b"h", [memoryview(b"12345678")])}, {other: [memoryview(buffer)]})
         except PeerLost:
             return "refused"
         # The one whose sizes fitted learns from the other's closed connection.
         with pytest.raises(PeerLost):
-            group.exchange({other: Parcel(b"h")}, {other: ()})
+            group.exchange({other: Outgoing(b"h")}, {other: ()})
         return "refused"
 
     with members(2) as ranks:

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from workers.data.chance import OWN
 from workers.data.feed import Feed
+from workers.data.seeding import GENERATOR_MONITOR
 from workers.errors import ProgramError
 from workers.program import Context, Program
 
@@ -138,7 +138,7 @@ def own_draws(generator: Any, share: float = 1.0, seeded: bool = False) -> Any:
 
 
 def test_a_generator_of_the_programs_own_is_refused_where_it_makes_a_difference() -> None:
-    OWN.begin(nullcontext)
+    GENERATOR_MONITOR.begin(nullcontext)
     for generator in (np.random.default_rng(3), np.random.RandomState(3), random.Random(3)):
         read = feed(np.ones((1000, 1)), transform=own_draws(generator, share=0.002))
         with pytest.raises(ProgramError, match="draws random numbers from a source of its own"):  # noqa: PT012
@@ -149,7 +149,7 @@ def test_a_generator_of_the_programs_own_is_refused_where_it_makes_a_difference(
 
 def test_a_source_that_nobody_sees_is_found_soon_and_comparing_leaves_no_trace() -> None:
     context = Context(0, {}, Path())
-    OWN.begin(context.aside)
+    GENERATOR_MONITOR.begin(context.aside)
 
     def noted(item: Any, rng: Any) -> Any:
         context.metric("mean", item.mean())

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from workers.errors import DivergenceError
 from workers.numerics.grid import Grid, distances, peers_of
-from workers.rank.regroup import Start, copies
+from workers.rank.regroup import Start, plan_copy_rounds
 from workers.wire.protocol import Layout, Member, Plan
 
 COUNTS = st.integers(1, 150)
@@ -53,7 +53,7 @@ def test_a_state_reaches_all_that_are_behind_over_those_that_have_it(data: st.Da
     sources = tuple(sorted(data.draw(st.sets(st.integers(0, count - 1), min_size=1))))
     behind = tuple(rank for rank in range(count) if rank not in sources)
     grid, holding = Grid(tuple(range(count))), set(sources)
-    turns = list(copies(Start(7, sources, behind), grid.beside))
+    turns = list(plan_copy_rounds(Start(7, sources, behind), grid.beside))
     assert len(turns) <= 3
     for turn in turns:
         assert all(set(found) <= holding & grid.beside(rank) for rank, found in turn.items())
@@ -67,4 +67,4 @@ def test_the_example_of_the_docs_is_right() -> None:
 
 def test_a_state_that_cannot_reach_a_rank_is_an_error() -> None:
     with pytest.raises(DivergenceError, match="nobody who is connected with rank 1"):
-        list(copies(Start(7, (0,), (1,)), lambda rank: ()))
+        list(plan_copy_rounds(Start(7, (0,), (1,)), lambda rank: ()))

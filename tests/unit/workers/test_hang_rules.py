@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from workers.host.hang_rules import Look, Standing, follow, suspect
+from workers.host.hang_rules import ProcessSample, SampleHistory, add_sample, detect_hang
 from workers.wire.activity import Activity
 from workers.wire.reports import Stuck
 
@@ -17,16 +17,16 @@ def after(
 ) -> Stuck | None:
     """What is suspected of a rank that has been in a phase for so long, using `cpu` seconds of CPU time a second."""
     return judged(
-        [Look(at * every, state, at * every * cpu, phase, 7) for at in range(int(seconds / every) + 1)], usual
+        [ProcessSample(at * every, state, at * every * cpu, phase, 7) for at in range(int(seconds / every) + 1)], usual
     )
 
 
-def judged(looks: Iterable[Look], usual: float = USUAL) -> Stuck | None:
-    standing: Standing | None = None
+def judged(looks: Iterable[ProcessSample], usual: float = USUAL) -> Stuck | None:
+    standing: SampleHistory | None = None
     for look in looks:
-        standing = follow(standing, look)
+        standing = add_sample(standing, look)
     assert standing is not None
-    return suspect(standing, usual, PATIENCE)
+    return detect_hang(standing, usual, PATIENCE)
 
 
 @pytest.mark.parametrize("phase", list(Activity))
@@ -79,11 +79,11 @@ def test_who_waits_for_a_disk_or_a_core_is_not_idle(state: str) -> None:
 
 
 def test_a_node_that_stood_still_as_a_whole_is_looked_at_anew() -> None:
-    before = [Look(at * 0.5, "S", 0.0, Activity.COMPUTE, 7) for at in range(4)]
-    assert judged([*before, Look(500.0, "S", 0.0, Activity.COMPUTE, 7)]) is None
-    assert judged([*before, Look(500.0, "T", 0.0, Activity.COMPUTE, 7)]) is None
+    before = [ProcessSample(at * 0.5, "S", 0.0, Activity.COMPUTE, 7) for at in range(4)]
+    assert judged([*before, ProcessSample(500.0, "S", 0.0, Activity.COMPUTE, 7)]) is None
+    assert judged([*before, ProcessSample(500.0, "T", 0.0, Activity.COMPUTE, 7)]) is None
 
 
 def test_a_rank_that_moves_is_never_suspected() -> None:
-    looks = [Look(at * 0.5, "S", 0.0, Activity.COMPUTE, at // 10) for at in range(1000)]
+    looks = [ProcessSample(at * 0.5, "S", 0.0, Activity.COMPUTE, at // 10) for at in range(1000)]
     assert judged(looks) is None

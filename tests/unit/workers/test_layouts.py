@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from workers.numerics.cuts import LAST, cut, loads_of
-from workers.numerics.schedules import RUNS, Backward, Forward, Pass, Schedule, passes
-from workers.numerics.seating import place_of
+from workers.numerics.mesh import find_groups
+from workers.numerics.schedules import VIRTUAL_STAGES, Backward, Forward, Pass, Schedule, schedule_passes
+from workers.numerics.stage_partition import LAST_STAGE_COST, compute_stage_loads, partition_stages
 from workers.wire.protocol import Layout, Member, Plan
 
 
@@ -22,18 +22,18 @@ def plan(replicas: int, layout: Layout) -> Plan:
 
 
 def test_each_rank_of_two_by_two_by_two_has_its_twin_its_partner_and_its_neighbour() -> None:
-    place = place_of(plan(2, Layout(tensor=2, stages=2)), 5)
-    assert place.column == (1, 5)
-    assert place.row == (4, 5)
+    place = find_groups(plan(2, Layout(tensor=2, stages=2)), 5)
+    assert place.dp_group == (1, 5)
+    assert place.tp_group == (4, 5)
     assert place.after == 7
     assert place.shards == (1, 2)
-    assert not place.speaks
-    assert place_of(plan(2, Layout(tensor=2, stages=2)), 6).speaks
+    assert not place.reports_loss
+    assert find_groups(plan(2, Layout(tensor=2, stages=2)), 6).reports_loss
 
 
 def test_all_ranks_are_one_column_without_a_layout() -> None:
-    place = place_of(plan(3, Layout()), 1)
-    assert (place.column, place.row, place.speaks) == ((0, 1, 2), (1,), True)
+    place = find_groups(plan(3, Layout()), 1)
+    assert (place.dp_group, place.tp_group, place.reports_loss) == ((0, 1, 2), (1,), True)
 
 
 @given(st.integers(1, 5), st.integers(0, 4), st.integers(0, 9), st.sampled_from(["1f1b", "gpipe"]))
@@ -41,7 +41,7 @@ def test_each_shard_goes_forward_once_and_then_backward_in_order(
     stages: int, stage: int, shards: int, schedule: Schedule
 ) -> None:
     stage = min(stage, stages - 1)
-    found = passes(schedule, stages, stage, range(shards))
+    found = schedule_passes(schedule, stages, stage, range(shards))
     assert [each.shard for each in found if isinstance(each, Forward)] == list(range(shards))
     assert [each.shard for each in found if isinstance(each, Backward)] == list(range(shards))
     assert all(found.index(Forward(shard)) < found.index(Backward(shard)) for shard in range(shards))
@@ -49,8 +49,8 @@ def test_each_shard_goes_forward_once_and_then_backward_in_order(
 
 @given(st.integers(2, 12), st.integers(0, 40))
 def test_interleaved_stages_never_wait_for_each_other_for_ever(stages: int, shards: int) -> None:
-    orders = [list(passes("interleaved", stages, stage, range(shards))) for stage in range(stages)]
-    last, done = stages * RUNS - 1, set[tuple[type[Pass], int, int]]()
+    orders = [list(schedule_passes("interleaved", stages, stage, range(shards))) for stage in range(stages)]
+    last, done = stages * VIRTUAL_STAGES - 1, set[tuple[type[Pass], int, int]]()
     while any(orders):
         ready = [stage for stage, order in enumerate(orders) if order and _needs(order[0], stage, stages, last) <= done]
         assert ready, "all wait"
@@ -70,7 +70,7 @@ def _needs(each: Pass, stage: int, stages: int, last: int) -> set[tuple[type[Pas
 
 def test_1f1b_keeps_two_shards_for_each_stage_behind() -> None:
     kept = most = 0
-    for each in passes("1f1b", 4, 1, range(16)):
+    for each in schedule_passes("1f1b", 4, 1, range(16)):
         kept += 1 if isinstance(each, Forward) else -1
         most = max(most, kept)
     assert most == 5, "and the one that it computes"
@@ -78,7 +78,7 @@ def test_1f1b_keeps_two_shards_for_each_stage_behind() -> None:
 
 def seconds(stages: int, shards: int, travel: float) -> float:
     """How long a pipeline takes whose passes take 1 s forward and 2 s back, when each array travels for a while."""
-    orders = [passes("1f1b", stages, stage, range(shards)) for stage in range(stages)]
+    orders = [schedule_passes("1f1b", stages, stage, range(shards)) for stage in range(stages)]
 
     @cache
     def end(stage: int, each: Pass) -> float:
@@ -103,7 +103,7 @@ def test_a_pipeline_waits_for_arrays_to_travel_only_when_it_begins_and_ends(stag
 
 @given(st.lists(st.floats(0.01, 10), min_size=2, max_size=8), st.integers(2, 4))
 def test_no_other_cut_has_a_faster_slowest_stage(seconds: list[float], stages: int) -> None:
-    found = cut(seconds, [True] * len(seconds), [1.0] * stages)
+    found = partition_stages(seconds, [True] * len(seconds), [1.0] * stages)
     if len(seconds) < stages:
         assert found is None
         return
@@ -111,7 +111,7 @@ def test_no_other_cut_has_a_faster_slowest_stage(seconds: list[float], stages: i
 
     def slowest(borders: tuple[int, ...]) -> float:
         costs = [sum(seconds[begin:end]) for begin, end in pairwise(borders)]
-        return max(*costs[:-1], costs[-1] * LAST)
+        return max(*costs[:-1], costs[-1] * LAST_STAGE_COST)
 
     chosen = slowest((0, *(end for _, end in found)))
     others = [(0, *inner, len(seconds)) for inner in _choices(len(seconds), stages - 1)]
@@ -125,10 +125,10 @@ def _choices(cells: int, count: int, begin: int = 1) -> list[tuple[int, ...]]:
 
 
 def test_a_fast_stage_gets_more_cells() -> None:
-    assert cut([1.0] * 8, [True] * 8, [3.0, 1.0]) == ((0, 6), (6, 8))
-    assert loads_of([1.0] * 8, ((0, 6), (6, 8))) == pytest.approx((6 / 7.4, 1.4 / 7.4))
+    assert partition_stages([1.0] * 8, [True] * 8, [3.0, 1.0]) == ((0, 6), (6, 8))
+    assert compute_stage_loads([1.0] * 8, ((0, 6), (6, 8))) == pytest.approx((6 / 7.4, 1.4 / 7.4))
 
 
 def test_a_stage_without_weights_is_no_stage() -> None:
-    assert cut([1, 1, 1], [True, False, False], [1, 1]) is None
-    assert cut([1, 1, 9], [True, True, False], [1, 1]) == ((0, 1), (1, 3))
+    assert partition_stages([1, 1, 1], [True, False, False], [1, 1]) is None
+    assert partition_stages([1, 1, 9], [True, True, False], [1, 1]) == ((0, 1), (1, 3))

@@ -15,13 +15,13 @@ import pytest
 
 from service.settings import ROOT
 from workers.collectives import memory
-from workers.collectives.buffers import raw
-from workers.collectives.memory import Borrowed, open_memory
+from workers.collectives.buffers import as_bytes
+from workers.collectives.memory import PeerMemory, open_memory
 from workers.compute.device.cpu import cpu_class
 from workers.errors import ProgramError, StorageError
 from workers.host import process
 from workers.host.forking import Forked, ForkServers
-from workers.host.process import may_hurry, spawn
+from workers.host.process import can_restore_priority, spawn
 from workers.rank.rank_main import _failure
 from workers.storage.folder import FolderStorage
 from workers.storage.tensors import RawTensor, concatenate, pack_raw, unpack_raw
@@ -48,9 +48,9 @@ def test_a_kernel_that_does_not_know_the_newest_seal_still_lends_memory(monkeypa
     assert mine is not None
     values = mine.floats(10)
     values[:] = 2
-    loan = mine.loan(raw(values))
+    loan = mine.loan(as_bytes(values))
     assert loan is not None
-    assert np.frombuffer(Borrowed(mine.place).view(loan), np.float32).sum() == 20
+    assert np.frombuffer(PeerMemory(mine.place).view(loan), np.float32).sum() == 20
     mine.close()
 
 
@@ -152,7 +152,7 @@ def test_a_newcomer_gives_way_only_where_it_may_come_back(
 ) -> None:
     if is_ordinary:
         monkeypatch.setattr(os, "setpriority", refuse(errno.EACCES))
-    usual, gives_way = os.getpriority(os.PRIO_PROCESS, 0), may_hurry()
+    usual, gives_way = os.getpriority(os.PRIO_PROCESS, 0), can_restore_priority()
     assert not (is_ordinary and gives_way)
     asked: list[Fork] = []
     monkeypatch.setattr(process, "fork", lambda fork, *_: asked.append(fork) or Forked(os.getpid(), socket.socket()))

@@ -11,101 +11,101 @@ import numpy as np
 import pytest
 
 from tests.unit.workers.test_collectives import Rank, members, together
-from workers.collectives.buffers import raw
-from workers.collectives.exchange import MIN_LENT_BYTES, HostGroup
-from workers.collectives.memory import NOWHERE, PAGE, PLACE, Borrowed, Memory, reach
-from workers.collectives.port import Parcel
+from workers.collectives.buffers import as_bytes
+from workers.collectives.exchange import MIN_SHARED_BYTES, HostGroup
+from workers.collectives.group import Outgoing
+from workers.collectives.memory import LOCATOR, NO_LOCATOR, PAGE, PeerMemory, SharedMemory, map_peer_memory
 from workers.errors import PeerLost, WireError
 from workers.numerics.flat_buffer import Floats
 
 
 @pytest.fixture
-def memory() -> Iterator[Memory]:
-    made = Memory()
+def memory() -> Iterator[SharedMemory]:
+    made = SharedMemory()
     yield made
     made.close()
 
 
-def lent(memory: Memory, values: Floats) -> bytes:
-    loan = memory.loan(raw(values))
+def lent(memory: SharedMemory, values: Floats) -> bytes:
+    loan = memory.loan(as_bytes(values))
     assert loan is not None
     return loan
 
 
 def _reader(place: bytes, loan: bytes, end: Connection) -> None:
-    borrowed = Borrowed(place)
+    borrowed = PeerMemory(place)
     view = np.frombuffer(borrowed.view(loan), np.float32)
     end.send(float(view.sum()))
     end.recv()
-    end.send((float(view.sum()), borrowed.stands(7)))
+    end.send((float(view.sum()), borrowed.is_valid(7)))
 
 
-def test_another_process_sees_what_its_owner_writes(memory: Memory) -> None:
+def test_another_process_sees_what_its_owner_writes(memory: SharedMemory) -> None:
     values = memory.floats(1000)
     values[:] = 2
-    memory.lend_in(7)
+    memory.set_generation(7)
     ours, theirs = multiprocessing.Pipe()
     context = multiprocessing.get_context("spawn")
     reader = context.Process(target=_reader, args=(memory.place, lent(memory, values[10:20]), theirs))
     reader.start()
     assert ours.recv() == 20.0
     values[10:20] = 3
-    memory.lend_in(8)
+    memory.set_generation(8)
     ours.send("look again")
     assert ours.recv() == (30.0, False)
     reader.join()
 
 
-def test_vectors_start_on_a_border_and_are_zero(memory: Memory) -> None:
+def test_vectors_start_on_a_border_and_are_zero(memory: SharedMemory) -> None:
     for size in (1, 17, 100_000):
         values = memory.floats(size)
         assert (values.ctypes.data % 64, bool(values.any()), values.size) == (0, False, size)
 
 
-def test_nobody_else_may_write(memory: Memory) -> None:
+def test_nobody_else_may_write(memory: SharedMemory) -> None:
     values = memory.floats(10)
-    view = np.frombuffer(Borrowed(memory.place).view(lent(memory, values)), np.float32)
+    view = np.frombuffer(PeerMemory(memory.place).view(lent(memory, values)), np.float32)
     assert not view.flags.writeable
-    number = PLACE.unpack(memory.place)[2]
+    number = LOCATOR.unpack(memory.place)[2]
     opened = os.open(f"/proc/{os.getpid()}/fd/{number}", os.O_RDWR)
     with pytest.raises(PermissionError):
         mmap.mmap(opened, PAGE)
     os.close(opened)
 
 
-def test_what_lies_elsewhere_is_not_lent(memory: Memory) -> None:
-    assert memory.loan(raw(np.zeros(10, np.float32))) is None
+def test_what_lies_elsewhere_is_not_lent(memory: SharedMemory) -> None:
+    assert memory.loan(as_bytes(np.zeros(10, np.float32))) is None
 
 
-def test_a_loan_that_reaches_out_of_its_piece_is_refused(memory: Memory) -> None:
+def test_a_loan_that_reaches_out_of_its_piece_is_refused(memory: SharedMemory) -> None:
     values = memory.floats(10)
     loan = bytearray(lent(memory, values))
     loan[-8:] = (1 << 20).to_bytes(8, "big")
     with pytest.raises(WireError, match="outside of its piece"):
-        Borrowed(memory.place).view(bytes(loan))
+        PeerMemory(memory.place).view(bytes(loan))
 
 
-def test_memory_that_cannot_be_seen_from_here_is_not_reached(memory: Memory) -> None:
-    node, process, number, nonce = PLACE.unpack(memory.place)
-    assert reach(memory.place) is not None
-    assert reach(NOWHERE) is None, "it has none"
-    assert reach(PLACE.pack(b"x" * 16, process, number, nonce)) is None, "another node"
-    assert reach(PLACE.pack(node, process, number, b"x" * 16)) is None, "another process of that number"
-    assert reach(PLACE.pack(node, process, 9999, nonce)) is None, "closed"
+def test_memory_that_cannot_be_seen_from_here_is_not_reached(memory: SharedMemory) -> None:
+    node, process, number, nonce = LOCATOR.unpack(memory.place)
+    assert map_peer_memory(memory.place) is not None
+    assert map_peer_memory(NO_LOCATOR) is None, "it has none"
+    assert map_peer_memory(LOCATOR.pack(b"x" * 16, process, number, nonce)) is None, "another node"
+    assert map_peer_memory(LOCATOR.pack(node, process, number, b"x" * 16)) is None, "another process of that number"
+    assert map_peer_memory(LOCATOR.pack(node, process, 9999, nonce)) is None, "closed"
 
 
 def test_a_large_buffer_is_read_where_it_lies_and_a_small_one_is_sent() -> None:
     def act(rank: Rank, group: HostGroup) -> tuple[bool, bool]:
         assert group.memory is not None
-        peer, size = 1 - rank.rank, MIN_LENT_BYTES // 4
+        peer, size = 1 - rank.rank, MIN_SHARED_BYTES // 4
         mine, box = group.memory.floats(size), np.zeros(size, np.float32)
-        group.exchange({peer: Parcel(b"here")}, {peer: ()})
+        group.exchange({peer: Outgoing(b"here")}, {peer: ()})
         mine[:] = rank.rank + 1
-        came = group.exchange({peer: Parcel(b"large", [raw(mine)])}, {peer: [raw(box)]})
+        came = group.exchange({peer: Outgoing(b"large", [as_bytes(mine)])}, {peer: [as_bytes(box)]})
         assert np.all(np.frombuffer(came[peer].buffers[0], np.float32) == peer + 1)
         is_lent = not box.any()
         group.confirm()
-        group.exchange({peer: Parcel(b"small", [raw(mine[:8])])}, {peer: [raw(box[:8])]})
+        group.exchange({peer: Outgoing(b"small", [as_bytes(mine[:8])])}, {peer: [as_bytes(box[:8])]})
         return is_lent, bool(np.all(box[:8] == peer + 1))
 
     with members(2, near=2) as ranks:
@@ -118,10 +118,10 @@ def test_what_was_read_while_its_owner_left_is_not_believed() -> None:
 
     def act(rank: Rank, group: HostGroup) -> str:
         assert group.memory is not None
-        peer, size = 1 - rank.rank, MIN_LENT_BYTES // 4
+        peer, size = 1 - rank.rank, MIN_SHARED_BYTES // 4
         mine, box = group.memory.floats(size), np.zeros(size, np.float32)
-        group.exchange({peer: Parcel(b"here")}, {peer: ()})
-        came = group.exchange({peer: Parcel(b"part", [raw(mine)])}, {peer: [raw(box)]})
+        group.exchange({peer: Outgoing(b"here")}, {peer: ()})
+        came = group.exchange({peer: Outgoing(b"part", [as_bytes(mine)])}, {peer: [as_bytes(box)]})
         if rank.rank == 1:
             group.close()
             mine[:] = 9

@@ -8,13 +8,13 @@ import pytest
 
 from tests.unit.workers.test_collectives import LAYOUT, Rank, members, reduce_with, sums_of, together
 from workers.collectives.exchange import HostGroup
-from workers.collectives.grid_reduce import Lent
-from workers.collectives.reduce import reducing
+from workers.collectives.grid_reduce import SharedBuffers
+from workers.collectives.reduce import create_all_reduce
 from workers.errors import DivergenceError
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
-from workers.numerics.sampling import deal
-from workers.numerics.seating import copies_of, place_of
-from workers.numerics.ways import ways_of
+from workers.numerics.mesh import find_groups, list_dp_replicas
+from workers.numerics.routes import plan_routes
+from workers.numerics.sampling import split_evenly
 from workers.wire.headers import Header, ShardRecord
 from workers.wire.protocol import Layout, Plan
 
@@ -25,7 +25,7 @@ HELD = ({"w"} | BOTH, {"v"} | BOTH, {"w"} | BOTH, {"v"} | BOTH, {"w", "v"} | BOT
 
 
 def mixed(plan: Plan) -> Plan:
-    shares = deal(5, 3)
+    shares = split_evenly(5, 3)
     dealt = tuple(
         msgspec.structs.replace(member, begin=shares[copy][0], end=shares[copy][1])
         for member, copy in zip(plan.members, COPY, strict=True)
@@ -40,10 +40,10 @@ def test_each_value_is_the_same_however_replicas_are_cut(occupied: int, near: in
         plan = mixed(rank.plan)
         mine = lay_out([(slot.name, slot.kind, slot.shape) for slot in LAYOUT.slots if slot.name in HELD[rank.rank]])
         zeros = aligned_zeros if group.memory is None else group.memory.floats
-        begin, end = (place := place_of(plan, rank.rank)).shards
-        tree = reducing(plan, group, place, mine, zeros(mine.size), Lent(zeros))
+        begin, end = (place := find_groups(plan, rank.rank)).shards
+        tree = create_all_reduce(plan, group, place, mine, zeros(mine.size), SharedBuffers(zeros))
         records = tuple(ShardRecord(shard, 3 + shard, 0.5, 2.0, b"", {}) for shard in range(begin, min(end, occupied)))
-        header, result = Header(0, 0, 1, False, b"", records if place.speaks else ()), mine.empty()
+        header, result = Header(0, 0, 1, False, b"", records if place.reports_loss else ()), mine.empty()
         for _ in range(2):  # that a peer reads one's memory is known from its first message on
             sums = {node: mine.empty(zeros) for node in sums_of(occupied, begin, end)}
             for node, flat in sums_of(occupied, begin, end).items():
@@ -51,7 +51,7 @@ def test_each_value_is_the_same_however_replicas_are_cut(occupied: int, near: in
                     whole = next(other for other in LAYOUT.slots if other.name == slot.name)
                     slot.cut(sums[node])[:] = whole.cut(flat)
             tree.finish(tree.collect(header, occupied, sums), result)
-        tree.talk(header)  # all have read what was lent
+        tree.gather_headers(header)  # all have read what was lent
         return {slot.name: slot.cut(result).tobytes() for slot in mine.slots}
 
     with members(5, near=near, layout=Layout(tensor=2)) as ranks:
@@ -63,17 +63,23 @@ def test_each_value_is_the_same_however_replicas_are_cut(occupied: int, near: in
 
 def test_ranks_add_alike_much_and_a_value_that_is_nowhere_is_named() -> None:
     copies = (range(2), range(2, 3))
-    ways = ways_of(({"a": 8, "b": 1}, {"c": 8, "b": 1}, {"a": 8, "b": 1, "c": 8}), copies)
-    assert [ways[name].adder for name in "abc"] == [0, 2, 1]
-    assert (ways["b"].givers, ways["b"].holders) == ((0,), (0, 1, 2))
+    ways = plan_routes(({"a": 8, "b": 1}, {"c": 8, "b": 1}, {"a": 8, "b": 1, "c": 8}), copies)
+    assert [ways[name].reducer for name in "abc"] == [0, 2, 1]
+    assert (ways["b"].senders, ways["b"].holders) == ((0,), (0, 1, 2))
     with pytest.raises(DivergenceError, match="lacks c"):
-        ways_of(({"a": 1}, {}, {"a": 1, "c": 1}), copies)
+        plan_routes(({"a": 1}, {}, {"a": 1, "c": 1}), copies)
 
 
 def test_the_smaller_replica_has_places_of_its_own() -> None:
     with members(5, layout=Layout(tensor=2)) as ranks:
         plan = mixed(ranks[0].plan)
-    assert copies_of(plan) == (range(2), range(2, 4), range(4, 5))
-    first, last = place_of(plan, 2), place_of(plan, 4)
-    assert (first.column, first.twins, first.row) == ((0, 2), (0, 2), (2, 3))
-    assert (last.column, last.twins, last.row, last.after, last.speaks) == ((4,), (4,), (4,), 4, True)
+    assert list_dp_replicas(plan) == (range(2), range(2, 4), range(4, 5))
+    first, last = find_groups(plan, 2), find_groups(plan, 4)
+    assert (first.dp_group, first.state_peers, first.tp_group) == ((0, 2), (0, 2), (2, 3))
+    assert (last.dp_group, last.state_peers, last.tp_group, last.after, last.reports_loss) == (
+        (4,),
+        (4,),
+        (4,),
+        4,
+        True,
+    )

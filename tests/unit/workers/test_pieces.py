@@ -24,7 +24,7 @@ from workers.numerics.flat_buffer import LINE, lay_out, slices
 from workers.numerics.state import EMPTY, State, ids_digest, sha256_of
 from workers.program import Context, Evaluation, Program
 from workers.rank.host_channel import HostChannel
-from workers.rank.regroup import GoOn, LeaveFor, after_step, committed, ends_at_once, start_of
+from workers.rank.regroup import Continue, LeaveFor, aborts_generation, after_step, committed, start_of
 from workers.wire.frames import LENGTH, read_frame, send_frame, unpack
 from workers.wire.headers import Header
 from workers.wire.protocol import MAX_FRAME, Cadence, Member, Plan, Restore, SaveCommand, Work, decode, encode
@@ -57,9 +57,9 @@ def header(**changes: Any) -> Header:
 def test_plan_superseded() -> None:
     """All leave for a plan only when all hold it, and none for one that was superseded."""
     assert after_step(1, [header(plan=2), header(plan=2)]) == LeaveFor(2)
-    assert after_step(1, [header(plan=2), header(plan=1)]) == GoOn(save=False)
-    assert after_step(1, [header(plan=2), header(plan=3)]) == GoOn(save=False), "a superseded plan is not left for"
-    assert after_step(1, [header(save=True), header()]) == GoOn(save=True)
+    assert after_step(1, [header(plan=2), header(plan=1)]) == Continue(save=False)
+    assert after_step(1, [header(plan=2), header(plan=3)]) == Continue(save=False), "a superseded plan is not left for"
+    assert after_step(1, [header(save=True), header()]) == Continue(save=True)
 
 
 def test_a_step_is_committed_when_the_last_has_applied_it() -> None:
@@ -82,12 +82,12 @@ def planned(generation: int, *hosts: int, leaving: tuple[int, ...] = ()) -> Plan
 
 def test_a_newer_plan_ends_at_once_what_would_wait_for_a_lost_member() -> None:
     now = planned(3, 1, 2, 3)
-    assert not ends_at_once(now, True, now)
-    assert not ends_at_once(now, False, planned(2, 1)), "an older plan ends nothing"
-    assert not ends_at_once(now, True, planned(4, 1, 2, 3, 4)), "a growth waits for an agreed step"
-    assert not ends_at_once(now, True, planned(4, 1, 2, leaving=(3,))), "so does a shrink"
-    assert ends_at_once(now, True, planned(4, 1, 2)), "a lost member comes to no agreed step"
-    assert ends_at_once(now, False, planned(4, 1, 2, 3, 4)), "who only forms has no step to end"
+    assert not aborts_generation(now, True, now)
+    assert not aborts_generation(now, False, planned(2, 1)), "an older plan ends nothing"
+    assert not aborts_generation(now, True, planned(4, 1, 2, 3, 4)), "a growth waits for an agreed step"
+    assert not aborts_generation(now, True, planned(4, 1, 2, leaving=(3,))), "so does a shrink"
+    assert aborts_generation(now, True, planned(4, 1, 2)), "a lost member comes to no agreed step"
+    assert aborts_generation(now, False, planned(4, 1, 2, 3, 4)), "who only forms has no step to end"
 
 
 def state() -> State:

@@ -16,11 +16,11 @@ import pytest
 from service.control.effects import work_of
 from tests.builders import job
 from tests.eventually import eventually
-from workers.host.kept_rank import KeptRank
 from workers.host.outbox import Outbox
 from workers.host.output import Output
 from workers.host.process import RankProcess
 from workers.host.rank_host import RankHost
+from workers.host.supervised_rank import SupervisedRank
 from workers.wire.activity import Activity, ActivityPage
 from workers.wire.frames import send_frame
 from workers.wire.protocol import Plan, decode, encode
@@ -49,7 +49,7 @@ def test_the_end_of_a_rank_is_seen_though_a_child_that_it_forked_lives(
     )
     process = RankProcess("", forked, mine, tmp_path, Output(log))  # type: ignore[arg-type]
     monkeypatch.setattr(RankHost, "_refuse_unfit", lambda self: None)
-    kept = lambda self, work, folder: KeptRank(process, work, self._outbox, self._hear)  # noqa: E731
+    kept = lambda self, work, folder: SupervisedRank(process, work, self._outbox, self._hear)  # noqa: E731
     monkeypatch.setattr(RankHost, "_start", kept)
     made = RankHost(encode(work_of(job(), 1, str(tmp_path))), "n", str(tmp_path), ())
     try:
@@ -75,7 +75,7 @@ def test_a_rank_that_dies_is_known_to_the_step(tmp_path: Path) -> None:
         wait=lambda: Exit(None, 11, False, ""),
         close=mine.close,
     )
-    kept = KeptRank(process, work_of(job(), 1, str(tmp_path)), Outbox(), lambda rank, is_news: None)  # type: ignore[arg-type]
+    kept = SupervisedRank(process, work_of(job(), 1, str(tmp_path)), Outbox(), lambda rank, is_news: None)  # type: ignore[arg-type]
     kept.run()
     assert (kept.report.applied, kept.exit) == (7, Exit(None, 11, False, ""))
 

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from workers.numerics.flat_buffer import merge
 from workers.numerics.reduction import combine, cover, merges_after, tree_sum
-from workers.numerics.sampling import deal
+from workers.numerics.sampling import split_evenly
 
 Value = np.float32
 
@@ -32,7 +32,7 @@ values = st.lists(st.floats(-1e6, 1e6, width=32).map(lambda x: Value(x)), min_si
 def test_any_number_of_ranks_adds_along_one_tree(leaves: list[Value], ranks: int, absent: int) -> None:
     shards = len(leaves) + absent
     parts = {}
-    for begin, end in deal(shards, min(ranks, shards)):
+    for begin, end in split_evenly(shards, min(ranks, shards)):
         for low, high in cover(len(leaves), begin, end):
             parts[(low, high)] = reference(leaves[low:high])
     total = combine(len(leaves), parts, add)

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from workers.numerics.sampling import Sampling
-from workers.rank.reporting import MAX_TELLERS, Reporting, tells
+from workers.rank.reporting import MAX_REPORTERS, Reporting, is_reporter
 from workers.wire.headers import Header
 from workers.wire.reports import RankReport, Record
 
@@ -41,8 +41,8 @@ def loss(step: int) -> Record:
 
 
 def test_few_ranks_all_report_and_of_many_some_that_are_far_from_each_other() -> None:
-    assert all(tells(rank, MAX_TELLERS) for rank in range(MAX_TELLERS))
-    assert [rank for rank in range(MANY) if tells(rank, MANY)] == list(range(0, MANY, 3))
+    assert all(is_reporter(rank, MAX_REPORTERS) for rank in range(MAX_REPORTERS))
+    assert [rank for rank in range(MANY) if is_reporter(rank, MANY)] == list(range(0, MANY, 3))
 
 
 def test_a_metric_outlives_those_that_were_to_report_it() -> None:

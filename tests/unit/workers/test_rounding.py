@@ -6,14 +6,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.workers.test_collectives import Rank, members, together
-from workers.collectives.buffers import Packing
+from workers.collectives.buffers import GradientCodec
 from workers.collectives.exchange import HostGroup
-from workers.collectives.grid_reduce import Lent
-from workers.collectives.reduce import reducing
+from workers.collectives.grid_reduce import SharedBuffers
+from workers.collectives.reduce import create_all_reduce
 from workers.numerics.flat_buffer import Floats, aligned_zeros, lay_out, merge
+from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import Subtree, combine, cover
-from workers.numerics.rounding import halves_of, round_off, widen
-from workers.numerics.seating import place_of
+from workers.numerics.rounding import pack_bf16, round_to_bf16, unpack_bf16
 from workers.wire.headers import Header, ShardRecord
 
 SHARDS = 6
@@ -24,26 +24,26 @@ LAYOUT = lay_out([("w", "rounded", (400,)), ("m", "mean", (5,)), ("x", "max", (2
 def test_a_value_becomes_the_nearest_of_16_bits(value: float) -> None:
     given_value = np.array([value], np.float32)
     found = given_value.copy()
-    round_off(found)
+    round_to_bf16(found)
     bits = int(given_value.view(np.uint32)[0])
     near = np.array([bits & 0xFFFF0000, (bits & 0xFFFF0000) + 0x10000], np.uint32).view(np.float32).astype(np.float64)
     assert abs(float(found[0]) - value) == np.abs(near - value).min()
-    assert halves_of(found).nbytes * 2 == found.nbytes
+    assert pack_bf16(found).nbytes * 2 == found.nbytes
     back = np.empty_like(found)
-    widen(halves_of(found), back)
+    unpack_bf16(pack_bf16(found), back)
     assert back.tobytes() == found.tobytes()
 
 
 def test_halfway_values_go_to_the_even_one_and_what_is_not_finite_stays_so() -> None:
     values = np.array([1 + 2**-8, 1 + 3 * 2**-8, np.inf, -np.inf, np.nan], np.float32)
-    round_off(values)
+    round_to_bf16(values)
     np.testing.assert_array_equal(values, np.array([1, 1 + 2**-6, np.inf, -np.inf, np.nan], np.float32))
 
 
 def leaf(shard: int) -> Floats:
     flat = LAYOUT.empty()
     flat[:] = np.random.default_rng(shard).standard_normal(LAYOUT.size)
-    round_off(flat[: LAYOUT.sections[0].end])
+    round_to_bf16(flat[: LAYOUT.sections[0].end])
     return flat
 
 
@@ -66,8 +66,10 @@ def reduced(count: int, nodes: int, *, is_grid: bool = False) -> bytes:
     """Reduce over ranks on so many nodes; all must hold the same bytes."""
 
     def act(rank: Rank, group: HostGroup) -> bytes:
-        place, result = place_of(rank.plan, rank.rank), LAYOUT.empty()
-        tree = reducing(rank.plan, group, place, LAYOUT, aligned_zeros(LAYOUT.size), Lent(aligned_zeros))
+        place, result = find_groups(rank.plan, rank.rank), LAYOUT.empty()
+        tree = create_all_reduce(
+            rank.plan, group, place, LAYOUT, aligned_zeros(LAYOUT.size), SharedBuffers(aligned_zeros)
+        )
         records = tuple(ShardRecord(shard, 3, 0.5, 3.0, b"", {}) for shard in range(*place.shards))
         totals = tree.collect(Header(0, 0, 1, False, b"", records), SHARDS, sums_of(*place.shards))
         tree.finish(totals, result)
@@ -87,5 +89,5 @@ def test_sums_are_the_same_wherever_they_were_rounded(is_grid: bool) -> None:
 
 
 def test_between_nodes_they_take_half_the_bytes() -> None:
-    packing, flat = Packing(LAYOUT, far={1}), leaf(0)
+    packing, flat = GradientCodec(LAYOUT, far={1}), leaf(0)
     assert len(packing.sent(1, flat, 0)) < 0.55 * len(packing.sent(2, flat, 0))

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from workers.errors import ProgramError
-from workers.numerics.sampling import Sampling, deal, deal_by, permutation
+from workers.numerics.sampling import Sampling, permutation, split_by_cost, split_evenly
 
 samplings = st.builds(
     Sampling,
@@ -71,7 +71,7 @@ def test_the_order_depends_on_seed_and_epoch_alone() -> None:
 
 @given(st.integers(1, 64), st.integers(1, 64))
 def test_a_deal_is_contiguous_and_even(shards: int, ranks: int) -> None:
-    dealt = deal(shards, ranks)
+    dealt = split_evenly(shards, ranks)
     assert [index for begin, end in dealt for index in range(begin, end)] == list(range(shards))
     sizes = [end - begin for begin, end in dealt]
     assert max(sizes) - min(sizes) <= 1
@@ -80,7 +80,7 @@ def test_a_deal_is_contiguous_and_even(shards: int, ranks: int) -> None:
 @given(st.lists(st.floats(0.01, 10), min_size=1, max_size=4), st.integers(0, 5))
 def test_no_other_deal_ends_sooner(seconds: list[float], more: int) -> None:
     shards, ranks = len(seconds) + more, len(seconds)
-    counts = deal_by(shards, seconds)
+    counts = split_by_cost(shards, seconds)
     assert sum(counts) == shards
     assert min(counts) >= 1
     others = (each for each in product(range(1, shards + 1), repeat=ranks) if sum(each) == shards)

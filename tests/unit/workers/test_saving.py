@@ -8,7 +8,7 @@ import pytest
 
 from tests.eventually import eventually
 from workers.errors import PeerLost
-from workers.rank.saving import Saving, WishedSave
+from workers.rank.saving import SaveScheduler, WishedSave
 from workers.storage.checkpoint import Save, Saver
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import Checkpoint, counting, read_lineage
@@ -25,8 +25,8 @@ def plan(generation: int, *hosts: int, leaving: tuple[int, ...] = ()) -> Plan:
     return Plan(JOB, generation, 1, members, "", None, leaving)
 
 
-def writers(folder: Path, count: int) -> list[Saving]:
-    savings: list[Saving] = []
+def writers(folder: Path, count: int) -> list[SaveScheduler]:
+    savings: list[SaveScheduler] = []
 
     def published(save: Save, _number: int) -> None:
         for saving in savings:
@@ -34,11 +34,11 @@ def writers(folder: Path, count: int) -> list[Saving]:
 
     for number in range(count):
         page = ActivityPage(folder / f"phase-{number}")
-        savings.append(Saving(Cadence(4, 0), Saver(FolderStorage(folder), published), page))
+        savings.append(SaveScheduler(Cadence(4, 0), Saver(FolderStorage(folder), published), page))
     return savings
 
 
-def begin(saving: Saving, step: int, within: Plan, writer: int) -> None:
+def begin(saving: SaveScheduler, step: int, within: Plan, writer: int) -> None:
     saving.begin(Save(JOB, step, within.generation, writer, len(within.members), {"ledger": ""}), STATE, within)
 
 

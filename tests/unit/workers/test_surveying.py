@@ -15,7 +15,7 @@ from tests.eventually import eventually
 from tests.fakes.world import SURVEY
 from workers.collectives import timing
 from workers.errors import ProgramError
-from workers.host.surveying import Surveying
+from workers.host.cost_profiler import CostProfiler
 from workers.messages.reason import Reason, kind_of
 from workers.profiling.process import TOO_LARGE, measure, refuse_too_large
 from workers.storage.folder import open_storage
@@ -30,7 +30,7 @@ class End:
     def __init__(self, storage: Path, number: int) -> None:
         work = msgspec.structs.replace(work_of(job(), number, str(storage)), listen="127.0.0.1")
         self.told: list[Survey | str] = []
-        self.surveying = Surveying(work, lambda: (work, {}, "/nowhere/python"), self.told.append)
+        self.surveying = CostProfiler(work, lambda: (work, {}, "/nowhere/python"), self.told.append)
         self.member = Member(number - 1, number, self.surveying.listen(), 0, 0)
 
 
@@ -77,7 +77,7 @@ def test_what_was_measured_counts_though_the_storage_refuses_it(tmp_path: Path) 
     python.write_text(f"#!/bin/sh\ntouch {storage}\ncat {tmp_path}/found\n")
     python.chmod(0o755)
     work, told = work_of(job(), 1, str(storage)), list[Survey | str]()
-    Surveying(work, lambda: (work, os.environ, str(python)), told.append).begin(Measure(1, 1))
+    CostProfiler(work, lambda: (work, os.environ, str(python)), told.append).begin(Measure(1, 1))
     assert eventually(lambda: told) == [SURVEY]
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from tests.unit.workers.test_collectives import Rank, members, together
 from workers.collectives.exchange import HostGroup
-from workers.collectives.pipe import MAX_UNREAD, Pipe
-from workers.collectives.row import Row
+from workers.collectives.pipe import MAX_UNREAD, StageChannel
+from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.errors import PeerLost
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.reduction import combine, cover
@@ -30,14 +30,14 @@ def test_what_a_stage_gives_arrives_whichever_is_taken_first(near: int, tmp_path
     given = [np.full((2, 5), shard, np.float32) for shard in range(count)]
 
     def act(rank: Rank, group: HostGroup) -> list[float]:
-        pipe = Pipe(zeros_of(rank))
+        pipe = StageChannel(zeros_of(rank))
         pipe.enter(group, 1 - group.rank, 1 - group.rank, ActivityPage(tmp_path / str(group.rank)))
         if group.rank == 0:
             for shard, array in enumerate(given):
-                pipe.give(1, ("input", 1, shard), array)
+                pipe.send(1, ("input", 1, shard), array)
             pipe.drain()
             return []
-        return [float(pipe.take(0, ("input", 1, shard))[0, 0]) for shard in reversed(range(count))]
+        return [float(pipe.receive(0, ("input", 1, shard))[0, 0]) for shard in reversed(range(count))]
 
     with members(2, near=near, layout=Layout(stages=2)) as ranks:
         assert together(ranks, act) == [[], [float(shard) for shard in reversed(range(count))]]
@@ -45,13 +45,13 @@ def test_what_a_stage_gives_arrives_whichever_is_taken_first(near: int, tmp_path
 
 def test_half_precision_travels_as_such_and_comes_back_as_floats(tmp_path: Path) -> None:
     def act(rank: Rank, group: HostGroup) -> Any:
-        pipe = Pipe(zeros_of(rank), np.float16)
+        pipe = StageChannel(zeros_of(rank), np.float16)
         pipe.enter(group, 1 - group.rank, 1 - group.rank, ActivityPage(tmp_path / str(group.rank)))
         if group.rank == 0:
-            pipe.give(1, ("gradient", 0, 0), PARTS[0])
+            pipe.send(1, ("gradient", 0, 0), PARTS[0])
             pipe.drain()
             return None
-        return pipe.take(0, ("gradient", 0, 0))
+        return pipe.receive(0, ("gradient", 0, 0))
 
     with members(2, layout=Layout(stages=2)) as ranks:
         _, came = together(ranks, act)
@@ -65,7 +65,7 @@ def test_parts_are_added_along_the_tree_by_any_number_of_ranks(
     near: int, speeds: tuple[int, ...], tmp_path: Path
 ) -> None:
     def act(rank: Rank, group: HostGroup) -> Any:
-        row = Row(group.size, group.rank, zeros_of(rank), speeds[: group.size])
+        row = TensorParallelGroup(group.size, group.rank, zeros_of(rank), speeds[: group.size])
         row.enter(group, range(group.size), ActivityPage(tmp_path / str(group.rank)))
         mine = [sum(PARTS[slice(*node)]) for node in cover(len(PARTS), *row.parts(len(PARTS)))]
         return row.add(0, len(PARTS), *mine)
@@ -77,14 +77,14 @@ def test_parts_are_added_along_the_tree_by_any_number_of_ranks(
 
 
 def test_a_fast_rank_holds_more_parts() -> None:
-    rows = [Row(2, place, speeds=(1, 3)) for place in (0, 1)]
+    rows = [TensorParallelGroup(2, place, speeds=(1, 3)) for place in (0, 1)]
     assert [row.parts(8) for row in rows] == [(0, 2), (2, 8)]
     assert [row.load for row in rows] == [0.25, 0.75]
 
 
 def test_steps_change_nothing_in_what_a_rank_is_known_to_hold() -> None:
     """Each sum of each shard once left something behind, for as long as the job trained."""
-    row = Row(2, 0)
+    row = TensorParallelGroup(2, 0)
     assert (row.parts(3), row.parts(4)) == ((0, 2), (0, 2))
     held = row.load
     for _ in range(100):
@@ -98,11 +98,11 @@ def test_a_lost_rank_ends_no_graph_but_the_step(tmp_path: Path) -> None:
     def act(rank: Rank, group: HostGroup) -> Any:
         if group.rank == 1:
             return None
-        row = Row(2, 0)
+        row = TensorParallelGroup(2, 0)
         row.enter(group, (0, 1), ActivityPage(tmp_path / "0"))
         assert not row.add(0, 2, PARTS[0]).any(), "the rest of the graph computes with zeros"
         with pytest.raises(PeerLost):
-            row.raise_trouble()
+            row.raise_deferred()
         return "dropped"
 
     with members(2, layout=Layout(tensor=2)) as ranks:

@@ -10,7 +10,7 @@ from workers.messages.reason import Reason
 from workers.program import Program
 
 
-class Run(nn.Cell):  # type: ignore[misc]
+class CellSequence(nn.Cell):  # type: ignore[misc]
     """A sequence of consecutive cells that keep their names from the original network."""
 
     def __init__(self, cells: Mapping[str, nn.Cell]) -> None:
@@ -28,8 +28,8 @@ class Run(nn.Cell):  # type: ignore[misc]
 
 def is_chain(network: nn.Cell) -> bool:
     """Say whether the network runs its cells one after the other."""
-    return isinstance(network, Run | nn.SequentialCell) and type(network).construct in (
-        Run.construct,
+    return isinstance(network, CellSequence | nn.SequentialCell) and type(network).construct in (
+        CellSequence.construct,
         nn.SequentialCell.construct,
     )
 

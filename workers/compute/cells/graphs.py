@@ -42,7 +42,9 @@ def _weigh(value: Any, count: int, who: str) -> tuple[Tensor, Tensor]:
     return value * samples, samples
 
 
-def shard_sum(program: Program, scale: float, moving: LossScale | None = None) -> Callable[..., tuple[Tensor, Tensor]]:
+def make_loss_function(
+    program: Program, scale: float, scaler: LossScale | None = None
+) -> Callable[..., tuple[Tensor, Tensor]]:
     """Return a function that computes a micro-batch's (loss sum, weight), with both loss scales applied."""
     network, loss = outputs_of(program.network), program.loss
     # Compiled code cannot build a Reason. It raises the code and arguments, which `parse_graph_error` reads.
@@ -57,31 +59,31 @@ def shard_sum(program: Program, scale: float, moving: LossScale | None = None) -
 
     def scaled(*batch: Tensor) -> tuple[Tensor, Tensor]:
         total, weight = weighed(*batch)
-        if moving is not None:
-            total = moving(total)
+        if scaler is not None:
+            total = scaler(total)
         return total * scale, weight
 
-    return weighed if scale == 1.0 and moving is None else scaled
+    return weighed if scale == 1.0 and scaler is None else scaled
 
 
 class Gradient(nn.Cell):  # type: ignore[misc]
     """The forward and backward graph. A closure holds the network so that its parameters keep their names.
 
-    The loss is multiplied by `scale`, the optimizer's static `loss_scale`, and by the dynamic loss scale `moving`.
+    The loss is multiplied by `scale`, the optimizer's static `loss_scale`, and by the dynamic loss scale `scaler`.
     """
 
     def __init__(
-        self, program: Program, weights: Sequence[Parameter], scale: float, moving: LossScale | None = None
+        self, program: Program, weights: Sequence[Parameter], scale: float, scaler: LossScale | None = None
     ) -> None:
         super().__init__()
-        self.both = ms.value_and_grad(shard_sum(program, scale, moving), None, weights, has_aux=True)
+        self.both = ms.value_and_grad(make_loss_function(program, scale, scaler), None, weights, has_aux=True)
 
     def construct(self, *batch: Tensor) -> Any:
         """Return ((loss sum, weight), gradients)."""
         return self.both(*batch)
 
 
-def open_inputs(network: nn.Cell, batch: Sequence[Tensor]) -> tuple[Tensor, ...]:
+def get_dynamic_inputs(network: nn.Cell, batch: Sequence[Tensor]) -> tuple[Tensor, ...]:
     """Return the dynamic-shape inputs declared by `network.set_inputs`, or () if there are none.
 
     One graph then serves all sequence lengths. The label is not a network input and is made fully dynamic.

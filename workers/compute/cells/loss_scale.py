@@ -6,9 +6,9 @@ The update rule is in workers/numerics/loss_scale.py.
 import mindspore as ms
 from mindspore import Parameter, Tensor, nn
 
-from workers.numerics.loss_scale import FIRST
+from workers.numerics.loss_scale import INITIAL_SCALE
 
-MOVING = "precision/loss_scale"
+LOSS_SCALE_KEY = "precision/loss_scale"
 """The loss scale's key in the training state."""
 
 
@@ -22,7 +22,9 @@ class LossScale(nn.Cell):  # type: ignore[misc]
         super().__init__(auto_prefix=False)
         self.follows = asked == 0
         """Whether the scale is dynamic."""
-        self.state = Parameter(Tensor([asked or FIRST, 0.0], ms.float32), name="loss_scale", requires_grad=False)
+        self.state = Parameter(
+            Tensor([asked or INITIAL_SCALE, 0.0], ms.float32), name="loss_scale", requires_grad=False
+        )
 
     def construct(self, loss: Tensor) -> Tensor:
         """Return the scaled loss."""

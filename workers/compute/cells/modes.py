@@ -35,7 +35,7 @@ class Modes:
         return Reason.of("heard_note_modes", cells=named) if tops else ""
 
 
-def chosen(network: nn.Cell) -> Modes:
+def capture_modes(network: nn.Cell) -> Modes:
     """Capture the modes that `build` set.
 
     If no trainable cell is in training mode, `build` is assumed to have merely run an evaluation, and all cells train.

@@ -20,7 +20,7 @@ class Buffer:
     kind: Kind
 
 
-def parts(program: Program) -> tuple[nn.Cell, ...]:
+def get_root_cells(program: Program) -> tuple[nn.Cell, ...]:
     """Return the cells that are trained: the network, and the loss if it is a cell.
 
     If a parameter of the loss has the same name as one of the network's, the loss's names get the prefix "loss.".
@@ -36,7 +36,7 @@ def parts(program: Program) -> tuple[nn.Cell, ...]:
     return network, loss
 
 
-def to_train(cells: Sequence[nn.Cell], program: Program) -> list[Parameter]:
+def find_trainable(cells: Sequence[nn.Cell], program: Program) -> list[Parameter]:
     """Return the optimizer's parameters: the network's, then those of the loss that extra_state does not name."""
     found = list(program.network.trainable_params())
     known = {id(item) for item in (*found, *program.extra_state)}

@@ -11,12 +11,12 @@ from typing import Any
 import mindspore as ms
 from mindspore import Tensor, amp, nn, ops
 
-from workers.compute.cells.chain import Run, chain_of, is_chain
+from workers.compute.cells.chain import CellSequence, chain_of, is_chain
 from workers.program import Program
 from workers.wire.protocol import Precision
 
 
-class Border(nn.Cell):  # type: ignore[misc]
+class BoundaryCast(nn.Cell):  # type: ignore[misc]
     """Casts a top-level cell's output to float32, so that results do not depend on the stage boundaries."""
 
     def __init__(self, cell: nn.Cell, *, is_halved: bool) -> None:
@@ -36,20 +36,20 @@ class Border(nn.Cell):  # type: ignore[misc]
         return x
 
 
-def with_borders(program: Program, precision: Precision) -> Program:
+def add_boundary_casts(program: Program, precision: Precision) -> Program:
     """Wrap the top-level cells so that rounding is the same for every pipeline partition."""
     is_halved = precision.activations == "fp16"
     if not is_halved and (precision.compute == "fp32" or not is_chain(program.network) or program.loss is None):
         return program
     *cells, last = chain_of(program, "compress.activations").items()
-    made = {name: Border(cell, is_halved=is_halved) for name, cell in cells}
-    network = Run({**made, last[0]: last[1]})
+    made = {name: BoundaryCast(cell, is_halved=is_halved) for name, cell in cells}
+    network = CellSequence({**made, last[0]: last[1]})
     if open_ones := program.network.get_inputs():
         network.set_inputs(*open_ones)
     return replace(program, network=network)
 
 
-def lower(network: nn.Cell, precision: Precision) -> None:
+def enable_mixed_precision(network: nn.Cell, precision: Precision) -> None:
     """Enable automatic mixed precision if it is configured."""
     if precision.compute == "fp16":
         amp.auto_mixed_precision(network, "auto", ms.float16)

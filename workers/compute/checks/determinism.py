@@ -89,14 +89,14 @@ class Backward(nn.Cell):  # type: ignore[misc]
         return self.gradients(*given)
 
 
-def operated(case: Case, calls: int) -> list[Digests]:
+def run_operator(case: Case, calls: int) -> list[Digests]:
     """Run an operator `calls` times and return the hashes of its outputs and gradients."""
     forward = Forward(case.function).set_train()
     backward = Backward(summed(case), len(case.shapes)).set_train()
     return [(digest(forward(*inputs(case))), digest(backward(*inputs(case)))) for _ in range(calls)]
 
 
-def updated(make: Callable[[list[Parameter]], nn.Optimizer]) -> str:
+def run_optimizer(make: Callable[[list[Parameter]], nn.Optimizer]) -> str:
     """Return the hash of weights after some updates by an optimizer."""
     draw = np.random.default_rng(9)
     shapes = ((131, 301), (257,), (63, 17, 3, 3))
@@ -114,9 +114,9 @@ def first_line(error: BaseException) -> str:
     return (lines or [type(error).__name__])[0][:160]
 
 
-def repeated(names: Sequence[str]) -> Iterator[Finding]:
+def check_determinism(names: Sequence[str]) -> Iterator[Finding]:
     """Compute each operator and optimizer, or the named ones, twice; yield what was found."""
-    runs: dict[str, Callable[[], Sequence[Any]]] = {case.name: partial(operated, case, 2) for case in cases()}
+    runs: dict[str, Callable[[], Sequence[Any]]] = {case.name: partial(run_operator, case, 2) for case in cases()}
     runs |= {name: partial(_updated_twice, make) for name, make in OPTIMIZERS.items()}
     for name in names or runs:
         if name not in runs:
@@ -132,7 +132,7 @@ def repeated(names: Sequence[str]) -> Iterator[Finding]:
 
 
 def _updated_twice(make: Callable[[list[Parameter]], nn.Optimizer]) -> list[str]:
-    return [updated(make), updated(make)]
+    return [run_optimizer(make), run_optimizer(make)]
 
 
 def _copied() -> str:
@@ -188,7 +188,7 @@ def main() -> int:
     if device == "npu":
         _say(*_compiler())
     _say("copies", True, _copied())
-    for finding in chain(_arithmetic(), repeated(names)):
+    for finding in chain(_arithmetic(), check_determinism(names)):
         _say(*finding)
     return 0
 

@@ -17,7 +17,7 @@ NUDGE = np.float32(2**-6)
 SUM = Reason.of("heard_note_sum")
 
 
-def rehearse(step: Step, state: State) -> tuple[str, ...]:
+def check_loss(step: Step, state: State) -> tuple[str, ...]:
     """Return warnings about the loss. Raise ProgramError if a supposed (sum, weight) is really two losses."""
     before = state.copy()
     ids = step.sampling.ids(0, 0)
@@ -38,7 +38,7 @@ def rehearse(step: Step, state: State) -> tuple[str, ...]:
 
 def _loss(step: Step, ids: Ids) -> tuple[float, float]:
     """Return the loss and its weight for some samples."""
-    step.model.draw_anew(step.sampling.seed, 0, 0)
+    step.model.reseed(step.sampling.seed, 0, 0)
     output = step.model.gradient(step.feed.fetch(ids, 0).arrays)
     return output.loss / output.weight if output.weight else 0.0, output.weight
 

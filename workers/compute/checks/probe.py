@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from workers.compute.device.cpu import numeric_cpu
-from workers.compute.engine.evaluation import try_out
+from workers.compute.engine.evaluation import warm_up_evaluation
 from workers.compute.engine.model import Model, versions
 from workers.compute.engine.side_effects import refuse_undeclared
 from workers.compute.engine.step import Clock, Step
@@ -32,12 +32,12 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     model = step.model
     before = state.copy()
     initial = state.weights_sha256()
-    try_out(model, step.sampling.shard_batch)
+    warm_up_evaluation(model, step.sampling.shard_batch)
     step.drop_metrics()
     _refuse_changed_by_evaluation(model, before)
     # The first run compiles and may relocate parameters. The next two must be bitwise identical.
     _one_shard(step, page)
-    model.refuse_shared_draws()
+    model.check_shared_generators()
     refuse_undeclared(_changed(model, before))
     _compile_tail(step, page)
     state.write(before)
@@ -45,11 +45,11 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     gradient = _one_shard(step, page)
     if gradient != first:
         raise ProgramError(Reason.of("refused_gradients"))
-    if model.moving is not None:  # an overflow would skip the update and its compilation
+    if model.scaler is not None:  # an overflow would skip the update and its compilation
         np.nan_to_num(model.reduced, copy=False, posinf=0.0, neginf=0.0)
     given = model.reduced.copy()
     step.apply()  # warmup run (see Step)
-    model.road.bind()
+    model.transfer.bind()
     state.write(before)
     model.reduced[:] = given  # on_gradients may have overwritten it
     step.apply()
@@ -94,7 +94,7 @@ def _one_shard(step: Step, page: ActivityPage) -> str:
 
 
 def _changed(model: Model, before: dict[str, Array]) -> list[str]:
-    model.road.bind()
+    model.transfer.bind()
     return [name for name, value in before.items() if not np.array_equal(value, model.views[name], equal_nan=True)]
 
 
@@ -105,7 +105,7 @@ def _refuse_changed_by_evaluation(model: Model, before: dict[str, Array]) -> Non
 
 
 def _refuse_detached(model: Model) -> None:
-    detached = model.road.detached()
+    detached = model.transfer.detached()
     if detached:
         raise ProgramError(Reason.of("refused_detached", names=", ".join(detached)))
 

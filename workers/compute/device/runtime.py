@@ -31,7 +31,7 @@ def choose_device(threads: int, *, is_npu: bool = False, pins_threads: bool = Tr
     return {**found, THREAD_POOL: "NPU"} if pins_threads else found
 
 
-def settle() -> tuple[str, ...]:
+def reset_modes() -> tuple[str, ...]:
     """Reset the execution and parallel modes after `build`, and return warnings if they had changed."""
     notes = []
     if ms.get_context("mode") != ms.GRAPH_MODE:

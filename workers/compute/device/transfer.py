@@ -1,7 +1,7 @@
 """Host-device transfer of parameters and gradients.
 
 On CPUs, NumPy arrays alias MindSpore's memory. On accelerators they are copies. Other code works with arrays and runs
-graphs through `Road.run`, so it is independent of the transfer mode.
+graphs through `Transfer.run`, so it is independent of the transfer mode.
 """
 
 import os
@@ -18,7 +18,7 @@ CHOICE = "MUSTER_ROAD"
 """Set to `copied` to force copying on CPUs, as tests and benchmarks/step.py do."""
 
 
-class Road(Protocol):
+class Transfer(Protocol):
     """A strategy for moving tensors between MindSpore and NumPy."""
 
     @property
@@ -44,7 +44,7 @@ class Road(Protocol):
         """Return a graph output as an array, which is valid while the tensor is alive."""
 
 
-class InPlace:
+class ZeroCopyTransfer:
     """Zero-copy transfer: arrays alias the parameters' memory."""
 
     def __init__(self, parameters: Mapping[str, Parameter], keys: Sequence[Parameter]) -> None:
@@ -53,37 +53,37 @@ class InPlace:
         self.bind()
 
     def bind(self) -> None:
-        """See Road.bind."""
+        """See Transfer.bind."""
         for name, parameter in self._parameters.items():
             self.views[name] = parameter.asnumpy()
         self._drawn = [key.asnumpy() for key in self._keys]
 
     def detached(self) -> list[str]:
-        """See Road.detached."""
+        """See Transfer.detached."""
         pairs = [(item, self.views[name]) for name, item in self._parameters.items()]
         pairs += zip(self._keys, self._drawn, strict=True)
         return [item.name for item, view in pairs if item.asnumpy().ctypes.data != view.ctypes.data]
 
     def draw(self, keys: Sequence[np.int32]) -> None:
-        """See Road.draw."""
+        """See Transfer.draw."""
         for view, key in zip(self._drawn, keys, strict=True):
             view[...] = key
 
     def inputs(self, arrays: Sequence[Array]) -> Iterable[Tensor]:
-        """See Road.inputs."""
+        """See Transfer.inputs."""
         return [Tensor.from_numpy(array) for array in arrays]
 
     def run(self, graph: Callable[..., Any], inputs: Iterable[Tensor]) -> Any:
-        """See Road.run."""
+        """See Transfer.run."""
         return graph(*inputs)
 
     def output(self, tensor: Tensor) -> Array:
-        """See Road.output."""
+        """See Transfer.output."""
         array: Array = tensor.asnumpy()
         return array
 
 
-class Lent(Mapping[str, Array]):
+class HostCopies(Mapping[str, Array]):
     """Host copies of parameters, made on first access and written back before the next graph runs."""
 
     def __init__(self, parameters: Mapping[str, Parameter]) -> None:
@@ -100,53 +100,53 @@ class Lent(Mapping[str, Array]):
     def __len__(self) -> int:
         return len(self._parameters)
 
-    def take_back(self) -> None:
+    def write_back(self) -> None:
         """Write all copies into their parameters, and forget them."""
         while self._lent:
             name, array = self._lent.popitem()
             write(self._parameters[name], array)
 
 
-class Fresh:
+class FreshInputs:
     """Creates new input tensors for every run, because MindSpore may cache a tensor's device copy."""
 
     def __init__(self, arrays: Sequence[Array]) -> None:
         self._arrays = arrays
 
     def __iter__(self) -> Iterator[Tensor]:
-        return (Tensor.from_numpy(own(array)) for array in self._arrays)
+        return (Tensor.from_numpy(copy_if_aliased(array)) for array in self._arrays)
 
 
-class Copied:
+class CopyTransfer:
     """Transfer by copying, as accelerators require."""
 
     def __init__(self, parameters: Mapping[str, Parameter], keys: Sequence[Parameter]) -> None:
-        self.views, self._keys = Lent(parameters), keys
+        self.views, self._keys = HostCopies(parameters), keys
 
     def bind(self) -> None:
-        """See Road.bind. No array outlives a graph here."""
+        """See Transfer.bind. No array outlives a graph here."""
 
     def detached(self) -> list[str]:
-        """See Road.detached."""
+        """See Transfer.detached."""
         return []
 
     def draw(self, keys: Sequence[np.int32]) -> None:
-        """See Road.draw."""
+        """See Transfer.draw."""
         for parameter, key in zip(self._keys, keys, strict=True):
             write(parameter, np.full(parameter.shape, key))
 
     def inputs(self, arrays: Sequence[Array]) -> Iterable[Tensor]:
-        """See Road.inputs."""
-        return Fresh(arrays)
+        """See Transfer.inputs."""
+        return FreshInputs(arrays)
 
     def run(self, graph: Callable[..., Any], inputs: Iterable[Tensor]) -> Any:
-        """See Road.run."""
-        self.views.take_back()
+        """See Transfer.run."""
+        self.views.write_back()
         return graph(*inputs)
 
     def output(self, tensor: Tensor) -> Array:
-        """See Road.output."""
-        return own(tensor.asnumpy())
+        """See Transfer.output."""
+        return copy_if_aliased(tensor.asnumpy())
 
 
 def write(parameter: Parameter, array: Array) -> None:
@@ -154,7 +154,7 @@ def write(parameter: Parameter, array: Array) -> None:
     parameter.copy_(Tensor.from_numpy(array))
 
 
-def own(array: Array) -> Array:
+def copy_if_aliased(array: Array) -> Array:
     """Return an array that does not alias MindSpore's memory. MindSpore itself copies only for accelerators."""
     return array.copy() if shares_memory() else array
 
@@ -164,7 +164,7 @@ def shares_memory() -> bool:
     return bool(ms.get_context("device_target") == "CPU")
 
 
-def road_between(parameters: Mapping[str, Parameter], keys: Sequence[Parameter]) -> Road:
+def create_transfer(parameters: Mapping[str, Parameter], keys: Sequence[Parameter]) -> Transfer:
     """Select the transfer mode for a program's parameters and RNG keys."""
-    kind = InPlace if shares_memory() and os.environ.get(CHOICE) != "copied" else Copied
+    kind = ZeroCopyTransfer if shares_memory() and os.environ.get(CHOICE) != "copied" else CopyTransfer
     return kind(parameters, keys)

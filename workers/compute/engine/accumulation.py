@@ -10,7 +10,7 @@ import numpy as np
 
 from workers.numerics.flat_buffer import FlatLayout, Floats, Slot, merge
 from workers.numerics.reduction import Subtree, merges_after
-from workers.numerics.rounding import round_off, rounded
+from workers.numerics.rounding import round_to_bf16, rounded
 from workers.numerics.state import Array
 
 
@@ -32,7 +32,7 @@ class Pool:
         return self.free.pop() if self.free else self.make()
 
 
-class ShardSums:
+class GradientAccumulator:
     """Accumulates micro-batch gradients into one partial sum per subtree."""
 
     def __init__(self, pool: Pool, nodes: Sequence[Subtree]) -> None:
@@ -61,7 +61,7 @@ class ShardSums:
                 slot = self._pool.slots[name]
                 np.copyto(slot.view(flat), value)
                 if slot.kind == "rounded":
-                    round_off(slot.view(flat))
+                    round_to_bf16(slot.view(flat))
             self._stack.append(flat)
             return
         top = self._stack[-1]
@@ -76,7 +76,9 @@ class ShardSums:
             self._pool.free.append(right)
 
 
-def joined(whole: Pool, each: Sequence[ShardSums], pools: Sequence[Pool]) -> dict[Subtree, Floats]:
+def merge_virtual_stages(
+    whole: Pool, each: Sequence[GradientAccumulator], pools: Sequence[Pool]
+) -> dict[Subtree, Floats]:
     """Combine the partial sums of several virtual stages into the rank's flat buffers."""
     found: dict[Subtree, Floats] = {}
     for node in each[0].done:

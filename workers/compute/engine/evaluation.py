@@ -13,12 +13,12 @@ from workers.compute.engine.model import Array, Model
 from workers.data.feed import Feed
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
-from workers.numerics.sampling import Ids, deal
+from workers.numerics.sampling import Ids, split_evenly
 from workers.program import Evaluation, Program
 from workers.wire.headers import ShardRecord
 
 
-def try_out(model: Model, batch: int) -> None:
+def warm_up_evaluation(model: Model, batch: int) -> None:
     """Evaluate one batch of each size and discard the results, to compile and to surface errors before training."""
     wanted = model.program.evaluate
     if wanted is not None:
@@ -41,7 +41,7 @@ def evaluate(model: Model, shards: int, batch: int, mine: tuple[int, int]) -> tu
     if wanted is None:
         return ()
     feed = Feed(wanted.dataset, model.program, 0, training=False)
-    dealt = deal(_batches(model.program, feed, batch), shards)
+    dealt = split_evenly(_batches(model.program, feed, batch), shards)
     records = []
     for shard in range(*mine):
         sums, samples = [0.0] * len(wanted.names), 0
@@ -64,7 +64,7 @@ def _batches(program: Program, feed: Feed, batch: int) -> int:
 def _one_batch(model: Model, wanted: Evaluation, feed: Feed, number: int, batch: int) -> tuple[tuple[float, ...], int]:
     ids = _ids(feed, number, batch)
     arrays = feed.fetch(ids, 0).arrays
-    model.draw_anew(0, -1, number)
+    model.reseed(0, -1, number)
     values = model.evaluate(arrays)
     if len(values) != len(wanted.names):
         raise ProgramError(Reason.of("refused_sums", count=len(values), names=str(wanted.names)))

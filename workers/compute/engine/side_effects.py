@@ -14,7 +14,7 @@ import xxhash
 from mindspore import nn
 from mindspore.train.anf_ir_pb2 import ModelProto
 
-from workers.compute.device.transfer import Road
+from workers.compute.device.transfer import Transfer
 from workers.compute.rng.graph_checks import refuse_random, serialize_subgraphs
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
@@ -38,9 +38,9 @@ class SideEffectGuard:
     `constants` maps the names of the parameters that they must not change to their names in the state.
     """
 
-    def __init__(self, constants: Mapping[str, str], road: Road, cells: Sequence[nn.Cell]) -> None:
+    def __init__(self, constants: Mapping[str, str], transfer: Transfer, cells: Sequence[nn.Cell]) -> None:
         self._constants = constants
-        self._road = road
+        self._transfer = transfer
         self._cells = cells
         self._inspections = dict[int, Inspection]()
 
@@ -51,7 +51,7 @@ class SideEffectGuard:
         before = self._hash_values(known.writable)
         yield
         if len(graph.compile_cache) != known.compilations:
-            self._road.bind()  # a first run may move the parameters
+            self._transfer.bind()  # a first run may move the parameters
             self._inspections[id(graph)] = self._inspect(graph, known)
         after = self._hash_values(known.writable)
         refuse_undeclared(sorted(name for name in before if before[name] != after[name]))
@@ -65,7 +65,7 @@ class SideEffectGuard:
         return Inspection(len(graph.compile_cache), known.writable | (used & self._constants.keys()))
 
     def _hash_values(self, names: Collection[str]) -> dict[str, bytes]:
-        return {name: xxhash.xxh3_64_digest(self._road.views[self._constants[name]].tobytes()) for name in names}
+        return {name: xxhash.xxh3_64_digest(self._transfer.views[self._constants[name]].tobytes()) for name in names}
 
 
 def refuse_undeclared(changed: Sequence[str]) -> None:

@@ -12,20 +12,20 @@ from typing import TypeVar
 
 import numpy as np
 
-from workers.collectives.port import Group
-from workers.collectives.row import Row
-from workers.collectives.shares import share_updates
-from workers.compute.engine.accumulation import Pool, ShardSums, joined
-from workers.compute.engine.model import Model, ShardOutput
+from workers.collectives.all_gather import all_gather_weights
+from workers.collectives.group import Group
+from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.compute.engine.accumulation import GradientAccumulator, Pool, merge_virtual_stages
+from workers.compute.engine.model import MicroBatchOutput, Model
 from workers.compute.engine.side_effects import refuse_constant_noise
-from workers.data.chance import seed_sample
-from workers.data.feed import Fed, Feed
+from workers.data.feed import Feed, LoadedBatch
+from workers.data.seeding import seed_sample
 from workers.messages.reason import Reason
-from workers.numerics.clipping import factor, overflows, square_sum
+from workers.numerics.clipping import compute_clip_factor, overflows, square_sum
 from workers.numerics.flat_buffer import Floats
+from workers.numerics.mesh import RankGroups
 from workers.numerics.reduction import Subtree, cover
 from workers.numerics.sampling import Sampling
-from workers.numerics.seating import Place
 from workers.numerics.state import Array, ids_digest
 from workers.program import Context
 from workers.wire.activity import Activity, ActivityPage
@@ -87,13 +87,19 @@ class Step:
     """Computes and applies steps of one program on this rank."""
 
     def __init__(
-        self, model: Model, feed: Feed, sampling: Sampling, context: Context, pace: float, row: Row | None = None
+        self,
+        model: Model,
+        feed: Feed,
+        sampling: Sampling,
+        context: Context,
+        pace: float,
+        tp_group: TensorParallelGroup | None = None,
     ) -> None:
         self.model = model
         self.feed = feed
         self.sampling = sampling
         self.pace = pace
-        self.row = row or Row()
+        self.tp_group = tp_group or TensorParallelGroup()
         self.clock = Clock()
         self.is_probed = False
         """After the startup probe, the order in which graphs are compiled depends on the rank."""
@@ -105,17 +111,17 @@ class Step:
         self._shapes: set[tuple[object, ...]] = set()
         """The (graph, input shapes) combinations that are already compiled."""
 
-    def compute(self, step: int, shards: tuple[int, int], page: ActivityPage, look: Callable[[], None]) -> Computed:
-        """Compute and accumulate this rank's micro-batches. `look` is polled between them and may raise to abort."""
+    def compute(self, step: int, shards: tuple[int, int], page: ActivityPage, poll: Callable[[], None]) -> Computed:
+        """Compute and accumulate this rank's micro-batches. `poll` is polled between them and may raise to abort."""
         occupied = self.sampling.occupied(step)
         nodes, records = cover(occupied, *shards), list[ShardRecord]()
-        sums = [ShardSums(pool, nodes) for pool in self._pools]
+        sums = [GradientAccumulator(pool, nodes) for pool in self._pools]
         if (step + 1) % DATA_CHECK_STEPS == 0 or step + 1 == self._context.steps:
             page.enter(Activity.FETCH, step)
             self.feed.verify_first_batch()
         before = self._buffers()
         try:
-            for output, record in self._outputs(step, range(shards[0], min(shards[1], occupied)), page, look):
+            for output, record in self._outputs(step, range(shards[0], min(shards[1], occupied)), page, poll):
                 leaf = self._leaf(output, record.samples, before)
                 self._reset(before)
                 began = time.perf_counter()
@@ -130,27 +136,27 @@ class Step:
             raise
         finally:
             self._reset(before)
-            self.clock.row = self.row.seconds
+            self.clock.row = self.tp_group.seconds
         return Computed(self._whole(sums), tuple(records))
 
     @property
     def load(self) -> float:
         """This rank's fraction of its data-parallel replica's compute."""
-        return self.row.load
+        return self.tp_group.load
 
-    def enter(self, group: Group, place: Place, page: ActivityPage) -> None:
+    def enter(self, group: Group, groups: RankGroups, page: ActivityPage) -> None:
         """Attach model-parallel communication to a generation's process group."""
-        self.row.enter(group, place.row, page)
+        self.tp_group.enter(group, groups.tp_group, page)
 
     def end_exchanges(self) -> None:
         """Complete model-parallel communication and raise any deferred error."""
-        self.row.raise_trouble()
+        self.tp_group.raise_deferred()
 
-    def share(self, group: Group, place: Place, page: ActivityPage) -> None:
+    def share(self, group: Group, groups: RankGroups, page: ActivityPage) -> None:
         """All-gather the updated weights if the optimizer is sharded (ZeRO-1)."""
         if self.model.others:
             with page.within(Activity.SEND):
-                share_updates(group, place.sharers, self.model.views, self.model.dealt)
+                all_gather_weights(group, groups.zero_group, self.model.views, self.model.weight_shards)
 
     def release(self, buffers: list[Floats]) -> None:
         """Keep these flat vectors for the next step."""
@@ -162,7 +168,7 @@ class Step:
 
     def squares(self) -> dict[str, float]:
         """Return the sum of squares of each reduced gradient, if these are clipped, or the loss is scaled."""
-        if self.model.program.clip_norm is None and self.model.moving is None:
+        if self.model.program.clip_norm is None and self.model.scaler is None:
             return {}
         return {slot.name: square_sum(slot.view(self.model.reduced)) for slot in self.model.layout.gradients}
 
@@ -177,7 +183,7 @@ class Step:
             view, value = self.model.views[slot.name], slot.view(self.model.reduced)
             view[...] = view + value if slot.kind == "sum" else value
         # Random numbers in on_gradients must match on all ranks, whichever micro-batches they computed.
-        self.model.draw_anew(self.sampling.seed, step, -1)
+        self.model.reseed(self.sampling.seed, step, -1)
         began = time.perf_counter()
         self.model.apply()
         self.clock.apply += time.perf_counter() - began
@@ -190,10 +196,12 @@ class Step:
         model = self.model
         if not squares:
             return True
-        if model.moving is not None and overflows(squares):
+        if model.scaler is not None and overflows(squares):
             model.follow(overflows=True)
             return False
-        by = factor(squares, model.program.clip_norm, model.loss_scale) * np.float32(model.scale / model.loss_scale)
+        by = compute_clip_factor(squares, model.program.clip_norm, model.loss_scale) * np.float32(
+            model.scale / model.loss_scale
+        )
         if by != 1:
             for slot in model.layout.gradients:
                 slot.view(model.reduced)[...] *= by
@@ -201,14 +209,14 @@ class Step:
         return True
 
     def _outputs(
-        self, step: int, shards: range, page: ActivityPage, look: Callable[[], None]
-    ) -> Iterator[tuple[ShardOutput, ShardRecord]]:
+        self, step: int, shards: range, page: ActivityPage, poll: Callable[[], None]
+    ) -> Iterator[tuple[MicroBatchOutput, ShardRecord]]:
         """Yield each micro-batch's output and record, in order."""
         for shard in shards:
-            look()
+            poll()
             yield self._shard(step, shard, page)
 
-    def _shard(self, step: int, shard: int, page: ActivityPage) -> tuple[ShardOutput, ShardRecord]:
+    def _shard(self, step: int, shard: int, page: ActivityPage) -> tuple[MicroBatchOutput, ShardRecord]:
         page.enter(Activity.FETCH, step)
         began = time.perf_counter()
         fed = self._fetch(step, shard)
@@ -227,7 +235,7 @@ class Step:
             time.sleep(self.pace * share)
             self.clock.paced += time.perf_counter() - began
 
-    def _fetch(self, step: int, shard: int) -> Fed:
+    def _fetch(self, step: int, shard: int) -> LoadedBatch:
         ids = self.sampling.ids(step, shard)
         fed = self.feed.fetch(ids, self.sampling.epoch_of(step))
         if fed.ids is not ids and not np.array_equal(fed.ids, ids):
@@ -244,16 +252,16 @@ class Step:
     ) -> Given:
         """Run a graph of virtual stage `run`, compiling it first if needed. `at` is (step, micro-batch)."""
         step, shard = at
-        self.model.draw_anew(self.sampling.seed, step, shard)
+        self.model.reseed(self.sampling.seed, step, shard)
         shapes = (graph, run, *(array.shape for array in arrays))
         if shapes not in self._shapes:
             page.enter(Activity.COMPILE, step)
             self._warm_up(graph, arrays, run)
             self._shapes.add(shapes)
-            self.model.draw_anew(self.sampling.seed, step, shard)
+            self.model.reseed(self.sampling.seed, step, shard)
         page.enter(Activity.COMPUTE, step)
         output = graph(arrays, run)
-        self.row.raise_trouble()
+        self.tp_group.raise_deferred()
         return output
 
     def _warm_up(self, graph: Callable[[Sequence[Array], int], object], arrays: Sequence[Array], run: int) -> None:
@@ -262,16 +270,16 @@ class Step:
         if self.is_probed:  # the compiler turns draws from the global generators into constants
             seed_sample(self.sampling.seed, *(size for array in arrays for size in array.shape))
         check = refuse_constant_noise() if self.load < 1 else nullcontext()
-        with check, self.row.alone():  # peers may have compiled already and would not take part
+        with check, self.tp_group.alone():  # peers may have compiled already and would not take part
             graph(arrays, run)
-        self.model.road.bind()  # the first run may have moved the parameters
+        self.model.transfer.bind()  # the first run may have moved the parameters
         self._reset(before)
 
-    def _whole(self, sums: Sequence[ShardSums]) -> Mapping[Subtree, Floats]:
+    def _whole(self, sums: Sequence[GradientAccumulator]) -> Mapping[Subtree, Floats]:
         """Combine the partial sums of this rank's virtual stages."""
         if len(sums) == 1:
             return sums[0].done
-        found = joined(self._pool, sums, self._pools)
+        found = merge_virtual_stages(self._pool, sums, self._pools)
         for each in sums:
             each.release()
         return found
@@ -280,7 +288,7 @@ class Step:
         """Return copies of the model's buffers."""
         return {item.parameter.name: self.model.views[item.parameter.name].copy() for item in self.model.buffers}
 
-    def _leaf(self, output: ShardOutput, samples: int, before: Mapping[str, Array]) -> dict[str, Array]:
+    def _leaf(self, output: MicroBatchOutput, samples: int, before: Mapping[str, Array]) -> dict[str, Array]:
         leaf: dict[str, Array] = dict(output.gradients)
         for item in self.model.buffers:
             if (name := item.parameter.name) not in self._pools[output.run].slots:

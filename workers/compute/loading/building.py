@@ -11,11 +11,11 @@ from typing import Any
 
 import numpy as np
 
-from workers.collectives.row import Row
+from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.compute.loading.user_modules import apply_python_path, step_aside
 from workers.compute.tensor_parallel.sums import Sum, refuse_tied
-from workers.data.chance import rule_chance
-from workers.data.dataset import take
+from workers.data.dataset import as_indexable
+from workers.data.seeding import install_seeding
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 from workers.program import Context, Program
@@ -47,13 +47,13 @@ def seed_everything(seed: int) -> None:
     ms.set_seed(seed % (1 << 31))
 
 
-def build(entry: str, code: Path, context: Context, row: Row) -> Program:
+def build(entry: str, code: Path, context: Context, tp_group: TensorParallelGroup) -> Program:
     """Import and call the user's build. ProgramError, with the user's exception as its cause, when it fails."""
-    rule_chance(context.aside)
+    install_seeding(context.aside)
     seed_everything(context.seed)  # the module may sample when it is imported
     function = load(entry, code)
     seed_everything(context.seed)
-    context.make_sum = partial(Sum, row=row)
+    context.make_sum = partial(Sum, tp_group=tp_group)
     try:
         program = function(context)
     except Exception as error:
@@ -68,9 +68,9 @@ def build(entry: str, code: Path, context: Context, row: Row) -> Program:
 
 def with_samples(program: Program) -> Program:
     """Return the program with its datasets wrapped for indexed access."""
-    dataset, evaluate = take(program.dataset), program.evaluate
+    dataset, evaluate = as_indexable(program.dataset), program.evaluate
     if evaluate is not None:
-        evaluate = replace(evaluate, dataset=take(evaluate.dataset))
+        evaluate = replace(evaluate, dataset=as_indexable(evaluate.dataset))
     drops = program.drop_remainder or getattr(dataset, "drops_remainder", False) is True
     return replace(program, dataset=dataset, evaluate=evaluate, drop_remainder=drops)
 

@@ -4,12 +4,12 @@ from collections.abc import Iterator, Sequence
 
 from mindspore import nn
 
-from workers.compute.tensor_parallel.sliced_layers import ByInputs, ByOutputs, ByRows
+from workers.compute.tensor_parallel.sliced_layers import ColumnParallelDense, RowParallelDense, VocabParallelEmbedding
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 
 NONE, ALL = ("none",), ("all",)
-MOST_NAMED = 8
+MAX_NAMED = 8
 
 
 def recompute(network: nn.Cell, asked: str | Sequence[str]) -> None:
@@ -20,17 +20,21 @@ def recompute(network: nn.Cell, asked: str | Sequence[str]) -> None:
     known = {name: cell for name, cell in network.cells_and_names() if name}
     strange = [] if chosen == ALL else [name for name in chosen if name not in known]
     if strange:
-        sliced = tuple(f"{name}." for name, cell in known.items() if isinstance(cell, ByInputs | ByOutputs | ByRows))
+        sliced = tuple(
+            f"{name}."
+            for name, cell in known.items()
+            if isinstance(cell, RowParallelDense | ColumnParallelDense | VocabParallelEmbedding)
+        )
         own = [name for name in known if not name.startswith(sliced)]
-        raise ProgramError(Reason.of("refused_recompute", names=", ".join(strange), cells=", ".join(own[:MOST_NAMED])))
-    for cell in _neighbours(network) if chosen == ALL else (known[name] for name in chosen):
+        raise ProgramError(Reason.of("refused_recompute", names=", ".join(strange), cells=", ".join(own[:MAX_NAMED])))
+    for cell in _top_level_cells(network) if chosen == ALL else (known[name] for name in chosen):
         cell.recompute()
 
 
-def _neighbours(network: nn.Cell) -> Iterator[nn.Cell]:
+def _top_level_cells(network: nn.Cell) -> Iterator[nn.Cell]:
     """Yield the top-level cells, flattening containers. Recomputing the network as one unit would save no memory."""
     for cell in network.cells():
         if isinstance(cell, nn.CellList | nn.SequentialCell):
-            yield from _neighbours(cell)
+            yield from _top_level_cells(cell)
         else:
             yield cell

@@ -8,21 +8,31 @@ from collections.abc import Collection, Iterator, Sequence
 
 from mindspore import nn
 
-from workers.collectives.row import Row
-from workers.compute.rng.swapping import put
-from workers.compute.tensor_parallel.sliced_layers import ByInputs, ByOutputs, ByRows, get_slice_info
-from workers.compute.tensor_parallel.slicing import Cuts, find_cuts, spans_of
+from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.compute.rng.substitution import replace_cell
+from workers.compute.tensor_parallel.sliced_layers import (
+    ColumnParallelDense,
+    RowParallelDense,
+    VocabParallelEmbedding,
+    get_slice_info,
+)
+from workers.compute.tensor_parallel.slicing import SlicePlan, plan_slices, spans_of
 from workers.compute.tensor_parallel.tracing import Layers
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 from workers.numerics.state import Array
 from workers.program import Program
 
-MOST_NAMED = 8
+MAX_NAMED = 8
 
 
 def slice_marked(
-    program: Program, marked: Sequence[tuple[nn.Cell, int]], batch: Sequence[Array], row: Row, *, unties: bool = False
+    program: Program,
+    marked: Sequence[tuple[nn.Cell, int]],
+    batch: Sequence[Array],
+    tp_group: TensorParallelGroup,
+    *,
+    unties: bool = False,
 ) -> Iterator[str]:
     """Partition the marked cells and yield notes for the user.
 
@@ -31,8 +41,8 @@ def slice_marked(
     network = program.network
     inputs = batch if program.loss is None else batch[:-1]
     for cell, parts in marked:
-        if parts < row.ranks:
-            raise ProgramError(Reason.of("refused_slices", parts=parts, ranks=row.ranks))
+        if parts < tp_group.ranks:
+            raise ProgramError(Reason.of("refused_slices", parts=parts, ranks=tp_group.ranks))
         inner = {id(item) for _, item in cell.cells_and_names()}
         known = dict(network.cells_and_names())
         layers = {path: layer for path, layer in known.items() if type(layer) in (nn.Dense, nn.Embedding)}
@@ -44,19 +54,21 @@ def slice_marked(
         if not wanted:
             continue
         shared = _find_shared(program, layers)
-        cuts = find_cuts(program, layers, wanted, inputs, parts, sliced if unties else sliced | shared)
+        cuts = plan_slices(program, layers, wanted, inputs, parts, sliced if unties else sliced | shared)
         if untied := ", ".join(sorted(shared & cuts.paths())):
             yield (Reason.of("heard_untied", layers=untied))
         for path in sorted(cuts.paths()):
             owner, _, name = path.rpartition(".")
-            put(
+            replace_cell(
                 known[owner],
                 name,
-                _in_parts(path, layers[path], cuts, parts, Row() if path in cuts.replicated else row),
+                _parallelize_layer(
+                    path, layers[path], cuts, parts, TensorParallelGroup() if path in cuts.replicated else tp_group
+                ),
             )
-        yield _told(wanted, cuts, parts)
+        yield _describe_slicing(wanted, cuts, parts)
         if cuts.replicated:
-            yield (Reason.of("heard_note_replicated_slices", layers=", ".join(sorted(cuts.replicated)[:MOST_NAMED])))
+            yield (Reason.of("heard_note_replicated_slices", layers=", ".join(sorted(cuts.replicated)[:MAX_NAMED])))
 
 
 def _find_shared(program: Program, layers: Layers) -> set[str]:
@@ -72,20 +84,22 @@ def _find_shared(program: Program, layers: Layers) -> set[str]:
     }
 
 
-def _in_parts(path: str, layer: nn.Cell, cuts: Cuts, parts: int, row: Row) -> nn.Cell:
-    if path in cuts.by_outputs:
-        return ByOutputs(layer, spans_of(layer.out_channels, parts, cuts.by_outputs[path]), row)
-    if path in cuts.by_inputs:
-        return ByInputs(layer, spans_of(layer.in_channels, parts)[0], row)
-    return ByRows(layer, spans_of(layer.vocab_size, parts)[0], row)
+def _parallelize_layer(
+    path: str, layer: nn.Cell, cuts: SlicePlan, parts: int, tp_group: TensorParallelGroup
+) -> nn.Cell:
+    if path in cuts.column_parallel:
+        return ColumnParallelDense(layer, spans_of(layer.out_channels, parts, cuts.column_parallel[path]), tp_group)
+    if path in cuts.row_parallel:
+        return RowParallelDense(layer, spans_of(layer.in_channels, parts)[0], tp_group)
+    return VocabParallelEmbedding(layer, spans_of(layer.vocab_size, parts)[0], tp_group)
 
 
-def _told(wanted: Collection[str], cuts: Cuts, parts: int) -> str:
+def _describe_slicing(wanted: Collection[str], cuts: SlicePlan, parts: int) -> str:
     text = Reason.of("sliced_layers", count=len(cuts.paths()), parts=parts)
     whole = sorted(set(wanted) - cuts.paths())
     if not whole:
         return text
-    layers = ", ".join(whole[:MOST_NAMED])
-    if len(whole) > MOST_NAMED:
-        layers = Reason.of("and_more", names=layers, count=len(whole) - MOST_NAMED)
+    layers = ", ".join(whole[:MAX_NAMED])
+    if len(whole) > MAX_NAMED:
+        layers = Reason.of("and_more", names=layers, count=len(whole) - MAX_NAMED)
     return Reason.of("unsliced_layers", sliced=text, layers=layers)

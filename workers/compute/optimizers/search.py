@@ -8,7 +8,7 @@ from functools import cached_property, partial
 from mindspore import Parameter, nn
 
 from workers.compute.cells.graphs import Apply
-from workers.compute.optimizers import factory as optimizing
+from workers.compute.optimizers import factory
 from workers.compute.optimizers.equivalence import Reference, compile_update
 from workers.compute.optimizers.mindir import UntraceableGraph
 from workers.compute.optimizers.restriction import Restriction, get_user_name
@@ -39,8 +39,8 @@ class OptimizerSearch:
     def __init__(self, program: Program, network: UnshardedNetwork) -> None:
         self._program, self._network = replace(program, on_gradients=None), network
         self.whole = self._call_factory()
-        self.trained = optimizing.trained(self.whole, network.trainable)
-        self.scale = optimizing.loss_scale(self.whole)
+        self.trained = factory.trained(self.whole, network.trainable)
+        self.scale = factory.loss_scale(self.whole)
 
     def restrict(self, updated: Sequence[Parameter], frozen: Sequence[Parameter]) -> Candidate | str:
         """Return the optimizer for `updated`, or the reason why there is none, with the remedy.
@@ -105,7 +105,7 @@ class OptimizerSearch:
 
     def _call_factory(self) -> nn.Optimizer:
         with self._network.restored():
-            return optimizing.make(self._program.optimizer, self._network.trainable)
+            return factory.make(self._program.optimizer, self._network.trainable)
 
     def _compile_candidates(self, updated: Sequence[Parameter]) -> Iterator[tuple[Candidate, bytes | None]]:
         """Yield the optimizers of `updated` that compile, with their MindIR."""
@@ -131,7 +131,7 @@ class OptimizerSearch:
         # For a subclass that forms its groups in its own constructor.
         yield restriction.applied_to({nn.Optimizer})(self._call_factory)
         # For a factory that passes other per-parameter lists, such as a weight decay mask.
-        yield restriction.applied_to(())(partial(optimizing.make, self._program.optimizer, updated))
+        yield restriction.applied_to(())(partial(factory.make, self._program.optimizer, updated))
 
 
 def _are_same(first: Sequence[Parameter], second: Sequence[Parameter]) -> bool:

@@ -13,7 +13,7 @@ from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
-from workers.numerics.seating import Mesh
+from workers.numerics.mesh import Mesh
 from workers.program import Program
 from workers.storage.checkpoint import assign
 from workers.wire.protocol import Layout

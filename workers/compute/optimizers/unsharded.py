@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 from mindspore import nn
 
-from workers.compute.cells.parameters import parts, to_train
+from workers.compute.cells.parameters import find_trainable, get_root_cells
 from workers.compute.tensor_parallel.sums import Sum
 from workers.program import Program
 
@@ -14,8 +14,8 @@ class UnshardedNetwork:
     """The user's parameters, with their own names and whole shapes. Keep it only while the rank starts."""
 
     def __init__(self, program: Program) -> None:
-        roots = parts(program)
-        self.trainable = to_train(roots, program)
+        roots = get_root_cells(program)
+        self.trainable = find_trainable(roots, program)
         self.parameters = {item.name: item for root in roots for item in root.get_parameters()}
         self._cells = [cell for root in roots for _, cell in root.cells_and_names()]
         self._children = [dict(cell._cells) for cell in self._cells]

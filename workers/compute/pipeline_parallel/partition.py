@@ -14,20 +14,20 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn
 from numpy.typing import NDArray
 
-from workers.compute.cells.chain import Run, chain_of
-from workers.compute.cells.modes import chosen
+from workers.compute.cells.chain import CellSequence, chain_of
+from workers.compute.cells.modes import capture_modes
 from workers.compute.pipeline_parallel.stage_graphs import LastStage
 from workers.compute.tensor_parallel.sums import refuse_shared
 from workers.errors import ProgramError, StorageError
 from workers.messages.reason import Reason
-from workers.numerics.cuts import cut, loads_of
-from workers.numerics.schedules import Schedule, runs_of
-from workers.numerics.seating import Mesh
+from workers.numerics.mesh import Mesh
+from workers.numerics.schedules import Schedule, count_virtual_stages
+from workers.numerics.stage_partition import compute_stage_loads, partition_stages
 from workers.program import Program
 from workers.storage.folder import Storage
 
 Array = NDArray[Any]
-Border = tuple[str, tuple[int, ...]]
+TensorSpec = tuple[str, tuple[int, ...]]
 """The dtype and shape of a tensor passed between cells."""
 OF_ALL, PLAIN = frozenset(vars(nn.Cell())), (int, float, str, tuple)
 TIMED_RUNS = 5
@@ -43,9 +43,9 @@ class Stage:
     schedule: Schedule
     cells: tuple[int, int]
     """The cell range [begin, end)."""
-    takes: dict[int, Border]
+    takes: dict[int, TensorSpec]
     """The input dtype and shape, by batch size."""
-    gives: dict[int, Border]
+    gives: dict[int, TensorSpec]
     """The output dtype and shape, by batch size."""
     load: float
     """The stage's fraction of the network's compute."""
@@ -68,15 +68,15 @@ def find_stages(
     cells = list(chain_of(program, "layout.stages").values())
     has_weights = [bool([*cell.get_parameters()]) for cell in cells]
     layout = mesh.layout
-    count = layout.stages * runs_of(layout.schedule)
+    count = layout.stages * count_virtual_stages(layout.schedule)
     if sum(has_weights) < count:
         raise ProgramError(Reason.of("refused_few_cells", stages=count, learning=sum(has_weights), cells=len(cells)))
-    modes = chosen(program.network)
+    modes = capture_modes(program.network)
     modes.evaluate()
-    forms, seconds = survey_cells(cells, batches)
+    forms, seconds = profile_cells(cells, batches)
     modes.train()
     speeds = [sum(mesh.get_speeds(stage)) or layout.tensor for stage in range(layout.stages)]
-    borders = cut(seconds, has_weights, speeds * runs_of(layout.schedule))
+    borders = partition_stages(seconds, has_weights, speeds * count_virtual_stages(layout.schedule))
     storage.put(key, json.dumps(borders).encode())
     if (agreed := storage.read(key)) is None:
         raise StorageError(Reason.of("refused_cut_gone", key=key))
@@ -85,7 +85,7 @@ def find_stages(
     if isinstance(program.loss, nn.Cell):
         weights[-1] += program.loss.get_parameters()
     refuse_shared(weights)
-    loads = loads_of(seconds, found)
+    loads = compute_stage_loads(seconds, found)
     return tuple(
         Stage(
             number,
@@ -101,41 +101,45 @@ def find_stages(
     )
 
 
-def survey_cells(
+def profile_cells(
     cells: Sequence[nn.Cell], batches: Sequence[Sequence[Array]]
-) -> tuple[dict[int, list[Border]], list[float]]:
+) -> tuple[dict[int, list[TensorSpec]], list[float]]:
     """Return the tensor specs at all cell boundaries by batch size, and each cell's forward time in seconds.
 
     Structurally identical cells are run only once.
     """
-    forms, seconds = dict[int, list[Border]](), list[float]()
+    forms, seconds = dict[int, list[TensorSpec]](), list[float]()
     known = dict[Any, tuple[Tensor, float]]()
     for number, arrays in enumerate(batches):
         x = Tensor.from_numpy(arrays[0])
-        found = [_border(x, "the dataset")]
+        found = [_get_tensor_spec(x, "the dataset")]
         for index, cell in enumerate(cells):
-            kind = (_kind(cell), found[-1])
+            kind = (_get_signature(cell), found[-1])
             if kind not in known or not kind[0][1]:  # a signature does not identify a cell without weights
                 known[kind] = (cell(x), min(_seconds_of(cell, x) for _ in range(TIMED_RUNS)))
             x, taken = known[kind]
-            found.append(_border(x, f"cell {index}, a {type(cell).__name__},"))
+            found.append(_get_tensor_spec(x, f"cell {index}, a {type(cell).__name__},"))
             if number == 0:
                 seconds.append(taken)
         forms[len(arrays[0])] = found
     return forms, seconds
 
 
-def last_of(program: Program, weights: Sequence[Parameter], batch: Sequence[Array]) -> Callable[[], object]:
+def make_last_stage_runner(
+    program: Program, weights: Sequence[Parameter], batch: Sequence[Array]
+) -> Callable[[], object]:
     """Return a function that runs the last cell and the loss forward and backward, as the last stage does."""
     name, cell = [*chain_of(program, "layout.stages").items()][-1]
     own = {id(item) for item in cell.get_parameters()}
-    graph = LastStage(replace(program, network=Run({name: cell})), [item for item in weights if id(item) in own], 1.0)
+    graph = LastStage(
+        replace(program, network=CellSequence({name: cell})), [item for item in weights if id(item) in own], 1.0
+    )
     graph.set_train()
     given = [Tensor.from_numpy(array) for array in batch]
     return lambda: graph(*given)[0][0].asnumpy()
 
 
-def _kind(cell: nn.Cell) -> tuple[str, tuple[tuple[int, ...], ...]]:
+def _get_signature(cell: nn.Cell) -> tuple[str, tuple[tuple[int, ...], ...]]:
     """Return a cell's structural signature: its children, plain attributes and parameter shapes."""
     chosen = [
         sorted((name, value) for name, value in vars(each).items() if name not in OF_ALL and isinstance(value, PLAIN))
@@ -146,35 +150,37 @@ def _kind(cell: nn.Cell) -> tuple[str, tuple[tuple[int, ...], ...]]:
 
 def _seconds_of(cell: nn.Cell, x: Tensor) -> float:
     began = time.perf_counter()
-    _numbers(cell(x))
+    _synchronize(cell(x))
     return time.perf_counter() - began
 
 
-def _numbers(given: Any) -> None:
+def _synchronize(given: Any) -> None:
     """Block until a result has been computed."""
     if isinstance(given, Tensor):
         given.asnumpy()
 
 
-def _border(given: Any, who: str) -> Border:
+def _get_tensor_spec(given: Any, who: str) -> TensorSpec:
     if not isinstance(given, Tensor):
         raise ProgramError(Reason.of("refused_border", who=who, type=type(given).__name__))
     return given.asnumpy().dtype.name, tuple(given.shape)
 
 
-def keep(program: Program, stages: Sequence[Stage]) -> tuple[Program, list[Run]]:
+def select_stages(program: Program, stages: Sequence[Stage]) -> tuple[Program, list[CellSequence]]:
     """Return the program restricted to `stages`, and each stage's cells. Only the last stage keeps the loss."""
     chain = [*chain_of(program, "layout.stages").items()]
     each = [dict(chain[slice(*stage.cells)]) for stage in stages]
-    runs = [Run(cells) for cells in each]
-    network = runs[0] if len(runs) == 1 else Run({name: cell for cells in each for name, cell in cells.items()})
+    runs = [CellSequence(cells) for cells in each]
+    network = (
+        runs[0] if len(runs) == 1 else CellSequence({name: cell for cells in each for name, cell in cells.items()})
+    )
     names = {item.name for item in network.get_parameters()}
     buffers = {name: kind for name, kind in program.buffers.items() if name in names}
     loss = program.loss if stages[-1].is_last else None
     return replace(program, network=network, buffers=buffers, loss=loss), runs
 
 
-def samples_like(forms: dict[int, Border], count: int) -> Array:
+def make_dummy_tensor(forms: dict[int, TensorSpec], count: int) -> Array:
     """Return a dummy boundary tensor for `count` samples, for use without peers."""
     kind, shape = forms[count]
     return np.resize(np.linspace(-1, 1, 997), shape).astype(kind)

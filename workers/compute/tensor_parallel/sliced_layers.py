@@ -10,15 +10,15 @@ from typing import Any
 import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
-from workers.collectives.row import Row
-from workers.compute.tensor_parallel.sums import Gather, Pair, Spread, tree
+from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.compute.tensor_parallel.sums import CopyToPartitions, Pair, ReduceFromPartitions, tree
 from workers.numerics.reduction import cover
 from workers.numerics.slices import SliceInfo
 
 Span = tuple[int, int]
 
 
-class One(nn.Cell):  # type: ignore[misc]
+class TupleLeaf(nn.Cell):  # type: ignore[misc]
     """Wraps a partition's output in a tuple, so that a tree of `Pair` cells concatenates instead of summing."""
 
     def __init__(self, part: nn.Cell) -> None:
@@ -30,7 +30,7 @@ class One(nn.Cell):  # type: ignore[misc]
         return (self.part(x),)
 
 
-class Plus(nn.Cell):  # type: ignore[misc]
+class SumNode(nn.Cell):  # type: ignore[misc]
     """A summation tree node over partitions that have separate inputs."""
 
     def __init__(self, left: nn.Cell, right: nn.Cell) -> None:
@@ -42,8 +42,8 @@ class Plus(nn.Cell):  # type: ignore[misc]
         return self.left(inputs) + self.right(inputs)
 
 
-class Of(nn.Cell):  # type: ignore[misc]
-    """A leaf below `Plus` that passes one of the inputs to its partition."""
+class InputLeaf(nn.Cell):  # type: ignore[misc]
+    """A leaf below `SumNode` that passes one of the inputs to its partition."""
 
     def __init__(self, part: nn.Cell, number: int) -> None:
         super().__init__(auto_prefix=False)
@@ -54,20 +54,20 @@ class Of(nn.Cell):  # type: ignore[misc]
         return self.part(inputs[self.number])
 
 
-class Outputs(nn.Cell):  # type: ignore[misc]
+class ColumnProjection(nn.Cell):  # type: ignore[misc]
     """One partitioned projection of a column-parallel layer. Remote partitions output zeros."""
 
-    def __init__(self, layer: nn.Dense, spans: Sequence[Span], row: Row) -> None:
+    def __init__(self, layer: nn.Dense, spans: Sequence[Span], tp_group: TensorParallelGroup) -> None:
         super().__init__(auto_prefix=False)
-        begin, end = row.parts(len(spans))
+        begin, end = tp_group.parts(len(spans))
         self.parts = nn.CellList([_dense(layer, outputs=span) for span in spans[begin:end]], auto_prefix=False)
-        leaves = dict(zip(range(begin, end), map(One, self.parts), strict=True))
+        leaves = dict(zip(range(begin, end), map(TupleLeaf, self.parts), strict=True))
         nodes = cover(len(spans), begin, end)
         self.subtrees = [tree(Pair, leaves, node) for node in nodes]
-        self.is_whole = row.ranks == 1
+        self.is_whole = tp_group.ranks == 1
         self.before, self.behind = spans[begin][0] - spans[0][0], spans[-1][1] - spans[end - 1][1]
         if not self.is_whole:
-            self.spread = Spread(row, len(spans), len(nodes))
+            self.spread = CopyToPartitions(tp_group, len(spans), len(nodes))
 
     def construct(self, x: Tensor) -> Tensor:
         """Return all outputs."""
@@ -83,12 +83,12 @@ class Outputs(nn.Cell):  # type: ignore[misc]
         return ops.concat(found, -1)
 
 
-class ByOutputs(nn.Cell):  # type: ignore[misc]
+class ColumnParallelDense(nn.Cell):  # type: ignore[misc]
     """A dense layer partitioned by output features. `groups` lists the spans of each fused projection, as in QKV."""
 
-    def __init__(self, layer: nn.Dense, groups: Sequence[Sequence[Span]], row: Row) -> None:
+    def __init__(self, layer: nn.Dense, groups: Sequence[Sequence[Span]], tp_group: TensorParallelGroup) -> None:
         super().__init__(auto_prefix=False)
-        self.groups = nn.CellList([Outputs(layer, spans, row) for spans in groups], auto_prefix=False)
+        self.groups = nn.CellList([ColumnProjection(layer, spans, tp_group) for spans in groups], auto_prefix=False)
         self.activation = layer.activation
 
     def construct(self, x: Tensor) -> Tensor:
@@ -100,16 +100,18 @@ class ByOutputs(nn.Cell):  # type: ignore[misc]
         return x if self.activation is None else self.activation(x)
 
 
-class ByInputs(nn.Cell):  # type: ignore[misc]
+class RowParallelDense(nn.Cell):  # type: ignore[misc]
     """A dense layer partitioned by input features. The bias is added after the all-reduce."""
 
-    def __init__(self, layer: nn.Dense, spans: Sequence[Span], row: Row) -> None:
+    def __init__(self, layer: nn.Dense, spans: Sequence[Span], tp_group: TensorParallelGroup) -> None:
         super().__init__(auto_prefix=False)
-        begin, end = row.parts(len(spans))
+        begin, end = tp_group.parts(len(spans))
         self.parts = nn.CellList([_dense(layer, inputs=span) for span in spans[begin:end]], auto_prefix=False)
         self.sizes = [high - low for low, high in spans]
         self.bias, self.activation = layer.bias, layer.activation
-        self.total = Total({number: Of(part, number) for number, part in enumerate(self.parts, begin)}, spans, row)
+        self.total = PartitionSum(
+            {number: InputLeaf(part, number) for number, part in enumerate(self.parts, begin)}, spans, tp_group
+        )
 
     def construct(self, x: Tensor) -> Tensor:
         """Return the outputs."""
@@ -119,16 +121,16 @@ class ByInputs(nn.Cell):  # type: ignore[misc]
         return x if self.activation is None else self.activation(x)
 
 
-class Total(nn.Cell):  # type: ignore[misc]
+class PartitionSum(nn.Cell):  # type: ignore[misc]
     """Sums the outputs of all partitions across the tensor-parallel group."""
 
-    def __init__(self, leaves: dict[int, nn.Cell], spans: Sequence[Span], row: Row) -> None:
+    def __init__(self, leaves: dict[int, nn.Cell], spans: Sequence[Span], tp_group: TensorParallelGroup) -> None:
         super().__init__(auto_prefix=False)
-        nodes = cover(len(spans), *row.parts(len(spans)))
-        self.subtrees = [tree(Plus, leaves, node) for node in nodes]
-        self.is_whole = row.ranks == 1
+        nodes = cover(len(spans), *tp_group.parts(len(spans)))
+        self.subtrees = [tree(SumNode, leaves, node) for node in nodes]
+        self.is_whole = tp_group.ranks == 1
         if not self.is_whole:
-            self.gather = Gather(row, len(spans))
+            self.gather = ReduceFromPartitions(tp_group, len(spans))
 
     def construct(self, inputs: Any) -> Tensor:
         """Return the sum."""
@@ -140,13 +142,13 @@ class Total(nn.Cell):  # type: ignore[misc]
         return self.gather(sums)
 
 
-class Rows(nn.Cell):  # type: ignore[misc]
+class VocabPartition(nn.Cell):  # type: ignore[misc]
     """A vocabulary range of an embedding. Ids outside the range map to zeros."""
 
     def __init__(self, table: Parameter, span: Span) -> None:
         super().__init__(auto_prefix=False)
         self.low, self.high = span
-        self.table = _cut(table, span)
+        self.table = _slice_parameter(table, span)
 
     def construct(self, numbers: Tensor) -> Tensor:
         """Look up the ids."""
@@ -155,14 +157,18 @@ class Rows(nn.Cell):  # type: ignore[misc]
         return rows * is_here.expand_dims(-1).astype(rows.dtype)
 
 
-class ByRows(nn.Cell):  # type: ignore[misc]
+class VocabParallelEmbedding(nn.Cell):  # type: ignore[misc]
     """An embedding partitioned along the vocabulary."""
 
-    def __init__(self, layer: nn.Embedding, spans: Sequence[Span], row: Row) -> None:
+    def __init__(self, layer: nn.Embedding, spans: Sequence[Span], tp_group: TensorParallelGroup) -> None:
         super().__init__(auto_prefix=False)
-        begin, end = row.parts(len(spans))
-        self.parts = nn.CellList([Rows(layer.embedding_table, span) for span in spans[begin:end]], auto_prefix=False)
-        self.total = Total({number: Of(part, 0) for number, part in enumerate(self.parts, begin)}, spans, row)
+        begin, end = tp_group.parts(len(spans))
+        self.parts = nn.CellList(
+            [VocabPartition(layer.embedding_table, span) for span in spans[begin:end]], auto_prefix=False
+        )
+        self.total = PartitionSum(
+            {number: InputLeaf(part, 0) for number, part in enumerate(self.parts, begin)}, spans, tp_group
+        )
 
     def construct(self, numbers: Tensor) -> Tensor:
         """Look up the ids."""
@@ -171,16 +177,16 @@ class ByRows(nn.Cell):  # type: ignore[misc]
 
 def _dense(layer: nn.Dense, outputs: Span | None = None, inputs: Span | None = None) -> nn.Dense:
     """Return a dense layer with a slice of another's output or input features."""
-    weight = _cut(layer.weight, outputs, inputs)
+    weight = _slice_parameter(layer.weight, outputs, inputs)
     has_bias = layer.has_bias and inputs is None
     made = nn.Dense(weight.shape[1], weight.shape[0], "zeros", "zeros", has_bias)
     made.weight = weight
     if has_bias:
-        made.bias = _cut(layer.bias, outputs)
+        made.bias = _slice_parameter(layer.bias, outputs)
     return made
 
 
-def _cut(parameter: Parameter, *spans: Span | None) -> Parameter:
+def _slice_parameter(parameter: Parameter, *spans: Span | None) -> Parameter:
     """Return a slice of a parameter. It is named by its offset, so that the name is the same in every layout."""
     values = np.ascontiguousarray(parameter.asnumpy()[tuple(slice(*span or (None,)) for span in spans)])
     axis, offset = next((axis, span[0]) for axis, span in enumerate(spans) if span is not None)

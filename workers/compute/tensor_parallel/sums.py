@@ -10,7 +10,7 @@ from typing import Any
 
 from mindspore import Parameter, Tensor, nn, ops
 
-from workers.collectives.row import Row
+from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 from workers.numerics.reduction import Subtree, cover, split
@@ -20,7 +20,7 @@ Leaves = Sequence[nn.Cell] | Mapping[int, nn.Cell]
 """Partitions by index."""
 
 
-class Twice(nn.Cell):  # type: ignore[misc]
+class FanOut(nn.Cell):  # type: ignore[misc]
     """Duplicates its input and sums the two gradients explicitly, since autodiff would choose its own order."""
 
     def construct(self, x: Tensor) -> tuple[Tensor, Tensor]:
@@ -37,7 +37,7 @@ class Pair(nn.Cell):  # type: ignore[misc]
 
     def __init__(self, left: nn.Cell, right: nn.Cell) -> None:
         super().__init__(auto_prefix=False)
-        self.twice, self.left, self.right = Twice(), left, right
+        self.twice, self.left, self.right = FanOut(), left, right
 
     def construct(self, x: Tensor) -> Tensor:
         """Return the sum."""
@@ -45,13 +45,13 @@ class Pair(nn.Cell):  # type: ignore[misc]
         return self.left(one) + self.right(other)
 
 
-class Spread(nn.Cell):  # type: ignore[misc]
+class CopyToPartitions(nn.Cell):  # type: ignore[misc]
     """Entry to a tensor-parallel region: identity in the forward pass, all-reduce in the backward pass."""
 
-    def __init__(self, row: Row, count: int, subtrees: int) -> None:
+    def __init__(self, tp_group: TensorParallelGroup, count: int, subtrees: int) -> None:
         super().__init__()
         self.subtrees = subtrees
-        self.add = _adder(row, count)
+        self.add = _make_all_reduce(tp_group, count)
 
     def construct(self, x: Tensor) -> tuple[Tensor, ...]:
         """Return the input once for each subtree."""
@@ -59,36 +59,36 @@ class Spread(nn.Cell):  # type: ignore[misc]
 
     def bprop(self, x: Tensor, out: Any, gradients: tuple[Tensor, ...]) -> tuple[Tensor]:
         """All-reduce the input gradients."""
-        return (self.add(_together(gradients)),)
+        return (self.add(_stack_sums(gradients)),)
 
 
-class Gather(nn.Cell):  # type: ignore[misc]
+class ReduceFromPartitions(nn.Cell):  # type: ignore[misc]
     """Exit from a tensor-parallel region: all-reduce in the forward pass, identity in the backward pass."""
 
-    def __init__(self, row: Row, count: int) -> None:
+    def __init__(self, tp_group: TensorParallelGroup, count: int) -> None:
         super().__init__()
-        self.add = _adder(row, count)
+        self.add = _make_all_reduce(tp_group, count)
 
     def construct(self, sums: tuple[Tensor, ...]) -> Tensor:
         """All-reduce the partial sums."""
-        return self.add(_together(sums))
+        return self.add(_stack_sums(sums))
 
     def bprop(self, sums: tuple[Tensor, ...], out: Any, gradient: Tensor) -> tuple[tuple[Tensor, ...]]:
         """Return the gradient of the sum for each subtree."""
         return ((gradient,) * len(sums),)
 
 
-def _together(sums: tuple[Tensor, ...]) -> Tensor:
+def _stack_sums(sums: tuple[Tensor, ...]) -> Tensor:
     """Stack the partial sums, because MindSpore passes only one tensor to the Python operator."""
     return sums[0] if len(sums) == 1 else ops.stack(sums)
 
 
-def _adder(row: Row, count: int) -> Any:
-    """Return a custom operator that all-reduces the output of `_together`."""
-    number, is_one = next(row.sums), len(cover(count, *row.parts(count))) == 1
+def _make_all_reduce(tp_group: TensorParallelGroup, count: int) -> Any:
+    """Return a custom operator that all-reduces the output of `_stack_sums`."""
+    number, is_one = next(tp_group.sums), len(cover(count, *tp_group.parts(count))) == 1
 
     def add(given: Any) -> Any:
-        return row.add(number, count, *([given] if is_one else given))
+        return tp_group.add(number, count, *([given] if is_one else given))
 
     return ops.Custom(add, lambda shape: shape if is_one else shape[1:], lambda kind: kind, func_type="pyfunc")
 
@@ -96,24 +96,27 @@ def _adder(row: Row, count: int) -> Any:
 class Sum(nn.Cell):  # type: ignore[misc]
     """See Context.Sum. It holds all partitions during `build`, so user code sees the whole network."""
 
-    def __init__(self, parts: Sequence[nn.Cell], row: Row) -> None:
+    def __init__(self, parts: Sequence[nn.Cell], tp_group: TensorParallelGroup) -> None:
         super().__init__()
         if not parts or not all(isinstance(part, nn.Cell) for part in parts):
             raise ProgramError(Reason.of("refused_sum"))
-        if len(parts) < row.ranks:
-            raise ProgramError(Reason.of("refused_few_parts", parts=len(parts), tensor=row.ranks))
+        if len(parts) < tp_group.ranks:
+            raise ProgramError(Reason.of("refused_few_parts", parts=len(parts), tensor=tp_group.ranks))
         refuse_shared([part.get_parameters() for part in parts])
-        self.local_span = row.parts(len(parts))
+        self.local_span = tp_group.parts(len(parts))
         for number in range(len(parts)):
             if any(isinstance(cell, Sum) for _, cell in parts[number].cells_and_names()):
                 raise ProgramError(Reason.of("refused_sum_in_sum"))
             self.insert_child_to_cell(str(number), parts[number])
-        nodes = cover(len(parts), *row.parts(len(parts)))
+        nodes = cover(len(parts), *tp_group.parts(len(parts)))
         # A plain list keeps parameter names independent of the assignment of partitions.
         self.subtrees = [tree(Pair, parts, node) for node in nodes]
-        self.is_whole = row.ranks == 1
+        self.is_whole = tp_group.ranks == 1
         if not self.is_whole:
-            self.spread, self.gather = Spread(row, len(parts), len(nodes)), Gather(row, len(parts))
+            self.spread, self.gather = (
+                CopyToPartitions(tp_group, len(parts), len(nodes)),
+                ReduceFromPartitions(tp_group, len(parts)),
+            )
 
     @property
     def parts(self) -> dict[int, nn.Cell]:

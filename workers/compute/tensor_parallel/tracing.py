@@ -10,7 +10,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Tensor, nn
 
-from workers.compute.cells.modes import chosen
+from workers.compute.cells.modes import capture_modes
 from workers.numerics.state import Array
 
 Layers = Mapping[str, nn.Cell]
@@ -18,7 +18,7 @@ Change = Callable[[Array], Array]
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class LayerTrace:
     """The inputs and outputs of layers in one run, by path and in call order."""
 
     inputs: dict[str, list[Array]]
@@ -27,7 +27,7 @@ class Seen:
     """The network's outputs."""
 
 
-class Trial:
+class DependencyTracer:
     """Compares perturbed runs of a network with a baseline run on one batch."""
 
     def __init__(self, network: nn.Cell, layers: Layers, batch: Sequence[Array]) -> None:
@@ -46,8 +46,8 @@ class Trial:
         found[""] = np.array([not np.array_equal(*pair) for pair in zip(usual.given, now.given, strict=True)])
         return {path: which for path, which in found.items() if which.any()}
 
-    def _run(self, give: Callable[[str, int, Array], Array]) -> Seen:
-        seen = Seen(defaultdict(list), defaultdict(list), [])
+    def _run(self, give: Callable[[str, int, Array], Array]) -> LayerTrace:
+        seen = LayerTrace(defaultdict(list), defaultdict(list), [])
 
         def watch(path: str, layer: nn.Cell) -> Any:
             def hook(cell: nn.Cell, given: Sequence[Tensor], output: Tensor) -> Tensor:
@@ -59,7 +59,7 @@ class Trial:
 
         hooks = [watch(path, layer) for path, layer in self._layers.items()]
         try:
-            with _as_written(self._network):
+            with _eager_mode(self._network):
                 seen.given.extend(_arrays(self._network(*self._batch)))
         finally:
             for hook in hooks:
@@ -79,9 +79,9 @@ def _differ(usual: Sequence[Array], now: Sequence[Array]) -> Array:
 
 
 @contextmanager
-def _as_written(network: nn.Cell) -> Iterator[None]:
+def _eager_mode(network: nn.Cell) -> Iterator[None]:
     """Run cells in PyNative and evaluation mode within the context."""
-    mode, modes = ms.get_context("mode"), chosen(network)
+    mode, modes = ms.get_context("mode"), capture_modes(network)
     ms.set_context(mode=ms.PYNATIVE_MODE)
     modes.evaluate()
     try:

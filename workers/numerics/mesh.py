@@ -38,30 +38,30 @@ class Mesh:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class RankGroups:
     """A rank's micro-batches and communication groups in one generation."""
 
     shards: tuple[int, int]
     """The micro-batches [begin, end) that the rank computes."""
-    column: tuple[int, ...]
+    dp_group: tuple[int, ...]
     """The data-parallel group: ranks with the same model partition, which all-reduce gradients."""
-    twins: tuple[int, ...]
+    state_peers: tuple[int, ...]
     """The ranks with the same model partition and optimizer shard, which can copy state from each other."""
-    sharers: tuple[int, ...]
+    zero_group: tuple[int, ...]
     """The optimizer sharding (ZeRO-1) group."""
     ranges: tuple[tuple[int, int], ...]
     """The micro-batches of each rank in the data-parallel group."""
-    row: tuple[int, ...]
+    tp_group: tuple[int, ...]
     """The tensor-parallel group."""
     before: int
     """The corresponding rank in the previous stage. Wraps around for the interleaved schedule."""
     after: int
     """The corresponding rank in the next stage."""
-    speaks: bool
+    reports_loss: bool
     """Whether this rank reports the losses and metrics of its data-parallel replica."""
 
 
-def computing(ranks: int, each: int, redundancy: int) -> int:
+def count_active_ranks(ranks: int, each: int, redundancy: int) -> int:
     """Return the number of leading ranks that compute micro-batches, with `each` ranks per replica.
 
     With `redundancy`, half of the replicas are hot standbys that only apply updates, so all state is held twice.
@@ -69,40 +69,40 @@ def computing(ranks: int, each: int, redundancy: int) -> int:
     return ranks - redundancy * (ranks // each // 2) * each
 
 
-def place_of(plan: Plan, rank: int) -> Place:
+def find_groups(plan: Plan, rank: int) -> RankGroups:
     """Return the communication groups of a member of the plan."""
-    layout, ranks = _alike(plan, rank)
+    layout, ranks = _find_layout(plan, rank)
     mesh = Mesh(layout, (rank - ranks[0]) % layout.ranks)
 
     def along(index: int, size: int, stride: int) -> tuple[int, ...]:
         return tuple(rank + (other - index) * stride for other in range(size))
 
-    column = tuple(ranks[mesh.seat % layout.network :: layout.network])
+    dp_group = tuple(ranks[mesh.seat % layout.network :: layout.network])
     pipeline = along(mesh.stage, layout.stages, layout.tensor)
-    return Place(
+    return RankGroups(
         shards=(plan.members[rank].begin, plan.members[rank].end),
-        column=column,
-        twins=tuple(ranks[mesh.seat :: layout.ranks]),
-        sharers=along(mesh.optimizer_rank, layout.optimizer, layout.network),
-        ranges=tuple((plan.members[other].begin, plan.members[other].end) for other in column),
-        row=along(mesh.tensor_rank, layout.tensor, 1),
+        dp_group=dp_group,
+        state_peers=tuple(ranks[mesh.seat :: layout.ranks]),
+        zero_group=along(mesh.optimizer_rank, layout.optimizer, layout.network),
+        ranges=tuple((plan.members[other].begin, plan.members[other].end) for other in dp_group),
+        tp_group=along(mesh.tensor_rank, layout.tensor, 1),
         before=pipeline[mesh.stage - 1],
         after=pipeline[(mesh.stage + 1) % layout.stages],
-        speaks=rank == pipeline[-1] and mesh.tensor_rank == 0,
+        reports_loss=rank == pipeline[-1] and mesh.tensor_rank == 0,
     )
 
 
-def copies_of(plan: Plan) -> tuple[range, ...]:
+def list_dp_replicas(plan: Plan) -> tuple[range, ...]:
     """Return the ranks of each data-parallel replica."""
     found, begin = list[range](), 0
     while begin < len(plan.members):
-        layout, _ = _alike(plan, begin)
+        layout, _ = _find_layout(plan, begin)
         found.append(range(begin, begin + layout.network))
         begin += layout.network
     return tuple(found)
 
 
-def _alike(plan: Plan, rank: int) -> tuple[Layout, range]:
+def _find_layout(plan: Plan, rank: int) -> tuple[Layout, range]:
     """Return the layout of a member's replica, and all ranks in replicas of that layout."""
     count = len(plan.members)
     first = count if plan.smaller is None else count - plan.smaller.ranks

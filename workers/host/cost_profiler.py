@@ -20,15 +20,15 @@ from workers.storage.lineage import survey_key
 from workers.wire.costs import Survey
 from workers.wire.protocol import Measure, Plan, Work, encode
 
-Here = tuple[Work, Mapping[str, str], str]
+LaunchContext = tuple[Work, Mapping[str, str], str]
 """The work with a local code path, and the environment and interpreter to run it with."""
 
 
-class Surveying:
-    """Runs one measurement at a time. `told` receives the cost profile or an error message."""
+class CostProfiler:
+    """Runs one measurement at a time. `notify` receives the cost profile or an error message."""
 
-    def __init__(self, work: Work, here: Callable[[], Here], told: Callable[[Survey | str], None]) -> None:
-        self._work, self._here, self._told = work, here, told
+    def __init__(self, work: Work, here: Callable[[], LaunchContext], notify: Callable[[Survey | str], None]) -> None:
+        self._work, self._here, self._notify = work, here, notify
         self._found: Survey | str | None = None
         self._paired: Plan | None = None
         """The host pair of the last link measurement."""
@@ -53,11 +53,11 @@ class Surveying:
             if pair is None:
                 self._found = self._cells()
             elif self._listener is not None:
-                self._measure_way(pair, self._listener)
+                self._measure_link(pair, self._listener)
         finally:
             self._busy.release()
         if self._found is not None and self._found is not before:
-            self._told(self._found)
+            self._notify(self._found)
 
     def _cells(self) -> Survey | str:
         """Return the stored cost profile, or run the profiler."""
@@ -72,7 +72,7 @@ class Surveying:
             self._keep(found)
         return found
 
-    def _measure_way(self, pair: Plan, listener: Listener) -> None:
+    def _measure_link(self, pair: Plan, listener: Listener) -> None:
         """Measure the link to another node. The controller retries if the other host is absent."""
         if (link := time_link(pair, self._work.host, listener)) is None:
             return

@@ -16,7 +16,7 @@ from workers.compute.rng.dropout import HashDropoutOf, HashNormal, HashUniform
 Maker = Callable[..., Callable[..., Any]]
 
 
-def stand_ins(dropout: HashDropoutOf, uniform: HashUniform, normal: HashNormal) -> dict[Any, Maker]:
+def make_replacements(dropout: HashDropoutOf, uniform: HashUniform, normal: HashNormal) -> dict[Any, Maker]:
     """Return the replacement factories by primitive class, using the given generators."""
     return _droppers(dropout) | _noises(uniform, normal) | {
         ops.EmbeddingLookup: _lookup, ops.SparseGatherV2: _gather, PadV3: _pad}  # fmt: skip

@@ -12,30 +12,30 @@ from workers.messages.reason import Reason
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class Route:
     """The ranks involved in reducing one tensor."""
 
-    adder: int
-    givers: tuple[int, ...]
+    reducer: int
+    senders: tuple[int, ...]
     """One rank of every other data-parallel replica, which sends that replica's partial sums."""
     holders: tuple[int, ...]
     """All ranks that need the result, the adder among them."""
 
 
-def ways_of(held: Sequence[Mapping[str, int]], copies: Sequence[range]) -> dict[str, Way]:
+def plan_routes(held: Sequence[Mapping[str, int]], copies: Sequence[range]) -> dict[str, Route]:
     """Return load-balanced routes, given each rank's tensor sizes and the ranks of each data-parallel replica.
 
     Raises DivergenceError if a replica lacks a tensor.
     """
     sizes = {name: size for values in held for name, size in values.items()}
-    load, found = [0] * len(held), dict[str, Way]()
+    load, found = [0] * len(held), dict[str, Route]()
     for name in sorted(sizes, key=lambda name: (-sizes[name], name)):
         there = [[rank for rank in copy if name in held[rank]] for copy in copies]
         if not all(there):
             raise DivergenceError(Reason.of("refused_lacking", name=name))
         holders = tuple(rank for ranks in there for rank in ranks)
-        adder = min(holders, key=lambda rank: (load[rank], rank))
-        load[adder] += sizes[name]
-        givers = tuple(min(ranks, key=lambda rank: (load[rank], rank)) for ranks in there if adder not in ranks)
-        found[name] = Way(adder, givers, holders)
+        reducer = min(holders, key=lambda rank: (load[rank], rank))
+        load[reducer] += sizes[name]
+        senders = tuple(min(ranks, key=lambda rank: (load[rank], rank)) for ranks in there if reducer not in ranks)
+        found[name] = Route(reducer, senders, holders)
     return found

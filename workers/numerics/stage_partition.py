@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 
-Borders = tuple[tuple[int, int], ...]
-LAST = 0.7
+StageRanges = tuple[tuple[int, int], ...]
+LAST_STAGE_COST = 0.7
 """Relative cost of a cell in the last stage, the only stage that does not recompute its forward pass."""
 
 
-def cut(seconds: Sequence[float], learns: Sequence[bool], speeds: Sequence[float]) -> Borders | None:
+def partition_stages(seconds: Sequence[float], learns: Sequence[bool], speeds: Sequence[float]) -> StageRanges | None:
     """Return the cell ranges [begin, end) that minimize the time of the slowest stage.
 
     `seconds` is each cell's cost, `learns` whether it has trainable parameters, and `speeds` each stage's relative
@@ -21,7 +21,7 @@ def cut(seconds: Sequence[float], learns: Sequence[bool], speeds: Sequence[float
     def cost(begin: int, end: int, stage: int) -> float:
         if known[begin] == known[end]:
             return float("inf")
-        return (totals[end] - totals[begin]) * (LAST if stage == stages - 1 else 1.0) / speeds[stage]
+        return (totals[end] - totals[begin]) * (LAST_STAGE_COST if stage == stages - 1 else 1.0) / speeds[stage]
 
     # best[end]: the bottleneck time and boundaries of the best partition of the first `end` cells.
     best: list[tuple[float, tuple[int, ...]]] = [(cost(0, end, 0), (0, end)) for end in range(cells + 1)]
@@ -37,8 +37,8 @@ def cut(seconds: Sequence[float], learns: Sequence[bool], speeds: Sequence[float
     return tuple(pairwise(borders)) if slowest < float("inf") else None
 
 
-def loads_of(seconds: Sequence[float], borders: Sequence[tuple[int, int]]) -> tuple[float, ...]:
+def compute_stage_loads(seconds: Sequence[float], borders: Sequence[tuple[int, int]]) -> tuple[float, ...]:
     """Return each stage's fraction of the total compute time."""
     costs = [sum(seconds[begin:end]) for begin, end in borders]
-    costs[-1] *= LAST
+    costs[-1] *= LAST_STAGE_COST
     return tuple(cost / sum(costs) for cost in costs)

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 
-class Parcel(NamedTuple):
+class Outgoing(NamedTuple):
     """An outgoing message: a header and raw buffers.
 
     Peers may read the buffers in place, so they must not change until each peer has sent a message after its last read.
@@ -14,7 +14,7 @@ class Parcel(NamedTuple):
     buffers: Sequence[memoryview] = ()
 
 
-class Arrival(NamedTuple):
+class Received(NamedTuple):
     """A received message.
 
     The buffers are either the caller's receive buffers or views of the peer's shared memory. Data read from a view is
@@ -52,8 +52,8 @@ class Group(Protocol):
         ...
 
     def exchange(
-        self, outgoing: Mapping[int, Parcel], incoming: Mapping[int, Sequence[memoryview]], work: Iterable[None] = ()
-    ) -> dict[int, Arrival]:
+        self, outgoing: Mapping[int, Outgoing], incoming: Mapping[int, Sequence[memoryview]], work: Iterable[None] = ()
+    ) -> dict[int, Received]:
         """Send `outgoing` and receive into `incoming`, except where the data can be read in place.
 
         Advances `work` while waiting; the caller must run the remainder. Raises PeerLost if a connection closes, and
@@ -61,7 +61,7 @@ class Group(Protocol):
         """
         ...
 
-    def post(self, peer: int, parcel: Parcel) -> None:
+    def post(self, peer: int, parcel: Outgoing) -> None:
         """Send a message asynchronously."""
         ...
 
@@ -69,7 +69,7 @@ class Group(Protocol):
         """Raise PeerLost if a peer left the generation while its shared memory was being read."""
         ...
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Check for a lost peer or an abort without blocking, and raise as `exchange` would."""
         ...
 

@@ -19,7 +19,7 @@ NUMBERS = "biufcV"
 """The kinds of numpy types that a network can take; bfloat16 has the kind V."""
 
 
-def names_taken(network: Any) -> tuple[str, ...]:
+def get_argument_names(network: Any) -> tuple[str, ...]:
     """Return the names of the positional parameters of the network's `construct`."""
     construct = getattr(network, "construct", None)
     if construct is None:
@@ -28,7 +28,7 @@ def names_taken(network: Any) -> tuple[str, ...]:
     return tuple(name for name, each in inspect.signature(construct).parameters.items() if each.kind in plain)
 
 
-def in_order(parts: Mapping[str, Any], takes: Sequence[str], has_label: bool) -> tuple[Any, ...]:
+def order_columns(parts: Mapping[str, Any], takes: Sequence[str], has_label: bool) -> tuple[Any, ...]:
     """Order named columns by the network's arguments, with the label last and unused string columns dropped.
 
     Raises ProgramError if the label is ambiguous.
@@ -50,7 +50,7 @@ def _is_text(part: Any) -> bool:
 def stack(items: Sequence[Any], takes: Sequence[str], has_label: bool) -> tuple[Array, ...]:
     """Stack equally shaped samples column by column. This is the default `collate`."""
     if isinstance(items[0], Mapping):
-        columns = in_order({name: [item[name] for item in items] for name in items[0]}, takes, has_label)
+        columns = order_columns({name: [item[name] for item in items] for name in items[0]}, takes, has_label)
     else:
         rows = [item if isinstance(item, tuple | list) else (item,) for item in items]
         columns = tuple([row[part] for row in rows] for part in range(len(rows[0])))
@@ -65,10 +65,10 @@ def _stacked(column: Sequence[Any], place: int) -> Array:
     if len(shapes) > 1:
         raise ProgramError(Reason.of("refused_part_shape", place=place, shapes=", ".join(map(str, shapes[:3]))))
     stacked = np.stack(arrays)
-    return whole(stacked) if type(column[0]) is int else stacked
+    return narrow_to_int32(stacked) if type(column[0]) is int else stacked
 
 
-def whole(numbers: Array) -> Array:
+def narrow_to_int32(numbers: Array) -> Array:
     """Cast integers to int32, which MindSpore's losses expect, if they fit."""
     small = numbers.astype(np.int32)
     return small if np.array_equal(small, numbers) else numbers

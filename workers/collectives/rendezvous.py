@@ -13,8 +13,17 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 
 from workers.collectives.exchange import Connections, HostGroup
-from workers.collectives.links import Bell, Handshake, Listener, Proven, answering, calling, family_of, keep_alive
-from workers.collectives.memory import NOWHERE, reach
+from workers.collectives.links import (
+    AbortSignal,
+    AuthenticatedPeer,
+    Handshake,
+    Listener,
+    family_of,
+    keep_alive,
+    run_client_handshake,
+    run_server_handshake,
+)
+from workers.collectives.memory import NO_LOCATOR, map_peer_memory
 from workers.errors import PeerLost, StepAborted, WireError
 from workers.messages.reason import Reason
 from workers.numerics.grid import peers_of
@@ -24,67 +33,75 @@ CONNECT_TIMEOUT_SECONDS = 5.0
 """A peer that does not accept a connection within this time is unreachable."""
 REDIAL_SECONDS = 0.02
 """Retry delay after a peer closes the connection. The peer may not have received the plan yet."""
-KNOCK_AFTER_SECONDS = 0.1
+PROBE_AFTER_SECONDS = 0.1
 """Time that the lower rank waits for a connection before it probes the peer."""
 SOCKET_BUFFER_BYTES = 4 << 20
 
 
-def form(plan: Plan, rank: int, listener: Listener, limit: timedelta, bell: Bell | None = None) -> HostGroup:
-    """Connect a member to its peers and return the process group, which takes ownership of `bell`.
+def form_group(
+    plan: Plan, rank: int, listener: Listener, limit: timedelta, abort_signal: AbortSignal | None = None
+) -> HostGroup:
+    """Connect a member to its peers and return the process group, which takes ownership of `abort_signal`.
 
-    Raises PeerLost if a member is dead or times out, and StepAborted if `bell` is signalled.
+    Raises PeerLost if a member is dead or times out, and StepAborted if `abort_signal` is signalled.
     """
-    forming = _Forming(plan, rank, listener, bell or Bell(), time.monotonic() + limit.total_seconds(),
-                       peers_of(plan, rank))  # fmt: skip
+    rendezvous = _Rendezvous(
+        plan,
+        rank,
+        listener,
+        abort_signal or AbortSignal(),
+        time.monotonic() + limit.total_seconds(),
+        peers_of(plan, rank),
+    )
     try:
-        forming.run()
+        rendezvous.run()
     except BaseException:
-        for link in forming.links.values():
+        for link in rendezvous.links.values():
             link.close()
-        forming.bell.close()
+        rendezvous.abort_signal.close()
         raise
     finally:
-        forming.selector.close()
-        for stranger in (*forming.talks, *forming.knocks):
+        rendezvous.selector.close()
+        for stranger in (*rendezvous.handshakes, *rendezvous.probes):
             stranger.close()
-    near = {peer: memory for peer, place in forming.places.items() if (memory := reach(place)) is not None}
-    return HostGroup(plan, rank, Connections(forming.links, near, listener.memory), forming.bell)
+    near = {peer: memory for peer, place in rendezvous.places.items() if (memory := map_peer_memory(place)) is not None}
+    return HostGroup(plan, rank, Connections(rendezvous.links, near, listener.memory), rendezvous.abort_signal)
 
 
 @dataclass(slots=True)
-class _Forming:
+class _Rendezvous:
     plan: Plan
     rank: int
     listener: Listener
-    bell: Bell
+    abort_signal: AbortSignal
     deadline: float
     peers: frozenset[int]
     selector: selectors.BaseSelector = field(default_factory=selectors.DefaultSelector)
     links: dict[int, socket.socket] = field(default_factory=dict)
     places: dict[int, bytes] = field(default_factory=dict)
-    talks: dict[socket.socket, Handshake | None] = field(default_factory=dict)
+    handshakes: dict[socket.socket, Handshake | None] = field(default_factory=dict)
     """Handshakes in progress. None while the socket is still connecting."""
     dialled: dict[socket.socket, int] = field(default_factory=dict)
     """The peer of each outgoing connection."""
     since: dict[int, float] = field(default_factory=dict)
     """Time of the first connection attempt, for peers not yet reached."""
-    again: dict[int, float] = field(default_factory=dict)
+    retry_at: dict[int, float] = field(default_factory=dict)
     """Time of the next connection attempt or probe, by peer."""
-    knocks: dict[socket.socket, int] = field(default_factory=dict)
+    probes: dict[socket.socket, int] = field(default_factory=dict)
     """Liveness probes: idle connections that close when the peer exits."""
 
     def run(self) -> None:
         """Wait for connections until every peer is linked."""
         self.selector.register(self.listener.socket, selectors.EVENT_READ)
-        self.selector.register(self.bell.ear, selectors.EVENT_READ)
-        knock = time.monotonic() + KNOCK_AFTER_SECONDS
-        self.again = {peer: 0.0 if peer < self.rank else knock for peer in sorted(self.peers)}
+        self.selector.register(self.abort_signal.reader, selectors.EVENT_READ)
+        probe_at = time.monotonic() + PROBE_AFTER_SECONDS
+        self.retry_at = {peer: 0.0 if peer < self.rank else probe_at for peer in sorted(self.peers)}
         while len(self.links) < len(self.peers):
             now = time.monotonic()
             if now > self.deadline:
                 raise PeerLost(min(self.peers - self.links.keys()), Reason.of("not_connected"))
-            for peer in [peer for peer, when in self.again.items() if when <= now]:
-                del self.again[peer]
+            for peer in [peer for peer, when in self.retry_at.items() if when <= now]:
+                del self.retry_at[peer]
                 if peer not in self.links:
                     self._dial(peer)
             for peer, since in self.since.items():
@@ -95,7 +112,7 @@ class _Forming:
             due = min(
                 [
                     self.deadline,
-                    *self.again.values(),
+                    *self.retry_at.values(),
                     *(since + CONNECT_TIMEOUT_SECONDS for since in self.since.values()),
                 ]
             )
@@ -103,14 +120,14 @@ class _Forming:
                 self._serve(key.fileobj)
 
     def _serve(self, ready: object) -> None:
-        if ready is self.bell.ear:
-            raise StepAborted(self.bell.why or "told to stop forming")
+        if ready is self.abort_signal.reader:
+            raise StepAborted(self.abort_signal.why or "told to stop forming")
         if ready is self.listener.socket:
             self._accept()
-        elif isinstance(ready, socket.socket) and ready in self.knocks:
-            self._knocked(ready)
-        elif isinstance(ready, socket.socket) and ready in self.talks:
-            self._talk(ready)
+        elif isinstance(ready, socket.socket) and ready in self.probes:
+            self._check_probe(ready)
+        elif isinstance(ready, socket.socket) and ready in self.handshakes:
+            self._advance_handshake(ready)
         elif isinstance(ready, socket.socket):
             self._watch(ready)
 
@@ -125,19 +142,19 @@ class _Forming:
             self._try_later(peer, code)
             return
         if peer > self.rank:
-            self.knocks[sock] = peer
+            self.probes[sock] = peer
         else:
-            self.talks[sock], self.dialled[sock] = None, peer
+            self.handshakes[sock], self.dialled[sock] = None, peer
         self.selector.register(sock, selectors.EVENT_WRITE)
 
-    def _knocked(self, sock: socket.socket) -> None:
+    def _check_probe(self, sock: socket.socket) -> None:
         """Keep a probe connection open, and schedule another probe when it closes."""
-        peer, code = self.knocks[sock], sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        peer, code = self.probes[sock], sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code == 0 and self.selector.get_key(sock).events == selectors.EVENT_WRITE:
             self.since.pop(peer, None)
             self.selector.modify(sock, selectors.EVENT_READ)
             return
-        del self.knocks[sock]
+        del self.probes[sock]
         self._forget(sock)
         if peer not in self.links:
             self._try_later(peer, code)
@@ -146,7 +163,7 @@ class _Forming:
         """Schedule a retry. Raise PeerLost if the connection was refused."""
         if code == errno.ECONNREFUSED:  # a live member always listens
             raise PeerLost(peer, Reason.of("heard_nobody", address=self.plan.members[peer].address), is_cut=True)
-        self.again[peer] = time.monotonic() + REDIAL_SECONDS
+        self.retry_at[peer] = time.monotonic() + REDIAL_SECONDS
 
     def _accept(self) -> None:
         try:
@@ -154,24 +171,24 @@ class _Forming:
         except OSError:
             return  # the caller has closed the connection already
         sock.setblocking(False)
-        self.talks[sock] = Handshake(sock, answering(self.plan, self.rank, self.place))
+        self.handshakes[sock] = Handshake(sock, run_server_handshake(self.plan, self.rank, self.place))
         self.selector.register(sock, selectors.EVENT_READ)
 
-    def _talk(self, sock: socket.socket) -> None:
+    def _advance_handshake(self, sock: socket.socket) -> None:
         try:
-            talk = self.talks[sock]
-            if talk is None:
+            handshake = self.handshakes[sock]
+            if handshake is None:
                 if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                     raise OSError(code, errno.errorcode.get(code, "?"))
                 # The peer is alive, so the connect timeout no longer applies. It may have to finish a step first.
                 self.since.pop(self.dialled[sock], None)
-                calls = calling(self.plan, self.rank, self.dialled[sock], self.place)
-                talk = self.talks[sock] = Handshake(sock, calls)
-            peer = talk.advance()
+                calls = run_client_handshake(self.plan, self.rank, self.dialled[sock], self.place)
+                handshake = self.handshakes[sock] = Handshake(sock, calls)
+            peer = handshake.advance()
             if peer is not None:
                 self._link(sock, peer)
             else:
-                events = selectors.EVENT_WRITE if talk.wants_to_send else selectors.EVENT_READ
+                events = selectors.EVENT_WRITE if handshake.wants_to_send else selectors.EVENT_READ
                 self.selector.modify(sock, events)
         except (OSError, WireError) as error:
             self._failed(sock, error)
@@ -179,13 +196,13 @@ class _Forming:
     @property
     def place(self) -> bytes:
         """The locator of this rank's shared memory."""
-        return self.listener.memory.place if self.listener.memory is not None else NOWHERE
+        return self.listener.memory.place if self.listener.memory is not None else NO_LOCATOR
 
-    def _link(self, sock: socket.socket, proven: Proven) -> None:
+    def _link(self, sock: socket.socket, proven: AuthenticatedPeer) -> None:
         peer = proven.rank
         if peer not in self.peers:
             raise WireError(f"a proven caller says it is rank {peer}")
-        del self.talks[sock]
+        del self.handshakes[sock]
         self.dialled.pop(sock, None)
         self.since.pop(peer, None)
         before = self.links.get(peer)
@@ -213,7 +230,7 @@ class _Forming:
         self.selector.unregister(sock)
 
     def _failed(self, sock: socket.socket, error: OSError | WireError) -> None:
-        del self.talks[sock]
+        del self.handshakes[sock]
         self._forget(sock)
         peer = self.dialled.pop(sock, None)
         if peer is None:

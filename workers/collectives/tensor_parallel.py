@@ -1,7 +1,7 @@
 """Tensor-parallel all-reduce, called from inside a compiled graph.
 
-MindSpore calls `Row.add`, where an exception would leave the process unable to run any graph. Errors are therefore
-deferred: the graph finishes with zeros, `raise_trouble` raises the error, and the step is discarded.
+MindSpore calls `TensorParallelGroup.add`, where an exception would leave the process unable to run any graph.
+Errors are therefore deferred: the graph finishes with zeros, `raise_deferred` raises, and the step is discarded.
 """
 
 import time
@@ -15,18 +15,18 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.collectives.port import Group, Parcel
+from workers.collectives.group import Group, Outgoing
 from workers.errors import WireError
 from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import LINE, Floats, aligned_zeros
 from workers.numerics.reduction import Subtree, combine, cover
-from workers.numerics.sampling import deal, deal_by
+from workers.numerics.sampling import split_by_cost, split_evenly
 from workers.wire.activity import Activity, ActivityPage
 
 Array = NDArray[Any]
 
 
-class Row:
+class TensorParallelGroup:
     """The ranks that hold partitions of the same cells. Remote partitions count as zero until `enter` is called.
 
     `zeros` allocates shared memory. `speeds` gives relative rank speeds, if unequal: faster ranks hold more partitions.
@@ -60,7 +60,7 @@ class Row:
 
     def parts(self, parts: int) -> tuple[int, int]:
         """Register a cell with `parts` partitions and return this rank's range [begin, end)."""
-        begin, end = _dealt(parts, self.ranks, self._speeds)[self.place]
+        begin, end = _assign_partitions(parts, self.ranks, self._speeds)[self.place]
         self._held.append((end - begin, parts))
         return begin, end
 
@@ -76,7 +76,7 @@ class Row:
 
     def _subtrees(self, parts: int, place: int) -> tuple[Subtree, ...]:
         """Return the summation subtrees of the partitions on one tensor-parallel rank."""
-        return cover(parts, *_dealt(parts, self.ranks, self._speeds)[place])
+        return cover(parts, *_assign_partitions(parts, self.ranks, self._speeds)[place])
 
     def enter(self, group: Group, ranks: Sequence[int], page: ActivityPage) -> None:
         """Attach to a generation in which `ranks` form this group."""
@@ -92,7 +92,7 @@ class Row:
         finally:
             self._group = group
 
-    def raise_trouble(self) -> None:
+    def raise_deferred(self) -> None:
         """Raise the error deferred during graph execution, if any."""
         if self._trouble is not None:
             trouble, self._trouble = self._trouble, None
@@ -118,9 +118,9 @@ class Row:
         like, header = next(iter(mine.values())), str(number).encode()
         nodes = {rank: self._subtrees(parts, place) for place, rank in self._peers.items()}
         incoming = {rank: self._places(rank, len(theirs), like.nbytes) for rank, theirs in nodes.items()}
-        came = group.exchange(dict.fromkeys(incoming, Parcel(header, self._lend([*mine.values()]))), incoming)
+        received = group.exchange(dict.fromkeys(incoming, Outgoing(header, self._lend([*mine.values()]))), incoming)
         added = dict(mine)
-        for rank, arrival in came.items():
+        for rank, arrival in received.items():
             if arrival.header != header:
                 raise WireError(Reason.of("sum_order_mismatch", rank=rank, theirs=arrival.header.decode(), mine=number))
             for node, buffer in zip(nodes[rank], arrival.buffers, strict=True):
@@ -132,8 +132,8 @@ class Row:
     def _lend(self, sums: Sequence[Array]) -> list[memoryview]:
         """Copy the partial sums to shared memory."""
         self._lent.reverse()
-        self._lent[0] = _grown(self._lent[0], len(sums), sums[0].nbytes, self.zeros)
-        lent = _cut(self._lent[0], len(sums), sums[0].nbytes)
+        self._lent[0] = _ensure_capacity(self._lent[0], len(sums), sums[0].nbytes, self.zeros)
+        lent = _split_buffer(self._lent[0], len(sums), sums[0].nbytes)
         for view, value in zip(lent, sums, strict=True):
             np.frombuffer(view, value.dtype)[:] = value.reshape(-1)
         return lent
@@ -141,25 +141,25 @@ class Row:
     def _places(self, rank: int, count: int, size: int) -> list[memoryview]:
         """Return the receive buffers for a peer's partial sums. Unused with shared memory."""
         known = self._inbox.get(rank, np.empty(0, np.float32))
-        self._inbox[rank] = _grown(known, count, size, lambda floats: np.empty(floats, np.float32))
-        return _cut(self._inbox[rank], count, size)
+        self._inbox[rank] = _ensure_capacity(known, count, size, lambda floats: np.empty(floats, np.float32))
+        return _split_buffer(self._inbox[rank], count, size)
 
 
 @lru_cache(maxsize=1024)
-def _dealt(parts: int, ranks: int, speeds: tuple[int, ...]) -> tuple[tuple[int, int], ...]:
+def _assign_partitions(parts: int, ranks: int, speeds: tuple[int, ...]) -> tuple[tuple[int, int], ...]:
     """Return each rank's range of partitions. Cached because every all-reduce needs it."""
     if not speeds:
-        return deal(parts, ranks)
-    return tuple(pairwise(accumulate(deal_by(parts, [1 / speed for speed in speeds]), initial=0)))
+        return split_evenly(parts, ranks)
+    return tuple(pairwise(accumulate(split_by_cost(parts, [1 / speed for speed in speeds]), initial=0)))
 
 
-def _grown(buffer: Floats, count: int, size: int, make: Callable[[int], Floats]) -> Floats:
+def _ensure_capacity(buffer: Floats, count: int, size: int, make: Callable[[int], Floats]) -> Floats:
     """Return `buffer` if it fits `count` arrays of `size` bytes, or else a larger one."""
     needed = count * _stride(size)
     return buffer if len(buffer) >= needed else make(1 << (needed - 1).bit_length())
 
 
-def _cut(buffer: Floats, count: int, size: int) -> list[memoryview]:
+def _split_buffer(buffer: Floats, count: int, size: int) -> list[memoryview]:
     view, stride = memoryview(buffer.data).cast("B"), 4 * _stride(size)
     return [view[index * stride : index * stride + size] for index in range(count)]
 

@@ -29,7 +29,7 @@ def seed_sample(*place: int) -> None:
         np.random.seed(number)
 
 
-class OwnGenerators:
+class GeneratorMonitor:
     """Monitors generators created by user code, which are not reseeded per sample."""
 
     def __init__(self) -> None:
@@ -43,16 +43,16 @@ class OwnGenerators:
         """Record the generators that exist before the program is imported, to exclude them."""
         self.aside, self._reads = aside, 0
         with tempfile.NamedTemporaryFile():  # Python makes its generator of temporary names at the first use
-            self._others = _alive()
+            self._others = _find_generators()
 
     def states(self) -> list[Any]:
         """Return the states of the program's generators before a batch is read."""
         if _is_power_of_two(self._reads + 1):  # rescan with exponential backoff: most exist after the first sample
             others = {id(item) for item in self._others}
-            self._known = [item for item in _alive() if id(item) not in others]
+            self._known = [item for item in _find_generators() if id(item) not in others]
         return [_state(item) for item in self._known]
 
-    def is_in_doubt(self, before: list[Any]) -> bool:
+    def needs_recheck(self, before: list[Any]) -> bool:
         """Return whether to read the last batch again to check that it is reproducible.
 
         True if a user generator advanced, and otherwise with exponential backoff, to catch undetectable RNG sources.
@@ -65,7 +65,7 @@ def _is_power_of_two(number: int) -> bool:
     return number & (number - 1) == 0
 
 
-def _alive() -> list[Any]:
+def _find_generators() -> list[Any]:
     # Compare the types: isinstance would fail for a weak proxy whose object is gone.
     return [item for item in gc.get_objects() if type(item) in GENERATORS]
 
@@ -81,22 +81,22 @@ def _state(generator: Any) -> Any:
             return generator.getstate()
 
 
-OWN = OwnGenerators()
+GENERATOR_MONITOR = GeneratorMonitor()
 """The monitor for this process's program."""
 
 
-def rule_chance(aside: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
+def install_seeding(aside: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
     """Patch RNG sources to depend on the job's seed. Call before importing the program.
 
-    See OwnGenerators for `aside`.
+    See GeneratorMonitor for `aside`.
     """
-    OWN.begin(aside)
+    GENERATOR_MONITOR.begin(aside)
     # Unseeded NumPy generators now take their seed from `random` instead of the operating system.
     np.random.bit_generator.randbits = random.getrandbits  # type: ignore[attr-defined]
-    _draw_apart()
+    _seed_transforms()
 
 
-def _draw_apart() -> None:
+def _seed_transforms() -> None:
     """Seed each call of a MindSpore dataset transform independently.
 
     MindSpore starts every call from the same seed, which would correlate two random flips or the transforms in a

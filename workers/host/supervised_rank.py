@@ -25,14 +25,14 @@ MAX_WAITING_RECORDS = 20_000
 """Outbox size above which log lines are dropped."""
 
 
-class KeptRank:
-    """A running rank and its last known state. `told` is called on each change, with True if it is urgent."""
+class SupervisedRank:
+    """A running rank and its last known state. `notify` is called on each change, with True if it is urgent."""
 
     def __init__(
-        self, process: RankProcess, work: Work, outbox: Outbox, told: Callable[["KeptRank", bool], None]
+        self, process: RankProcess, work: Work, outbox: Outbox, notify: Callable[["SupervisedRank", bool], None]
     ) -> None:
         self.process, self.work = process, work
-        self._outbox, self._told = outbox, told
+        self._outbox, self._notify = outbox, notify
         self._reading = threading.Lock()
         self._left_out = 0
         self.generation = 0
@@ -57,7 +57,7 @@ class KeptRank:
             step = read_activity(self.process.folder / "phase")[1]
             self.report = msgspec.structs.replace(self.report, applied=max(self.report.applied, step))
         self.exit = ended
-        self._told(self, True)
+        self._notify(self, True)
 
     def dismiss(self) -> None:
         """Kill this rank's process group, leaving the host's other rank running."""
@@ -68,11 +68,11 @@ class KeptRank:
         while (frame := _frame(self.process.channel)) is not None:
             said = unpack(frame)
             if isinstance(said, RankReport):
-                is_news = not _goes_on(self.report, said)
+                is_news = not _is_routine_progress(self.report, said)
                 if is_news:  # collect output first: the report may cause this host to be terminated
                     self._take_lines()
                 self.report = said
-                self._told(self, is_news)
+                self._notify(self, is_news)
             else:
                 self._outbox.add(said)
 
@@ -88,7 +88,7 @@ class KeptRank:
             before = self.stuck, self.usage
             self.stuck, self.usage = watcher.look(self.report), meter.look()
             if before != (self.stuck, self.usage):
-                self._told(self, before[0] != self.stuck)
+                self._notify(self, before[0] != self.stuck)
         self._take_lines(is_over=True)
 
     def _take_lines(self, *, is_over: bool = False) -> None:
@@ -105,7 +105,7 @@ class KeptRank:
             self._outbox.add(tuple(Record("line", self.generation, step, line, now) for line in lines))
 
 
-def _goes_on(before: RankReport, now: RankReport) -> bool:
+def _is_routine_progress(before: RankReport, now: RankReport) -> bool:
     said = [(report.generation, report.saved, report.notice, report.trouble) for report in (before, now)]
     return now.state == before.state == "training" and said[0] == said[1]
 

@@ -8,11 +8,11 @@ import msgspec
 
 from workers.collectives.reduce import Reduce
 from workers.compute.engine.step import Step
-from workers.rank.regroup import followed
+from workers.rank.regroup import find_partial_step
 from workers.wire.headers import Header, ShardRecord
 
 
-class WholeSteps:
+class StepCommit:
     """One rank's state in the two-phase commit of a step."""
 
     def __init__(self, step: Step) -> None:
@@ -31,7 +31,7 @@ class WholeSteps:
     def agree(self, header: Header, tree: Reduce, records: tuple[ShardRecord, ...]) -> None:
         """Wait until all members have their reduced gradients."""
         self.records, self._mine, self._index = records, self._step.squares(), header.applied
-        self._take(tree.talk(self.told(header)))
+        self._take(tree.gather_headers(self.told(header)))
 
     def told(self, header: Header) -> Header:
         """Add this rank's commit status and squared norms to a header."""
@@ -40,7 +40,7 @@ class WholeSteps:
 
     def must_follow(self, headers: tuple[Header, ...], applied: int) -> bool:
         """Return whether this rank, at step `applied`, must complete its pending step."""
-        if not self.records or followed(headers) != applied:
+        if not self.records or find_partial_step(headers) != applied:
             return False
         self._take(headers)
         return True

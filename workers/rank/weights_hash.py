@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import msgspec
 import numpy as np
 
-from workers.collectives.buffers import raw, settle
-from workers.collectives.port import Group, Parcel
+from workers.collectives.buffers import as_bytes, copy_received
+from workers.collectives.group import Group, Outgoing
 from workers.collectives.reduce import Reduce
 from workers.numerics.state import Array, State, sha256_in_order
 from workers.wire.headers import Header
@@ -26,35 +26,35 @@ def weights_sha256(state: State, group: Group, tree: Reduce, header: Header, ran
         return state.weights_sha256()
     digest = ""
     if group.rank == 0:
-        digest = sha256_in_order(_taken(state, group, _holders(state, group, ranks)))
+        digest = sha256_in_order(_stream_weights(state, group, _holders(state, group, ranks)))
     elif group.rank < ranks:
-        group.exchange({0: Parcel(encode(_named(state)))}, {})
+        group.exchange({0: Outgoing(encode(_named(state)))}, {})
         for name in decode(list[str], group.exchange({}, {0: ()})[0].header):
-            group.exchange({0: Parcel(b"", [raw(state.arrays[name])])}, {})
-    return tree.talk(msgspec.structs.replace(header, state=digest.encode()))[0].state.decode()
+            group.exchange({0: Outgoing(b"", [as_bytes(state.arrays[name])])}, {})
+    return tree.gather_headers(msgspec.structs.replace(header, state=digest.encode()))[0].state.decode()
 
 
-def _taken(state: State, group: Group, holders: list[tuple[int, Named]]) -> Iterator[tuple[str, Array]]:
+def _stream_weights(state: State, group: Group, holders: list[tuple[int, Named]]) -> Iterator[tuple[str, Array]]:
     """Yield the weights in name order, receiving remote ones on demand."""
     for rank, (name, kind, shape) in holders:
         if rank == group.rank:
             yield name, state.arrays[name]
             continue
         taken: Array = np.empty(shape, kind)
-        place = [raw(taken)]
-        settle(group.exchange({}, {rank: place})[rank], place)
+        place = [as_bytes(taken)]
+        copy_received(group.exchange({}, {rank: place})[rank], place)
         yield name, taken
 
 
 def _holders(state: State, group: Group, ranks: int) -> list[tuple[int, Named]]:
     """Return each weight in name order with its lowest holding rank, and request the remote ones."""
     others = range(1, ranks)
-    came = group.exchange({}, dict.fromkeys(others, ()))
-    held = {rank: decode(list[Named], arrival.header) for rank, arrival in came.items()} | {0: _named(state)}
+    received = group.exchange({}, dict.fromkeys(others, ()))
+    held = {rank: decode(list[Named], arrival.header) for rank, arrival in received.items()} | {0: _named(state)}
     first = {named[0]: (rank, named) for rank in sorted(held, reverse=True) for named in held[rank]}
     holders = [first[name] for name in sorted(first)]
     asked = {other: [name for rank, (name, _, _) in holders if rank == other] for other in others}
-    group.exchange({other: Parcel(encode(names)) for other, names in asked.items()}, {})
+    group.exchange({other: Outgoing(encode(names)) for other, names in asked.items()}, {})
     return holders
 
 

@@ -1,6 +1,6 @@
 """Operator substitution: replaces stateful random and other unsupported primitives before compilation.
 
-It covers cells, MindSpore's functions and user functions. The replacements are in dropout.py and stand_ins.py.
+It covers cells, MindSpore's functions and user functions. The replacements are in dropout.py and replacements.py.
 """
 
 from collections.abc import Callable, Sequence
@@ -11,7 +11,7 @@ from mindspore import nn
 from mindspore.ops.function import random_func
 
 from workers.compute.rng.dropout import HashDropout, HashDropoutOf, Hashing, HashNormal, HashUniform
-from workers.compute.rng.stand_ins import Maker, stand_ins
+from workers.compute.rng.replacements import Maker, make_replacements
 from workers.compute.tensor_parallel.sums import Sum
 
 try:
@@ -23,7 +23,7 @@ FUNCTIONS = 3
 """Number of generators shared by functional operators: dropout, uniform and normal."""
 
 
-class Held(nn.Cell):  # type: ignore[misc]
+class PrimitiveReplacement(nn.Cell):  # type: ignore[misc]
     """Replaces a primitive that a cell holds."""
 
     def __init__(self, call: Callable[..., Any]) -> None:
@@ -35,7 +35,7 @@ class Held(nn.Cell):  # type: ignore[misc]
         return self.call(*given)
 
 
-def swap(parts: Sequence[nn.Cell]) -> tuple[Hashing, ...]:
+def replace_random_operators(parts: Sequence[nn.Cell]) -> tuple[Hashing, ...]:
     """Replace the random operators in `parts` and in the functions they call, and return the new generators.
 
     The generators of dropout cells come first, followed by the shared ones for functional operators.
@@ -46,7 +46,7 @@ def swap(parts: Sequence[nn.Cell]) -> tuple[Hashing, ...]:
         _swap_cells(part, found, within)
     count = sum(isinstance(cell.layer, int) for cell in found)
     dropout, uniform, normal = HashDropoutOf(count), HashUniform(count + 1), HashNormal(count + 2)
-    makers = stand_ins(dropout, uniform, normal)
+    makers = make_replacements(dropout, uniform, normal)
     for part in parts:
         _swap_primitives(part, makers)
     # MindSpore's parser consults this map wherever user or library code refers to the original.
@@ -77,7 +77,7 @@ def _swap_cells(network: nn.Cell, found: list[Hashing], within: dict[int, str]) 
             if isinstance(child, nn.Dropout) and type(child).construct is nn.Dropout.construct:
                 swapped = HashDropout(_rate(child), _layer(within.get(id(child)), found))
                 found.append(swapped)
-                put(owner, name, swapped)
+                replace_cell(owner, name, swapped)
             elif isinstance(child, Hashing) and child not in found:
                 child.layer = _layer(within.get(id(child)), found)
                 found.append(child)
@@ -96,7 +96,7 @@ def _rate(cell: nn.Dropout) -> float:
     return 1.0 - float(cell.keep_prob)
 
 
-def put(owner: nn.Cell, name: str, cell: nn.Cell) -> None:
+def replace_cell(owner: nn.Cell, name: str, cell: nn.Cell) -> None:
     """Replace a cell in its owner. Parameters keep their names."""
     names = [(item, item.name) for item in cell.get_parameters()]
     if isinstance(owner, nn.SequentialCell):
@@ -119,7 +119,7 @@ def _swap_primitives(network: nn.Cell, makers: dict[Any, Maker]) -> None:
                 chosen = {
                     key: getattr(primitive, key) for key in signature(maker).parameters if hasattr(primitive, key)
                 }
-                setattr(owner, name, Held(maker(**chosen)))
+                setattr(owner, name, PrimitiveReplacement(maker(**chosen)))
 
 
 def _unchanged(primitive: Any, key: str, value: Any) -> Any:
