@@ -25,7 +25,7 @@ class Columns:
     is_alone: bool = False
 
     def __post_init__(self) -> None:
-        """ProgramError for columns of different lengths."""
+        """Raise ProgramError for columns of different lengths."""
         lengths = [len(value) for value in self.values]
         if len(set(lengths)) != 1:
             raise ProgramError(Reason.of("refused_lengths", lengths=", ".join(map(str, lengths))))
@@ -75,13 +75,13 @@ def as_indexable(dataset: Any) -> Any:
 
 
 def _is_column(part: Any) -> bool:
-    """Say whether this is an array of any library, or a table."""
+    """Return whether this is an array of any library, or a table."""
     has_rows = bool(getattr(part, "shape", ())) and hasattr(part, "__getitem__")
     return has_rows and (hasattr(part, "dtype") or hasattr(part, "to_numpy"))
 
 
 def _are_columns(parts: Sequence[Any]) -> bool:
-    """Say whether these are columns, and not rows.
+    """Return whether these are columns, and not rows.
 
     Arrays in a tuple are columns. In a list they are rows if there are more of them than each has elements.
     """

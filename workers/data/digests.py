@@ -44,7 +44,7 @@ def columns_digest(feed: Feed) -> str:
 
 
 def _fold(total: "hashlib._Hash", value: Any) -> None:
-    """Add a value's content to a digest. ProgramError for an object whose content cannot be read."""
+    """Add a value's content to a digest. Raise ProgramError for an object whose content cannot be read."""
     match value:
         case None | bool() | int() | float() | complex() | str() | bytes():
             total.update(f"{type(value).__name__}|{value!r}|".encode("utf-8", "backslashreplace"))

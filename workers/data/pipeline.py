@@ -59,7 +59,7 @@ class Pipeline:
 
 
 def read(dataset: Any) -> Pipeline:
-    """Return the pipeline as a dataset. ProgramError, with the remedy, if its samples cannot be read by index."""
+    """Wrap a pipeline for indexed access. Raise ProgramError if it has an unsupported operation."""
     drops = False
     while isinstance(dataset, nodes.BatchDataset | nodes.ShuffleDataset) or _is_once(dataset):
         if isinstance(dataset, nodes.BatchDataset):

@@ -21,7 +21,7 @@ NPUS = "davinci[0-9]*"
 
 
 def wait_free(visible: str, limit: timedelta = timedelta(seconds=30), files: Path = Path("/dev")) -> None:
-    """Wait until no process uses these NPUs any more. UnfitNode when one still does after `limit`."""
+    """Wait until no process uses these NPUs any more. Raise UnfitNode if one still does after `limit`."""
     wanted = _files_of(visible, files)
     until = time.monotonic() + limit.total_seconds()
     while wanted and (found := next(_users(wanted), None)) is not None:

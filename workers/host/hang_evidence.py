@@ -81,7 +81,7 @@ def _state_of(pid: int) -> tuple[str, float] | None:
 
 
 def _waits_for_disk(pid: int) -> bool:
-    """Say whether any thread of a process waits for a disk (state D)."""
+    """Return whether any thread of a process waits for a disk (state D)."""
     for stat in Path(f"/proc/{pid}/task").glob("*/stat"):
         with contextlib.suppress(OSError):  # it ended meanwhile
             if stat.read_text().rpartition(")")[2].split()[0] == "D":

@@ -80,7 +80,7 @@ class RankProcess:
         return self.forked.pid
 
     def has_ended(self) -> bool:
-        """Say whether the process has ended."""
+        """Return whether the process has ended."""
         return self.forked.wait(timedelta()) is not None
 
     def kill(self) -> None:

@@ -41,7 +41,7 @@ class Sampling:
     drop_remainder: bool = False
 
     def __post_init__(self) -> None:
-        """ProgramError if `drop_remainder` leaves no samples."""
+        """Raise ProgramError if `drop_remainder` leaves no samples."""
         if self.length and not self.used:
             raise ProgramError(Reason.of("refused_remainder", samples=self.length, batch=self.shard_batch))
 
@@ -61,7 +61,7 @@ class Sampling:
         return -(-self.used // self.global_batch)
 
     def steps_total(self, steps: int | None, epochs: int | None) -> int:
-        """Return a job's number of steps. ProgramError when they are too many for the database."""
+        """Return a job's number of steps. Raise ProgramError if it exceeds MAX_STEPS, the database's limit."""
         total = steps if steps is not None else (epochs or 1) * self.steps_per_epoch
         if total > MAX_STEPS:
             raise ProgramError(
@@ -74,7 +74,7 @@ class Sampling:
         return step // self.steps_per_epoch
 
     def ends_epoch(self, step: int) -> bool:
-        """Say whether the step with index `step` is the last of its epoch."""
+        """Return whether the step with index `step` is the last of its epoch."""
         return (step + 1) % self.steps_per_epoch == 0
 
     def occupied(self, step: int) -> int:

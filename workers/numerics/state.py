@@ -44,7 +44,7 @@ class State:
         self.names = tuple(sorted(self.arrays))
 
     def write(self, tensors: Mapping[str, Array]) -> None:
-        """Write every array in place. DivergenceError when names, shapes or types are not this state's."""
+        """Write every array in place. Raise DivergenceError if names, shapes or types are not this state's."""
         if set(tensors) != set(self.arrays):
             odd = sorted(set(tensors) ^ set(self.arrays))[:3]
             raise DivergenceError(Reason.of("refused_tensors", names=", ".join(odd)))

@@ -23,7 +23,7 @@ MACHINE = "mindspore", "numpy", "device", "instructions", "cores", "cann"
 def restore(state: State, storage: Storage, plan: Plan, below: int, sampling: Sampling, origins: Origins) -> Loaded:
     """Write the newest valid checkpoint below number `below` into the state, if there is one, and return it.
 
-    DivergenceError when it was made with another sampling.
+    Raise DivergenceError if it was made with another sampling.
     """
     loaded = load_newest(storage, plan.job, below)
     if loaded.number:

@@ -115,11 +115,11 @@ class SaveScheduler:
         return self._wished.lacks(wanted, step, max(self._agreed, begun))
 
     def is_due_after(self, step: int) -> bool:
-        """Say whether all ranks save after this step, by the number of steps."""
+        """Return whether all ranks save after this step, by the number of steps."""
         return step > 0 and self._cadence.every_steps > 0 and step % self._cadence.every_steps == 0
 
     def has(self, step: int) -> bool:
-        """Say whether the save of this step is begun or published. All members give the same answer."""
+        """Return whether the save of this step is begun or published. All members give the same answer."""
         return self._agreed == step or (self._begun is not None and self._begun.step == step)
 
     def records(self) -> tuple[Record, ...]:

@@ -174,9 +174,9 @@ class Session:
             channel.say(notes=tuple(prepared.notes))
 
     def live(self, plan: Plan, listener: Listener) -> bool:
-        """Take part in a generation that needs this rank; say whether it has nothing more to do for the job.
+        """Take part in a generation and return whether this rank is done with the job.
 
-        PeerLost when a member is lost, StepAborted when a newer plan ends this generation.
+        Raises PeerLost if a member is lost, and StepAborted if a newer plan ends the generation.
         """
         # The member may be this host's standby, in which case this rank may still have to send it the state.
         is_giver = is_sender(plan, self.work.host, listener.address)

@@ -88,7 +88,7 @@ class Trainer:
         self.channel.say(restored=restored, applied=loaded.step, step=loaded.step, seconds=seconds, notes=notes)
 
     def run(self, plan: Plan, group: Group) -> Outcome:
-        """Train in this generation until it ends. PeerLost when a peer is lost: the state stays as last applied."""
+        """Train in this generation until it ends. Raise PeerLost if a peer is lost: the state stays as last applied."""
         model, groups = self.step.model, find_groups(plan, group.rank)
         tree = create_all_reduce(plan, group, groups, model.layout, model.shared, self._shared_buffers)
         self._agree(plan, group, tree, groups)

@@ -252,7 +252,7 @@ def put_result(storage: Storage, job: str, result: Json) -> None:
 
 
 def read_result(storage: Storage, job: str) -> Json | None:
-    """Return the durable end record, or None. StorageError when it is not JSON."""
+    """Return the durable end record, or None. Raise StorageError if it is not JSON."""
     data = storage.read(result_key(job))
     if data is None:
         return None

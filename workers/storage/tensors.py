@@ -18,7 +18,7 @@ HALF = "bfloat16"
 
 
 def is_float(array: Array) -> bool:
-    """Say whether an array holds floating-point numbers; numpy alone does not know that bfloat16 does."""
+    """Return whether an array holds floating-point numbers; numpy alone does not know that bfloat16 does."""
     return array.dtype.kind == "f" or array.dtype.name == HALF
 
 
@@ -28,7 +28,7 @@ def pack(tensors: Mapping[str, Array]) -> bytes:
 
 
 def unpack(data: bytes) -> dict[str, Array]:
-    """Return the arrays of safetensors. TypeError for bfloat16 where mindspore is not loaded."""
+    """Return the arrays of safetensors. Raise TypeError for bfloat16 where mindspore is not loaded."""
     return {
         name: np.frombuffer(tensor["data"], _type_of(tensor)).reshape(tensor["shape"])
         for name, tensor in library.deserialize(data)

@@ -16,7 +16,7 @@ def send_frame(sock: socket.socket, data: bytes) -> None:
 
 
 def read_frame(sock: socket.socket) -> bytes | None:
-    """Read one frame; None at the end of the stream. WireError when it is too large."""
+    """Read one frame; None at the end of the stream. Raise WireError if it is too large."""
     head = _read(sock, LENGTH.size)
     if head is None:
         return None
@@ -40,7 +40,7 @@ def _read(sock: socket.socket, size: int) -> bytes | None:
 
 
 def unpack(frame: bytes) -> FromRank:
-    """Decode what a rank sent: a report, or records. WireError when it is neither."""
+    """Decode what a rank sent: a report, or records. Raise WireError if it is neither."""
     if frame[:1] == b"R":
         return decode(RankReport, frame[1:])
     if frame[:1] == b"B":

@@ -27,7 +27,7 @@ class CellSequence(nn.Cell):  # type: ignore[misc]
 
 
 def is_chain(network: nn.Cell) -> bool:
-    """Say whether the network runs its cells one after the other."""
+    """Return whether the network is sequential."""
     return isinstance(network, CellSequence | nn.SequentialCell) and type(network).construct in (
         CellSequence.construct,
         nn.SequentialCell.construct,

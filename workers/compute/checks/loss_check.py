@@ -72,7 +72,7 @@ def _refuse_two_losses(weight: float, then: float) -> None:
 
 
 def _is_sum(step: Step) -> bool:
-    """Say whether the loss grows with the number of samples, as a sum does and a mean does not.
+    """Return whether the loss grows with the number of samples, as a sum does and a mean does not.
 
     It compares an epoch's last, smaller batch, which is compiled already, with a full batch of the same samples.
     """
@@ -86,7 +86,7 @@ def _is_sum(step: Step) -> bool:
 
 
 def is_sum_by_name(loss: object) -> bool:
-    """Say whether this is one of MindSpore's own losses, made with reduction='sum'."""
+    """Return whether this is one of MindSpore's own losses, made with reduction='sum'."""
     if not type(loss).__module__.startswith("mindspore."):
         return False
     is_sum = isinstance(loss, nn.LossBase) and loss.reduce and not loss.average

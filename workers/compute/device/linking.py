@@ -64,7 +64,7 @@ def find_slots(library: ctypes.CDLL, symbol: bytes) -> Iterator[int]:
 
 
 def write_slot(slot: int, function: ctypes.c_void_p, regions: Collection[Region]) -> None:
-    """Point a slot at a function. OSError if the operating system forbids it."""
+    """Point a slot at a function. Raise OSError if the operating system forbids it."""
     protection = next(region.protection for region in regions if slot in region.addresses)
     _protect_page(slot, protection | mmap.PROT_WRITE)
     ctypes.c_void_p.from_address(slot).value = function.value

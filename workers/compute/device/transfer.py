@@ -160,7 +160,7 @@ def copy_if_aliased(array: Array) -> Array:
 
 
 def shares_memory() -> bool:
-    """Say whether MindSpore computes in memory that numpy can read."""
+    """Return whether MindSpore computes in memory that numpy can read."""
     return bool(ms.get_context("device_target") == "CPU")
 
 

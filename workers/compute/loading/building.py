@@ -48,7 +48,7 @@ def seed_everything(seed: int) -> None:
 
 
 def build(entry: str, code: Path, context: Context, tp_group: TensorParallelGroup) -> Program:
-    """Import and call the user's build. ProgramError, with the user's exception as its cause, when it fails."""
+    """Import and call the user's `build`. Raise ProgramError from any exception that it raises."""
     install_seeding(context.aside)
     seed_everything(context.seed)  # the module may sample when it is imported
     function = load(entry, code)

@@ -67,7 +67,7 @@ def loss_scale(optimizer: nn.Optimizer) -> float:
 
 
 def compare_schedule(optimizer: nn.Optimizer, steps: int) -> tuple[str, ...]:
-    """Return a note if the list of learning rates is longer than the job. ProgramError if it is shorter."""
+    """Return a note if the list of learning rates is longer than the job. Raise ProgramError if it is shorter."""
     rates = [
         len(cell.learning_rate) for _, cell in optimizer.cells_and_names() if isinstance(cell, _IteratorLearningRate)
     ]
