@@ -1,21 +1,19 @@
-"""Which broken contracts can a rank meet?
+"""Exception hierarchy of the workers.
 
-One tree of exceptions for all of `workers`. A lost peer is one of them, although it is to be expected: the exception
-drops the step, and becomes a report (`Lost`) where the generation ends.
+Raise an error that reaches the user with a `Reason`, so that its code is reported too.
 """
 
-from workers.messages.reason import Reason
+from .messages.reason import Reason
 
 
 class WorkerError(Exception):
-    """The root of what the workers raise."""
+    """Base class of all worker errors."""
 
 
 class PeerLost(WorkerError):
-    """The connection to a peer ended, or could not be made: the step is dropped, and the state stays as it is.
+    """A peer connection failed or closed. The step is discarded, the state is unchanged, and the rank reports `Lost`.
 
-    `is_cut`: the peer could not be reached at all, which says more than that it closed a connection. `also`: other
-    peers that were lost in the same way.
+    `is_cut`: the peer was unreachable, as opposed to closing the connection. `also`: other peers lost in the same way.
     """
 
     def __init__(self, rank: int, why: str, *, is_cut: bool = False, also: tuple[int, ...] = ()) -> None:
@@ -27,11 +25,11 @@ class PeerLost(WorkerError):
 
 
 class StepAborted(WorkerError):
-    """The step was told to stop between two of its parts; nothing of it is kept."""
+    """The step was aborted between two phases, and its results are discarded."""
 
 
 class ProgramError(WorkerError):
-    """The user's program does not import, build, or return what it must. It is never tried again."""
+    """The user's program failed to import or build, or violates the program contract. It is never retried."""
 
 
 class LossNotFinite(ProgramError):
@@ -39,11 +37,11 @@ class LossNotFinite(ProgramError):
 
 
 class DivergenceError(WorkerError):
-    """Two ranks hold different states of the same step. Muster's promise is broken, so the job ends with an error."""
+    """Two ranks hold different states at the same step. This violates reproducibility and fails the job."""
 
 
 class RestoreError(WorkerError):
-    """Checkpoints exist, but none of them verifies. To start from the beginning would hide the loss."""
+    """All checkpoints failed verification. Restarting from step 0 would hide the data loss."""
 
 
 class ExportError(WorkerError):
@@ -63,4 +61,4 @@ class UnfitNode(WorkerError):
 
 
 class ForkFailed(WorkerError):
-    """The fork server of this node does not come up, so no rank can start here."""
+    """The node's fork server failed to start, so no rank can run there."""

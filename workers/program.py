@@ -13,11 +13,10 @@ from typing import Any, Literal
 
 import numpy as np
 
-from workers.messages.reason import Reason
-
 # Relative imports resolve in editors both in a checkout and in the installed package.
 from .asset import Asset
 from .errors import ProgramError
+from .messages.reason import Reason
 
 BufferKind = Literal["mean", "sum", "max"]
 METRIC_NAME_CHARACTERS = 100

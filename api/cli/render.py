@@ -12,7 +12,7 @@ from rich.text import Text
 from api.rest.mistakes import format_errors
 from service.control.lifecycle.goodput import JOINING, STALL
 from service.control.state.job import TERMINAL
-from workers.messages.reason import error_code
+from workers.messages.reason import Reason, error_code
 
 Json = Any
 """An API response, or a table row derived from one."""
@@ -169,7 +169,7 @@ def job_row(job: Json) -> Json:
     """Format a job as a table row. The reason is shortened to its first line, without capacity details."""
     reason = job["reason"].partition("\n")[0]
     if (job.get("reason_parts") or {}).get("kind") in CAPACITY_CODES:
-        reason = reason.partition("; free: ")[0]
+        reason = reason.partition(f"; {Reason.of('free', rooms='')}")[0]
     return job | {
         "step": f"{job['step']}/{job['steps_total'] or '?'}", "reason": reason, "phase": display_phase(job),
         "steps/s": job.get("steps_per_second"), "left": format_duration(job.get("seconds_left")),

@@ -11,6 +11,8 @@ FULL = re.compile(r"Memory usage (\d+)B exceeded threshold of .* of (\d+)B limit
 
 def why_dead(text: str) -> str:
     """Extract the cause from an actor death message, skipping its generic first line."""
+    if isinstance(text, Reason):
+        return text
     if full := FULL.search(text):
         used, total = (int(part) / 1e9 for part in full.groups())
         return Reason.of("heard_full", used=f"{used:.1f}", total=f"{total:.1f}")

@@ -132,7 +132,7 @@ class RayCluster:
         """See Cluster.strike."""
         handle, sight = self._handles.get(name), self._observations.get(name)
         if handle is None or not isinstance(sight, Reporting):
-            return "its host is not there any more"
+            return "the target host no longer exists"
         mine = self._addresses.get(sight.report.node)
         others = sorted({address for address in self._addresses.values() if address != mine})
         try:

@@ -12,6 +12,7 @@ from service.store.wishes import WishStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
+from workers.messages.reason import Reason
 
 SLOW = {"ranks": {"initial": 1, "max": 1}, "steps": 1_000_000, "limits": {"lost_node": 30}}
 
@@ -39,7 +40,7 @@ def test_it_waits_for_a_while_and_starts_on_another_node() -> None:
         assert run.world.hosts[HostName("mine", 2)].order.node not in run.world.mute
         with reading(run.engine) as connection:
             closed = connection.execute(sa.select(t.cordons.c.node, t.cordons.c.kind, t.cordons.c.why)).all()
-        why = "ranks there cannot be ended: it does not answer, or its storage hangs"
+        why = Reason.of("unreachable_node")
         assert [tuple(row) for row in closed] == [(*run.world.mute, "quarantine", why)]
         run.engine.dispose()
         assert run.controller is not None

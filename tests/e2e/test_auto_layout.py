@@ -1,11 +1,13 @@
 """Does a job whose layout is left to Muster come to a faster one while it trains?"""
 
 import json
+import re
 
 import pytest
 
 from tests.e2e.jobs import lived, wait_step
 from tests.eventually import eventually
+from tests.messages import has_code, pattern
 from tests.numerics.runs import SPREAD
 from tests.service_fixture import Muster, cli
 
@@ -22,13 +24,14 @@ def test_ranks_stop_sharing_cells_where_that_makes_them_slow(muster: Muster) -> 
         return [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "LAYOUT"]
 
     def has_changed():
-        assert not [text for text in read_events() if "stay with tensor=2" in text or "it keeps" in text]
+        kept = [pattern(code, now="tensor=2.*") for code in ("keeps_layout", "no_better_layout", "not_measured")]
+        assert not [text for text in read_events() if re.search("|".join([*kept, pattern("layout_refused")]), text)]
         return lived(muster, job)[-1]["layout"]["tensor"] == 1
 
     eventually(has_changed, 120)
     events = read_events()
-    assert "measures what the network's cells take" in events[0]
-    assert "by what its cells take" in events[1]
+    assert has_code(events[0], "measures_cells")
+    assert has_code(events[1], "chose_layout")
     fastest = muster.client.rows(job, "layouts")[0]
     assert (fastest["tensor"], fastest["copies"]) == (1, 2)
     muster.client.cancel(job)

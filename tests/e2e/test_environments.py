@@ -11,6 +11,7 @@ import pytest
 from service.settings import load_settings
 from tests.e2e.jobs import ONE, held, undisturbed, wait_step
 from tests.eventually import eventually
+from tests.messages import has_code
 from tests.package_index import PASSWORD, build_wheel, serve_index
 from tests.service_fixture import TINY, Muster
 from workers.host.interpreters import interpreter
@@ -94,15 +95,19 @@ def test_a_job_is_told_which_version_has_changed_since_its_checkpoint(muster: Mu
         install = [Path(sys.executable).with_name("uv"), "pip", "install", "--system-certs", "--python", python]
         subprocess.run([*install, f"numpy=={OTHER}"], check=True, capture_output=True)
         muster.client.wish(job, "resume")
-        refused = eventually(lambda: "no rank can go on" in (said := muster.client.job(job)["reason"]) and said, 60)
+        refused = eventually(
+            lambda: has_code(said := muster.client.job(job)["reason"], "all_refused_packages") and said, 60
+        )
         muster.client.cancel(job)
         other = muster.client.clone(job, {"start_from": {"job": job}})["id"]
         ended = muster.client.wait(other, 200)
     finally:
         shutil.rmtree(Path(python).parents[1])  # the next job gets a new one
-    assert f"numpy is '{OTHER}', the job's '{NUMPY}'" in refused
-    assert f"let its Python have numpy=={NUMPY} (requirements.txt can name them)" in refused
-    assert f"`muster clone {job} --go-on` trains on" in refused
+    assert has_code(refused, "class_differs", part="numpy", its=repr(OTHER), wanted=repr(NUMPY))
+    assert has_code(refused, "all_refused_packages", packages=f"numpy=={NUMPY}")
+    assert has_code(refused, "all_refused_packages", job=job)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     notes = [event["text"] for event in muster.client.rows(other, "events") if event["kind"] == "NOTE"]
-    assert any(f"computed with numpy {NUMPY}, and here is numpy {OTHER}" in note for note in notes), notes
+    assert any(has_code(note, "heard_note_class", there=f"numpy {NUMPY}", here=f"numpy {OTHER}") for note in notes), (
+        notes
+    )

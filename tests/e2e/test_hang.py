@@ -11,6 +11,7 @@ import pytest
 from service.settings import load_settings
 from tests.e2e.jobs import Json, held, lived, spin, undisturbed, wait_ranks, wait_step
 from tests.eventually import eventually
+from tests.messages import has_code
 from tests.service_fixture import TINY, Muster, host_of
 from workers.host.process import folder_of
 from workers.wire.activity import Activity, read_activity
@@ -52,16 +53,14 @@ def test_a_rank_that_is_stopped_and_two_at_once_are_replaced(muster: Muster, tmp
     assert {name: ended["result"][name] for name in alone} == alone
 
 
-@pytest.mark.parametrize(
-    ("fault", "words"), [("deadlock", "uses no CPU time"), ("spin", "finishes no part of its step")]
-)
-def test_a_rank_that_hangs_in_user_code_is_replaced(muster: Muster, tmp_path: Path, fault: str, words: str) -> None:
+@pytest.mark.parametrize(("fault", "code"), [("deadlock", "hangs_idle"), ("spin", "hangs_busy")])
+def test_a_rank_that_hangs_in_user_code_is_replaced(muster: Muster, tmp_path: Path, fault: str, code: str) -> None:
     job = muster.submit(params={"fault": fault, "folder": str(tmp_path)}, epochs=6, limits={"step": 6}, pace_ms=10)
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     hung = [row for row in lived(muster, job) if row["outcome"] == "HANG"]
     assert len(hung) == 1
-    assert words in hung[0]["cause"]
+    assert has_code(hung[0]["cause"], code)
     assert any("transform" in text for text in evidence(muster, job)), "where it hangs is told"
     if fault == "spin":
         assert "round and round" in evidence(muster, job)[0], "and what it wrote last"
@@ -75,7 +74,7 @@ def test_a_rank_that_hangs_in_a_save_is_replaced(muster: Muster, tmp_path: Path)
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     hung = [row for row in lived(muster, job) if row["outcome"] == "HANG"]
-    assert ["in save of step" in row["cause"] for row in hung] == [True]
+    assert [has_code(row["cause"], "hangs_in", phase="save") for row in hung] == [True]
     assert any("write_piece" in text for text in evidence(muster, job)), "what it waits for is told"
     alone = undisturbed(TINY, epochs=6)
     assert {name: ended["result"][name] for name in alone} == alone
@@ -121,7 +120,7 @@ def test_a_rank_that_dies_behind_a_silent_host_is_missed(muster: Muster) -> None
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     first, second = lived(muster, job)
-    assert "its rank is gone" in first["cause"]
+    assert has_code(first["cause"], "rank_gone")
     assert second["from_step"] >= 20
 
 

@@ -1,6 +1,7 @@
 """Projects launched by their usual command lines produce the weights of plain Python."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -8,6 +9,7 @@ import sys
 import pytest
 
 from service.settings import ROOT
+from tests.messages import pattern
 from tests.service_fixture import cli
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
@@ -42,7 +44,10 @@ def test_command_matches_plain_python(muster, expected, monkeypatch, command):
 def test_missing_module_and_shadowed_library_are_named(muster, tmp_path):
     (tmp_path / "src").mkdir()
     (tmp_path / "src/numpy.py").touch()
-    for command, problem in {"-m pkg.x": "module pkg.x is neither", "PYTHONPATH=src -m x": "provides numpy"}.items():
+    for command, problem in {
+        "-m pkg.x": pattern("refused_module", name="pkg.x"),
+        "PYTHONPATH=src -m x": "provides numpy",
+    }.items():
         ended = muster.client.wait(muster.client.submit({"name": "x", "script": command}, tmp_path)["id"], 200)
-        assert problem in ended["reason"]
+        assert re.search(problem, ended["reason"])
         assert ended["generation"] == 1

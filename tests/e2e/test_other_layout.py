@@ -6,6 +6,7 @@ import pytest
 
 from tests.e2e.jobs import ONE, lived, undisturbed, wait_step
 from tests.eventually import eventually
+from tests.messages import has_code
 from tests.numerics.runs import SPREAD
 from tests.service_fixture import Muster, cli
 
@@ -37,5 +38,5 @@ def test_a_job_that_cannot_start_in_a_layout_goes_on_in_the_one_before(muster: M
     ended = muster.client.wait(job, 300)
     assert (ended["phase"], ended["steps_redone"]) == ("SUCCEEDED", 0), ended["reason"]
     told = [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "LAYOUT"]
-    assert "cuts the network into 5, and it has 3 cells with weights" in told[-1]
+    assert has_code(told[-1], "refused_few_cells", stages=5, learning=3)
     assert (lived(muster, job)[-1]["layout"]["stages"], ended["desired_layout"]) == (1, None)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from service.settings import ROOT
+from tests.messages import has_code
 from tests.network import needs_root
 
 ADDRESS = re.compile(r'(?:inet_addr\(|inet_pton\(AF_INET6, )"([^"]+)"')
@@ -71,5 +72,5 @@ def test_a_whole_life_on_an_awkward_machine_asks_nobody_outside(installed: Path,
     assert outside(seen) == set()
     found = json.loads(done.stdout)
     assert found["after_pause"] == ["SUBMITTED", "LAUNCHING", "RUNNING"], "a raylet that stands still costs no rank"
-    assert any("no memory left" in text for text in found["events"])
+    assert any(has_code(text, "node_full") for text in found["events"])
     assert found["phase"] == "SUCCEEDED"

@@ -8,6 +8,7 @@ import pytest
 
 from tests.e2e.jobs import held, lived, undisturbed, wait_ranks, wait_step
 from tests.eventually import eventually
+from tests.messages import has_code, pattern
 from tests.service_fixture import TINY, Muster
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
@@ -23,10 +24,10 @@ def test_a_job_takes_up_free_room_and_gives_it_back_to_one_that_waits(muster: Mu
     job = muster.submit(params=held(tmp_path), epochs=120, shards=8, ranks=ranks, scaling=scaling)
     wait_ranks(muster, job, 4)
     assert {rank.nice() for rank in muster.rank_processes(job)} == {os.nice(0)}, "training gives way to nobody"
-    assert "grows from 1 to 4 ranks: room has been free for 2 s" in told(muster, job, "SCALING")
+    assert has_code(told(muster, job, "SCALING"), "grows", have=1, ranks="4 ranks", patience=2)
     other = muster.submit(TINY, ranks={"initial": 3, "min": 3, "max": 3})
     assert muster.client.wait(other, 120)["phase"] == "SUCCEEDED"
-    assert "gives 1 rank back: another job waits for the room" in told(muster, job, "SCALING")
+    assert has_code(told(muster, job, "SCALING"), "asked_back", ranks="1 rank")
     assert 3 in [len(row["hosts"]) for row in lived(muster, job)]
     (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
@@ -44,7 +45,9 @@ def test_shards_go_from_a_slow_rank_to_a_fast_one(muster: Muster, tmp_path: Path
     first, slow = muster.client.rows(job, "ranks")
     assert (first["end_shard"], slow["first_shard"]) == (4, 4)
     (tmp_path / str(slow["pid"])).touch()
-    dealt = eventually(lambda: re.search(r"measured speed: 4-4 becomes ([5-7])-", told(muster, job, "REGROUP")), 60)
+    dealt = eventually(
+        lambda: re.search(pattern("dealt_anew", before="4-4", after=r"([5-7])-\d"), told(muster, job, "REGROUP")), 60
+    )
     assert dealt is not None
     eventually(lambda: muster.client.rows(job, "ranks")[0]["end_shard"] == int(dealt[1]), 30)
     ended = muster.client.wait(job, 300)

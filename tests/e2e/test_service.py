@@ -1,6 +1,7 @@
 """Does the whole of Muster keep its promise? Real Ray, real ranks, a real database, over HTTP."""
 
 import os
+import re
 import signal
 import time
 from itertools import pairwise
@@ -15,8 +16,10 @@ from service.install.commands import SERVICE
 from service.settings import load_settings, service_mark
 from tests.e2e.jobs import ONE, held, kill_in, lived, undisturbed, wait_gone, wait_ranks, wait_step
 from tests.eventually import eventually
+from tests.messages import has_code, pattern
 from tests.service_fixture import TINY, Muster, cli, host_of, is_below, listening, rank_trees
 from workers.host.process import folder_of, marked
+from workers.messages.reason import Reason
 from workers.numerics.audit import expected_ledger
 from workers.numerics.sampling import Sampling
 from workers.wire.activity import Activity, read_activity
@@ -94,7 +97,7 @@ def test_survivors_below_min(muster: Muster) -> None:
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     reasons = [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "REGROUPING"]
-    assert reasons == ["1 of at least 2 ranks left, waiting in memory for more"]
+    assert reasons == [Reason.of("parked", count=1, least="2 ranks")]
     first, second = lived(muster, job)
     assert (len(first["hosts"]), len(second["hosts"])) == (2, 2)
     assert second["from_step"] == first["ended_step"]
@@ -119,8 +122,8 @@ def test_ranks_leave_in_order_by_wish_and_by_sigterm(muster: Muster, tmp_path: P
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     assert {row["outcome"] for row in lived(muster, job)} == {"RESCALE", "FINISHED"}, "a notice is not a failure"
     reasons = " ".join(row["why"] for row in lived(muster, job))
-    assert "rank 0 leaves: its operator asks" in reasons
-    assert "rank 0 leaves: told to go by SIGTERM" in reasons
+    assert Reason.of("leaves", rank=0, why=Reason.of("operator_asks")) in reasons
+    assert Reason.of("leaves", rank=0, why=Reason.of("by_sigterm")) in reasons
     for earlier, later in pairwise(lived(muster, job)):
         assert (later["is_in_place"], later["from_step"]) == (True, earlier["ended_step"])
     alone = undisturbed(TINY, **LONG)
@@ -135,7 +138,10 @@ def test_a_job_whose_rest_waits_too_long_saves_and_gives_its_hosts_back(muster: 
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     first, closing, second = lived(muster, job)
-    assert (closing["is_closing"], closing["why"]) == (True, "1 of at least 2 ranks left for 2 s")
+    assert (closing["is_closing"], closing["why"]) == (
+        True,
+        Reason.of("parked_long", count=1, least="2 ranks", seconds=2),
+    )
     assert (second["is_in_place"], second["from_step"]) == (False, first["ended_step"]), "what was held was saved"
     alone = undisturbed(TINY, **SHORT)
     assert {name: ended["result"][name] for name in alone} == alone
@@ -231,17 +237,17 @@ def test_a_cancelled_job_leaves_nothing(muster: Muster, tmp_path: Path) -> None:
     [
         ("import", "there_is_no_such_module"),
         ("build", "must return ctx.Program"),
-        ("nan", "loss of shard"),
+        ("nan", pattern("refused_loss")),
         ("raise", "ValueError: sample 50 is bad"),
-        ("exit", "exit code 0 and no end record"),
-        ("segv", "signal 11 and no end record"),
+        ("exit", pattern("crashed", how=pattern("by_code", number=0))),
+        ("segv", pattern("crashed", how=pattern("by_signal", number=11))),
     ],
 )
 def test_the_users_fault_ends_the_job_with_its_cause(muster: Muster, fault: str, words: str) -> None:
     job = muster.submit(params={"fault": fault}, ranks=TWO if fault in ("raise", "segv") else ONE)
     ended = muster.client.wait(job, 300)
     assert (ended["phase"], ended["failure"]["kind"]) == ("FAILED", "USER")
-    assert words in ended["reason"]
+    assert re.search(words, ended["reason"])
     assert "peer" not in ended["reason"].lower()
     assert ended["generation"] <= 2
     if fault not in ("exit", "segv"):
@@ -269,7 +275,7 @@ def test_newest_is_half_written(muster: Muster, tmp_path: Path) -> None:
     assert ended["phase"] == "SUCCEEDED"
     skipped = [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "CHECKPOINT_SKIPPED"]
     assert len(skipped) == 1
-    assert "another checksum" in skipped[0]
+    assert has_code(skipped[0], "other_checksum")
     assert piece.name in skipped[0]
     assert lived(muster, job)[1]["from_step"] > 0
 
@@ -284,7 +290,7 @@ def test_a_job_that_does_not_fit_says_what_is_missing(muster: Muster) -> None:
     found = eventually(lambda: (f := muster.client.job(job))["reason"].startswith("needs") and f, 10)
     assert isinstance(found, dict)
     assert found["phase"] == "WAITING"
-    assert found["reason"] == "needs 2 × {cpu 4}; free: 127.0.0.1 cpu 6; the whole cluster has room for 1"
+    assert found["reason"] == "needs 2 × {cpu 4}; free: 127.0.0.1 cpu 6; " + Reason.of("whole_cluster", ranks=1)
     muster.client.cancel(job)
     assert muster.client.wait(job, 10)["phase"] == "CANCELLED"
 

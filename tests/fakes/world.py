@@ -17,6 +17,7 @@ from service.cluster.port import Order
 from service.control.state.observation import Capacity, Dead, HostSeen, Node, Reporting, Starting
 from service.errors import ClusterAway
 from workers.host.outbox import Outbox
+from workers.messages.reason import Reason
 from workers.numerics.mesh import count_active_ranks, list_dp_replicas
 from workers.rank.reporting import is_reporter
 from workers.storage.folder import Storage
@@ -131,7 +132,7 @@ class World:
     def notify(self, name: HostName) -> None:
         """The rank is told to go."""
         if self.hosts[name].is_well:
-            self.hosts[name].say(notice="told to go by SIGTERM")
+            self.hosts[name].say(notice=Reason.of("by_sigterm"))
 
     def kill_host(self, name: HostName) -> None:
         """The actor dies; what its rank started may stay."""
@@ -400,7 +401,7 @@ class FakeCluster:
         """See Cluster.end."""
         self._world.of.setdefault(name.job, set()).add(name)
         if node in self._world.mute:
-            self._known[name] = Dead("its node does not answer", False, False, is_away=True)
+            self._known[name] = Dead(Reason.of("node_unresponsive"), False, False, is_away=True)
         elif name not in self._world.hosts or not self._world.hosts[name].has_tree:
             self._bury(name, node)
         else:
@@ -488,7 +489,7 @@ class FakeCluster:
 
     def _bury(self, name: HostName, node: str) -> None:
         is_there = self._world.alive(node)
-        self._known[name] = Dead("ended" if is_there else "its node is gone", not is_there, is_there)
+        self._known[name] = Dead("ended" if is_there else Reason.of("node_gone"), not is_there, is_there)
 
     def _look(self, names: Iterable[HostName]) -> None:
         for name in names:

@@ -16,6 +16,7 @@ from service.settings import ROOT, load_settings
 from tests.e2e.jobs import held, lived, undisturbed, wait_gone, wait_ranks, wait_step
 from tests.eventually import eventually
 from tests.machines import HEAD, Machines, machines
+from tests.messages import has_code, pattern
 from tests.network import ip, needs_root, slow_down, space_of
 from tests.numerics.runs import SPREAD
 from tests.service_fixture import TINY, Muster
@@ -100,7 +101,9 @@ def test_what_happens_to_nodes_leaves_no_trace(cluster: Machines, tmp_path: Path
     back(muster, job)
     cluster.cut(one, other, are_apart=False)
     said = told(muster, job)
-    assert "cannot connect" in said or "has not answered" in said, "one of the two says so, or the third misses it"
+    assert "cannot connect" in said or has_code(said, "heard_unanswered"), (
+        "one of the two says so, or the third misses it"
+    )
     wait_ranks(muster, job, RANKS)
 
     lost = places(cluster, muster, job)[:2]
@@ -115,12 +118,12 @@ def test_what_happens_to_nodes_leaves_no_trace(cluster: Machines, tmp_path: Path
     muster.client.wish_node(cluster.addresses[drained], "drain", "new disks", 60)
     eventually(lambda: drained not in places(cluster, muster, job), 30)
     wait_ranks(muster, job, RANKS)
-    assert "its node drains: new disks" in told(muster, job)
+    assert has_code(told(muster, job), "because", what=pattern("node_drains"), why="new disks")
     muster.client.wish_node(cluster.addresses[drained], "uncordon")
 
     gone = places(cluster, muster, job)[0]
     cluster.down(gone)
-    assert "its node was told to go" in told(muster, job)
+    assert has_code(told(muster, job), "node_told")
     cluster.up(gone)
     wait_ranks(muster, job, RANKS)
 
@@ -193,8 +196,9 @@ def test_the_way_between_nodes_is_measured_with_the_cells(cluster: Machines, slo
     for job in (asked, trains):
         found = eventually(lambda job=job: way_of(cluster, job), 120)
         assert found.speed == pytest.approx(slow, rel=0.3)
-    eventually(lambda: " stay with " in told(muster, trains) or "by what its cells take" in told(muster, trains), 60)
-    assert "one of its nodes measures what the network's cells take" in told(muster, trains)
+    decisions = ("keeps_layout", "no_better_layout", "chose_layout")
+    eventually(lambda: any(has_code(told(muster, trains), code) for code in decisions), 60)
+    assert has_code(told(muster, trains), "measures_cells")
     muster.client.cancel(trains)
 
 

@@ -16,6 +16,7 @@ import pytest
 from service.settings import ROOT
 from tests.eventually import eventually
 from tests.fork_servers import SERVERS
+from tests.messages import pattern
 from tests.service_fixture import has_ended
 from workers.errors import ForkFailed
 from workers.host import forking
@@ -61,7 +62,7 @@ def test_a_rank_without_a_host_ends_with_an_error_that_its_output_explains(rank:
     ended = rank.wait()
     assert ended is not None
     assert ended.code == 1
-    assert "the host closed the channel before it said what to do" in ended.tail
+    assert "the host closed the channel before sending the work" in ended.tail
 
 
 def test_a_rank_is_found_by_its_mark_and_named_by_its_command(rank: RankProcess, mark: str) -> None:
@@ -149,7 +150,7 @@ def test_servers_of_one_folder_serve_one_environment_each_and_end_when_nobody_as
 
 
 def test_a_mindspore_that_cannot_be_loaded_is_told(tmp_path: Path) -> None:
-    with pytest.raises(ForkFailed, match="no fork server comes up"):
+    with pytest.raises(ForkFailed, match=pattern("fork_server_failed")):
         spawn("m", tmp_path, environment(os.environ, {}, "m"), ForkServers(tmp_path, python="/bin/false"))
 
 
@@ -168,5 +169,5 @@ def test_where_mindspore_starts_threads_each_rank_loads_it_itself(tmp_path: Path
     rank.channel.close()
     ended = rank.wait()
     assert ended is not None
-    assert "the host closed the channel before it said what to do" in ended.tail
+    assert "the host closed the channel before sending the work" in ended.tail
     rank.forked.server.close()

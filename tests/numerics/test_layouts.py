@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tests.fork_servers import SERVERS
+from tests.messages import pattern
 from tests.numerics import layout_page
 from tests.numerics.runs import WRAPPED
 from tests.numerics.test_regroup import SPEC, crew, like
@@ -175,13 +176,13 @@ def build(ctx):
 def test_weights_tied_across_stages_are_refused(code: Path, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text((code / "program.py").read_text() + TIED)
     (tmp_path / "job.yaml").write_text((code / "job.yaml").read_text())
-    with pytest.raises(LocalFailed, match="is in two cells that may be on different ranks"):
+    with pytest.raises(LocalFailed, match=pattern("refused_tied")):
         spread(tmp_path, 4, tmp_path / "run", stages=4)
 
 
 @pytest.mark.endurance
 def test_a_network_that_cannot_be_cut_is_refused_with_a_remedy(code: Path, tmp_path: Path) -> None:
-    with pytest.raises(LocalFailed, match="cuts the network into 5, and it has 4 cells with weights"):
+    with pytest.raises(LocalFailed, match=pattern("refused_few_cells", stages=5, learning=4)):
         spread(code, 5, tmp_path, stages=5)
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from service.settings import ROOT
+from tests.messages import has_code
 from workers.local import run_local, train
 from workers.local_spec import read_spec
 from workers.numerics.state import sha256_of
@@ -33,4 +34,4 @@ def test_each_run_leaves_its_own_checkpoint(tmp_path: Path, capsys: pytest.Captu
 def test_ranks_that_share_nothing_are_told_so(tmp_path: Path) -> None:
     """Both compute the whole network: the second one only takes room."""
     ended = run_local(read_spec(TINY, ["steps=1", "layout.tensor=2"]), TINY, 2, tmp_path)
-    assert any("layout.tensor is 2, and no cell of the network has parts" in note for note in ended.reports[0].notes)
+    assert any(has_code(note, "heard_note_alike", ranks=2) for note in ended.reports[0].notes)

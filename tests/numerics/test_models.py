@@ -11,6 +11,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
+from tests.messages import pattern
 from tests.numerics.runs import DIGITS, GPT, train, train_wrapped
 from workers.data.digests import data_digest
 from workers.data.feed import Feed
@@ -99,5 +100,5 @@ def test_the_digest_of_data_sees_content_and_never_an_address() -> None:
     digests = [data_digest(Feed(Items(last), Program(None, list, ()), 1), 1)
                for last in (np.array(["a", None], dtype=object), np.array(["a", None], dtype=object), "b")]  # fmt: skip
     assert digests[0] == digests[1] != digests[2]
-    with pytest.raises(ProgramError, match="holds a object, of which no content can be compared"):
+    with pytest.raises(ProgramError, match=pattern("refused_item", type="object")):
         data_digest(Feed(Items(object()), Program(None, list, ()), 1), 1)

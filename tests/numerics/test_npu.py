@@ -8,6 +8,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
+from tests.messages import pattern
 from workers.compute.device.npu import Ascend, cann_version, choose_npu, compiler_fault
 from workers.errors import ProgramError
 from workers.local import run_local
@@ -56,7 +57,7 @@ def test_npus_that_cann_cannot_count_are_told_with_what_to_look_at(monkeypatch: 
 
     monkeypatch.setattr(ms.device_context.ascend, "is_available", lambda: True)
     monkeypatch.setattr(ms.device_context.ascend, "device_count", count)
-    with pytest.raises(ProgramError, match=r"see whether this user's `npu-smi info` does: rtGetDeviceCount failed"):
+    with pytest.raises(ProgramError, match=pattern("refused_uncounted_npus", why="rtGetDeviceCount failed")):
         Ascend().count()
 
 
@@ -74,5 +75,5 @@ def test_a_rank_that_sees_other_npus_than_its_own_takes_none() -> None:
 
 def test_where_there_is_no_npu_a_job_for_one_is_refused_with_a_remedy(tmp_path: Path) -> None:
     spec = read_spec(TINY) | {"resources": {"npu": 1}}
-    with pytest.raises(LocalFailed, match=r"resources.npu asks for an NPU, and MindSpore finds none here; .*leave"):
+    with pytest.raises(LocalFailed, match=pattern("refused_no_npu")):
         run_local(spec, TINY, 1, tmp_path, servers=SERVERS)

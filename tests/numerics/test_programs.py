@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from service.settings import ROOT
+from tests.messages import pattern
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.slow]
 CELLS = ROOT / "tests" / "programs" / "cells"
@@ -32,35 +33,35 @@ TRAINED = {
     "confident": "a weight that counts what the network chose",
 }
 REFUSED = {
-    "hidden": r"uses moving_norm, which is in no state .* name it in extra_state",
-    "laplace": r"draws random numbers with StandardLaplace in .*1 \(a Laplace\)",
-    "two losses": "two numbers are returned as the loss, and the second .* changes with the weights",
-    "three losses": "the network WithLoss.* returns 3 values",
-    "named": "the loss named returns a dict; wanted is one number",
-    "each": r"the loss SoftmaxCrossEntropyWithLogits gives the shape \(8\); .* reduction='mean'",
-    "two scales": "the optimizers within Two have the loss_scale 1.0 and 8.0",
-    "short": "the optimizer's schedule has 3 learning rates, one a step, and the job 4 steps",
-    "wide": r"column 0 of the batch is float64, .*astype\(np.float32\)",
-    "communicating": r"leave out init\(\): Muster starts the processes",
-    "lost file": r"its path is ctx.asset\('job.yaml'\)",
-    "file": "returned TextFileDataset; it must return",
-    "measuring": "ctx.metric cannot be called in what MindSpore compiles",
-    "fixed": "this is a last, smaller batch, with 2 samples instead of 8",
-    "judged": "evaluate gave 1 sums for the names",
-    "stepping": "the network trains itself, as an nn.TrainOneStepCell does",
+    "hidden": pattern("refused_hidden", names="moving_norm"),
+    "laplace": pattern("refused_random_in", found="StandardLaplace", cells=r".*1 \(a Laplace\).*"),
+    "two losses": pattern("refused_two_losses"),
+    "three losses": pattern("refused_values", who=pattern("who_network", name="WithLoss.*"), count=3),
+    "named": pattern("refused_dict", who=pattern("who_loss", name="named")),
+    "each": pattern("refused_loss_shape", who=".*SoftmaxCrossEntropyWithLogits", shape=r"\(8\)"),
+    "two scales": pattern("refused_scales", type="Two", found="1.0 and 8.0"),
+    "short": pattern("refused_rates", rates=3, steps=4),
+    "wide": pattern("advice_wide", names=0),
+    "communicating": pattern("advice_init"),
+    "lost file": pattern("advice_asset", call=r"ctx.asset\('job.yaml'\)"),
+    "file": pattern("refused_returned", type="TextFileDataset"),
+    "measuring": pattern("advice_metric"),
+    "fixed": pattern("advice_tail", found=2, wanted=8),
+    "judged": pattern("refused_sums", count=1),
+    "stepping": pattern("refused_trains_itself"),
 }
 NOTED = {
-    "last": "the optimizer's schedule has 5 learning rates, and the job 4 steps",
-    "steep": "the learning rate is 1.5, and a step has 32 samples: usual is 0.1 for every 256 of them, which is 0.013",
-    "centres": "the loss's own weights are trained with the network's: loss.centres",
-    "watched": "the loss's own weights stay as they are, since extra_state names them",
-    "frozen": "1: in evaluation mode while the rest trains",
-    "eager": "the program chose PYNATIVE_MODE",
-    "sum": "it is their sum, and Muster takes it for their mean",
-    "sum by name": "it is their sum, and Muster takes it for their mean",
-    "lengths": "One graph serves all after network.set_inputs(Tensor(shape=[None, None], dtype=ms.int32))",
-    "scaled": "the loss is multiplied by the optimizer's loss_scale, 1024,",
-    "synchronous": "has the statistics of its shard's samples here",
+    "last": pattern("heard_note_rates", rates=5, steps=4),
+    "steep": pattern("heard_note_rate", rate=1.5, batch=32, usual=0.013),
+    "centres": pattern("heard_note_loss", names="loss.centres"),
+    "watched": pattern("heard_note_kept"),
+    "frozen": pattern("heard_note_modes", cells=1),
+    "eager": pattern("note_pynative"),
+    "sum": pattern("heard_note_sum"),
+    "sum by name": pattern("heard_note_sum"),
+    "lengths": pattern("heard_note_lengths", inputs=re.escape("Tensor(shape=[None, None], dtype=ms.int32)")),
+    "scaled": pattern("heard_note_scale", scale=1024),
+    "synchronous": pattern("heard_note_norms"),
 }
 ALIKE = {
     "scaled": "plain",
@@ -114,7 +115,7 @@ def test_what_cannot_be_right_is_refused_in_words_that_help(case: str, found: di
 
 @pytest.mark.parametrize("case", NOTED)
 def test_what_trains_otherwise_than_its_author_may_think_is_told(case: str, found: dict[str, Any]) -> None:
-    assert any(NOTED[case] in note for note in found[case]["notes"]), found[case]
+    assert any(re.search(NOTED[case], note) for note in found[case]["notes"]), found[case]
 
 
 @pytest.mark.parametrize(("case", "other"), ALIKE.items())

@@ -15,6 +15,7 @@ import pytest
 from service.settings import ROOT
 from tests.eventually import eventually
 from tests.fork_servers import SERVERS
+from tests.messages import has_code
 from tests.numerics.runs import WRAPPED
 from workers.local import LocalRun, run_local
 from workers.local_spec import read_spec
@@ -170,7 +171,7 @@ def test_only_a_newcomer_is_left_to_nobody_and_says_so(tmp_path: Path) -> None:
         report = made.run.ranks[newcomer]
         eventually(lambda: report.report.failure is not None, 30)
         assert report.report.failure is not None
-        assert "no member of this generation holds a state" in report.report.failure.summary
+        assert has_code(report.report.failure.summary, "refused_holders")
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tests.messages import pattern
 from workers.compute.loading.building import with_samples
 from workers.data.feed import Feed
 from workers.data.seeding import install_seeding
@@ -206,10 +207,10 @@ def test_a_pipeline_without_samples_by_index_is_refused_with_the_way_out() -> No
     refused: dict[str, Make] = {
         r"list\(generator\(\)\)": lambda: ds.GeneratorDataset(one_by_one, ["x"]),
         "SubsetSampler": lambda: rows().filter(lambda y: y > 3, ["y"]),
-        "how many epochs": lambda: rows().repeat(3),
-        r"put it before batch\(\)": lambda: rows().batch(3).map(lambda x: x, ["x"]),
+        pattern("refused_repeat"): lambda: rows().repeat(3),
+        pattern("refused_after_batch"): lambda: rows().batch(3).map(lambda x: x, ["x"]),
         r"collate\(items\)": lambda: rows().batch(3, per_batch_map=lambda x, y, _: (x, y), input_columns=["x", "y"]),
-        "leave num_shards and shard_id out": lambda: rows(num_shards=2, shard_id=0),
+        pattern("refused_sharded"): lambda: rows(num_shards=2, shard_id=0),
         "WeightedRandomSampler": lambda: rows(sampler=ds.WeightedRandomSampler([1.0] * 20, 5)),
     }
     for words, make in refused.items():
@@ -228,7 +229,7 @@ def test_a_source_without_an_index_is_read_as_far_as_it_fits(tmp_path: Path, mon
     monkeypatch.setattr(workers.data.sources, "MAX_LOADED_BYTES", 1000)
     for first in (1000, 10):  # when it is too much, and when that can be foreseen
         monkeypatch.setattr(workers.data.sources, "SAMPLES_MEASURED", first)
-        with pytest.raises(ProgramError, match="write it as MindRecord"):
+        with pytest.raises(ProgramError, match=pattern("refused_large")):
             feed(lines)
 
 

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from service.settings import ROOT
+from tests.messages import has_code, pattern
 from tests.numerics.runs import train
 from workers.local import LocalResult
 from workers.local_spec import LocalFailed
@@ -31,16 +32,17 @@ def losses(ended: LocalResult) -> list[float]:
 @pytest.mark.parametrize(
     ("kind", "layers", "whole"),
     [
-        ("vit", 8, "head stay whole"),  # the first and last layer of each attention, and of each feed-forward part
-        full("mindcv", 8, "head stay whole"),
-        full("bert", 15, "positions stay whole"),  # 6 in each block, the table of words, and the two behind the blocks
-        full("gpt", 8, "wpe, wte stay whole"),  # the table of tokens also gives the logits
+        ("vit", 8, "'head'"),  # the first and last layer of each attention, and of each feed-forward part
+        full("mindcv", 8, "'head'"),
+        full("bert", 15, "'positions'"),  # 6 in each block, the table of words, and the two behind the blocks
+        full("gpt", 8, "'wpe', 'wte'"),  # the table of tokens also gives the logits
     ],
 )
 def test_layers_are_cut_where_nothing_else_needs_the_whole(kind: str, layers: int, whole: str, tmp_path: Path) -> None:
     one = made(kind, 1, tmp_path / "one")
-    assert any(f"ctx.slice computes {layers} layers in 2 parts; {whole}" in note for note in one.reports[0].notes)
-    assert not any("every rank holds all slices" in note for note in one.reports[0].notes)
+    sliced = pattern("sliced_layers", count=layers, parts=2)
+    assert any(has_code(note, "unsliced_layers", sliced=sliced, layers=f"{whole}$") for note in one.reports[0].notes)
+    assert not any(has_code(note, "heard_note_replicated_slices") for note in one.reports[0].notes)
     two = made(kind, 2, tmp_path / "two")
     assert two.result.weights_sha256 == one.result.weights_sha256
 
@@ -54,5 +56,5 @@ def test_the_initial_weights_stay_and_three_ranks_may_hold_four_parts(tmp_path: 
 
 @pytest.mark.endurance
 def test_more_ranks_than_parts_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(LocalFailed, match=r"ctx\.slice makes 2 parts, and layout\.tensor is 3"):
+    with pytest.raises(LocalFailed, match=pattern("refused_slices", parts=2, ranks=3)):
         made("vit", 3, tmp_path)

@@ -11,6 +11,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.numerics.runs import SPREAD
+from workers.messages.reason import Reason
 
 pytestmark = [pytest.mark.mindspore]
 
@@ -54,5 +55,5 @@ def test_what_does_not_build_is_said() -> None:
     ended = plan(SPREAD, "--ranks", "2", "--set", "program=program:nothing")
     assert (ended.returncode, ended.stderr) == (
         3,
-        "error: the program's module 'program' has no function 'nothing'\n",
+        f"error: {Reason.of('refused_function', module=repr('program'), function=repr('nothing'))}\n",
     )

@@ -8,6 +8,7 @@ from typing import NoReturn
 import pytest
 
 from service.settings import ROOT
+from tests.messages import has_code
 from workers.compute.checks import determinism as repeating
 from workers.compute.checks.operator_cases import Case
 
@@ -51,6 +52,6 @@ def test_a_device_that_is_not_there_is_named_with_a_remedy() -> None:
     ended = asked("npu")
     assert ended.returncode == 1
     said = " ".join(ended.stdout.split())
-    assert "MindSpore finds none here; start Muster where CANN's set_env.sh was sourced" in said
+    assert has_code(said, "refused_no_npu")
     assert "lacks for NPUs: Load dynamic library: libmindspore_ascend.so" in said
     assert "must be cpu or npu" in asked("gpu").stderr

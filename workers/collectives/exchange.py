@@ -119,11 +119,13 @@ class PendingReceive:
         if not self._loans:
             return Received(header, self._buffers)
         if self._near is None:
-            raise WireError("loans of memory that cannot be read from here")
+            raise WireError("the peer sent shared-memory ranges that this rank cannot read")
         loans = [bytes(self._loans[at : at + LOAN.size]) for at in range(0, len(self._loans), LOAN.size)]
         views = [self._near.view(loan) for loan in loans]
         if [len(view) for view in views] != [len(buffer) for buffer in self._buffers]:
-            raise WireError(f"loans of {[len(view) for view in views]} bytes, not of what was agreed")
+            raise WireError(
+                f"shared-memory ranges of {[len(view) for view in views]} bytes do not match the expected size"
+            )
         return Received(header, views)
 
 

@@ -112,10 +112,10 @@ def run_client_handshake(plan: Plan, me: int, peer: int, place: bytes) -> Handsh
     answer = yield NONCE_BYTES + LOCATOR.size + DIGEST_BYTES
     theirs, proof = answer[NONCE_BYTES : NONCE_BYTES + LOCATOR.size], answer[NONCE_BYTES + LOCATOR.size :]
     if not hmac.compare_digest(proof, _sign(plan, peer, me, nonce + theirs)):
-        raise WireError("the peer does not know this generation's secret")
+        raise WireError("authentication failed: the peer has the wrong secret")
     yield place + _sign(plan, me, peer, answer[:NONCE_BYTES] + place)
     if (yield len(YES)) != YES:
-        raise WireError("the peer refused")
+        raise WireError("the peer refused the handshake")
     return AuthenticatedPeer(peer, theirs)
 
 
@@ -124,13 +124,13 @@ def run_server_handshake(plan: Plan, me: int, place: bytes) -> HandshakeSteps:
     hello = yield HELLO.size + NONCE_BYTES
     magic, generation, peer, hearer = HELLO.unpack(hello[: HELLO.size])
     if magic != MAGIC or generation != plan.generation or hearer != me:
-        raise WireError(f"a hello of generation {generation} for rank {hearer}")
+        raise WireError(f"unexpected handshake of generation {generation} for rank {hearer}")
     nonce = secrets.token_bytes(NONCE_BYTES)
     yield nonce + place + _sign(plan, me, peer, hello[HELLO.size :] + place)
     answer = yield LOCATOR.size + DIGEST_BYTES
     theirs, proof = answer[: LOCATOR.size], answer[LOCATOR.size :]
     if not hmac.compare_digest(proof, _sign(plan, peer, me, nonce + theirs)):
-        raise WireError("the caller does not know this generation's secret")
+        raise WireError("authentication failed: the caller has the wrong secret")
     yield YES
     return AuthenticatedPeer(int(peer), theirs)
 
@@ -167,7 +167,7 @@ class Handshake:
                     continue
                 piece = self.socket.recv(self._want - len(self._got))
                 if not piece:
-                    raise WireError("the connection ended within the hello")
+                    raise WireError("the connection closed during the handshake")
                 self._got += piece
                 if len(self._got) == self._want:
                     self._resume(bytes(self._got))

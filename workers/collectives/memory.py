@@ -130,7 +130,7 @@ def open_memory() -> SharedMemory | None:
     try:
         return SharedMemory()
     except (OSError, AttributeError) as error:  # Python has no memfd_create where its C library had none
-        logging.getLogger("muster").info("ranks here cannot read each other's memory, and exchange over TCP: %s", error)
+        logging.getLogger("muster").info("shared memory is unavailable on this node; falling back to TCP: %s", error)
         return None
 
 
@@ -150,7 +150,7 @@ class PeerMemory:
         number, serial, offset, size = LOAN.unpack(loan)
         mapped = self._pieces.get(serial) or self._map(number, serial)
         if offset < PAGE or offset + size > len(mapped):
-            raise WireError(f"a loan of {size} bytes at {offset}, outside of its piece of {len(mapped)}")
+            raise WireError(f"a shared-memory range of {size} bytes at {offset} exceeds the segment size {len(mapped)}")
         return memoryview(mapped)[offset : offset + size]
 
     def is_valid(self, generation: int) -> bool:
@@ -164,7 +164,7 @@ class PeerMemory:
         finally:
             os.close(opened)
         if SEGMENT_HEADER.unpack_from(mapped, 0) != (self._nonce, serial):
-            raise WireError("the number was another file's meanwhile")
+            raise WireError("the file descriptor was reused for another file")
         self._pieces[serial] = mapped
         return mapped
 

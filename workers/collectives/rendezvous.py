@@ -121,7 +121,7 @@ class _Rendezvous:
 
     def _serve(self, ready: object) -> None:
         if ready is self.abort_signal.reader:
-            raise StepAborted(self.abort_signal.why or "told to stop forming")
+            raise StepAborted(self.abort_signal.why or "the rendezvous was aborted")
         if ready is self.listener.socket:
             self._accept()
         elif isinstance(ready, socket.socket) and ready in self.probes:
@@ -201,7 +201,7 @@ class _Rendezvous:
     def _link(self, sock: socket.socket, proven: AuthenticatedPeer) -> None:
         peer = proven.rank
         if peer not in self.peers:
-            raise WireError(f"a proven caller says it is rank {peer}")
+            raise WireError(f"an authenticated peer sent the unexpected rank {peer}")
         del self.handshakes[sock]
         self.dialled.pop(sock, None)
         self.since.pop(peer, None)

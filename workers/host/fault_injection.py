@@ -33,13 +33,13 @@ def strike(fault: str, pid: int, others: Sequence[str]) -> str:
         case "partition":
             return _cut_off(others)
         case _:
-            return f"there is no fault {fault!r}"
+            return f"unknown fault {fault!r}"
     return ""
 
 
 def _cut_off(others: Sequence[str]) -> str:
     if shutil.which("ip") is None:
-        return "a node is cut off by `ip route`, which is not there"
+        return "a network partition needs the `ip` command; install iproute2"
     # The script must survive to restore the network. It has no marker, so it is not killed with the host, and it is
     # detached, so Ray does not kill it.
     command = ["setsid", "--fork", "sh", "-c", CUT % CUT_SECONDS, "cut", *others]
@@ -50,4 +50,4 @@ def _cut_off(others: Sequence[str]) -> str:
         _, said = cut.communicate(timeout=0.5)
     except subprocess.TimeoutExpired:
         return ""
-    return f"the network cannot be cut: {said.strip()[:200]}"
+    return f"cannot inject the network partition: {said.strip()[:200]}"

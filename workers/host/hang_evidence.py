@@ -95,8 +95,8 @@ def _stack(pid: int) -> str:
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=STACK_TIMEOUT_SECONDS, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:
-        return f"(its stack cannot be read: {error})"
+        return f"(stack trace unavailable: {error})"
     return (
         done.stdout[:MAX_STACK_CHARACTERS].strip()
-        or f"(its stack cannot be read: {' '.join(done.stderr.split())[:500]})"
+        or f"(stack trace unavailable: {' '.join(done.stderr.split())[:500]})"
     )

@@ -57,7 +57,7 @@ class Output:
         last += os.pread(file, MAX_BYTES_AT_ONCE // 2, last).find(b"\n") + 1
         left_out = last - self._taken - len(head)
         self._taken = last
-        return [*_lines(head), f"[{left_out} bytes of output cut: they came faster than they are kept]"]
+        return [*_lines(head), f"[{left_out} bytes of output cut: the output rate exceeded the log limit]"]
 
 
 def shown(line: str) -> str:

@@ -99,7 +99,7 @@ class SupervisedRank:
                 self._left_out += len(lines)
                 return
             if self._left_out and lines:
-                lines.insert(0, f"[{self._left_out} lines left out: nobody took them over from the host]")
+                lines.insert(0, f"[{self._left_out} lines left out: the controller did not fetch them in time]")
                 self._left_out = 0
             step, now = self.report.applied, time.time()
             self._outbox.add(tuple(Record("line", self.generation, step, line, now) for line in lines))

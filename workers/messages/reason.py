@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
-from workers.messages.legacy import parse_legacy
+from .legacy import parse_legacy
 
 Json = dict[str, Any]
 

@@ -58,7 +58,7 @@ class HostChannel:
         """Read the first frame, the work; then listen for commands in the background."""
         data = read_frame(self._sock)
         if data is None:
-            raise WireError("the host closed the channel before it said what to do")
+            raise WireError("the host closed the channel before sending the work")
         work = decode(Work, data)
         threading.Thread(target=self._listen, name="channel", daemon=True).start()
         return work
@@ -152,5 +152,5 @@ class HostChannel:
                 case ProfileCommand():
                     self.wanted_profile = max(self.wanted_profile, (command.number, command.steps))
                 case Prepare() | Measure():
-                    raise WireError("other processes are its host's business")
+                    raise WireError("a rank received a command that only its host can handle")
             self._changed.notify_all()

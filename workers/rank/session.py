@@ -249,7 +249,7 @@ class Session:
 
     def _refuse_newer(self, plan: Plan) -> None:
         if self._channel.newest_plan() > plan.generation:
-            raise StepAborted("a newer plan counts on this rank")
+            raise StepAborted("a newer generation includes this rank")
 
     def leave(self, plan: Plan) -> None:
         """Stop gracefully, because the plan does not include this rank."""

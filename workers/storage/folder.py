@@ -73,9 +73,7 @@ def _rename_to_free(staging: Path, target: Path) -> None:
     if rename is not None and rename(*names, RENAME_NOREPLACE) == 0:
         return
     code = errno.ENOSYS if rename is None else ctypes.get_errno()
-    why = (
-        "the storage's file system has neither hard links nor a rename that replaces nothing; Muster needs one of them"
-    )
+    why = "the storage's file system has neither hard links nor rename with RENAME_NOREPLACE; Muster needs one of them"
     raise OSError(code, why if code in NO_LINKS else os.strerror(code), str(target))
 
 

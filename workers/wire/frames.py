@@ -22,7 +22,7 @@ def read_frame(sock: socket.socket) -> bytes | None:
         return None
     (size,) = LENGTH.unpack(head)
     if size > MAX_FRAME:
-        raise WireError(f"a frame of {size} bytes is above the bound of {MAX_FRAME}")
+        raise WireError(f"a frame of {size} bytes exceeds the limit of {MAX_FRAME}")
     return _read(sock, size)
 
 

@@ -233,7 +233,7 @@ def encode(message: Any) -> bytes:
 def decode(kind: type[Message], data: bytes | bytearray | memoryview) -> Message:
     """Decode a message of type `kind`. Raise msgspec.ValidationError if it is oversized or of another type."""
     if len(data) > MAX_FRAME:
-        raise msgspec.ValidationError(f"a message of {len(data)} bytes is above the bound of {MAX_FRAME}")
+        raise msgspec.ValidationError(f"a message of {len(data)} bytes exceeds the limit of {MAX_FRAME}")
     message = msgspec.msgpack.decode(data, type=kind)
     return unpack_codes(message) if getattr(message, "message_parts", None) else message
 

@@ -45,7 +45,7 @@ def said(page: Page, text: str, parts: dict[str, Any] | None = None) -> str:
 
 def test_a_sentence_within_a_sentence_is_said_too(page: Page) -> None:
     why = Reason.all([Reason.of("without", ranks="1", why="RANK_CRASH"), Reason.of("more", ranks=in_ranks(1))])
-    assert why == "without rank 1: RANK_CRASH; 1 rank more"
+    assert why == "without rank 1: RANK_CRASH; adding 1 rank"
     reason = Reason.of("go_on", count=2, step=8, why=why)
     assert said(page, reason) == "2 个 rank 从第 8 步继续训练（不含 rank 1：rank 崩溃；增加 1 个 rank）"
 

@@ -1,10 +1,12 @@
 """Is the right thing advised to a job whose ranks wait?"""
 
+import re
 from typing import Any
 
 import pytest
 
 from service.planning.advice import advice
+from tests.messages import pattern
 
 
 def rank(number: int, seconds: float = 0.1, stage: int = 0, shards: int = 8, **shares: float) -> dict[str, Any]:
@@ -15,15 +17,18 @@ def rank(number: int, seconds: float = 0.1, stage: int = 0, shards: int = 8, **s
 @pytest.mark.parametrize(
     ("ranks", "text"),
     [
-        ([rank(0), rank(1, 0.3)], "rank 1 takes 3 times as long for a shard as the fastest one"),
-        ([rank(0, shards=2, bubble_share=0.3), rank(1, stage=1, shards=2, bubble_share=0.4)], "with 8 shards for each"),
-        ([rank(0, reduce_share=0.2), rank(1, reduce_share=0.3)], "ranks add with others during 25% of a step"),
+        ([rank(0), rank(1, 0.3)], pattern("advise_balance", rank=1, times=3)),
+        (
+            [rank(0, shards=2, bubble_share=0.3), rank(1, stage=1, shards=2, bubble_share=0.4)],
+            pattern("advise_shards", wanted=8),
+        ),
+        ([rank(0, reduce_share=0.2), rank(1, reduce_share=0.3)], pattern("advise_batch", share="25%")),
     ],
     ids=["a slow rank", "too few shards", "small shards"],
 )
 def test_what_would_help_is_said_with_its_figures(ranks: list[dict[str, Any]], text: str) -> None:
     [found] = advice(ranks, "even")
-    assert text in found
+    assert re.search(text, found)
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from service.control.spec.model import Resources
 from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import Capacity, Node
 from tests.builders import at, capacity, host, job, live, spec
+from tests.messages import has_code
 
 
 def claim(job: str, most: int, held: tuple[str, ...] = (), **resources: float) -> Claim:
@@ -43,7 +44,7 @@ def test_room_is_kept_for_the_one_that_waits_longest_and_the_others_are_told() -
     offers = allocate([claim("x", 0, ("a", "a")), waiting("large", 3), waiting("small", 1)], capacity(a=4))
     assert len(offers["large"].nodes) == 2
     assert offers["small"].nodes == ()
-    assert "kept for large, waiting longer" in offers["small"].text
+    assert has_code(offers["small"].text, "kept_for", jobs="large")
 
 
 def test_a_parked_job_gets_its_room_before_one_that_waits_longer() -> None:
@@ -87,7 +88,7 @@ def test_room_of_which_a_chosen_layout_makes_no_replica_is_offered_to_others_fir
 def test_one_that_fits_not_even_an_empty_cluster_holds_up_nobody() -> None:
     offers = allocate([claim("x", 0, ("a", "a", "a")), waiting("many", 16), waiting("fits", 1)], capacity(a=4))
     assert offers["many"].nodes == ()
-    assert "the whole cluster has room for 4" in offers["many"].text
+    assert has_code(offers["many"].text, "whole_cluster", ranks=4)
     assert offers["fits"].nodes == ("a",)
 
 

@@ -16,6 +16,7 @@ from service.store.rows import spec_in_layout
 from tests.builders import at, host, live, report, spec
 from tests.fakes.world import LINK, SURVEY
 from tests.unit.service.test_regroup import again, running, turn
+from workers.messages.reason import Reason
 from workers.wire import protocol
 from workers.wire.costs import Survey
 from workers.wire.protocol import Measure, Plan
@@ -66,10 +67,7 @@ def test_ranks_come_to_the_fastest_layout_with_the_reason() -> None:
     layout, told = choice(job())
     assert layout is not None
     assert (layout.choice, layout.in_words, layout.min) == ("auto", "tensor=2", 1)
-    assert told == [
-        "by what its cells take, steps of 4 ranks are 25% faster with tensor=2 than with tensor=1, stages=1: "
-        "it changes while it trains"
-    ]
+    assert told == [Reason.of("chose_layout", ranks="4 ranks", faster="25%", then="tensor=2", now="tensor=1, stages=1")]
 
 
 def test_a_layout_that_is_no_faster_stays() -> None:
@@ -95,7 +93,7 @@ def test_what_needs_too_much_memory_is_left_out_and_named() -> None:
     layout, told = choice(job(resources={"memory": "385MB"}))
     assert layout is not None
     assert layout.in_words == "tensor=4"
-    assert told[1:] == ["tensor=2 would be better still, and needs 0.405 GB a rank: there are 0.385 GB"]
+    assert told[1:] == [Reason.of("layout_too_large", layout="tensor=2", needs="0.405 GB", there="0.385 GB")]
 
 
 def test_what_was_measured_counts_more_than_what_is_expected() -> None:
@@ -154,14 +152,12 @@ def test_two_hosts_on_different_nodes_measure_the_way_between_them_once() -> Non
 
 def test_it_is_told_once_that_cells_are_measured_or_cannot_be() -> None:
     assert choice(job(), seen(survey=None)) == (None, [
-        "one of its nodes measures what the network's cells take, while the job trains: then Muster chooses the layout "
-        "for 4 ranks"
+        Reason.of("measures_cells", ranks="4 ranks")
     ])  # fmt: skip
     before = GenerationSpeed(4, 100, 3000.0, 0.1, 0.0, parts=frozenset({"measure_begun", "measure_failed"}))
     assert choice(job(), seen(survey=None), lived=(before,)) == (None, [])
     _, told = choice(job(), seen(survey="the program reads a file that is gone"))
-    assert told == ["it keeps tensor=1, stages=1, since what the network's cells take cannot be measured: "
-                    "the program reads a file that is gone"]  # fmt: skip
+    assert told == [Reason.of("not_measured", now="tensor=1, stages=1", why="the program reads a file that is gone")]
     assert choice(job(), seen(survey="the program reads a file that is gone"), lived=(before,)) == (None, [])
 
 
@@ -169,13 +165,12 @@ def test_it_is_told_once_a_generation_why_a_layout_stays() -> None:
     of, hosts = job(scaling={"least_gain": 0.3}), tuple(host(number) for number in range(1, 5))
     first = turn(of, live(hosts=(1, 2, 3, 4)), hosts, seen(), now=LATER)
     assert [str(event.text) for event in first.events] == [
-        "4 ranks stay with tensor=1, stages=1: with tensor=2, the best other layout, steps would be 25% faster, which "
-        "is not worth the change"
+        Reason.of("keeps_layout", ranks="4 ranks", now="tensor=1, stages=1", then="tensor=2", faster="25%")
     ]
     assert again(first, seen(), now=at(2401)).events == ()
     two = {"shards": 3, "ranks": {"initial": 2, "max": 2}}
     assert choice(job(**two), seen(2, takes(3)))[1] == [
-        "2 ranks stay with tensor=1, stages=1: by what its cells take, no other layout that fits would be better"
+        Reason.of("no_better_layout", ranks="2 ranks", now="tensor=1, stages=1")
     ]
 
 
@@ -195,7 +190,7 @@ def beside(sight: HostSeen, standby: Standby) -> HostSeen:
     ("rank", "end", "why"),
     [
         (RankReport("failed", failure=Failure("user", "it has too few cells", "", 0)), None, "it has too few cells"),
-        (RankReport("starting"), Exit(None, 9, False, ""), "its process ended"),
+        (RankReport("starting"), Exit(None, 9, False, ""), Reason.of("process_ended")),
     ],
     ids=["refused", "killed"],
 )
@@ -204,9 +199,7 @@ def test_a_chosen_layout_that_cannot_start_is_not_tried_again(rank: RankReport, 
     sights, seat = seen(), begun.hosts[1].next_seat or 0
     sights[2] = beside(sights[2], Standby(protocol.Layout(tensor=2), seat, rank, end))
     refused = again(begun, sights, now=at(2401))
-    assert [str(event.text) for event in refused.events] == [
-        f"it keeps its layout, since it cannot start in another one: {why}"
-    ]
+    assert [str(event.text) for event in refused.events] == [Reason.of("layout_refused", why=why)]
     later = again(again(refused, seen(), now=at(2402)), seen(), now=at(2403))
     assert [item.next_layout for item in later.hosts] == [None] * 4
     given = replace(later.job, desired_layout=Layout(tensor=4))
@@ -235,9 +228,7 @@ def test_ranks_of_a_chosen_layout_that_do_not_take_over_cost_no_restart() -> Non
         begun.job.spec.layout,
         planned.next.layout,
     )
-    assert str(late.events[0].text) == (
-        "it keeps its layout, since it cannot start in another one: it was not ready in time"
-    )
+    assert str(late.events[0].text) == (Reason.of("layout_refused", why=Reason.of("late")))
 
 
 def test_a_layout_that_is_left_to_muster_later_is_stored_so_that_the_job_can_be_read() -> None:

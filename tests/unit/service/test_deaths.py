@@ -14,6 +14,7 @@ from service.cluster.names import HostName
 from service.control.state.observation import Dead, Node, Reporting
 from tests.builders import report
 from tests.eventually import eventually
+from workers.messages.reason import Reason
 from workers.wire.protocol import SaveCommand, encode
 
 DIED = """The actor died unexpectedly before finishing this task.
@@ -42,7 +43,7 @@ def test_the_reason_is_found(text: str, wanted: str) -> None:
 
 @pytest.mark.parametrize(
     ("first", "why"),
-    [(GetTimeoutError("no answer"), "its node does not answer"), (False, "its processes cannot be killed")],
+    [(GetTimeoutError("no answer"), Reason.of("node_unresponsive")), (False, "its processes cannot be killed")],
     ids=["starts no process", "storage hangs there"],
 )
 def test_a_node_is_away_that_cannot_end_a_host(

@@ -15,6 +15,8 @@ from service.control.spec.model import Resources
 from service.control.state.job import Generation, GenerationState, Host, HostState, Job, PastFailure, Phase, Snapshot
 from service.control.state.observation import Dead, HostSeen, SealSeen, Seen, Starting
 from tests.builders import at, capacity, failed, generation, host, job, killed, live, report, spec
+from tests.messages import has_code, pattern
+from workers.messages.reason import Reason
 from workers.wire.reports import Lost, Restored
 
 ROOM = Offer(("a", "b", "a", "b"), "{cpu 1}; free: node-a cpu 2, node-b cpu 2")
@@ -84,7 +86,7 @@ def test_a_job_starts_with_fewer_when_there_is_room_for_no_more() -> None:
     decision = turn(job(), offer=Offer(("a",), "x"))
     assert decision.generation is not None
     assert len(decision.generation.hosts) == 1
-    assert "of 2 wanted" in decision.job.reason
+    assert has_code(decision.job.reason, "starting_some", wanted=2)
 
 
 def test_a_plan_has_a_rank_on_each_of_two_nodes_to_measure_the_way_between_them() -> None:
@@ -139,7 +141,12 @@ def test_addresses_are_fixed_when_all_are_ready_and_the_border_is_sealed() -> No
 def test_a_rank_of_another_class_is_refused_with_the_part_that_differs() -> None:
     seen: dict[int, HostSeen] = {1: report(1, "ready"), 2: report(2, "ready", numeric_class={"device": "other"})}
     decision = turn(job(Phase.LAUNCHING, generation=1), generation(seal=1), two_hosts(), seen)
-    assert "rank 1 is refused: its class differs in device (device is 'other', the job's 'CPU')" in texts(decision)
+    assert has_code(
+        texts(decision),
+        "rank_refused",
+        rank=1,
+        why=pattern("class_differs", parts="device", its="'other'", wanted="'CPU'"),
+    )
     assert decision.job.phase is Phase.DRAINING
 
 
@@ -148,16 +155,16 @@ def test_when_only_packages_keep_a_job_from_its_bits_they_are_named_with_ways_to
     state = job(Phase.LAUNCHING, generation=2, probe={"result": "p"}, numeric_class=had)
     other = both("ready", numeric_class=had | {"mindspore": "2.10.0", "numpy": "1.26.3"})
     told = texts(turn(state, generation(2, seal=1), two_hosts(), other))
-    assert "let its Python have mindspore==2.9.0 numpy==1.26.4 " in told
-    assert "`muster clone j1 --go-on`" in told
+    assert has_code(told, "all_refused_packages", packages="mindspore==2.9.0 numpy==1.26.4")
+    assert "`muster clone j1 --resume`" in told
     elsewhere = both("ready", numeric_class=had | {"device": "other", "numpy": "1.26.3"})
-    assert "let its Python" not in texts(turn(state, generation(2, seal=1), two_hosts(), elsewhere))
+    assert not has_code(texts(turn(state, generation(2, seal=1), two_hosts(), elsewhere)), "all_refused_packages")
 
 
 def test_a_rank_with_another_probe_is_refused() -> None:
     state = job(Phase.LAUNCHING, generation=2, probe={"result": "first"}, numeric_class={"device": "CPU"})
     decision = turn(state, generation(2, seal=1), two_hosts(), both("ready"))
-    assert "its probe differs in result" in texts(decision)
+    assert has_code(texts(decision), "probe_differs", parts="result")
 
 
 def test_a_job_of_an_earlier_release_starts_again_by_the_rules_of_this_one() -> None:
@@ -166,14 +173,14 @@ def test_a_job_of_an_earlier_release_starts_again_by_the_rules_of_this_one() -> 
     state = job(Phase.LAUNCHING, generation=2, probe={"result": "first"}, numeric_class=stored)
     ready = both("ready", numeric_class={"device": "CPU", "data": "new", "rules": "2"})
     decision = turn(state, generation(2, seal=1), two_hosts(), ready)
-    assert "UPGRADED this release of Muster computes the program otherwise" in texts(decision)
+    assert has_code(texts(decision), "by_new_rules")
     assert decision.generation is not None
     assert decision.generation.addresses
     assert decision.job.numeric_class == {"device": "CPU", "data": "new", "rules": "2"}
     other = both("ready", numeric_class={"device": "other", "rules": "2"})
-    assert "its class differs in device" in texts(turn(state, generation(2, seal=1), two_hosts(), other))
+    assert has_code(texts(turn(state, generation(2, seal=1), two_hosts(), other)), "class_differs", parts="device")
     again = turn(replace(decision.job, probe={"result": "first"}), generation(2, seal=1), two_hosts(), ready)
-    assert "its probe differs in result" in texts(again)
+    assert has_code(texts(again), "probe_differs", parts="result")
 
 
 def test_a_generation_is_live_when_all_its_members_train() -> None:
@@ -259,7 +266,12 @@ def test_when_no_rank_is_left_the_job_starts_again_from_a_checkpoint() -> None:
     assert (decision.generation.outcome, decision.generation.ended_step) == ("RANK_CRASH", 5)
     assert {item.state for item in decision.hosts} == {HostState.DOOMED}
     assert decision.job.not_before is not None
-    assert "rank 0 ended with signal 9 and no end record (1 of 5 RANK_CRASH failures)" in decision.job.reason
+    assert has_code(
+        decision.job.reason,
+        "counted",
+        why=pattern("crashed", rank=0, how="signal 9"),
+        count=pattern("budget", count=1, budget=5, outcome="RANK_CRASH"),
+    )
 
 
 def test_peers_lost_while_starting_is_a_symptom_that_waits_for_its_cause() -> None:
@@ -270,7 +282,7 @@ def test_peers_lost_while_starting_is_a_symptom_that_waits_for_its_cause() -> No
     assert early.look_again == at(2)
     with_cause = turn(starting, early.generation, two_hosts(), {1: parked, 2: killed(2)}, now=at(1.1))
     assert with_cause.generation is not None
-    assert with_cause.generation.cause.startswith("rank 1 ended with signal 9")
+    assert has_code(with_cause.generation.cause, "crashed", rank=1, how="signal 9")
     late = turn(starting, early.generation, two_hosts(), {1: parked, 2: report(2, "forming")}, now=at(3))
     assert "no host reported the cause" in late.job.reason
 
@@ -295,7 +307,7 @@ def test_a_cluster_that_was_taken_down_as_a_whole_costs_no_budget() -> None:
     decision = turn(running(), live(), two_hosts(), seen, past=past)
     assert decision.generation is not None
     assert (decision.generation.outcome, decision.job.ending) == ("PREEMPTED", Phase.WAITING)
-    assert "was taken down" in decision.job.reason
+    assert has_code(decision.job.reason, "cluster_down")
 
 
 def test_unreachable_is_not_dead() -> None:
@@ -351,8 +363,7 @@ def test_a_node_that_does_not_answer_holds_its_job_for_a_while_only() -> None:
     seen: dict[int, HostSeen] = {1: Dead("ended", False, True), 2: Dead("no answer", False, False, is_away=True)}
     held = turn(draining, ended, doomed, seen, now=at(10))
     assert (held.job.phase, held.look_again) == (Phase.DRAINING, at(40))
-    assert texts(held) == ("TROUBLE host 2 cannot be ended, since its node does not answer, or the storage "
-                           "hangs there: after 30 s (limits.lost_node) it counts as gone")  # fmt: skip
+    assert texts(held) == ("TROUBLE " + Reason.of("node_away", host=2, seconds=30))
     assert (held.hosts[1].fault, held.hosts[1].lost_at) == (UNREACHABLE, at(10))
     still = turn(held.job, held.generation, held.hosts, seen, now=at(39))
     assert (still.job.phase, still.events) == (Phase.DRAINING, ())
@@ -366,7 +377,7 @@ def test_a_generation_that_redoes_steps_ends_where_it_stood_itself() -> None:
     closed = turn(wish, live(is_closing=True, why="parked"), two_hosts(), both("stopped", step=41))
     assert closed.generation is not None
     assert (closed.generation.ended_step, closed.job.step) == (41, 55)
-    assert closed.job.reason == "parked: saved at step 41, and goes on from there when there is room"
+    assert closed.job.reason == Reason.of("saved_and_waits", why="parked", step=41)
     crashed = turn(wish, live(), two_hosts(), {1: killed(1, step=43), 2: Dead("gone", False, True)})
     assert crashed.generation is not None
     assert crashed.generation.ended_step == 43
@@ -379,19 +390,19 @@ def test_a_generation_says_why_it_was_started_though_its_job_waited_for_room() -
     for state in (waiting, turn(waiting, crashed.generation, offer=NO_ROOM).job):
         again = turn(state, crashed.generation)
         assert again.generation is not None
-        assert again.generation.why == "RANK_CRASH: rank 0 ended with signal 9 and no end record"
+        assert again.generation.why == "RANK_CRASH: " + Reason.of("crashed", rank=0, how="signal 9")
     stopped = turn(running(), live(is_closing=True, why="parked"), two_hosts(), both("stopped", step=6))
     again = turn(job(generation=1, next_host=3), stopped.generation, offer=Offer(("a",), "x"))
     assert again.generation is not None
-    assert again.generation.why == "parked: saved at step 6, and goes on from there when there is room"
-    assert "starting 1 rank (of 2 wanted)" in again.job.reason
+    assert again.generation.why == Reason.of("saved_and_waits", why="parked", step=6)
+    assert has_code(again.job.reason, "starting_some", ranks="1 rank", wanted=2)
 
 
 def test_a_start_that_takes_too_long_is_given_up() -> None:
     decision = turn(job(Phase.LAUNCHING, generation=1), generation(), two_hosts(), {1: Starting()}, now=at(301))
     assert decision.generation is not None
     assert decision.generation.outcome == "STARTUP"
-    assert "host 1 starting; host 2 not there" in decision.generation.cause
+    assert "host 1 starting; host 2 not found" in decision.generation.cause
 
 
 def test_a_last_save_that_takes_too_long_is_given_up() -> None:
@@ -438,7 +449,7 @@ def test_a_hiccup_of_the_storage_is_tried_again_and_a_broken_promise_is_not(kind
 
 def test_a_paused_job_waits_without_asking_for_room() -> None:
     paused = turn(job(desired_paused=True, step=7))
-    assert (paused.job.phase, paused.job.reason) == (Phase.WAITING, "paused at step 7; resume it to go on")
+    assert (paused.job.phase, paused.job.reason) == (Phase.WAITING, Reason.of("paused", step=7))
     assert turn(paused.job).events == ()
     assert claim_of(Snapshot(paused.job, None, ()), SOON).most == 0
     assert turn(replace(paused.job, desired_paused=False)).job.phase is Phase.LAUNCHING
@@ -452,8 +463,8 @@ def test_a_job_that_is_paused_before_it_trains_gives_its_hosts_back() -> None:
 def test_a_job_that_is_paused_while_it_trains_saves_first() -> None:
     planned = turn(running(desired_paused=True), live(), two_hosts(), both())
     assert planned.next is not None
-    assert (planned.next.is_closing, planned.next.why) == (True, "its user pauses it")
-    closing = live(is_closing=True, why="its user pauses it")
+    assert (planned.next.is_closing, planned.next.why) == (True, Reason.of("pausing"))
+    closing = live(is_closing=True, why=Reason.of("pausing"))
     saved = turn(running(desired_paused=True), closing, two_hosts(), both("stopped", step=6))
     assert saved.generation is not None
     assert (saved.job.ending, saved.generation.outcome) == (Phase.WAITING, "PAUSED")

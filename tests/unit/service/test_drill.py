@@ -12,6 +12,7 @@ from service.errors import Conflict
 from service.store.cordons import CordonStore
 from service.store.drills import DrillStore
 from tests.builders import NOW, at, generation, host, job, live, spec
+from tests.messages import has_code
 from tests.unit.api.bench import Bench
 
 STRIKE = Strike(0, "kill", 2, 1, 1, at(10))
@@ -58,7 +59,7 @@ def test_the_last_holder_of_a_part_is_not_struck(fault: Fault, nodes: str, is_sp
     rows = Snapshot(pairs, live(hosts=tuple(each.number for each in hosts)), hosts)
     strike = plan_next_fault(replace(DRILL, faults=(fault,)), rows, 1, at(3), 0.0)
     assert strike is not None
-    assert ("nobody else holds" in strike.said) is is_spared
+    assert (has_code(strike.said, "last_holder")) is is_spared
 
 
 def test_a_strike_is_over_when_the_job_trains_without_its_victim() -> None:

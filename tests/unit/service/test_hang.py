@@ -10,6 +10,7 @@ from service.control.health.hang import describe_stall
 from service.control.state.job import PastFailure
 from service.control.state.observation import HostSeen, Reporting, Seen, Starting
 from tests.builders import generation, killed, live, report
+from tests.messages import has_code
 from workers.messages.reason import Reason
 from workers.wire.reports import Stuck
 
@@ -31,7 +32,7 @@ def blamed(**seen: HostSeen) -> dict[int, str]:
 
 def test_one_that_stands_still_while_others_wait_for_it_is_given_up() -> None:
     found = blamed(h1=stuck(1, "waiting"), h2=stuck(2, "idle"), h3=stuck(3, "waiting"))
-    assert found == {2: "rank 1 in compute of step 7 uses no CPU time"}
+    assert found == {2: Reason.of("hangs_in", rank=1, phase="compute", step=7, how=Reason.of("hangs_idle"))}
 
 
 @pytest.mark.parametrize("how", ["idle", "busy"])
@@ -41,7 +42,7 @@ def test_where_most_stand_still_alike_nobody_is_blamed(how: str) -> None:
     assert blamed(h1=stuck(1, how)) == {}, "the others have not even come to wait for it"
     long = {f"h{number}": stuck(number, how, is_certain=True) for number in GROUP.hosts}
     assert blamed(**long) == {}, "however long: killing them all would lose the state"
-    assert "nobody gets on in compute of step 7" in describe_stall(GROUP, Seen({1: long["h1"], 2: long["h2"]}))
+    assert has_code(describe_stall(GROUP, Seen({1: long["h1"], 2: long["h2"]})), "standstill", phase="compute", step=7)
     alone = live(hosts=(1,))
     assert find_causes(alone, (1,), Seen({1: stuck(1, how)})) == {}
     assert set(find_causes(alone, (1,), Seen({1: long["h1"]}))) == {1}, "no peer will ever wait for this one"
@@ -60,7 +61,7 @@ def test_silence_alone_is_no_evidence_and_with_peers_that_wait_it_is() -> None:
     silent = replace(report(2), is_reachable=False, is_silent=True)
     assert blamed(h2=silent) == {}
     found = blamed(h1=stuck(1, "waiting"), h2=silent, h3=stuck(3, "waiting"))
-    assert found == {2: "rank 1 is waited for by its peers, and its host cannot be reached"}
+    assert found == {2: Reason.of("hangs", rank=1, how=Reason.of("hangs_silent"))}
     other = stuck(3, "idle")
     assert set(blamed(h1=stuck(1, "waiting"), h2=silent, h3=other)) == {3}, "the wait has a cause that is seen"
 

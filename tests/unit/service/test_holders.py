@@ -37,9 +37,9 @@ def holder(ranks: int, pinned: int | None = None, job: str = "a", least: int = 1
 @pytest.mark.parametrize(
     ("found", "said"),
     [
-        (holder(3, pinned=3), "digits (a): 3 ranks, pinned (`muster scale a auto` gives 1 rank back)"),
-        (holder(2, pinned=2), "digits (a): 2 ranks, pinned (`muster scale a 1` gives 1 rank back)"),
-        (holder(3), "digits (a): 3 ranks (`muster scale a 1` gives 2 ranks back)"),
+        (holder(3, pinned=3), "digits (a): 3 ranks, pinned (`muster scale a auto` releases 1 rank)"),
+        (holder(2, pinned=2), "digits (a): 2 ranks, pinned (`muster scale a 1` releases 1 rank)"),
+        (holder(3), "digits (a): 3 ranks (`muster scale a 1` releases 2 ranks)"),
         (holder(2, least=2), "digits (a): 2 ranks (`muster pause a` frees it)"),
     ],
 )
@@ -82,7 +82,7 @@ def test_the_api_names_them_to_a_job_that_waits(tmp_path: Path, database: str | 
     store.commit(before, Decision(started, generation(), (host(1), host(2))), NOW)
     before = store.load("waits")
     store.commit(before, Decision(replace(before.snapshot.job, reason=NEEDS), None, ()), NOW)
-    reason = "needs 1 × {cpu 1}; held by busy (busy): 2 ranks (`muster scale busy 1` gives 1 rank back)"
+    reason = "needs 1 × {cpu 1}; held by busy (busy): 2 ranks (`muster scale busy 1` releases 1 rank)"
     assert queries.job("waits")["reason"] == reason
     (row, _), _ = queries.jobs(Listing(sort="-name"))
     assert (row["reason"], row["reason_parts"]["kind"]) == (reason, "held")

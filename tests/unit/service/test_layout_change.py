@@ -15,7 +15,9 @@ from service.control.state.job import Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.store.rows import spec_in_layout
 from tests.builders import at, host, job, killed, live, report, spec
+from tests.messages import has_code
 from tests.unit.service.test_regroup import again, parked, running, states, trains, turn
+from workers.messages.reason import Reason
 from workers.wire.protocol import Layout, Plan, Prepare
 from workers.wire.reports import Failure, RankReport, Standby
 
@@ -106,7 +108,7 @@ def test_a_host_ahead_that_fails_costs_the_job_no_step_and_the_next_one_waits() 
 def test_a_job_trains_on_until_there_is_room() -> None:
     decision = turn(asked(), live(hosts=(1,)), (host(1),), new(1))
     assert (decision.next, decision.job.phase, len(decision.hosts)) == (None, Phase.RUNNING, 1)
-    assert decision.job.reason.startswith("it trains on until there is room for the layout")
+    assert has_code(decision.job.reason, "layout_waits")
 
 
 def test_a_layout_that_cannot_be_costs_no_step() -> None:
@@ -128,7 +130,7 @@ def test_hosts_with_an_npu_prepare_no_second_rank_on_it() -> None:
     decision = first(trains(1, 2), spec=on_npus)
     assert decision.next is not None
     assert (decision.next.is_closing, decision.next.why) == (
-        True, "it is to have another layout, for which each host would need a second NPU while its rank trains"
+        True, Reason.of("layout_on_npus")
     )  # fmt: skip
 
 

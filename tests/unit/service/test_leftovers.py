@@ -16,6 +16,7 @@ from service.control.state.job import Generation, Host, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.control.state.replicas import locate_partition
 from tests.builders import at, job, killed, live, report, spec
+from tests.messages import has_code
 from tests.unit.service.test_layout_change import of_new
 from workers.wire import protocol
 from workers.wire.reports import Failure, RankReport, Standby
@@ -132,7 +133,7 @@ def test_a_program_that_cannot_be_cut_so_is_not_asked_again() -> None:
     refused = beside(3, protocol.Layout(), state="failed", failure=failure)
     decision = turn(current, there, trains(1, 2) | refused)
     assert decision.hosts[2].next_layout is None
-    assert decision.events[-1].text.endswith("cannot be cut for 1 rank: it needs two ranks")
+    assert has_code(decision.events[-1].text, "rest_refused", ranks="1 rank", why="it needs two ranks")
     assert turn(current, decision.hosts, trains(1, 2) | refused, state=decision.job).events == ()
 
 

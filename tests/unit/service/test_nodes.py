@@ -26,6 +26,7 @@ from service.store.lease import new_term
 from tests.builders import NOW, at, capacity, report
 from tests.databases import Databases
 from tests.unit.service.test_allocate import claim
+from workers.messages.reason import Reason
 from workers.wire.reports import Health
 
 WELL = Health(0.001, 0.004, 0.01, 0.001)
@@ -44,7 +45,9 @@ def test_a_closed_node_takes_no_rank_and_who_waits_reads_why() -> None:
 
 def test_only_a_node_that_drains_is_left_and_the_deadline_is_told() -> None:
     assert [node.notice for node in stands(CORDON)] == [None, None]
-    assert stands(DRAIN, by=at(60))[0].notice == Notice("its node drains: new disks", at(60))
+    assert stands(DRAIN, by=at(60))[0].notice == Notice(
+        Reason.of("because", what=Reason.of("node_drains"), why="new disks"), at(60)
+    )
 
 
 def test_what_ray_was_told_counts_too() -> None:
@@ -68,7 +71,11 @@ def test_a_quarantine_ends_by_itself() -> None:
 
 @pytest.mark.parametrize(
     ("changes", "words"),
-    [({"compute": 0.005}, "compute test took 0.005"), ({"disk": 3.0}, "disk"), ({"wrong": "it lies"}, "it lies")],
+    [
+        ({"compute": 0.005}, "compute health check took 0.005"),
+        ({"disk": 3.0}, "disk"),
+        ({"wrong": "it lies"}, "it lies"),
+    ],
 )
 def test_a_node_far_behind_the_others_is_unfit(changes: dict[str, float], words: str) -> None:
     slow = Health(**({name: getattr(WELL, name) for name in WELL.__struct_fields__} | changes))
@@ -96,7 +103,7 @@ def test_a_node_that_cost_three_jobs_a_rank_is_deadly() -> None:
 def test_a_node_that_does_not_answer_takes_no_ranks() -> None:
     """The job that it held would start there again, and wait in vain."""
     found = find_failing_nodes([fell("x", "a", UNREACHABLE), fell("x", "b", "")])
-    assert found == {"a": "ranks there cannot be ended: it does not answer, or its storage hangs"}
+    assert found == {"a": Reason.of("unreachable_node")}
 
 
 def test_a_bad_job_blames_no_node() -> None:

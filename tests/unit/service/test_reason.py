@@ -83,7 +83,7 @@ def test_released_codes_keep_their_arguments() -> None:
 
 def test_a_reason_is_its_english_text_and_knows_what_it_is_made_of() -> None:
     reason = Reason.of("parked", count=1, least=in_ranks(2))
-    assert reason == "1 of at least 2 ranks left, waiting in memory for more"
+    assert reason == SENTENCES["parked"][0].format(count=1, least="2 ranks")
     least = {"kind": "ranks", "values": {"count": 2}}
     assert parts_of(reason) == {"kind": "parked", "values": {"count": 1, "least": least}}
 
@@ -97,7 +97,7 @@ def test_the_kinds_of_events_and_failures_have_names() -> None:
         node.args[0].value
         for path in SOURCES for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
         if isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Constant)
-        and getattr(node.func, "attr", getattr(node.func, "id", "")) in ("say", "Event", "Cause", "drain")
+        and getattr(node.func, "attr", getattr(node.func, "id", "")) in ("emit", "Event", "Cause", "drain")
     }  # fmt: skip
     named = {english for english, _ in SENTENCES.values()}
     assert len(said) > 15

@@ -13,6 +13,7 @@ from service.control.state.job import Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from tests.builders import at, host, live, report, spec
 from tests.unit.service.test_regroup import again, running, turn
+from workers.messages.reason import Reason
 from workers.wire.protocol import Layout as Told
 from workers.wire.reports import Failure, RankReport, Standby
 
@@ -93,7 +94,7 @@ def test_ranks_for_the_new_cut_take_over_while_the_job_trains() -> None:
     decision = again(begun(), ready(begun()), now=at(75))
     assert decision.next is not None
     assert decision.next.layout.speeds == "10-3"
-    assert decision.next.why == "its network is cut anew by the measured speeds of its ranks, which are 10-3"
+    assert decision.next.why == Reason.of("recut", speeds="10-3")
 
 
 def test_a_cut_that_does_not_start_costs_no_step_and_is_not_tried_again() -> None:

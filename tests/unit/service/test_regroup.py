@@ -16,6 +16,8 @@ from service.control.state.job import Generation, GenerationState, Host, HostSta
 from service.control.state.membership import largest_connected
 from service.control.state.observation import Dead, HostSeen, Notice, Seen, Starting
 from tests.builders import at, failed, generation, host, job, killed, live, report, spec
+from tests.messages import has_code
+from workers.messages.reason import Reason
 from workers.wire.protocol import SaveCommand
 from workers.wire.reports import Exit, Lost, Stuck
 
@@ -85,7 +87,7 @@ def test_survivors_are_planned_at_once_and_nobody_else_is_ended() -> None:
     assert decision.generation is not None
     assert (decision.generation.state, decision.generation.outcome) == (GenerationState.LIVE, "RANK_CRASH")
     kinds = [(event.kind, event.text) for event in decision.events]
-    assert ("RANK_CRASH", "rank 1 ended with signal 9 and no end record (1 of 5 RANK_CRASH failures)") in kinds
+    assert ("RANK_CRASH", Reason.of("crashed", rank=1, how="signal 9") + " (1 of 5 RANK_CRASH failures)") in kinds
 
 
 def test_one_whose_host_is_silent_since_the_controller_began_holds_up_nobody() -> None:
@@ -108,7 +110,9 @@ def test_the_next_generation_is_live_when_one_member_trains_in_it() -> None:
     (ended,) = entered.closed
     assert (ended.number, ended.state, ended.ended_step, ended.outcome) == (1, GenerationState.ENDED, 8, "RANK_CRASH")
     assert (entered.job.phase, entered.job.generation, entered.next) == (Phase.RUNNING, 2, None)
-    assert entered.job.reason == "2 ranks go on from step 8 (without rank 1: RANK_CRASH)"
+    assert entered.job.reason == Reason.of(
+        "go_on", count=2, step=8, why=Reason.of("without", ranks=1, why="RANK_CRASH")
+    )
 
 
 def test_a_newcomer_that_trained_unseen_holds_the_state_when_the_others_die() -> None:
@@ -175,7 +179,7 @@ def test_one_link_cut() -> None:
     second = again(first, {1: parked(1, 2, 2), 2: parked(2, 0, 2), 3: parked(3, 0, 2, is_cut=True)})
     assert second.next is not None
     assert second.next.hosts == (1, 2)
-    assert second.next.why == "without rank 2: ranks 0 and 2 cannot connect"
+    assert second.next.why == Reason.of("cut", ranks="2", pairs="0 and 2")
     assert states(second)[3] == "DOOMED"
 
 
@@ -210,7 +214,7 @@ def test_a_replacement_is_launched_after_its_backoff_beside_the_ranks_that_train
     assert starting.next is None
     grown = again(starting, trains(1, 3, generation=2) | {4: report(4, "ready", told=0)}, now=at(3))
     assert grown.next is not None
-    assert (grown.next.hosts, grown.next.why) == ((1, 3, 4), "1 rank more")
+    assert (grown.next.hosts, grown.next.why) == ((1, 3, 4), Reason.of("more", ranks="1 rank"))
     assert grown.job.phase is Phase.RUNNING, "the others train on until they agree on a step"
 
 
@@ -219,7 +223,7 @@ def test_other_class() -> None:
     decision = turn(running(), of_three(), (*three(), host(4)), trains(1, 2, 3) | {4: other})
     assert decision.next is None
     assert states(decision)[4] == "DOOMED"
-    assert any("its class differs in device" in event.text for event in decision.events)
+    assert any(has_code(event.text, "class_differs", parts="device") for event in decision.events)
 
 
 @pytest.mark.parametrize(
@@ -236,7 +240,7 @@ def test_a_shrink_lets_the_last_ranks_leave_in_order() -> None:
     decision = turn(running(desired_ranks=1), of_three(), three(), trains(1, 2, 3))
     assert decision.next is not None
     assert (decision.next.hosts, decision.next.leaving) == ((1,), (2, 3))
-    assert decision.next.why == "2 ranks less, as wished"
+    assert decision.next.why == Reason.of("less", ranks="2 ranks")
     assert set(states(decision).values()) == {"WANTED"}, "they do their part in the save under way first"
     leaves = again(
         decision, {1: report(1, generation=2), 2: report(2, "stopped", generation=2), 3: report(3)}, now=at(2)
@@ -252,11 +256,13 @@ def asked(number: int = 2, **changes: Any) -> Job:
 
 def test_a_rank_that_is_asked_to_leave_goes_at_once_where_enough_stay_and_another_takes_its_place() -> None:
     marked = turn(asked(), of_three(), three(), trains(1, 2, 3))
-    assert [event.text for event in marked.events] == ["rank 1 (host 2) is to leave: its operator asks"]
+    assert [event.text for event in marked.events] == [
+        Reason.of("is_to_leave", rank=1, host=2, why=Reason.of("operator_asks"))
+    ]
     leaving = again(marked, trains(1, 2, 3), offer=Offer(("b",), "x"))
     assert leaving.next is not None
     assert (leaving.next.hosts, leaving.next.leaving) == ((1, 3), (2,))
-    assert leaving.next.why == "rank 1 leaves: its operator asks"
+    assert leaving.next.why == Reason.of("leaves", rank=1, why=Reason.of("operator_asks"))
     seen = trains(1, 3, generation=2, entered=8) | {2: report(2, "stopped", generation=2)}
     gone = again(leaving, seen, now=at(4), offer=Offer(("b",), "x"))
     assert states(gone) == {1: "WANTED", 2: "DOOMED", 3: "WANTED"}
@@ -284,7 +290,9 @@ def test_where_all_are_needed_the_replacement_comes_before_a_rank_leaves() -> No
     swapped = again(waits, trains(1, 2, 3) | {4: report(4, "ready", told=0)}, now=at(3))
     assert swapped.next is not None
     assert (swapped.next.hosts, swapped.next.leaving) == ((1, 3, 4), (2,))
-    assert swapped.next.why == "1 rank more; rank 1 leaves: its operator asks"
+    assert swapped.next.why == Reason.all(
+        [Reason.of("more", ranks="1 rank"), Reason.of("leaves", rank=1, why=Reason.of("operator_asks"))]
+    )
 
 
 def test_a_change_that_cannot_happen_in_place_goes_by_checkpoint_and_says_so() -> None:
@@ -292,7 +300,7 @@ def test_a_change_that_cannot_happen_in_place_goes_by_checkpoint_and_says_so() -
     closing = again(turn(state, of_three(), three(), trains(1, 2, 3)), trains(1, 2, 3))
     assert closing.next is not None
     assert (closing.next.hosts, closing.next.is_closing) == ((1, 2, 3), True)
-    assert closing.next.why == "rank 1 is to leave, the others are fewer than 3, and no room is free beside them"
+    assert closing.next.why == Reason.of("no_successor", ranks=1, least=3)
     assert again(closing, trains(1, 2, 3), offer=Offer(("b",), "x")).hosts == closing.hosts, "it is gone through with"
     saving = {number: report(number, "saving", generation=2, entered=8) for number in (1, 2, 3)}
     live_one = again(closing, saving)
@@ -340,7 +348,7 @@ def test_ranks_that_wait_in_memory_for_too_long_save_and_give_their_hosts_back()
     closing = again(parking, {1: parked(1, 1)}, now=at(61))
     assert closing.next is not None
     assert (closing.next.hosts, closing.next.is_closing) == ((1,), True)
-    assert closing.next.why == "1 of at least 2 ranks left for 60 s"
+    assert closing.next.why == Reason.of("parked_long", count=1, least="2 ranks", seconds=60)
 
 
 def test_a_newcomer_that_is_not_enough_keeps_nobody_waiting_for_ever() -> None:
@@ -361,9 +369,11 @@ def test_too_few_are_parked_in_memory_until_there_are_more() -> None:
     state = running(spec=spec(ranks={"initial": 3, "min": 2, "max": 4}))
     parking = turn(state, of_three(), three(), {1: parked(1, 1), 2: killed(2), 3: killed(3)})
     assert (parking.job.phase, parking.next) == (Phase.REGROUPING, None)
-    assert parking.job.reason == "1 of at least 2 ranks left, waiting in memory for more"
+    assert parking.job.reason == Reason.of("parked", count=1, least="2 ranks")
     waits = again(parking, {1: parked(1, 1)}, now=at(2))
-    assert waits.job.reason == "3 ranks; 3 wanted: needs 2 × {cpu 1}; free: node-a cpu 0"
+    assert waits.job.reason == Reason.of(
+        "missing", ranks="3 ranks", wanted=3, missing=2, room="{cpu 1}; free: node-a cpu 0"
+    )
     assert again(waits, {1: parked(1, 1)}, now=at(3)).events == ()
     joining = again(waits, {1: parked(1, 1)}, now=at(4), offer=Offer(("b",), "x"))
     grown = again(joining, {1: parked(1, 1), 4: report(4, "ready", told=0)}, now=at(5))
@@ -409,11 +419,15 @@ def test_a_lost_node_has_its_own_budget(sight: HostSeen | None) -> None:
 def test_a_growth_without_room_says_so_and_trains_on() -> None:
     decision = turn(running(desired_ranks=4), of_three(), three(), trains(1, 2, 3))
     assert (decision.job.phase, decision.next) == (Phase.RUNNING, None)
-    assert decision.job.reason == "3 ranks; 4 wanted: needs 1 × {cpu 1}; free: node-a cpu 0"
+    assert decision.job.reason == Reason.of(
+        "missing", ranks="3 ranks", wanted=4, missing=1, room="{cpu 1}; free: node-a cpu 0"
+    )
     few = running(spec=spec(ranks={"initial": 4, "max": 4}), reason=decision.job.reason)
-    assert turn(few, of_three(), three(), trains(1, 2, 3)).job.reason == "3 ranks in training", "nobody asks any more"
+    assert turn(few, of_three(), three(), trains(1, 2, 3)).job.reason == Reason.of("in_training", ranks="3 ranks"), (
+        "nobody asks any more"
+    )
     back = again(replace(decision, job=replace(decision.job, desired_ranks=None)), trains(1, 2, 3))
-    assert back.job.reason == "3 ranks in training"
+    assert back.job.reason == Reason.of("in_training", ranks="3 ranks")
 
 
 def test_a_wish_taken_back_sends_the_newcomers_away() -> None:
@@ -526,7 +540,7 @@ def test_the_only_replica_saves_at_the_notice_and_gives_up_its_place_in_time() -
     late = noticed(waits, seen, 51, room)
     assert late.next is not None
     assert late.next.is_closing
-    assert "taken away" in late.next.why
+    assert has_code(late.next.why, "places_go")
 
 
 def test_a_signal_names_no_time_so_the_spec_does() -> None:

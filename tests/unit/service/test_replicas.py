@@ -17,7 +17,8 @@ from service.control.state.membership import find_numeric_mismatch
 from service.control.state.observation import HostSeen, Seen
 from service.control.state.replicas import Place, assign_seats, group_replicas
 from tests.builders import at, job, killed, live, report, spec
-from workers.messages.reason import Reason
+from tests.messages import has_code
+from workers.messages.reason import Reason, kind_of
 from workers.wire.reports import Lost
 
 PAIRS = {"layout": {"tensor": 2}, "ranks": {"initial": 4, "min": 2, "max": 4}}
@@ -153,7 +154,7 @@ def test_who_alone_holds_a_part_saves_it_before_it_leaves() -> None:
     second = turn(first.job, first.generation, first.hosts, {1: report(1), 2: report(2)})
     assert second.next is not None
     assert second.next.is_closing
-    assert "nobody else holds its part" in str(second.next.why)
+    assert has_code(str(second.next.why), "only_holders")
 
 
 def test_only_whole_replicas_save_when_a_job_is_paused_as_it_loses_a_rank() -> None:
@@ -225,7 +226,7 @@ def test_a_wish_for_half_a_replica_is_refused_with_the_nearest_numbers() -> None
 
 def test_a_rank_of_a_release_without_layouts_does_not_join() -> None:
     old = report(5, "ready", probe={"result": "p"}).report.rank
-    assert "knows no layouts" in str(find_numeric_mismatch(running(), old))
+    assert kind_of(find_numeric_mismatch(running(), old)) == "knows_no_layouts"
     assert find_numeric_mismatch(running(), report(5, "ready", probe={"result of seat 1": "p"}).report.rank) is None
 
 

@@ -14,6 +14,7 @@ from service.control.spec.model import Resources
 from service.control.state.job import Generation, GenerationSpeed, Host, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
 from tests.builders import at, capacity, host, job, live, report, spec
+from workers.messages.reason import Reason
 
 PACE = {"step_seconds": 0.4, "shard_seconds": 0.1}
 PROBE: dict[str, Any] = {"probe": {"result": "p"}, "numeric_class": {"device": "CPU"}}
@@ -53,7 +54,7 @@ def test_room_that_stays_free_is_taken_up() -> None:
     later = turn(first.job, ROOM, 70)
     assert later.job.target == 8
     assert said(later) == [
-        "grows from 2 to 8 ranks: room has been free for 60 s, steps 75% faster save 300 s, at 1.00 s of standstill"
+        Reason.of("grows", have=2, ranks="8 ranks", patience=60, faster="75%", saved=300, stall="1.00")
     ]
     assert [item.number for item in later.hosts] == [1, 2, 3, 4, 5, 6, 7, 8]
 
@@ -79,7 +80,7 @@ def test_ranks_that_a_user_pinned_stay_pinned() -> None:
 def test_a_refusal_has_its_reason_and_is_said_once() -> None:
     short = turn(running(room_since=at(0), step=997), ROOM, 70)
     assert short.job.target == 2
-    assert said(short) == ["stays with 2 ranks: 8 would save 0.9 s until its end, at 1.00 s of standstill a change"]
+    assert said(short) == [Reason.of("no_time", ranks="2 ranks", most=8, saved=0.9, stall="1.00")]
     assert short.look_again == at(130)
     assert said(turn(short.job, ROOM, 130)) == []
 
@@ -100,14 +101,14 @@ def test_what_was_measured_with_more_ranks_outweighs_what_is_expected() -> None:
     paces = {4: 0.395, 8: 0.41}
     assert predict_step_time(running(), 2, 4, Timings(0.4, 0.1, 1.0, 0.0, paces)) == 0.395
     refused = propose_scale_up(running(), 2, 8, Timings(0.4, 0.1, 1.0, 0.0, dict.fromkeys(range(3, 9), 0.395)))
-    assert refused.why == "stays with 2 ranks: up to 8 ranks would make steps 1% faster, and 5% is the least"
+    assert refused.why == Reason.of("no_gain", ranks="2 ranks", most=8, faster="1%", least="5%")
 
 
 def test_a_growth_that_brought_nothing_is_given_back() -> None:
     before = GenerationSpeed(2, 100, 40.0, 0.0, 8.0)
     grown = turn(running(aim=4), NONE, 61, hosts=4, lived=(before,))
     assert grown.job.target == 2
-    assert said(grown) == ["gives 2 ranks back: a step takes 0.4 s with 4 and took 0.4 s with 2"]
+    assert said(grown) == [Reason.of("no_faster", ranks="2 ranks", now=0.4, have=4, then=0.4, before=2)]
     faster = turn(running(aim=4), NONE, 61, hosts=4, lived=(before,), pace={"step_seconds": 0.2, "shard_seconds": 0.1})
     assert faster.job.target == 4
 
@@ -115,17 +116,17 @@ def test_a_growth_that_brought_nothing_is_given_back() -> None:
 def test_a_measured_standstill_is_what_a_change_costs() -> None:
     lived = (GenerationSpeed(2, 10, 4.0, 0.0, 8.0), GenerationSpeed(3, 10, 4.0, 90.0, 8.0))
     costly = turn(running(room_since=at(0)), ROOM, 70, lived=lived)
-    assert said(costly) == ["stays with 2 ranks: 8 would save 294.0 s until its end, at 90.00 s of standstill a change"]
+    assert said(costly) == [Reason.of("no_time", ranks="2 ranks", most=8, saved=294.0, stall="90.00")]
 
 
 def test_the_room_of_a_lost_rank_is_let_go_when_nothing_replaces_it() -> None:
     less = turn(running(aim=4, next_host=5), NONE, 5, hosts=3)
-    assert (less.job.target, said(less)) == (3, ["stays with 3 ranks: the room of the others is gone"])
+    assert (less.job.target, said(less)) == (3, [Reason.of("room_lost", ranks="3 ranks")])
 
 
 def test_what_was_lent_is_given_back_to_a_job_that_waits() -> None:
     asked = turn(running(aim=4, next_host=5), replace(NONE, asked_back=1), 5, hosts=4)
-    assert (asked.job.target, said(asked)) == (3, ["gives 1 rank back: another job waits for the room"])
+    assert (asked.job.target, said(asked)) == (3, [Reason.of("asked_back", ranks="1 rank")])
     assert asked.next is not None
     assert (asked.next.hosts, asked.next.leaving) == ((1, 2, 3), (4,))
 
@@ -176,7 +177,7 @@ def uneven(shard: tuple[float, float], seconds: float = 70, **changes: Any) -> t
 
 def test_shards_are_dealt_anew_when_a_rank_is_slow() -> None:
     _, why = uneven((0.1, 0.3))
-    assert why == ("shards dealt anew by measured speed: 4-4 becomes 6-2, the slowest rank needs 0.6 s instead of 1.2")
+    assert why == (Reason.of("dealt_anew", before="4-4", after="6-2", then=0.6, now=1.2))
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,8 @@ from service.control.spec.model import JobSpec, Resources
 from service.control.state.job import Generation, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from tests.builders import DIGEST, at, capacity, failed, host, job, killed, live, report
-from workers.messages.reason import SENTENCES
+from tests.messages import has_code
+from workers.messages.reason import SENTENCES, Reason
 from workers.snapshot import reasons
 from workers.wire.protocol import Plan
 from workers.wire.reports import Stuck
@@ -56,7 +57,7 @@ def test_with_the_first_lost_rank_all_end_and_the_job_starts_again() -> None:
     decision = turn(running(), trains() | {2: killed(2)})
     assert (decision.job.phase, decision.job.ending) == (Phase.DRAINING, Phase.WAITING)
     assert [item.state for item in decision.hosts] == ["DOOMED", "DOOMED"]
-    assert "starting again from the newest checkpoint" in decision.job.reason
+    assert has_code(decision.job.reason, "failed_again")
     assert decision.next is None
 
 
@@ -70,9 +71,9 @@ def test_the_traceback_that_is_told_is_that_of_the_rank_at_fault() -> None:
 @pytest.mark.parametrize(
     ("wish", "why"),
     [
-        ({"desired_ranks": 1}, "1 rank less, as wished"),
-        ({"desired_paused": True}, "its user pauses it"),
-        ({"desired_leaving": (2,)}, "rank 1 leaves: its operator asks"),
+        ({"desired_ranks": 1}, Reason.of("less", ranks="1 rank")),
+        ({"desired_paused": True}, Reason.of("pausing")),
+        ({"desired_leaving": (2,)}, Reason.of("leaves", rank=1, why=Reason.of("operator_asks"))),
     ],
 )
 def test_a_change_ends_the_generation_in_order(wish: dict[str, Any], why: str) -> None:
@@ -89,7 +90,7 @@ def test_a_change_ends_the_generation_in_order(wish: dict[str, Any], why: str) -
 
 
 def closing() -> Generation:
-    return live(2, planned_at=at(1), is_closing=True, is_in_place=True, why="1 rank less, as wished")
+    return live(2, planned_at=at(1), is_closing=True, is_in_place=True, why=Reason.of("less", ranks="1 rank"))
 
 
 def test_ranks_that_have_saved_give_their_hosts_back() -> None:
@@ -116,15 +117,18 @@ def test_more_ranks_come_when_there_is_room_for_all_and_it_has_lasted() -> None:
     assert turn(state, seen, offer=Offer(("a",), "x"), now=29, current=one).next is None
     found = turn(state, seen, offer=Offer(("a",), "x"), now=30, current=one).next
     assert found is not None
-    assert found.why == "1 rank more"
+    assert found.why == Reason.of("more", ranks="1 rank")
     assert turn(state, seen, now=99, current=one).next is None
 
 
 def test_an_operator_hears_what_keeps_a_script_from_the_ranks_asked_for() -> None:
     asked = turn(running(desired_ranks=3, spec={"ranks": {"initial": 2, "max": 3}}), trains())
-    assert (asked.next, asked.job.reason) == (None, "2 ranks; 3 wanted: needs 1 × {cpu 1}; free: node-a cpu 0")
+    assert (asked.next, asked.job.reason) == (
+        None,
+        Reason.of("missing", ranks="2 ranks", wanted=3, missing=1, room="{cpu 1}; free: node-a cpu 0"),
+    )
     taken_back = turn(replace(asked.job, desired_ranks=None), trains())
-    assert taken_back.job.reason == "2 ranks in training"
+    assert taken_back.job.reason == Reason.of("in_training", ranks="2 ranks")
 
 
 def test_room_that_is_too_little_for_a_script_to_grow_is_free_for_others() -> None:

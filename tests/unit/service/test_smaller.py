@@ -13,6 +13,7 @@ from service.control.spec.model import Layout
 from service.control.state.job import GenerationState, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
 from tests.builders import at, failed, job, spec
+from tests.messages import has_code
 from tests.unit.service.test_layout_change import new
 
 BOTH: dict[str, Any] = {"tensor": 2, "stages": 2}
@@ -58,7 +59,7 @@ def test_a_job_with_little_room_starts_with_a_smaller_replica() -> None:
     assert decision.generation is not None
     assert (decision.job.phase, len(decision.hosts)) == (Phase.LAUNCHING, 3)
     assert decision.generation.layout.stages == 3
-    assert decision.events[0].text.startswith("a replica has 4 ranks, and there is room for fewer")
+    assert has_code(decision.events[0].text, "cut_smaller", whole=4)
 
 
 @pytest.mark.parametrize(
@@ -73,7 +74,7 @@ def test_a_program_that_cannot_be_cut_so_is_tried_with_fewer_ranks() -> None:
     started = turn(waiting(), room("abc"))
     refused = turn(started, room(""), {number: failed(number, summary="it has two cells") for number in (1, 2, 3)})
     assert (refused.job.phase, refused.job.whole, refused.job.spec) == (Phase.DRAINING, None, waiting().spec)
-    assert "cannot be cut for 3 ranks: " in refused.job.reason
+    assert has_code(refused.job.reason, "cut_refused", ranks="3 ranks")
     ended = replace(refused, job=replace(refused.job, phase=Phase.WAITING), hosts=())
     assert len(turn(ended, room("abc")).hosts) == 2
 

@@ -32,6 +32,7 @@ from service.store.rows import generation_from
 from service.store.wishes import WishStore
 from tests.builders import NOW, at, generation, host, live, spec
 from tests.databases import Databases
+from workers.messages.reason import Reason
 from workers.wire.reports import Record
 
 
@@ -311,7 +312,7 @@ def test_another_value_for_the_same_point_is_a_divergence(bench: Bench) -> None:
     bench.bulk.take("j1", 1, 2, points(1, 2), NOW)
     events = bench.bulk.take("j1", 1, 3, points(2, value=1.5, generation=2), NOW)
     assert [event.kind for event in events] == ["DIVERGENCE"]
-    assert "loss at step 2 is 0.75 in generation 2, but 0.5 was stored" in events[0].text
+    assert Reason.of("diverges", name="loss", step=2, value=0.75, generation=2, stored=0.5) in events[0].text
     assert bench.queries.metrics("j1", Series("loss", after=1))[0]["value"] == 0.5
 
 

@@ -2,8 +2,10 @@
 
 import pytest
 
+from tests.messages import has_code
 from workers.compute.loading.error_hints import Given, of_build, of_graph
 from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.program import Program
 
 WHOLE = Given(("float32", "int32"), 8, 8)
@@ -16,7 +18,7 @@ def advice(error: Exception, *files: str) -> str:
 
 def test_a_program_that_starts_a_communication_is_told_to_leave_that_out() -> None:
     error = ProgramError("program:build raised RuntimeError: Maybe you call init() without using 'mpirun'")
-    assert "leave out init()" in advice(error)
+    assert has_code(advice(error), "advice_init")
 
 
 @pytest.mark.parametrize("text", ["program:build raised ProgramError: asset 'x' is not a file", "KeyError: 'metrics'"])
@@ -36,13 +38,13 @@ def test_what_says_itself_is_left_alone(text: str) -> None:
     ],
 )
 def test_a_file_that_came_with_the_program_is_found_by_its_asset(error: Exception) -> None:
-    assert "its path is ctx.asset('data/train.npz')" in advice(error, "data/train.npz")
+    assert has_code(advice(error, "data/train.npz"), "advice_asset", call=r"ctx.asset\('data/train.npz'\)")
     assert advice(error) == "", "it is nowhere"
 
 
 def test_a_space_in_a_path_hides_nothing() -> None:
     error = ValueError("For 'load_checkpoint', the checkpoint file: my data/train.npz does not exist, please check")
-    assert "its path is ctx.asset('my data/train.npz')" in advice(error, "my data/train.npz")
+    assert has_code(advice(error, "my data/train.npz"), "advice_asset", call=r"ctx.asset\('my data/train.npz'\)")
     text = "Unsupported exception\n# 5 In file /home/a b/workers/program.py:143, 8~29\n  if name"
     assert "ctx.metric cannot be called" in of_graph(RuntimeError(text), WHOLE)
 
@@ -50,10 +52,13 @@ def test_a_space_in_a_path_hides_nothing() -> None:
 @pytest.mark.parametrize(
     ("given", "said"),
     [
-        ({"loss_fn": 1}, "takes no loss_fn; did you mean loss? It takes network, optimizer, dataset, loss, "),
+        (
+            {"loss_fn": 1},
+            Reason.of("advice_takes", form="Program", what="loss_fn; did you mean loss?", names="network, optimizer,"),
+        ),
         ({"train_dataset": 1}, "did you mean dataset?"),
         ({"colate": 1}, "did you mean collate?"),
-        ({"epochs": 1}, "ctx.Program takes no epochs. It takes network,"),
+        ({"epochs": 1}, Reason.of("advice_takes", form="Program", what="epochs.", names="network,")),
     ],
 )
 def test_an_argument_that_a_program_has_not_is_told_with_those_it_has(given: dict[str, int], said: str) -> None:
@@ -68,8 +73,8 @@ def test_a_path_where_mindspore_wants_a_text_is_told() -> None:
 
 
 def test_what_a_graph_says_of_a_loss_is_found_among_mindspores_words() -> None:
-    text = "'Muster: the loss f returns a dict; wanted is one number'\n\n------\n- C++ Call Stack"
-    assert of_graph(TypeError(text), WHOLE) == "the loss f returns a dict; wanted is one number"
+    text = "'Muster[refused_dict who_loss f ]'\n\n------\n- C++ Call Stack"
+    assert of_graph(TypeError(text), WHOLE) == Reason.of("refused_dict", who=Reason.of("who_loss", name="f"))
 
 
 def test_a_column_is_blamed_for_errors_of_types_alone() -> None:

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.messages import pattern
 from workers.errors import ProgramError
 from workers.program import Context
 
@@ -11,7 +12,7 @@ from workers.program import Context
 def test_a_job_that_counts_epochs_knows_its_steps_with_its_dataset() -> None:
     assert Context(0, {}, Path(), 7).steps == 7
     context = Context(0, {}, Path())
-    with pytest.raises(ProgramError, match="in the function that makes the optimizer"):
+    with pytest.raises(ProgramError, match=pattern("refused_steps")):
         _ = context.steps
     context.steps = 21
     assert context.steps == 21

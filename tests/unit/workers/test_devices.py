@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.messages import pattern
 from workers.errors import UnfitNode
 from workers.host.devices import count, wait_free
 from workers.host.environment import FIXED, environment
@@ -17,7 +18,7 @@ def test_an_npu_that_another_process_uses_is_waited_for_and_then_named(tmp_path:
     for name in (*(f"davinci{number}" for number in range(12)), "davinci_manager"):
         (tmp_path / name).touch()
     with (tmp_path / "davinci3").open():
-        with pytest.raises(UnfitNode, match=r"process \d+ uses .*davinci3, which Ray gave to this rank; end it"):
+        with pytest.raises(UnfitNode, match=pattern("refused_npu_busy", pid=r"\d+", files=".*davinci3")):
             wait_free("3", AT_ONCE, tmp_path)
         wait_free("4", AT_ONCE, tmp_path)
     wait_free("3,4", AT_ONCE, tmp_path)

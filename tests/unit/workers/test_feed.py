@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tests.messages import pattern
 from workers.data.feed import Feed
 from workers.data.seeding import GENERATOR_MONITOR
 from workers.errors import ProgramError
@@ -99,16 +100,16 @@ def test_named_parts_go_where_the_network_has_parameters_of_these_names() -> Non
     assert batch(X, network=network, collate=lambda items: {"mask": np.stack(items) > 9, "label": [7, 2],
                                                             "ids": np.stack(items)}) == wanted  # fmt: skip
     assert batch(rows, network=network, loss=None) == wanted[:2], "without a loss nothing takes the label"
-    with pytest.raises(ProgramError, match=r"not clear what goes where; return a tuple"):
+    with pytest.raises(ProgramError, match=pattern("refused_parts")):
         batch([row | {"weight": 1.0} for row in rows], network=network)
-    with pytest.raises(ProgramError, match="part 0 of a sample is text"):
+    with pytest.raises(ProgramError, match="column 0 of a sample is text"):
         batch(rows)
 
 
 def test_what_cannot_be_stacked_is_named() -> None:
     for dataset, words in (
-        ([(x, str(y)) for x, y in zip(X, Y, strict=True)], r"part 1 of a sample is text.*transform\(item, rng\)"),
-        ([(x, None) for x in X], "part 1 of a sample is a NoneType"),
+        ([(x, str(y)) for x, y in zip(X, Y, strict=True)], r"column 1 of a sample is text.*transform\(item, rng\)"),
+        ([(x, None) for x in X], "column 1 of a sample is a NoneType"),
         ([X[0, : 1 + y % 4] for y in range(10)], r"different shapes \(\(3,\), \(4,\)\); pad it.*collate"),
     ):
         with pytest.raises(ProgramError, match=words):
@@ -141,7 +142,7 @@ def test_a_generator_of_the_programs_own_is_refused_where_it_makes_a_difference(
     GENERATOR_MONITOR.begin(nullcontext)
     for generator in (np.random.default_rng(3), np.random.RandomState(3), random.Random(3)):
         read = feed(np.ones((1000, 1)), transform=own_draws(generator, share=0.002))
-        with pytest.raises(ProgramError, match="draws random numbers from a source of its own"):  # noqa: PT012
+        with pytest.raises(ProgramError, match=pattern("refused_reread")):  # noqa: PT012
             for first in range(0, 1000, 8):
                 read.fetch(np.arange(first, first + 8), 0)
     batch(X, transform=own_draws(random.Random(3), seeded=True))
@@ -160,7 +161,7 @@ def test_a_source_that_nobody_sees_is_found_soon_and_comparing_leaves_no_trace()
         read.fetch(np.array([0]), 0)
         assert context.take_metrics() == {"mean": (1.5, 1.0)}
     hidden = feed(X, transform=lambda item, rng: item + os.urandom(1)[0])
-    with pytest.raises(ProgramError, match="or keeps a state"):  # noqa: PT012
+    with pytest.raises(ProgramError, match=pattern("refused_reread")):  # noqa: PT012
         for _ in range(64):
             hidden.fetch(Y, 0)
 

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.messages import pattern
 from workers.errors import DivergenceError
 from workers.numerics.grid import Grid, distances, peers_of
 from workers.rank.regroup import Start, plan_copy_rounds
@@ -66,5 +67,5 @@ def test_the_example_of_the_docs_is_right() -> None:
 
 
 def test_a_state_that_cannot_reach_a_rank_is_an_error() -> None:
-    with pytest.raises(DivergenceError, match="nobody who is connected with rank 1"):
+    with pytest.raises(DivergenceError, match=pattern("refused_part_far", rank=1)):
         list(plan_copy_rounds(Start(7, (0,), (1,)), lambda rank: ()))

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from service.install.home import free_port
+from tests.messages import has_code
 from workers.host.health import examine
 from workers.storage.folder import FolderStorage
 
@@ -13,5 +14,5 @@ def test_a_node_is_measured_and_told_why_it_is_not_fit(tmp_path: Path) -> None:
     well = examine(tmp_path, storage, "n", "")
     assert (well.wrong, well.apart) == ("", "")
     assert min(well.compute, well.memory, well.disk, well.storage) > 0
-    assert "another storage" in examine(tmp_path, storage, "other", "").wrong
-    assert "cannot be reached" in examine(tmp_path, storage, "n", f"127.0.0.1:{free_port()}").apart
+    assert has_code(examine(tmp_path, storage, "other", "").wrong, "storage_mismatch")
+    assert has_code(examine(tmp_path, storage, "n", f"127.0.0.1:{free_port()}").apart, "peer_unreachable")

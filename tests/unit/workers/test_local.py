@@ -9,6 +9,7 @@ import pytest
 
 from api.rest import hints
 from service.control.spec.model import JobSpec
+from tests.messages import pattern
 from workers.host.forking import ForkServers
 from workers.local import main, run_local, train
 from workers.local_spec import NAMES, LocalFailed, checked, ranks_of, read_spec
@@ -100,7 +101,7 @@ def test_what_is_no_job_is_one_line_and_exit_code_1(
 
 
 def test_a_python_that_cannot_load_mindspore_is_one_line(tmp_path: Path) -> None:
-    with pytest.raises(LocalFailed, match="no fork server comes up"):
+    with pytest.raises(LocalFailed, match=pattern("fork_server_failed")):
         run_local(FIELDS, tmp_path, 1, tmp_path, servers=ForkServers(tmp_path, python="/bin/false"))
 
 

@@ -113,7 +113,7 @@ def test_storage_without_hard_links_still_lets_the_first_put_win(
 def test_storage_on_which_nothing_can_be_put_safely_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "link", refuse(errno.EPERM))
     monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: object())  # a C library without renameat2
-    with pytest.raises(StorageError, match="neither hard links nor a rename that replaces nothing"):
+    with pytest.raises(StorageError, match="neither hard links nor rename with RENAME_NOREPLACE"):
         FolderStorage(tmp_path).put("a", b"1")
     assert list(tmp_path.iterdir()) == []
 

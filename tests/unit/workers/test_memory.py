@@ -10,6 +10,7 @@ from multiprocessing.connection import Connection
 import numpy as np
 import pytest
 
+from tests.messages import pattern
 from tests.unit.workers.test_collectives import Rank, members, together
 from workers.collectives.buffers import as_bytes
 from workers.collectives.exchange import MIN_SHARED_BYTES, HostGroup
@@ -81,7 +82,7 @@ def test_a_loan_that_reaches_out_of_its_piece_is_refused(memory: SharedMemory) -
     values = memory.floats(10)
     loan = bytearray(lent(memory, values))
     loan[-8:] = (1 << 20).to_bytes(8, "big")
-    with pytest.raises(WireError, match="outside of its piece"):
+    with pytest.raises(WireError, match="exceeds the segment size"):
         PeerMemory(memory.place).view(bytes(loan))
 
 
@@ -129,7 +130,7 @@ def test_what_was_read_while_its_owner_left_is_not_believed() -> None:
             return "left"
         assert has_left.wait(10)
         assert np.all(np.frombuffer(came[peer].buffers[0], np.float32) == 9), "it is the owner's own memory"
-        with pytest.raises(PeerLost, match="left while its part was read"):
+        with pytest.raises(PeerLost, match=pattern("left_reading")):
             group.confirm()
         return "not believed"
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.builders import write
 from workers.jobfolder.misspelling import notes_of
-from workers.messages.reason import parts_of
+from workers.messages.reason import Reason, parts_of
 
 DIRECT = """
 def build(ctx):
@@ -23,8 +23,8 @@ PASSED_ON = "def build(ctx):\n    return make(**ctx.params)\n\ndef make(learning
         (DIRECT, {"learning_rate": 1, "optimizer": {"weight_decay": 0}, "batch-norm": True}, []),
         (DIRECT, {"learning_rate": 1, "lerning_rate": 1}, ["did you mean 'learning_rate'?"]),
         (DIRECT, {"optimizer": {"wieght_decay": 0}}, ["did you mean 'weight_decay'?"]),
-        (DIRECT, {"lr": 1}, ["'lr', which no file of the program names"]),
-        (DIRECT, {"学习率": 1}, ["'学习率', which no file of the program names"]),
+        (DIRECT, {"lr": 1}, [Reason.of("heard_note_unnamed", given="'lr'")]),
+        (DIRECT, {"学习率": 1}, [Reason.of("heard_note_unnamed", given="'学习率'")]),
         (PASSED_ON, {"beta1": 0.9}, []),
         (PASSED_ON, {"Learning_rate": 0.9}, ["did you mean 'learning_rate'?"]),
         ("def build(ctx):\n    return ctx.params[f'width_{1}']\n", {"width_1": 3}, []),

@@ -6,6 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from tests.messages import pattern
 from tests.unit.workers.test_collectives import LAYOUT, Rank, members, reduce_with, sums_of, together
 from workers.collectives.exchange import HostGroup
 from workers.collectives.grid_reduce import SharedBuffers
@@ -66,7 +67,7 @@ def test_ranks_add_alike_much_and_a_value_that_is_nowhere_is_named() -> None:
     ways = plan_routes(({"a": 8, "b": 1}, {"c": 8, "b": 1}, {"a": 8, "b": 1, "c": 8}), copies)
     assert [ways[name].reducer for name in "abc"] == [0, 2, 1]
     assert (ways["b"].senders, ways["b"].holders) == ((0,), (0, 1, 2))
-    with pytest.raises(DivergenceError, match="lacks c"):
+    with pytest.raises(DivergenceError, match=pattern("refused_lacking", name="c")):
         plan_routes(({"a": 1}, {}, {"a": 1, "c": 1}), copies)
 
 

@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 from service.settings import ROOT
+from workers.messages.reason import Reason
 
 CHILDREN = """
 import multiprocessing, os, signal, time
@@ -37,4 +38,4 @@ print(child.exitcode)
 
 def test_a_child_that_is_ended_is_no_notice_for_its_rank() -> None:
     done = subprocess.run([sys.executable, "-c", CHILDREN], cwd=ROOT, capture_output=True, text=True, timeout=60)
-    assert done.stdout.splitlines() == ["-15 []", "['told to go by SIGTERM']", "7"], done.stderr
+    assert done.stdout.splitlines() == ["-15 []", str([Reason.of("by_sigterm")]), "7"], done.stderr

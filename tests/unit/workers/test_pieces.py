@@ -16,6 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.messages import pattern
 from workers.compute.loading.building import refuse_lambdas
 from workers.data.feed import Feed, to_aligned
 from workers.errors import DivergenceError, ProgramError, WireError
@@ -71,7 +72,7 @@ def test_the_highest_step_wins_and_two_states_of_it_stop_the_job() -> None:
     assert (start.step, start.sources, start.behind) == (5, (1, 2), (0,))
     with pytest.raises(DivergenceError, match="rank 1"):
         start_of([header(applied=5, state=b"x"), header(applied=5, state=b"y")])
-    with pytest.raises(DivergenceError, match="no member of this generation holds a state"):
+    with pytest.raises(DivergenceError, match=pattern("refused_holders")):
         start_of([header(applied=-1), header(applied=-1)])
 
 
@@ -232,7 +233,7 @@ def test_a_frame_above_the_bound_is_refused() -> None:
     mine, theirs = socket.socketpair()
     with mine, theirs:
         mine.sendall(LENGTH.pack(MAX_FRAME + 1))
-        with pytest.raises(WireError, match="above the bound"):
+        with pytest.raises(WireError, match="exceeds the limit"):
             read_frame(theirs)
         with pytest.raises(WireError, match="unknown kind"):
             unpack(b"Xabc")
@@ -281,10 +282,10 @@ def test_a_transform_draws_by_seed_epoch_and_index_alone() -> None:
 
 def test_datasets_that_are_none_are_refused_in_words() -> None:
     for dataset, words in (
-        ({"a": 1}, "columns .* it is a dict"),
-        (5, "have __len__ and __getitem__; it is of type int"),
-        (SimpleNamespace(dataset=[1]), "give it the loader's .dataset"),
-        ((np.zeros(3), np.zeros(4)), "different lengths"),
+        ({"a": 1}, pattern("refused_dataset", what=pattern("dataset_dict"))),
+        (5, pattern("refused_dataset", what=pattern("dataset_type", type="int"))),
+        (SimpleNamespace(dataset=[1]), pattern("dataset_loader")),
+        ((np.zeros(3), np.zeros(4)), pattern("refused_lengths")),
         (np.zeros((0, 3)), "empty"),
     ):
         with pytest.raises(ProgramError, match=words):
@@ -298,9 +299,9 @@ def test_a_collate_that_loses_samples_is_refused() -> None:
 
 @pytest.mark.parametrize("name", ["", "grad_norm/" + "layer." * 20, "a\nb", "a\0b"])
 def test_a_metric_that_no_chart_could_carry_is_refused_by_its_name(name: str) -> None:
-    with pytest.raises(ProgramError, match="is no name for a metric"):
+    with pytest.raises(ProgramError, match=pattern("refused_metric")):
         Context(0, {}, Path()).metric(name, 1.0)
-    with pytest.raises(ProgramError, match="is no name for a metric"):
+    with pytest.raises(ProgramError, match=pattern("refused_metric")):
         Evaluation((), (name,), lambda: None)
 
 

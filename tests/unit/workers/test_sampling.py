@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.messages import pattern
 from workers.errors import ProgramError
 from workers.numerics.sampling import Sampling, permutation, split_by_cost, split_evenly
 
@@ -38,7 +39,7 @@ def test_samples_twice_or_never(sampling: Sampling, epoch: int) -> None:
 @given(samplings)
 def test_without_remainder_all_batches_are_full_and_no_sample_comes_twice(sampling: Sampling) -> None:
     if sampling.length < sampling.shard_batch:
-        with pytest.raises(ProgramError, match="drop_remainder leaves nothing of"):
+        with pytest.raises(ProgramError, match=pattern("refused_remainder")):
             replace(sampling, drop_remainder=True)
         return
     full = replace(sampling, drop_remainder=True)
@@ -91,7 +92,9 @@ def test_no_other_deal_ends_sooner(seconds: list[float], more: int) -> None:
 def test_a_job_has_the_steps_of_its_spec_and_never_more_than_can_be_counted() -> None:
     sampling = Sampling(100, 2, 8, 1)
     assert (sampling.steps_total(5, None), sampling.steps_total(None, 3)) == (5, 21)
-    with pytest.raises(ProgramError, match="epochs is 2147483647: 15032385529 steps with 100 samples"):
+    with pytest.raises(
+        ProgramError, match=pattern("refused_epochs", epochs=2147483647, steps=15032385529, samples=100)
+    ):
         sampling.steps_total(None, (1 << 31) - 1)
 
 

@@ -9,6 +9,7 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
+from tests.messages import pattern
 from tests.unit.workers.test_scripts import among
 from workers.errors import StorageError
 from workers.numerics.epochs import Place
@@ -171,7 +172,7 @@ def test_ranks_with_weights_of_their_own_go_on_in_the_same_number_only(tmp_path:
     train(tmp_path, 2, 0, same)
     assert values(same, "weight") == [5, 6]
     other = training(tmp_path, 0, 1, lambda mine: mine[None], Cells(weight=0))
-    with pytest.raises(StorageError, match="saved by 2, and cannot go on with 1: `muster scale JOB 2`"):
+    with pytest.raises(StorageError, match=pattern("refused_apart", ranks=2, now=1, again=2)):
         enter(other)
 
 

@@ -11,7 +11,9 @@ import pytest
 from safetensors import SafetensorError
 
 from tests.eventually import eventually
+from tests.messages import pattern
 from workers.errors import RestoreError, StorageError
+from workers.messages.reason import Reason
 from workers.storage.checkpoint import Save, Saver, assign, load_newest
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import (
@@ -60,7 +62,7 @@ def test_the_first_put_wins_whoever_races(storage: FolderStorage) -> None:
 
 def test_a_key_cannot_leave_the_storage(storage: FolderStorage) -> None:
     for name in ("../x", "a/../../x", "/etc/passwd"):
-        with pytest.raises(StorageError, match="leaves the storage"):
+        with pytest.raises(StorageError, match=pattern("refused_key")):
             storage.put(name, b"")
 
 
@@ -297,8 +299,13 @@ def test_newest_is_half_written(storage: FolderStorage, tmp_path: Path, harm: st
             entry.write_text(entry.read_text()[:40])
     loaded = load_newest(storage, JOB, border)
     assert loaded.step == 4
-    words = {"truncated": "has 10 bytes", "flipped": "another checksum", "missing piece": "is missing",
-             "missing manifest": "is missing", "torn manifest": "is not a manifest"}[harm]  # fmt: skip
+    words = {
+        "truncated": "has 10 bytes",
+        "flipped": Reason.of("other_checksum"),
+        "missing piece": "is missing",
+        "missing manifest": "is missing",
+        "torn manifest": Reason.of("invalid_manifest", key="", why=""),
+    }[harm]
     assert len(loaded.skipped) == 1
     assert words in loaded.skipped[0]
     assert (piece.name if "manifest" not in harm else entry.name) in loaded.skipped[0]
@@ -307,7 +314,7 @@ def test_newest_is_half_written(storage: FolderStorage, tmp_path: Path, harm: st
 def test_a_job_whose_checkpoints_are_all_broken_never_starts_at_zero(storage: FolderStorage, tmp_path: Path) -> None:
     number = save(storage, 4)
     pieces(storage, tmp_path, 4)[0].unlink()
-    with pytest.raises(RestoreError, match="no checkpoint verifies"):
+    with pytest.raises(RestoreError, match=pattern("refused_checkpoints")):
         load_newest(storage, JOB, number + 1)
     assert load_newest(storage, JOB, 1).step == 0, "the beginning, when nothing was ever sealed before"
 

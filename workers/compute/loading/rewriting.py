@@ -99,7 +99,7 @@ def _describe_slicing(wanted: Collection[str], cuts: SlicePlan, parts: int) -> s
     whole = sorted(set(wanted) - cuts.paths())
     if not whole:
         return text
-    layers = ", ".join(whole[:MAX_NAMED])
+    layers = ", ".join(map(repr, whole[:MAX_NAMED]))
     if len(whole) > MAX_NAMED:
         layers = Reason.of("and_more", names=layers, count=len(whole) - MAX_NAMED)
     return Reason.of("unsliced_layers", sliced=text, layers=layers)

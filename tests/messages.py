@@ -1,0 +1,18 @@
+"""Assertions on messages by code, for text that has passed through an exception, the CLI or REST."""
+
+import re
+from string import Formatter
+
+from workers.messages.reason import SENTENCES
+
+
+def pattern(code, /, **arguments):
+    """Return a regex for a catalog message. Arguments are regexes; omitted arguments match anything."""
+    pieces = [(text, name) for text, name, _, _ in Formatter().parse(SENTENCES[code][0])]
+    assert arguments.keys() <= {name for _, name in pieces}, f"{code} lacks some of {list(arguments)}"
+    return "".join(re.escape(text) + (f"(?s:{arguments.get(name, '.*?')})" if name else "") for text, name in pieces)
+
+
+def has_code(text, code, /, **arguments):
+    """Return whether the text contains the message with this code and these arguments."""
+    return re.search(pattern(code, **arguments), text) is not None
