@@ -64,7 +64,7 @@ def attempt(make: Make, plain: Make, compared: Callable[[str], bool]) -> Found:
     feed = Feed(program.dataset, program, SEED)
 
     def stepping(shards: int) -> Step:
-        return Step(model, feed, Sampling(feed.length, shards, BATCH, SEED), Context(SEED, {}, Path()), 0.0)
+        return Step(model, feed, Sampling(feed.length, shards, BATCH, SEED), Context(SEED, {}, Path(), STEPS), 0.0)
 
     alone = stepping(1)
     page = ActivityPage(Path(tempfile.mkdtemp()) / "phase")
