@@ -127,6 +127,7 @@ class Job:
         variables = {"PLAIN_SHAPE": self.shape, "FAULT_POINT": point, "FAULT_GATE": str(gate)}
         with contextlib.closing(Process(self.servers, self.workdir, self.log, variables)):
             eventually(gate.exists, TIMEOUT_SECONDS)
+        self.generation += 2  # the next run gets its own log
         return self
 
     def _run_msrun(self):

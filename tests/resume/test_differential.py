@@ -51,7 +51,7 @@ RERUN_AT_RESTART = {
 }
 ALL = [*RESUMED, *RERUN, *RERUN_AT_RESTART]
 RANKS = {"two_ranks": 2, "one_rank_opaque": 2}
-EXPENSIVE = {*RANKS, "with_mindcv", "workers"}
+EXPENSIVE = {*RANKS, "with_mindcv", "workers", "native_augmentation", "pynative_scheduler", "own_initial_epoch"}
 
 
 @pytest.fixture(scope="module")
