@@ -47,3 +47,12 @@ def test_a_resumed_run_matches_the_undisturbed_one(case, outcomes):
 def test_numpy_noise_in_construct_is_refused_in_a_pipeline(tmp_path):
     with pytest.raises(LocalFailed, match="into a constant"):
         train(FOLDER, 2, tmp_path, params={"case": "NumpyNoise"}, layout={"stages": 2})
+
+
+@pytest.mark.parametrize(
+    "kind", ["scale", *(pytest.param(kind, marks=pytest.mark.endurance) for kind in ("sum", "cast"))]
+)
+def test_the_compiler_combines_no_operators_across_a_possible_stage_boundary(kind, tmp_path):
+    folder = FOLDER.with_name("boundaries")
+    one, two = (train(folder, n, tmp_path / str(n), params={"kind": kind}, layout={"stages": n}) for n in (1, 2))
+    assert one.result.weights_sha256 == two.result.weights_sha256

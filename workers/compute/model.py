@@ -14,6 +14,7 @@ from mindspore import Parameter, Tensor, nn
 from numpy.typing import NDArray
 
 from workers.compute import hidden
+from workers.compute.barriers import insert_barriers
 from workers.compute.dropout import Hashing, keys
 from workers.compute.graphs import Evaluate, Gradient, open_inputs
 from workers.compute.modes import chosen
@@ -83,6 +84,7 @@ class Model:
         program = self.program = self._keep(program)
         precision = precision or Precision()
         for network in self._networks():
+            insert_barriers(network)
             lower(network, precision)
         asked = first(precision.loss_scale, precision.compute)
         self.moving = None if asked == 1.0 else LossScale(asked)
