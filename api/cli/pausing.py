@@ -12,12 +12,12 @@ def pause_warning(client: Client, job: Mapping[str, Any]) -> str:
         return ""
     decisions, after = [], 0
     while events := client.rows(job["id"], "events", after=after):
-        decisions += [event for event in events if event["kind"] in ("RESUME", "RERUN")]
+        decisions += [event for event in events if event["kind"] in ("RESUMABLE", "RERUN")]
         after = events[-1]["id"]
     if not decisions:
         return (
             "this script has no checkpoint that Muster is known to resume from, so progress may be lost; "
-            f"`muster events {job['id']}` shows a RESUME event if it is kept"
+            f"`muster events {job['id']}` shows a RESUMABLE event if it is kept"
         )
     if decisions[-1]["kind"] == "RERUN":
         return f"progress that the script has not saved itself is lost ({decisions[-1]['text']})"

@@ -74,7 +74,7 @@ class BulkStore:
                 case "checkpoint":
                     _put_checkpoint(connection, job, record, now)
                 case "resume":
-                    events.append(Event("RESUME", Reason.heard(record.name)))
+                    events.append(Event("RESUMABLE", Reason.heard(record.name)))
                 case "rerun":
                     events.append(Event("RERUN", Reason.heard(record.name)))
                 case _:

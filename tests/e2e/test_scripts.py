@@ -52,7 +52,7 @@ def test_a_training_by_model_train_goes_on_from_the_newest_checkpoint(muster: Mu
     assert second["from_step"] % 10 == 0
     assert ended["step"] == ended["steps_total"] == 8 * 20
     assert [point["step"] for point in losses(muster, job)] == list(range(1, 161)), "a curve without a gap"
-    assert {"DIVERGENCE", "RESUME", "RERUN"} & set(muster.kinds(job)) == {"RESUME"}
+    assert {"DIVERGENCE", "RESUMABLE", "RERUN"} & set(muster.kinds(job)) == {"RESUMABLE"}
     undisturbed = muster.client.wait(run(muster, "callbacks/train.py", "8", "0"), 240)
     assert ended["result"]["weights_sha256"] == undisturbed["result"]["weights_sha256"] != "", "the script's own bits"
     (place,) = {line.split()[-1] for line in lines(muster, job, "trained ")}

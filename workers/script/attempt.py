@@ -83,7 +83,7 @@ class Attempt:
         return self.work.resume == "script" or self.saved_resume.reruns
 
     def announce(self, text: str, *, reruns: bool) -> None:
-        """Add a RESUME or RERUN event to the job, unless it repeats the previous one."""
+        """Add a RESUMABLE or RERUN event to the job, unless it repeats the previous one."""
         if self.rank == 0 and text != self._announced:
             self._announced = text
             self.channel.record(Record("rerun" if reruns else "resume", self.plan.generation, self.step, text, 0.0))

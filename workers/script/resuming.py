@@ -252,6 +252,8 @@ class Resumer:
         if state is not None and self.wants_state:
             try:
                 python, problem = state.capture()
+                if self._files.untracked:
+                    problem = reasons.MOVED_DIRECTORY.format(path=self._files.untracked)
                 if attempt.is_forced or not problem:
                     files = self.retry(lambda: self._files.capture(state.streams(), is_permanent=place.is_over))
                 names = "\0".join(version.path for version in files)

@@ -6,6 +6,8 @@ otherwise a copy. A journal that outlives the process shows when a restarted scr
 
 import contextlib
 import filecmp
+import gc
+import io
 import json
 import os
 import re
@@ -27,7 +29,8 @@ WRITER_THREADS = ("MainThread", "asyn_save_ckpt")
 """Other threads, such as dataset workers that fill a cache, may be in the middle of a write at any step."""
 NUMBERED_CHECKPOINT = re.compile(r"-\d+_\d+\.(ckpt|safetensors)$")
 """`ModelCheckpoint` counts these files to rotate them, so those of repeated steps must not exist yet."""
-EVENTS = frozenset({"open", "os.rename", "os.remove", "shutil.rmtree"})
+EVENTS = frozenset({"open", "os.rename", "os.remove", "shutil.rmtree", "os.link", "os.symlink"})
+FILE_TYPES = frozenset({io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO})
 
 
 class Version(msgspec.Struct, frozen=True):
@@ -62,6 +65,9 @@ class FileTracker:
         self._local = threading.local()
         self.call = -1
         """The index of the latest training call. Files written before the first one are inputs, not outputs."""
+        self._opened: set[str] = set()
+        self.untracked = ""
+        """The first renamed directory or new link, which a rollback cannot reproduce."""
         self.stale_read = ""
         """The first output of an earlier attempt that the script has read."""
 
@@ -69,10 +75,13 @@ class FileTracker:
         """Handle an audit event; see `sys.addaudithook`."""
         if event not in EVENTS or os.getpid() != self._pid or getattr(self._local, "is_suspended", False):
             return
-        target = args[1] if event == "os.rename" else args[0]
+        target = args[1] if event in ("os.rename", "os.link", "os.symlink") else args[0]
         # An error here would fail the script's own call, which reports a bad path or a full disk by itself.
         with self._suspended(), contextlib.suppress(OSError, ValueError):
             if path := self._resolve(target):
+                is_directory = event == "os.rename" and Path(os.fsdecode(args[0])).is_dir()
+                if self.call >= 0 and (is_directory or event.endswith("link")):
+                    self.untracked = self.untracked or path.removeprefix(self._workdir)
                 self._record(event, path, args[2] if event == "open" else os.O_WRONLY | os.O_TRUNC)
 
     def _resolve(self, target: Any) -> str:
@@ -90,7 +99,10 @@ class FileTracker:
         elif not flags & os.O_WRONLY and path in self._stale and self._stale[path] == _stamp(path):
             self.stale_read = self.stale_read or path.removeprefix(self._workdir)
         is_write = event in ("open", "os.rename") and flags & (os.O_WRONLY | os.O_RDWR)
-        if not is_write or self.call < 0 or threading.current_thread().name not in WRITER_THREADS:
+        if not is_write or threading.current_thread().name not in WRITER_THREADS:
+            return
+        self._opened.add(path)
+        if self.call < 0:
             return
         is_first = path not in self._written
         self._written[path] = event == "os.rename"
@@ -127,7 +139,10 @@ class FileTracker:
         return tuple(self._versions.values())
 
     def _open_files(self, streams: Iterable[Any]) -> list[tuple[str, Any]]:
-        writable = [each for each in streams if is_open(each) and each.writable()]
+        # A native wrapper such as csv.writer hides its file from the object graph.
+        alive = [each for each in gc.get_objects() if type(each) in FILE_TYPES and is_open(each)]
+        hidden = [each for each in alive if self._resolve(getattr(each, "name", None)) in self._opened]
+        writable = [each for each in (*streams, *hidden) if is_open(each) and each.writable()]
         return [(path, each) for each in writable if (path := self._resolve(getattr(each, "name", None)))]
 
     def _retain(self, path: str, stamp: tuple[int, int], is_renamed: bool) -> Version:

@@ -28,6 +28,7 @@ OTHER_REQUEST = "the script resumes itself: it requests other epochs than before
 OTHER_INPUTS = "the initial weights, data or call site differ from the earlier attempt's"
 OTHER_OUTPUT = "the script no longer writes to {path}"
 FILE_LOST = "the file {path} cannot be rolled back"
+MOVED_DIRECTORY = "the script renames a directory or creates a link: {path}"
 NO_SNAPSHOT = "the state at the end of an earlier Model.train call is missing"
 WEIGHTS_ONLY = "only parameters and the data position are restored from another job or an earlier release"
 RESCALED = "the number of ranks has changed"

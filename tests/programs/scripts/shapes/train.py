@@ -304,6 +304,31 @@ def dataset_callback():
     report(net, optimizer)
 
 
+def renamed_directories():
+    """Checkpoint directories are renamed into place and rotated."""
+    shutil.rmtree("out", ignore_errors=True)
+
+    def save(params):
+        os.makedirs("out/tmp")
+        ms.save_checkpoint(params.network, "out/tmp/net.ckpt")
+        os.rename("out/tmp", f"out/{params.cur_step_num}")
+        if params.cur_step_num > 5:
+            shutil.rmtree(f"out/{params.cur_step_num - 5}")
+
+    simple(callbacks=[on(step_end=save)])
+
+
+def buffered_csv():
+    """The callback reaches the open file only through a csv.writer."""
+    net, optimizer, model = build()
+    with open("log.csv", "w") as file:
+        writer = csv.writer(file)
+        for call in range(2):
+            model.train(1, data(), [on(step_end=lambda params: writer.writerow([params.net_outputs])), Points(call)])
+            writer.writerow(["call", call])
+    report(net, optimizer)
+
+
 def timestamped_output():
     directory = f"run-{time.time_ns()}"
     os.mkdir(directory)
