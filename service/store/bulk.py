@@ -74,7 +74,7 @@ class BulkStore:
                 case "checkpoint":
                     _put_checkpoint(connection, job, record, now)
                 case "resume":
-                    events.append(Event("RESUME", Reason(record.name, record.name_parts)))
+                    events.append(Event("RESUMABLE", Reason(record.name, record.name_parts)))
                 case "rerun":
                     events.append(Event("RERUN", Reason(record.name, record.name_parts)))
                 case _:

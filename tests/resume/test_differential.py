@@ -25,6 +25,7 @@ RESUMED = [
     "epoch_loop",
     "student",
     "cached_graph",
+    "buffered_csv",
     "pynative",
     "pynative_scheduler",
     "with_mindcv",
@@ -36,6 +37,7 @@ RERUN = {
     "dropout": "the seeded operator Dropout",
     "random_function": "the seeded operator StandardNormal",
     "pynative_random_function": "the seeded operator StandardNormal",
+    "renamed_directories": "renames a directory",
     "generator": "rates",
     "compiled_constant": "factor",
     "dataset_callback": "the prefetching data pipeline",
@@ -51,7 +53,7 @@ RERUN_AT_RESTART = {
 }
 ALL = [*RESUMED, *RERUN, *RERUN_AT_RESTART]
 RANKS = {"two_ranks": 2, "one_rank_opaque": 2}
-EXPENSIVE = {*RANKS, "with_mindcv", "workers"}
+EXPENSIVE = {*RANKS, "with_mindcv", "workers", "native_augmentation", "pynative_scheduler", "own_initial_epoch"}
 
 
 @pytest.fixture(scope="module")

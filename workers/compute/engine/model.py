@@ -9,6 +9,7 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn
 from numpy.typing import NDArray
 
+from workers.compute.cells.barriers import insert_barriers
 from workers.compute.cells.graphs import Evaluate, Gradient, get_dynamic_inputs
 from workers.compute.cells.loss_scale import LOSS_SCALE_KEY, LossScale
 from workers.compute.cells.modes import capture_modes
@@ -82,6 +83,7 @@ class Model:
         program = self.program = self._keep(program)
         precision = precision or Precision()
         for network in self._networks():
+            insert_barriers(network)
             enable_mixed_precision(network, precision)
         asked = resolve_loss_scale(precision.loss_scale, precision.compute)
         self.scaler = None if asked == 1.0 else LossScale(asked)
