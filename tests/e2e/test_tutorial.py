@@ -43,5 +43,5 @@ def test_the_tutorial_job_matches_its_baseline_and_exports_trained_weights(tmp_p
     baseline, *_, result, _, accuracy = log.read_text().split("NEXT_BLOCK")
     assert re.search(r"weights_sha256\W+([0-9a-f]{64})", baseline)[1] in result
     assert "SUCCEEDED" in result
-    assert "RANK_CRASH" in result
+    assert re.search(r"\b1 fault\b", result)
     assert float(re.search(r"accuracy: (\S+)", accuracy)[1]) > 0.95
