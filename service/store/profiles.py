@@ -35,11 +35,11 @@ class ProfileStore:
             wanted = sa.select(t.jobs.c.phase, t.jobs.c.spec["script"]).where(t.jobs.c.id == job).with_for_update()
             phase, script = connection.execute(wanted).one()
             if script:
-                raise Conflict(f"job {job} runs a script, which computes its steps itself, so Muster cannot record "
-                               "them; MindSpore's own Profiler can, within the script")  # fmt: skip
+                raise Conflict(f"job {job} runs a script, whose training loop Muster cannot profile; "
+                               "use MindSpore's Profiler in the script")  # fmt: skip
             _refuse_still(job, Phase(phase))
             if any(profile.ended is None for profile in _profiles(connection, t.profiles.c.job == job)):
-                raise Conflict(f"a profile of job {job} is being made; wait for its end")
+                raise Conflict(f"job {job} is already being profiled; wait for that profile to finish")
             values = {"job": job, "steps": steps, "created": now}
             made = connection.execute(sa.insert(t.profiles).values(**values).returning(t.profiles.c.id)).scalar_one()
             add_event(connection, job, now, "PROFILE", Reason.of("asks_profile", steps=steps))
@@ -69,8 +69,8 @@ def _refuse_still(job: str, phase: Phase) -> None:
         raise Conflict(f"job {job} has ended ({phase.value}), so there are no steps to record; `muster clone {job}` "
                        "trains it again")  # fmt: skip
     if phase not in TRAINS:
-        raise Conflict(f"job {job} does not train now ({phase.value}); ask again once it is RUNNING: `muster status "
-                       f"{job}` says what it waits for")  # fmt: skip
+        raise Conflict(f"job {job} is not training ({phase.value}); retry once it is RUNNING: `muster status "
+                       f"{job}` shows why it is waiting")  # fmt: skip
 
 
 def _profiles(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Profile, ...]:

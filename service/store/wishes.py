@@ -112,7 +112,7 @@ class WishStore:
         with self._writing() as connection:
             phase = _refuse_ending(connection, job, "saved")
             if phase not in TRAINS:
-                raise Conflict(f"job {job} does not train now ({phase.value}); its newest checkpoint is all there is")
+                raise Conflict(f"job {job} is not training ({phase.value}); use its latest checkpoint")
             columns = t.jobs.c.step, t.jobs.c.replaying_from, t.jobs.c.desired_save
             step, replaying_from, wished = connection.execute(sa.select(*columns).where(t.jobs.c.id == job)).one()
             if replaying_from is not None and wished is not None:
@@ -135,7 +135,7 @@ class WishStore:
         """Request a layout change (idempotent). Raises Conflict if the job has ended."""
         wish = layout.model_dump(mode="json")
         with self._writing() as connection:
-            _refuse_ending(connection, job, "spread otherwise")
+            _refuse_ending(connection, job, "given a new layout")
             if connection.scalar(sa.select(t.jobs.c.desired_layout).where(t.jobs.c.id == job)) != wish:
                 _update_desired_state(connection, job, desired_layout=wish)
                 said = "auto" if layout.choice == "auto" else layout.in_words
@@ -147,7 +147,7 @@ class WishStore:
         Raises NotFound for an unknown rank, and Conflict if the job has ended.
         """
         with self._writing() as connection:
-            phase = _refuse_ending(connection, job, "left by a rank")
+            phase = _refuse_ending(connection, job, "asked to evict a rank")
             where = (t.ranks.c.job == job, t.ranks.c.rank == rank)
             host = connection.scalar(sa.select(t.ranks.c.host).where(*where))
             if host is None:

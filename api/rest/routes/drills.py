@@ -38,7 +38,7 @@ def drill(job: str, wish: DrillWish, back: Back) -> DrillView:
     seed = wish.seed if wish.seed is not None else secrets.randbelow(1 << 31)
     faults = sample_faults(wish.faults, wish.count or len(wish.faults), seed)
     if any(item.ended is None for item in back.drills.of(job)[0]):  # checked before a baseline is submitted
-        raise Conflict(f"a fire drill of job {job} goes on; wait for its end")
+        raise Conflict(f"job {job} already has a drill in progress; wait for it to finish")
     twin = _submit_baseline(row, back) if wish.twin else None
     back.drills.begin(job, faults, seed, twin, back.now())
     return drills(job, back).items[-1]

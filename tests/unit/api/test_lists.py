@@ -108,7 +108,7 @@ def test_a_paused_job_says_so_and_goes_on(bench: Bench) -> None:
     kinds = [item["kind"] for item in bench.user.get("/v1/jobs/j1/events").json()["items"]]
     assert kinds == ["SUBMITTED", "PAUSE", "RESUME"], "asking twice is told once"
     answer = bench.user.post("/v1/jobs/j1/checkpoint")
-    assert (answer.status_code, "does not train now" in answer.json()["detail"]) == (409, True)
+    assert (answer.status_code, "is not training" in answer.json()["detail"]) == (409, True)
 
 
 def test_a_look_that_fails_leaves_no_later_watcher_waiting(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -90,7 +90,7 @@ def test_one_drill_at_a_time_and_its_faults_cost_no_node(bench: Bench) -> None:
     made = bench.submit().json()["id"]
     stores, store = bench.lead(), DrillStore(bench.engine)
     store.begin(made, ["kill"], 1, None, NOW)
-    with pytest.raises(Conflict, match="goes on"):
+    with pytest.raises(Conflict, match="drill in progress"):
         store.begin(made, ["kill"], 1, None, NOW)
     drill = store.going_on()[made]
     store.strike(drill, replace(STRIKE, term=stores.jobs.term), NOW)
