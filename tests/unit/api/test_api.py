@@ -45,7 +45,7 @@ def test_a_dry_run_checks_and_stores_nothing(bench: Bench) -> None:
         ({"path": "data"}, "path", "is it a program parameter, params.path?"),
         ({"epoch": 3}, "epoch", "did you mean epochs?"),
         ({"ranks": {"inital": 2}}, "ranks.inital", "did you mean ranks.initial?"),
-        ({"ranks": {"colour": 2}}, "ranks.colour", "those of ranks are initial, min, max"),
+        ({"ranks": {"colour": 2}}, "ranks.colour", "ranks accepts initial, min, max"),
         ({"resources": {"mem": "1GB"}}, "resources.mem", "did you mean resources.memory?"),
         ({"memory": "1GB"}, "memory", "did you mean resources.memory?"),
         ({"batch_size": 8}, "batch_size", "did you mean shard_batch?"),

@@ -55,6 +55,6 @@ def test_a_failure_is_told_once_and_a_refusal_is_none(tmp_path: Path, monkeypatc
 
 def test_its_help_is_for_its_users() -> None:
     told = CliRunner().invoke(app, ["local", "--help"], env={"COLUMNS": "200"}).output
-    assert "Train a folder here, without any service" in told
+    assert "Train a job on this machine without the service" in told
     assert all(word in told for word in ("--ranks", "--set", "--scratch", "--json"))
     assert "SQL" not in told
