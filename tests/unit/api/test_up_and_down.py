@@ -102,7 +102,7 @@ def test_a_start_says_on_a_terminal_alone_which_parts_are_up(is_terminal: bool, 
         with progress(settings, console) as show:
             show()
     assert isinstance(console.file, io.StringIO)
-    assert ("Ray is up, API starts, controller starts" in console.file.getvalue()) == is_terminal
+    assert ("Ray is up, API is starting, controller is starting" in console.file.getvalue()) == is_terminal
     assert is_terminal or console.file.getvalue() == ""
 
 

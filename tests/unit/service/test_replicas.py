@@ -237,7 +237,7 @@ def test_one_rank_stands_for_one_replica() -> None:
 
 @pytest.mark.parametrize(("ranks", "near"), [(3, "2 or 4"), (5, "4 or 6")])
 def test_ranks_that_make_no_whole_replicas_are_refused_with_those_that_do(ranks: int, near: str) -> None:
-    said = f"ranks.initial is {ranks}, but must be a multiple of the replica size (2 ranks); use {near}"
+    said = rf"ranks.initial is {ranks}, but must be a multiple of the replica size \(2 ranks\); use {near}"
     changes = {"layout": {"tensor": 2}, "shards": 8, "ranks": {"initial": ranks, "max": 8}}
     with pytest.raises(ValidationError, match=said):
         JobSpec.model_validate(spec().model_dump() | changes)
