@@ -1,6 +1,6 @@
-"""How do the ranks of a script save and stop after the same step, and know which tensors all of them hold alike?
+"""Consensus among a script's ranks on when to save or stop, and on which tensors are replicated.
 
-By showing each other some numbers, at steps that all know beforehand. It must not know MindSpore.
+It uses float32 all-gathers at steps that every rank can compute in advance.
 """
 
 import hashlib
@@ -14,16 +14,16 @@ from numpy.typing import NDArray
 
 Array = NDArray[Any]
 Gather = Callable[[Array], Array]
-"""Returns the numbers of all ranks, one after another, as floats of 32 bits."""
+"""All-gathers an array as float32, stacked in rank order."""
 ASK_EVERY_SECONDS = 0.5
 MAX_REASON_BYTES = 512
 WHOLE = 24
-"""Whole numbers of so many bits are exact as floats of 32."""
+"""The number of integer bits that float32 represents exactly."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """What a rank asks of all."""
+    """A rank's request that all ranks save or stop."""
 
     save: bool = False
     stop: bool = False
@@ -33,27 +33,27 @@ NOTHING = Wish()
 
 
 class Agreement:
-    """Hears of wishes at the same steps on all ranks."""
+    """Exchanges save and stop requests at the same steps on all ranks."""
 
     def __init__(self, gather: Gather, now: float) -> None:
         self._gather, self._next = gather, 1
         self._asked_at, self._asked_in = now, 0
 
     def hear(self, step: int, wish: Wish, now: float) -> Wish:
-        """Return what some rank wishes after this step, counted from 1; nothing at steps at which nobody asks."""
+        """Return all ranks' combined requests after `step` (from 1), or NOTHING if no exchange is due."""
         if step < self._next:
             return NOTHING
         seconds = (now - self._asked_at) / (step - self._asked_in)
         save, stop, slowest = self._gather(np.array([wish.save, wish.stop, seconds], np.float32)).max(axis=0)
-        # All have heard the same number, and so ask again at the same step.
-        # The first steps may be quicker than those to come: the time between grows slowly.
+        # All ranks derive the next exchange from the same gathered time. The interval grows gradually, because early
+        # steps may be faster than later ones.
         between = min(int(ASK_EVERY_SECONDS / max(float(slowest), 1e-6)), 2 * (step - self._asked_in))
         self._next, self._asked_at, self._asked_in = step + max(1, between), now, step
         return Wish(bool(save), bool(stop))
 
 
 def alike(arrays: Mapping[str, Array], gather: Gather) -> frozenset[str]:
-    """Return the names of the arrays that all ranks hold with the same bits; none if they hold others."""
+    """Return the names of the arrays that are bitwise equal on all ranks. Empty if names, shapes or dtypes differ."""
     names = sorted(arrays)
     if not are_equal([(name, arrays[name].shape, arrays[name].dtype.name) for name in names], gather):
         return frozenset()
@@ -74,13 +74,13 @@ def agree_on_reason(reason: str, gather: Gather) -> str:
 
 
 def _parts(digest: bytes) -> list[int]:
-    """Return the first 48 bits of a digest as numbers that pass exactly."""
+    """Encode the first 48 bits of a digest as two integers that are exact in float32."""
     bits = int.from_bytes(digest[:6], "big")
     return [bits >> WHOLE, bits & ((1 << WHOLE) - 1)]
 
 
 def _are_same(told: Sequence[Sequence[int]], gather: Gather) -> NDArray[np.bool_]:
-    """Say of each row of numbers whether all ranks have the same."""
+    """Return whether each row is equal on all ranks."""
     found = gather(np.array(told, np.float32))
     same: NDArray[np.bool_] = (found == found[0]).all(axis=(0, 2))
     return same

@@ -18,7 +18,7 @@ from workers.wire.protocol import Plan, Work
 from workers.wire.reports import Record, Restored
 
 MAX_TIMES = 20
-"""The median of so many steps is told."""
+"""Window size for the median step time."""
 
 
 class ResumeStatus(msgspec.Struct, frozen=True):
@@ -42,20 +42,20 @@ class Attempt:
     storage: Storage
     page: ActivityPage
     start: Loaded
-    """The checkpoint from which it goes on, or the beginning."""
+    """The checkpoint to resume from, or the initial state."""
     handles_notice: Callable[[], bool] = lambda: False
     """Returns whether the script's own handler has received a preemption notice."""
     step: int = field(init=False)
     """The steps made so far, over all attempts."""
     entered: int = field(init=False)
-    """The steps from which it went on."""
+    """The step from which this attempt started."""
     is_told: bool = False
-    """Whether the script's steps are told by its trainings; otherwise by what it prints."""
+    """Whether progress comes from training hooks rather than from parsed output."""
     _times: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_TIMES))
     _since: float | None = None
-    """When the last step was told; the first one also compiles, and tells no time."""
+    """The time of the last step report. The first step includes compilation and is not timed."""
     _unsaved: deque[Record] = field(default_factory=lambda: deque(maxlen=MAX_CARRIED_RECORDS))
-    """What was told since the last save. Checkpoints carry it: a node may be lost with what its host still keeps."""
+    """Records since the last save. Checkpoints embed them, so they survive the loss of a host's outbox."""
     _announced: str = ""
 
     def __post_init__(self) -> None:
@@ -108,11 +108,11 @@ class Attempt:
                          entered=self.step, step=self.step, applied=self.step)  # fmt: skip
 
     def enter(self, step: int) -> None:
-        """Note that the script has gone on from this step, which it found itself: the next report says so."""
+        """Set the step from which the script resumed, for the next report."""
         self.step = self.entered = step
 
     def tell(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
-        """Report that so many steps are made. Rank 0 alone tells metrics: each rank has its own."""
+        """Report progress. Metrics differ between ranks, so only rank 0 records them."""
         now = time.monotonic()
         if step > self.step and self._since is not None:
             self._times.append((now - self._since) / (step - self.step))

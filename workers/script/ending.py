@@ -1,7 +1,6 @@
-"""When has a script's job ended? Once the scripts of all ranks have.
+"""Completion barrier for script jobs.
 
-Each rank leaves a mark in the storage, and rank 0 writes the end record when all marks are there. It must not judge how
-a script ended.
+Each rank writes a marker to storage when its script exits. Rank 0 writes the end record once all markers exist.
 """
 
 import shutil
@@ -18,7 +17,7 @@ POLL_SECONDS = 0.1
 
 
 def end_together(attempt: Attempt, weights: str, checkpoint: int) -> Result:
-    """Wait until the scripts of all ranks have ended; return what the end record says."""
+    """Wait until all ranks' scripts have finished, and return the job's result."""
     job, storage = attempt.work.job, attempt.storage
     marks = [f"{folder(job)}/ended/{attempt.plan.generation}-{rank}" for rank in range(len(attempt.plan.members))]
     storage.put(marks[attempt.rank], b"")

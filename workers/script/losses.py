@@ -1,7 +1,4 @@
-"""How far is a script's own loop, and what is its loss, by the lines that it prints?
-
-The usual forms of MindSpore's tutorials, mindcv and mindformers. Pure. It must not read any output.
-"""
+"""Parsing of step and loss from a script's log lines, as printed by MindSpore's tutorials, mindcv and mindformers."""
 
 import re
 from dataclasses import dataclass, replace
@@ -11,32 +8,32 @@ COUNT = r"\W{0,9}(\d+)(?:\s*/\s*(\d+))?"
 EPOCH = re.compile(rf"\bepoch{COUNT}", re.IGNORECASE)
 STEP = re.compile(rf"\b(?:step|batch|iter(?:ation)?){COUNT}", re.IGNORECASE)
 ELSE = re.compile(r"\b(?:test|val|valid|validation|eval|evaluate)\b", re.IGNORECASE)
-"""Before a loss: it is another one than that of the training."""
+"""Marks a following loss as an evaluation loss."""
 LOSS = re.compile(rf"\b(?:train_)?loss(?:\s+is)?[^\w+.-]{{0,4}}({NUMBER})", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """What one line says."""
+    """The progress parsed from one line."""
 
     loss: float
     epoch: int | None = None
     step: int | None = None
     """The step within its epoch."""
     batches: int = 0
-    """The steps of an epoch; 0: the line does not say."""
+    """Steps per epoch, or 0 if the line omits it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Epochs:
-    """How a script counts: from an epoch on each has so many steps."""
+    """The number of steps per epoch, valid from epoch `first`."""
 
     first: int
     steps: int
     before: int = 0
     """The steps made before the first of these epochs."""
     ranks: int = 0
-    """With how many ranks, on which the steps of an epoch depend; 0: with any."""
+    """The rank count for which this epoch length holds, or 0 for any."""
 
     def begin(self, epoch: int) -> int:
         """Return the steps made before an epoch."""
@@ -44,7 +41,7 @@ class Epochs:
 
 
 def told_by(line: str) -> Told | None:
-    """Return what a line says of the training; None if it names no loss, or no place."""
+    """Parse a log line. Return None unless it has a training loss and an epoch or step."""
     loss, epoch, step = LOSS.search(line), EPOCH.search(line), STEP.search(line)
     if loss is None or (epoch is None and step is None) or ELSE.search(line, 0, loss.start()):
         return None
@@ -53,16 +50,16 @@ def told_by(line: str) -> Told | None:
 
 
 class Counter:
-    """Counts the steps of a whole training, though lines count them anew in each epoch.
+    """Converts per-epoch step numbers in log lines to a global step count.
 
-    `known`: what earlier attempts have found; `ranks`: how many there are now.
+    `known` is the epoch length from earlier attempts, and `ranks` is the current rank count.
     """
 
     def __init__(self, known: Epochs | None = None, ranks: int = 0) -> None:
         self.epochs = known if known is None or known.ranks in (0, ranks) else None
         self._known, self._ranks = known, ranks
         self._from = Epochs(0, 0)
-        """The first epoch of which the number of steps is open, and what was made before it."""
+        """The first epoch of unknown length, and the steps before it."""
         self._is_from_zero = False
         self._last = 0
         """The steps made in the epoch of the last line."""
@@ -82,8 +79,8 @@ class Counter:
         elif self._epoch is not None and epoch > self._epoch and self._is_open(done):
             if self._known is None:
                 self._from = Epochs(self._epoch, 0)
-            # Nothing is added to steps that count on. Otherwise those after the last line of the epoch are guessed by
-            # how far lines are apart.
+            # Global step numbers need no offset. Otherwise estimate the epoch's remaining steps from the logging
+            # interval.
             self._find(0 if done > self._last else self._last + self._stride - 1)
         if epoch == self._epoch:
             self._stride = max(1, done - self._last)
@@ -91,7 +88,7 @@ class Counter:
         return done + (self._from if self.epochs is None else self.epochs).begin(epoch)
 
     def _is_open(self, done: int) -> bool:
-        """Say whether the steps of an epoch are not known, or seemed to count on and do not."""
+        """Return whether the epoch length is unknown, or step numbers assumed to be global have reset."""
         return self.epochs is None or (self.epochs.steps == 0 and done < self._last)
 
     def _find(self, steps: int) -> None:

@@ -1,6 +1,6 @@
-"""What does a script print, and what does that tell of a loop that tells nothing else?
+"""Interception of a script's stdout and stderr, to report the progress of uninstrumented training loops.
 
-It must not hold up the script, whatever it prints.
+No output may stall the script.
 """
 
 import contextlib
@@ -19,11 +19,11 @@ from workers.storage.lineage import folder
 
 MAX_LINES_KEPT = 30
 MAX_UNENDED_CHARACTERS = 2000
-"""So many are kept of a line that has not ended, the last ones."""
+"""Maximum buffered tail of an unterminated line."""
 
 
 class Printed:
-    """Hears the lines of all streams of a rank."""
+    """Collects and parses the lines of a rank's output streams."""
 
     def __init__(self) -> None:
         self.last: deque[str] = deque(maxlen=MAX_LINES_KEPT)
@@ -42,7 +42,7 @@ class Printed:
         self._attempt = attempt
 
     def hear(self, line: str) -> None:
-        """Take in a line."""
+        """Process one line."""
         self.last.append(line)
         self.report_progress(line)
 
@@ -58,7 +58,7 @@ class Printed:
         self._first_epoch = min(self._first_epoch, 1 if told.epoch is None else told.epoch)
         attempt.tell(step, max(0, (told.epoch or 0) - self._first_epoch), {"loss": told.loss})
         if (found := self._counter.epochs) is not None and found != known:
-            with contextlib.suppress(StorageError):  # another attempt would only count its steps otherwise
+            with contextlib.suppress(StorageError):  # affects only the step numbering of later attempts
                 key = f"{_folder(attempt)}/{attempt.plan.generation:08d}.json"
                 attempt.storage.put(key, json.dumps(asdict(found)).encode())
 
@@ -74,7 +74,7 @@ def _read_epochs(attempt: Attempt) -> list[Epochs]:
 
 
 class Heard(Tolerant):
-    """A stream whose lines are heard."""
+    """A stream that also passes its lines to `printed`."""
 
     printed: Printed
     _rest = ""
@@ -98,7 +98,7 @@ class Heard(Tolerant):
 
 
 def hear(stream: Any, printed: Printed) -> Heard:
-    """Return a stream in the place of another one."""
+    """Replace a stream with an intercepting one."""
     made = Heard(stream.detach(), "utf-8", "replace", write_through=True)
     made.printed = printed
     return made

@@ -38,7 +38,7 @@ from workers.wire.reports import Failure
 
 
 def main(channel_number: int) -> int:
-    """Be a rank, whose host is at the other end of an open socket; return the exit code."""
+    """Run a rank on the given host socket descriptor and return its exit code."""
     printed = Printed()
     for name in ("stdout", "stderr"):
         setattr(sys, name, hear(getattr(sys, name), printed))
@@ -61,7 +61,7 @@ def main(channel_number: int) -> int:
 
 
 def _reserved(host: str) -> socket.socket:
-    """Return a socket that keeps a port for the ranks to meet: who reuses the address, too, may still listen there."""
+    """Reserve a rendezvous port. Another socket with SO_REUSEADDR can still listen on it."""
     made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     made.bind((host, 0))
@@ -112,7 +112,7 @@ def _set_up(folder: Path, mine: dict[str, str], *, has_path: bool) -> None:
 
 
 def _end_if_idle(newer: Plan, attempt: Attempt, training: Training) -> None:
-    """End a script that is told to stop, and would not hear of it after a step: what it saved itself stays."""
+    """Exit on a stop request if no training hook would handle it. Files that the script saved are kept."""
     if newer.generation <= attempt.plan.generation or training.is_under_way or attempt.handles_notice():
         return
     attempt.channel.say(state="stopped", generation=newer.generation, lived=newer.generation, entered=attempt.step)
@@ -179,7 +179,7 @@ def _fail(channel: HostChannel, failure: Failure) -> int:
 
 
 def live(channel_number: int) -> NoReturn:
-    """Be a rank, and end the process with it."""
+    """Run a rank and exit the process."""
     rank_main.live(channel_number, main)
 
 

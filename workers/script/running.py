@@ -15,15 +15,15 @@ from workers.compute.loading.user_modules import ROOT, apply_python_path, step_a
 from workers.wire.protocol import Plan
 
 TOPOLOGY_SECONDS = 600
-"""How long MindSpore waits until all ranks have come; the default of msrun."""
+"""MindSpore's rendezvous timeout, as in msrun."""
 ALONE_SECONDS = 24 * 3600
-"""How long ranks wait for one that does something alone, as evaluating: MindSpore would give up after 30 s."""
+"""Collective timeout. MindSpore's default of 30 s is too short when one rank evaluates alone."""
 CHECKPOINTS = "MUSTER_CHECKPOINT_DIR"
-"""Names a folder for the files of a script that saves its own state; they stay there for the next attempt."""
+"""Names a directory for the script's own checkpoints, which persists across attempts."""
 
 
 def variables(plan: Plan, rank: int) -> dict[str, str]:
-    """Return what scripts read of a rank's place. The ranks meet where rank 0 said, as if it had a scheduler there."""
+    """Return msrun's environment variables for a rank, with rank 0's address as the scheduler's."""
     host, port = plan.members[0].address.rsplit(":", 1)
     node = plan.members[rank].address.rsplit(":", 1)[0]
     before = [member for member in plan.members[:rank] if member.address.rsplit(":", 1)[0] == node]
@@ -90,13 +90,13 @@ def entry_name(words: Sequence[str]) -> str:
 
 
 def wind_up() -> None:
-    """Do what Python does at the end of a process, which here goes on: it reports how the script ended."""
+    """Join threads and run exit handlers as the interpreter would, but stay alive to report the outcome."""
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
 
 
 def summary_of(error: BaseException) -> str:
-    """Return an error in one line; of a module that is not there also where it can come from."""
+    """Summarize an error in one line, with a remedy for a missing module."""
     text = f"{type(error).__name__}: {error}"
     if not isinstance(error, ModuleNotFoundError) or not error.name:
         return text

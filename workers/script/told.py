@@ -1,13 +1,13 @@
-"""What may a script with a loop of its own tell Muster? `from muster import script`.
+"""The `muster.script` API: checkpointing and progress reporting for custom training loops.
 
-Outside of a job nothing happens, so that the script runs as ever. Standard library only.
+Outside a Muster job the calls do nothing, so the script still runs standalone. Uses only the standard library.
 """
 
 from typing import Any, Protocol
 
 
 class Listener(Protocol):
-    """What hears it (training.py)."""
+    """The receiver of these calls, implemented in training.py."""
 
     def resume(self, *cells: Any) -> int:
         """See `resume`."""
@@ -22,25 +22,25 @@ _listener: Listener | None = None
 
 
 def listen(listener: Listener) -> None:
-    """Let somebody hear what the script tells."""
+    """Register the receiver of `resume` and `step` calls."""
     global _listener  # noqa: PLW0603 - the module is what scripts import
     _listener = listener
 
 
 def resume(*cells: Any) -> int:
-    """Give the network and the optimizer the state of the newest checkpoint; return the steps made so far.
+    """Restore the network and optimizer from the latest checkpoint, and return the number of completed steps.
 
-    From then on `step` also saves them when that is due, so every rank must call both.
+    Afterwards, `step` also saves them when a checkpoint is due, so every rank must call both functions.
     """
     return 0 if _listener is None else _listener.resume(*cells)
 
 
 def step(epoch: int = 0, **metrics: Any) -> None:
-    """Say that a step is done, with what its curves show: `script.step(loss=loss)`."""
+    """Report a completed step and its metrics, as in `script.step(loss=loss)`."""
     if _listener is not None:
         _listener.note(epoch, {name: _number(value) for name, value in metrics.items()})
 
 
 def _number(value: Any) -> float:
-    """Return a number, also that of a tensor."""
+    """Convert a number, or the mean of a tensor, to float."""
     return float(value.asnumpy().mean()) if hasattr(value, "asnumpy") else float(value)

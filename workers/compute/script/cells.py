@@ -24,16 +24,16 @@ from workers.snapshot.graph import array_digest
 
 Array = NDArray[Any]
 PATIENCE_SECONDS = 600
-"""How long a rank waits for the others, as under msrun."""
+"""Rendezvous timeout, as in msrun."""
 COME = "come"
-"""Counts the ranks that are there."""
+"""The store key that counts arrived ranks."""
 POLL_SECONDS = 0.002
 WAKE_SECONDS = 0.02, 0.25
-"""When to wake a rank first, and then again and again: after some thirty vain tries it would give up."""
+"""Delay and interval for waking a rank. MindSpore gives up after about 30 failed attempts."""
 STORE_RELEASE = (2, 10)
 SCHEDULER = "from mindspore.communication import init; init()"
 _kept: list[TCPStore | subprocess.Popen[bytes]] = []
-"""It must live as long as the ranks are together."""
+"""Kept alive for the lifetime of the process group."""
 
 
 def meet(host: str, port: int, rank: int, ranks: int) -> None:
@@ -74,7 +74,7 @@ def _start_scheduler_on_init() -> None:
 
 @contextmanager
 def _kept_awake() -> Iterator[None]:
-    """Interrupt what sleeps in the main thread: a rank that asks for another's address too early would for 3 s."""
+    """Interrupt sleeps in the main thread. MindSpore waits 3 s if a peer's address is not yet available."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -89,16 +89,16 @@ def _kept_awake() -> Iterator[None]:
 
 
 def joined() -> int:
-    """Return how many ranks the script's own `init()` has brought together; 1 if it has called none."""
+    """Return the world size of the script's process group, or 1 if it has not called `init()`."""
     return int(get_group_size()) if GlobalComm.INITED else 1
 
 
 def gather(values: Array) -> Array:
-    """Return the values of all ranks, one after another, in 32 bits. All must ask at the same step."""
+    """All-gather an array as float32. All ranks must call this at the same step."""
     ranks = joined()
     if ranks == 1:
         return values[None]
-    # On CPUs MindSpore only adds: each rank adds its own to the zeros of the others.
+    # MindSpore has only all-reduce on CPUs, so each rank fills its own row of a zero matrix.
     own = np.zeros((ranks, *values.shape), np.float32)
     own[get_rank()] = values
     found: Array = ops.AllReduce(ops.ReduceOp.SUM)(ms.Tensor(own)).asnumpy()
