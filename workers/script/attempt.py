@@ -11,6 +11,7 @@ import msgspec
 
 from workers.rank.host_channel import HostChannel
 from workers.rank.saving import MAX_CARRIED_RECORDS
+from workers.snapshot.reasons import expand
 from workers.storage.checkpoint import Loaded
 from workers.storage.folder import Storage
 from workers.wire.activity import ActivityPage
@@ -86,7 +87,8 @@ class Attempt:
         """Add a RESUMABLE or RERUN event to the job, unless it repeats the previous one."""
         if self.rank == 0 and text != self._announced:
             self._announced = text
-            self.channel.record(Record("rerun" if reruns else "resume", self.plan.generation, self.step, text, 0.0))
+            kind, reason = "rerun" if reruns else "resume", expand(text)
+            self.channel.record(Record(kind, self.plan.generation, self.step, str(reason), 0.0, reason.parts))
             self.channel.flush()
 
     def report_stopped(self) -> None:

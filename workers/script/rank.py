@@ -19,6 +19,7 @@ import numpy as np
 from workers.compute.script.cells import Cells, gather, joined, meet
 from workers.compute.script.model import watch
 from workers.errors import ProgramError, StorageError, WorkerError
+from workers.messages.reason import Reason
 from workers.rank import rank_main
 from workers.rank.host_channel import HostChannel
 from workers.script import told
@@ -57,7 +58,7 @@ def main(channel_number: int) -> int:
             kind = "storage" if isinstance(error, StorageError) else "muster"
             if isinstance(error, ProgramError):
                 kind = "user"
-            return _fail(channel, Failure(kind, str(error), traceback.format_exc(), -1))
+            return _fail(channel, rank_main.failure_of(kind, Reason.from_error(error), traceback.format_exc(), -1))
 
 
 def _reserved(host: str) -> socket.socket:
@@ -147,7 +148,9 @@ def _run_script(attempt: Attempt, printed: Printed) -> Failure | None:
             if isinstance(error.code, str):
                 sys.stderr.write(f"{error.code}\n")
             code = error.code if isinstance(error.code, int) else 1
-            return _failure(attempt, f"{entry_name(words)} ended with code {code}", "\n".join(printed.last))
+            return _failure(
+                attempt, Reason.of("script_exit", script=entry_name(words), code=code), "\n".join(printed.last)
+            )
     except (Stopped, WorkerError):  # raised by Muster, not by the script
         raise
     except BaseException as error:

@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 
 from workers.errors import StorageError
+from workers.messages.reason import Reason
 from workers.numerics.epochs import Place, convert_place
 from workers.numerics.state import Array
 from workers.script.agreement import Gather, agree_on_reason, are_equal
@@ -228,10 +229,7 @@ class Resumer:
 
     def _check_ranks(self, saved_ranks: int, is_apart: bool) -> None:
         if is_apart and saved_ranks != self._ranks:
-            raise StorageError(
-                f"the ranks of this script hold different weights, saved by {saved_ranks}, and cannot "
-                f"go on with {self._ranks}: `muster scale JOB {saved_ranks}`"
-            )
+            raise StorageError(Reason.of("refused_apart", ranks=saved_ranks, now=self._ranks, again=saved_ranks))
 
     def _write_parameters(self, tensors: Mapping[str, Array], saved_ranks: int, place: Place) -> None:
         if saved_ranks != self._ranks and place.steps:
@@ -288,7 +286,7 @@ class Resumer:
                 if isinstance(error, OSError) and error.errno not in (errno.ENOSPC, errno.EDQUOT):
                     raise
                 if not has_failed:
-                    text = f"step {attempt.step} cannot be saved, which is tried again until it can: {error}"
+                    text = Reason.of("heard_unsaved", step=attempt.step, why=error)
                     attempt.channel.tell_trouble(text)
                 has_failed = True
                 time.sleep(RETRY_SECONDS)

@@ -12,6 +12,7 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 
 from workers.compute.loading.user_modules import ROOT, apply_python_path, step_aside
+from workers.messages.reason import Reason
 from workers.wire.protocol import Plan
 
 TOPOLOGY_SECONDS = 600
@@ -100,8 +101,7 @@ def summary_of(error: BaseException) -> str:
     text = f"{type(error).__name__}: {error}"
     if not isinstance(error, ModuleNotFoundError) or not error.name:
         return text
-    return (f"module {error.name} is neither in the folder that goes along with the script, which --code can name, nor "
-            f"in the job's Python: name one that has it in `python`, or a requirements.txt ({text})")  # fmt: skip
+    return Reason.of("caused", what=Reason.of("refused_module", name=error.name), cause=f" ({text})")
 
 
 def own_traceback(error: BaseException, code: Path) -> str:

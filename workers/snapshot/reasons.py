@@ -1,35 +1,45 @@
-"""Message templates for resume decisions. The translations are in service/control/messages/resume.json."""
+"""Message codes of resume decisions, in the compact form `code:argument`.
 
-RESUMES = "after a restart, Muster resumes this script from its latest checkpoint, unless the script loads its own"
-REPLAYS = (
-    "after a restart, Muster resumes this script from its latest checkpoint, unless the script loads its own; "
-    "it first reads the consumed batches again to restore the data pipeline (`resume: muster` skips this)"
-)
-RERUNS = (
-    "after a restart, this script is rerun and keeps only the progress that it restores itself: {why}; "
-    "`resume: muster` overrides this"
-)
-LEFT_ALONE = "after a restart, Muster reruns this script and leaves resuming to it: {why}"
-CUSTOM_LOOP = "after a restart, script.resume() restores its cells and the step count; other state is up to the script"
-RERUNNING = "Muster's checkpoint is not used, and the script runs as it would after a manual restart: {why}"
-INEXACT = "Muster resumes this script from its checkpoint, but the result may differ from an uninterrupted run: {why}"
+Ranks exchange these plain strings through collectives and store them in snapshots, where truncation must not lose the
+code. The argument may be another such string. The templates are in `workers/messages/catalogs`.
+"""
 
-REQUESTED = "the job sets `resume: script`"
-UNRESTORABLE = "the state of {path} cannot be restored"
-SHARED_WITH_DATASET = "the prefetching data pipeline and the training loop share {path}, which changes"
-RANDOM_OPERATOR = "the seeded operator {name} keeps its random state inside the kernel"
-SINK = "dataset sink mode queues batches on the device"
-SYNCHRONIZED_DATASET = "the data pipeline has callbacks or waits for the training loop"
-INDEPENDENT_RANKS = "the ranks train independently, without init()"
-INSPECTION_FAILED = "the script's state could not be saved or loaded: {error}"
-TOO_MANY_CALLS = "the states of earlier Model.train calls exceed {limit} GiB"
-READS_OWN_OUTPUT = "the script resumes itself: it read {path}, which an earlier attempt wrote"
-OTHER_REQUEST = "the script resumes itself: it requests other epochs than before"
-OTHER_INPUTS = "the initial weights, data or call site differ from the earlier attempt's"
-OTHER_OUTPUT = "the script no longer writes to {path}"
-FILE_LOST = "the file {path} cannot be rolled back"
-MOVED_DIRECTORY = "the script renames a directory or creates a link: {path}"
-NO_SNAPSHOT = "the state at the end of an earlier Model.train call is missing"
-WEIGHTS_ONLY = "only parameters and the data position are restored from another job or an earlier release"
-RESCALED = "the number of ranks has changed"
-SEEKS = "the data pipeline skips consumed batches without reading them"
+import re
+
+from workers.messages.reason import SENTENCES, Reason
+
+RESUMES = "heard_resume_resumes:"
+REPLAYS = "heard_resume_replays:"
+RERUNS = "heard_resume_reruns:{why}"
+LEFT_ALONE = "heard_resume_left_alone:{why}"
+CUSTOM_LOOP = "heard_resume_custom_loop:"
+RERUNNING = "heard_resume_rerunning:{why}"
+INEXACT = "heard_resume_inexact:{why}"
+
+REQUESTED = "heard_resume_requested:"
+UNRESTORABLE = "heard_resume_unrestorable:{path}"
+SHARED_WITH_DATASET = "heard_resume_shared_with_dataset:{path}"
+RANDOM_OPERATOR = "heard_resume_random_operator:{name}"
+SINK = "heard_resume_sink:"
+SYNCHRONIZED_DATASET = "heard_resume_synchronized_dataset:"
+INDEPENDENT_RANKS = "heard_resume_independent_ranks:"
+INSPECTION_FAILED = "heard_resume_inspection_failed:{error}"
+TOO_MANY_CALLS = "heard_resume_too_many_calls:{limit}"
+READS_OWN_OUTPUT = "heard_resume_reads_own_output:{path}"
+OTHER_REQUEST = "heard_resume_other_request:"
+OTHER_INPUTS = "heard_resume_other_inputs:"
+OTHER_OUTPUT = "heard_resume_other_output:{path}"
+FILE_LOST = "heard_resume_file_lost:{path}"
+MOVED_DIRECTORY = "heard_resume_moved_directory:{path}"
+NO_SNAPSHOT = "heard_resume_no_snapshot:"
+WEIGHTS_ONLY = "heard_resume_weights_only:"
+RESCALED = "heard_resume_rescaled:"
+SEEKS = "heard_resume_seeks:"
+
+
+def expand(compact: str) -> Reason:
+    """Return the message for a compact string. Any other text is returned unchanged."""
+    code, _, argument = compact.partition(":")
+    if not code.startswith("heard_resume_") or code not in SENTENCES:
+        return Reason(compact)
+    return Reason.of(code, **dict.fromkeys(re.findall(r"\{(\w+)\}", SENTENCES[code][0]), expand(argument)))

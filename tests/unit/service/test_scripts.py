@@ -17,7 +17,7 @@ from service.control.state.job import Generation, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from tests.builders import DIGEST, at, capacity, failed, host, job, killed, live, report
 from tests.messages import has_code
-from workers.messages.reason import SENTENCES, Reason
+from workers.messages.reason import Reason, kind_of
 from workers.snapshot import reasons
 from workers.wire.protocol import Plan
 from workers.wire.reports import Stuck
@@ -193,4 +193,4 @@ def test_resume_policy_must_fit_the_job():
 
 @pytest.mark.parametrize("name", [name for name in vars(reasons) if name.isupper()])
 def test_resume_messages_have_translations(name):
-    assert getattr(reasons, name) == SENTENCES[f"heard_resume_{name.lower()}"][0]
+    assert kind_of(reasons.expand(getattr(reasons, name))) == f"heard_resume_{name.lower()}"

@@ -14,6 +14,8 @@ from workers.errors import PeerLost, ProgramError
 from workers.messages.reason import SENTENCES, Reason, error_code, kind_of, kinds_in, parts_of
 from workers.program import Program
 from workers.rank.rank_main import _failure
+from workers.script.running import summary_of
+from workers.snapshot import reasons
 from workers.wire.protocol import decode, encode
 from workers.wire.reports import HostReport, Lost, RankReport
 
@@ -34,7 +36,6 @@ def test_reported_errors_are_not_raised_with_literal_text():
     raised = [
         (f"{path.name}:{node.lineno}", node.args[-1])
         for path in (ROOT / "workers").rglob("*.py")
-        if "script" not in path.parts
         for node in ast.walk(ast.parse(path.read_bytes()))
         if isinstance(node, ast.Call) and getattr(node.func, "id", "") in REPORTED and node.args
     ]
@@ -77,6 +78,13 @@ def test_hints_have_codes():
     assert kinds_in(of_graph(TypeError("type"), batch)) == {"all", "advice_wide", "advice_tail"}
     assert kind_of(of_graph(TypeError("In file /x/workers/program.py"), batch)) == "advice_metric"
     assert of_build(ValueError("unknown"), str) == ""
+
+
+def test_script_messages_have_codes():
+    assert kinds_in(summary_of(ModuleNotFoundError("no module", name="mindcv"))) == {"caused", "refused_module"}
+    assert summary_of(ValueError("no such model")) == "ValueError: no such model"
+    reason = reasons.expand(reasons.RERUNNING.format(why=reasons.FILE_LOST.format(path="lost:{1}")))
+    assert reason.parts["values"]["why"] == {"kind": "heard_resume_file_lost", "values": {"path": "lost:{1}"}}
 
 
 def test_an_error_in_a_compiled_graph_is_reported_once():
