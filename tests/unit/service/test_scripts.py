@@ -57,7 +57,7 @@ def test_with_the_first_lost_rank_all_end_and_the_job_starts_again() -> None:
     decision = turn(running(), trains() | {2: killed(2)})
     assert (decision.job.phase, decision.job.ending) == (Phase.DRAINING, Phase.WAITING)
     assert [item.state for item in decision.hosts] == ["DOOMED", "DOOMED"]
-    assert has_code(decision.job.reason, "failed_again")
+    assert has_code(decision.job.reason, "script_restarting")
     assert decision.next is None
 
 
