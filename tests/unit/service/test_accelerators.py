@@ -119,12 +119,12 @@ def test_the_command_reads_what_model_hubs_have(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("config", "device", "text"),
     [
-        (CONFIG, "A1", "--device is 'A1'; known are A100, H100, H200"),
+        (CONFIG, "A1", "--device is 'A1'; choose from A100, H100, H200"),
         ([], "A100", "is not a JSON object"),
         ({"hidden_size": 8}, "A100 --approximate", "num_hidden_layers is missing"),
         (LLAMA3 | {"num_local_experts": 8}, "A100", "has num_local_experts"),
-        (CONFIG, "A100 --search random", "--search is 'random'; known are dynamic, exhaustive, greedy, genetic"),
-        (CONFIG, "A100 --recompute some", "--recompute is 'some'; known are none, selective, full"),
+        (CONFIG, "A100 --search random", "--search is 'random'; choose from dynamic, exhaustive, greedy, genetic"),
+        (CONFIG, "A100 --recompute some", "--recompute is 'some'; choose from none, selective, full"),
         (CONFIG, "none.yaml", "none.yaml: No such file"),
     ],
 )
