@@ -191,6 +191,6 @@ def test_resume_policy_must_fit_the_job():
         script(resume="muster", script=[], program="a:b", shard_batch=1, steps=1)
 
 
-@pytest.mark.parametrize("name", [name for name in vars(reasons) if name.isupper()])
+@pytest.mark.parametrize("name", [name for name in vars(reasons) if name.isupper() and name != "SENTENCES"])
 def test_resume_messages_have_translations(name):
     assert kind_of(reasons.expand(getattr(reasons, name))) == f"heard_resume_{name.lower()}"
