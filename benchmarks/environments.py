@@ -26,7 +26,7 @@ STEPS = {"epochs": None, "steps": 40}
 
 def weights(python: str, scratch: Path) -> str:
     """Train on two ranks with the given interpreter and return the weights hash."""
-    servers = ForkServers(scratch, timedelta(seconds=1), python)
+    servers = ForkServers(scratch, timedelta(seconds=1), python=python)
     return run_local(read_spec(DIGITS) | STEPS, DIGITS, 2, scratch, servers=servers).result.weights_sha256
 
 
