@@ -1,5 +1,6 @@
 """Does Ray, as the cluster room uses it, keep the contract of a Cluster?"""
 
+import inspect
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
 from service.control.state.observation import Reporting
+from service.install.home import free_port
 from service.settings import ROOT
 from tests.cluster import contract
 from tests.service_fixture import TINY, host_of
@@ -98,6 +100,22 @@ def patiently(start: Callable[[], Any]) -> Any:
     return start()
 
 
+def preset_agent_ports(patch: pytest.MonkeyPatch) -> None:
+    """Keep raylets from waiting for their agents' ports: after a fixed 15 s they abort, as on a busy machine."""
+    from ray._private import services
+    from ray._raylet import persist_port
+
+    start = services.start_raylet
+
+    def start_raylet(*arguments, **options):
+        given = inspect.signature(start).bind(*arguments, **options).arguments
+        for name in ("metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port"):
+            persist_port(given["session_dir"], given["node_id"], name, -1)  # unused, as the agent would report
+        return start(*arguments, **options | {"runtime_env_agent_port": free_port()})
+
+    patch.setattr(services, "start_raylet", start_raylet)
+
+
 def _small() -> dict[str, Any]:
     return {"object_store_memory": 80 << 20, "include_dashboard": False, "node_ip_address": "127.0.0.1"}
 
@@ -111,6 +129,7 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RayStage]:
             patch.setenv(name, value)
         # Ray reads the first variable when it is imported, which another test's module may have done before.
         patch.setattr("ray._private.ray_constants.ENABLE_RAY_CLUSTER", False)
+        preset_agent_ports(patch)
         made = RayStage(tmp_path_factory.mktemp("ray"))
         yield made
         made.close()
