@@ -7,14 +7,11 @@ import contextlib
 import gc
 import io
 import os
-import random
 import socket
 import sys
 import traceback
 from pathlib import Path
 from typing import NoReturn
-
-import numpy as np
 
 from workers.compute.script.cells import Cells, gather, joined, meet
 from workers.compute.script.model import watch
@@ -28,6 +25,7 @@ from workers.script.ending import end_together
 from workers.script.preemption import Preemption
 from workers.script.printed import Printed, hear
 from workers.script.running import entry_name, own_traceback, run, set_up_environment, summary_of, variables, wind_up
+from workers.script.seeding import seed_generators
 from workers.script.snapshots import resume_folder
 from workers.script.training import Stopped, Training
 from workers.snapshot.files import FileTracker
@@ -91,16 +89,10 @@ def _take_part(work: Work, plan: Plan, channel: HostChannel, printed: Printed, p
     _set_up(folder, mine, has_path="PATH" in work.environment)
     attempt.begin()
     channel.interrupt_by(lambda newer: _end_if_idle(newer, attempt, training))
+    seed_generators(work.job, member.rank, is_resumable=training.wants_state)
     if training.wants_state:
-        _seed_generators(attempt)
         sys.addaudithook(files.audit)
     return _run(attempt, training, printed, preemption)
-
-
-def _seed_generators(attempt: Attempt) -> None:
-    """Give an unseeded script the same initial weights and data split in every attempt of its job."""
-    np.random.seed(list(attempt.work.job.encode()))
-    random.seed(f"{attempt.work.job}/{attempt.rank}")
 
 
 def _set_up(folder: Path, mine: dict[str, str], *, has_path: bool) -> None:
