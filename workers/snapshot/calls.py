@@ -1,4 +1,4 @@
-"""The interface between MindSpore's training loop and the code that decides how a script resumes."""
+"""Types that describe a `Model.train` or `Model.fit` call and the state from which it resumes."""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
