@@ -111,6 +111,13 @@ def test_sampled_interruption(new_job, plain, shape):
         assert RERUN_AT_RESTART[shape] in job.events[0].name
 
 
+@pytest.mark.parametrize(
+    ("shape", "fault", "point"), [("cached_graph", "pause", "0/step-3"), ("pynative_scheduler", "kill", "end")]
+)
+def test_interruption_after_the_last_step_of_a_call(new_job, plain, shape, fault, point):
+    check_interruption(new_job(shape), plain(shape), fault, point)
+
+
 @pytest.mark.endurance
 @pytest.mark.parametrize("shape", ALL)
 def test_every_interruption(new_job, plain, shape):

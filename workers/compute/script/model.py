@@ -125,9 +125,9 @@ class Loop:
         resumption.restore(self._pipeline_rngs | changed_rngs(self._rngs) if is_prefetching else ())
         if not resumption.is_exact:
             self._params.cur_step_num = step_number
+        else:  # also for an unfinished call, which may have no step left
+            self._compile_skipped_steps(modes)
         if place.is_over:
-            if resumption.is_exact:
-                self._compile_skipped_call(modes)
             self._leave()
             if resumption.has_state:
                 self._manager.on_train_end(self._context)
@@ -137,8 +137,8 @@ class Loop:
         self._model._exec_preprocess = self._start_iterator
         process(**self._arguments | {"list_callback": self, "initial_epoch": place.epoch})
 
-    def _compile_skipped_call(self, initial_modes: list[tuple[nn.Cell, bool]]) -> None:
-        """Compile the graph as the skipped call did: later calls reuse it, with the constants that it has now."""
+    def _compile_skipped_steps(self, initial_modes: list[tuple[nn.Cell, bool]]) -> None:
+        """Compile the graph as the skipped steps did: later calls reuse it, with the constants that it has now."""
         network, batch = self._model._train_network, self._params.train_dataset_element
         if ms.get_context("mode") == ms.GRAPH_MODE and batch is not None:
             restored_modes = _read_modes(network)

@@ -40,6 +40,8 @@ def describe(item: Any, checkpointed: Collection[int] = ()) -> Node:
         return _describe_tensor(item, id(item) in checkpointed)
     if isinstance(item, nn.Cell):
         return _describe_cell(item)
+    if isinstance(item, ms.Generator):  # its operator does not see values assigned to its parameters
+        return Node((State(lambda: to_array(item.get_state()), lambda new: item.set_state(ms.Tensor(new))),))
     is_global_rng = any(item is rng for rng in GLOBAL_RNGS.values())
     if is_global_rng or isinstance(item, ops.Primitive) or str(type(item).__module__).startswith(STATELESS_MODULES):
         return Node()
