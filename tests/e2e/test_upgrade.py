@@ -1,6 +1,7 @@
 """Does a job that was in training live through the upgrade of its Muster?"""
 
 import json
+import os
 import sqlite3
 import subprocess
 import sys
@@ -39,7 +40,12 @@ def test_a_job_goes_on_from_the_checkpoint_of_an_earlier_release(release: Path, 
     home = tmp_path / "m"
     bring(release, home)
     forget_machine(home / "muster.db")
-    up = cli(home, "up", "--cpus", "4")
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, sorted(cores)[:2])  # the stored jobs began on two cores, with unpinned thread pools
+    try:
+        up = cli(home, "up", "--cpus", "4")
+    finally:
+        os.sched_setaffinity(0, cores)
     assert up.returncode == 0, up.stderr
     try:
         with Client.of_home(home) as client:
