@@ -5,9 +5,11 @@ import json
 import os
 import platform
 import statistics
+import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +46,14 @@ def machine() -> Json:
     return {"cpu": model, "cores": os.cpu_count(), "python": platform.python_version(), "load": load}
 
 
+def describe_run() -> Json:
+    """Describe when, where and on which revision the benchmark ran."""
+    command = ["git", "-C", str(Path(__file__).parent), "rev-parse", "--short", "HEAD"]
+    revision = subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+    date = datetime.now(UTC).date().isoformat()
+    return {"date": date, "revision": revision, "full": "--full" in sys.argv, "machine": machine()}
+
+
 @dataclass
 class Report:
     """A benchmark's results and goals."""
@@ -75,7 +85,8 @@ class Report:
         for text, is_met, value in self.goals:
             console.print(f"{'met   ' if is_met else 'MISSED'}  {text}: {value}", markup=False, highlight=False)
         goals = [{"goal": text, "met": is_met, "found": value} for text, is_met, value in self.goals]
-        line = {"benchmark": self.name, "machine": machine(), "figures": self.figures, "goals": goals}
+        line = {"benchmark": self.name, **describe_run(), "columns": self.columns, "rows": self.rows}
+        line |= {"figures": self.figures, "goals": goals}
         sys.stdout.write(json.dumps(line) + "\n")
         missed = [goal for goal in goals if not goal["met"]]
         if is_checked and missed:

@@ -45,6 +45,7 @@ def bare_steps(group: HostGroup, plan: Plan, code: str, batch: int, steps: int, 
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
         work = Work(
+            legacy_numerics=False,
             job="bench",
             host=0,
             code=code,
