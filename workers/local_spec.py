@@ -16,7 +16,7 @@ from workers.jobfolder.aliases import AliasError, parse_duration, resolve_aliase
 from workers.jobfolder.jobfile import changed
 from workers.jobfolder.names import describe_unknown_field
 from workers.numerics.mesh import count_active_ranks
-from workers.wire.protocol import SPEEDS, Cadence, Layout, Precision, Work, speeds_in
+from workers.wire.protocol import SPEEDS, Cadence, Execution, Layout, Precision, Work, speeds_in
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
 Count = Annotated[int, msgspec.Meta(ge=0)]
@@ -153,6 +153,7 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     pace_ms: Seconds = 0
     determinism: str = "strict"
     goal: str = "train"
+    execution: Execution = "graph"
 
     @property
     def shard_count(self) -> int:
@@ -199,6 +200,8 @@ def checked(fields: dict[str, Any], ranks: int) -> LocalSpec:
         raise _convert_error(error) from error
     if (spec.steps is None) == (spec.epochs is None):
         raise LocalRefused("invalid job spec: set exactly one of epochs and steps")
+    if spec.execution != "graph" and spec.resources.npu:
+        raise LocalRefused(f"execution is {spec.execution}, which runs only on CPUs; use graph or remove resources.npu")
     if spec.resources.gpu:
         raise LocalRefused("invalid job spec: resources.gpu: only CPUs and NPUs are supported; remove it")
     if spec.layout.speeds is not None and not re.fullmatch(SPEEDS, spec.layout.speeds):
@@ -283,5 +286,5 @@ def work_of(spec: LocalSpec, folder: Path, host: int, storage: str) -> Work:
         threads=spec.threads, checkpoint=cadence, evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000,
         storage=storage, listen="127.0.0.1", environment=spec.environment,
         layout=layout, seat=host % layout.ranks, precision=_precision_of(spec), recompute=spec.recompute,
-        npu=spec.resources.npu, legacy_numerics=False,
+        npu=spec.resources.npu, legacy_numerics=False, execution=spec.execution,
     )  # fmt: skip

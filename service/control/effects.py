@@ -195,6 +195,7 @@ def work_of(
         storage=storage, listen="", environment=spec.environment, patience=spec.limits.step, is_newcomer=is_newcomer,
         layout=layout or spec.layout.told, seat=seat, precision=_precision_of(spec), recompute=spec.recompute,
         goal=spec.goal, python=spec.python or "", npu=_npu_of(job), legacy_numerics=_has_legacy_numerics(job),
+        execution=spec.execution,
     )  # fmt: skip
 
 

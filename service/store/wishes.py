@@ -60,7 +60,8 @@ class WishStore:
             if key is not None:
                 wanted = sa.select(t.jobs.c.id, t.jobs.c.spec).where(t.jobs.c.idempotency_key == key)
                 known = connection.execute(wanted).one_or_none()
-                if known is not None and known.spec != body:
+                # Validation adds the defaults of fields that did not exist when the job was stored.
+                if known is not None and known.spec != body and JobSpec.model_validate(known.spec) != spec:
                     raise Conflict(f"the Idempotency-Key {key!r} was used for job {known.id}, which has another spec")
                 if known is not None:
                     return str(known.id)

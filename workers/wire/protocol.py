@@ -168,6 +168,10 @@ class Cadence(msgspec.Struct, frozen=True):
     every_seconds: float
 
 
+Execution = Literal["graph", "blocks", "eager"]
+"""The unit of compilation: the whole network, each kind of block, or none (PyNative mode)."""
+
+
 class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The job configuration that a rank receives at startup."""
 
@@ -215,6 +219,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The fraction of an NPU assigned to the rank. 0 selects the CPU."""
     legacy_numerics: bool = True
     """The job began under a release with unpinned thread pools, and keeps that release's numerics to its end."""
+    execution: Execution = "graph"
 
 
 THREAD_POOL = "thread_pool"

@@ -7,7 +7,7 @@ import { isMapping } from "./exact.js";
 const GROUPS = {
   top: ["name", "program", "script"],
   params: ["params"],
-  training: ["epochs", "steps", "shard_batch", "shards", "seed"],
+  training: ["epochs", "steps", "shard_batch", "shards", "seed", "execution"],
   ranks: ["ranks", "layout", "redundancy", "compress", "recompute", "precision"],
   resources: ["resources", "threads", "python", "environment"],
   saving: ["checkpoint", "resume", "evaluate_every"],

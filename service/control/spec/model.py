@@ -310,7 +310,7 @@ SCRIPT_ARGUMENT_FIELDS = ("params", "epochs", "steps", "seed", "evaluate_every")
 """Settings that a script takes from its own command line."""
 PROGRAM_ONLY_FIELDS = (
     "program", "layout", "redundancy", "precision", "compress", "recompute", "shards", "shard_batch", "balance",
-    "pace_ms",
+    "pace_ms", "execution",
 )  # fmt: skip
 """Features that require Muster to run the training loop."""
 
@@ -346,6 +346,10 @@ class JobFields(Section):
     redundancy: Annotated[int, Field(ge=0, le=1), BeforeValidator(to_int)] = 0
     """With 1, half of the replicas are hot standbys: they apply every update but compute no micro-batches, so the loss
     of a rank repeats no step.
+    """
+    execution: protocol.Execution = "graph"
+    """Execution mode. graph compiles the whole network. blocks compiles each kind of block once, for large models.
+    eager runs in PyNative mode. blocks and eager are CPU-only. The weights depend on this value.
     """
     precision: Precision = Precision()
     """Mixed precision settings."""
@@ -553,6 +557,9 @@ def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
     spec = _without_auto_layout(spec)
     yield from _script_conflicts(spec) if spec.script else _length_conflicts(spec)
     yield from _resume_conflicts(spec)
+    if spec.execution != "graph" and spec.resources.npu and not spec.script:
+        text = f"execution is {spec.execution}, which runs only on CPUs; use graph, or remove resources.npu"
+        yield ("execution", "resources.npu"), text
     low, first, most = spec.ranks.min, spec.ranks.initial, spec.ranks.most
     if low > most:
         yield ("ranks",), f"ranks.min is {low}, above ranks.max {most}; lower min or raise max"
