@@ -75,9 +75,11 @@ endurance: system setup ## run the long tests that make test omits (hours on two
 	PYTHONPATH=. $(BIN)/python -m benchmarks.false_alarms --check
 	PYTHONPATH=. $(BIN)/python -m tests.control_plane.simulation --schedules 2000
 
-bench: setup ## run the benchmarks in sequence on an idle machine; fails at the end if any missed a goal
-	@failed=; for name in operators reduce step checkpoint recovery hang rescale restart goodput traceless profile layouts memory planner predicted control scale api; do \
-	  PYTHONPATH=. $(BIN)/python -m benchmarks.$$name --check || failed="$$failed $$name"; done; \
+BENCHMARKS ?= $(shell PYTHONPATH=. $(BIN)/python -m benchmarks.publish --list)
+bench: setup ## run the benchmarks on an idle machine and update docs/performance.md; fails at the end if any missed a goal
+	@failed=; for name in $(BENCHMARKS); do \
+	  PYTHONPATH=. $(BIN)/python -m benchmarks.$$name --check --record || failed="$$failed $$name"; done; \
+	PYTHONPATH=. $(BIN)/python -m benchmarks.publish || failed="$$failed publish"; \
 	test -z "$$failed" || { echo "failed or missed a goal:$$failed"; exit 1; }
 
 fmt: setup ## format the code and fix lint errors

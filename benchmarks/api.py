@@ -4,7 +4,6 @@ The load generator `hey` (a Debian package) queries a real API process backed by
 PostgreSQL. No ranks or controller run.
 """
 
-import argparse
 import json
 import os
 import re
@@ -24,7 +23,7 @@ import psutil
 import sqlalchemy as sa
 
 from api.client import Client, read_spec
-from benchmarks.report import Report, median, p95
+from benchmarks.report import Report, median, options, p95
 from benchmarks.service import DIGITS
 from service.clock import utc_now
 from service.install.home import prepare
@@ -175,23 +174,29 @@ def measure(settings: Settings, report: Report, name: str) -> None:
     )
     report.figures[name] = {"polls": polls.statuses, "chart_p95": p95(charts), "submits": submits.statuses}
     report.goal(f"{name}: a poll costs at most 1 ms of the server's CPU", 1000 * cpu, cpu <= 0.001)
-    report.goal(f"{name}: p99 of 200 polls a second at most 20 ms", 1000 * polls.p99, polls.p99 <= 0.02)
-    report.goal(f"{name}: a list at most 50 ms", 1000 / lists.rate, lists.rate >= 20)
-    report.goal(f"{name}: a chart at most 100 ms", 1000 * median(charts), median(charts) <= 0.1)
-    report.goal(f"{name}: at least 50,000 points a second", rate, rate >= 50_000)
-    report.goal(f"{name}: at least 100 submissions a second", submits.rate, submits.rate >= 100)
+    report.goal(f"{name}: p99 at 200 polls/s at most 20 ms", 1000 * polls.p99, polls.p99 <= 0.02)
+    report.goal(f"{name}: job list at most 50 ms", 1000 / lists.rate, lists.rate >= 20)
+    report.goal(f"{name}: chart query at most 100 ms", 1000 * median(charts), median(charts) <= 0.1)
+    report.goal(f"{name}: at least 50,000 metric points/s", rate, rate >= 50_000)
+    report.goal(f"{name}: at least 100 submissions/s", submits.rate, submits.rate >= 100)
 
 
 def main() -> int:
     """Measure SQLite, and with --full also PostgreSQL."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="exit 1 when a stated goal is missed")
-    parser.add_argument("--full", action="store_true", help="PostgreSQL as well")
-    chosen = parser.parse_args()
+    chosen = options(__doc__)
     if shutil.which("hey") is None:
         sys.stdout.write("hey is not installed: apt-get install hey\n")
         return 2
-    columns = ("database", "polls/s", "CPU ms", "p99 ms", "list ms", "chart ms", "points/s", "submits/s")
+    columns = (
+        "database",
+        "polls/s",
+        "CPU per poll, ms",
+        "poll p99, ms",
+        "job list, ms",
+        "chart, ms",
+        "points/s",
+        "submissions/s",
+    )
     report = Report("api", columns)
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="muster-api-")))

@@ -49,7 +49,9 @@ def main() -> int:
             report.row(name, seed, *pairs[-1])
         whole, rounded = np.mean(pairs, axis=0)
         report.row(name, "mean", float(whole), float(rounded))
-        report.goal(f"{name}: held-out loss within 1 %", float(rounded / whole), bool(abs(rounded / whole - 1) <= 0.01))
+        report.goal(
+            f"{name}: bf16 / fp32 loss within 1 %", float(rounded / whole), bool(abs(rounded / whole - 1) <= 0.01)
+        )
     report.figures["rounding 4 million gradients, ms"] = rounding_ms(4_000_000)
     return report.end(chosen.check)
 

@@ -134,7 +134,7 @@ def kill(plane: Plane, job: str) -> float:
 def main() -> int:
     """Measure with few jobs and with many."""
     chosen = options(__doc__)
-    report = Report("control", ("jobs", "kills", "decided after ms", "p95 ms", "CPU share", "memory MB"))
+    report = Report("control", ("jobs", "kills", "decision, ms", "p95", "CPU, cores", "memory, MB"))
     for jobs in (10, JOBS):
         with tempfile.TemporaryDirectory(prefix="muster-control-") as folder:
             plane = Plane(Path(folder), jobs)
@@ -155,7 +155,7 @@ def main() -> int:
                 loop.join()
             size = process.memory_info().rss / 1e6
         report.row(jobs, len(waits), 1000 * median(waits), 1000 * p95(waits), share, size)
-    report.goal(f"{JOBS} jobs: from a rank's death to the decision at most 50 ms", 1000 * median(waits),
+    report.goal(f"{JOBS} jobs: decision latency at most 50 ms", 1000 * median(waits),
                 median(waits) <= 0.05)  # fmt: skip
     report.goal(f"{JOBS} jobs: at most 1 GB of memory", size, size <= 1000)
     return report.end(chosen.check)

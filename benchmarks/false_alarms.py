@@ -53,7 +53,7 @@ def main() -> int:
             jobs += 1
     report.row(minutes, jobs, len(alarms))
     report.figures["alarms"] = alarms
-    report.goal("no alarm", len(alarms), not alarms)
+    report.goal("healthy ranks reported as failed: 0", len(alarms), not alarms)
     return report.end(chosen.check)
 
 

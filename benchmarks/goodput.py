@@ -3,9 +3,11 @@
 A paced job with one to four ranks loses random ranks in a Poisson process. Stall time is time beyond a normal step
 during which a rank is alive but no step commits. Attainable throughput for each rank count comes from the same run's
 fault-free intervals of at least two seconds.
+
+Each failure rate runs for two minutes. The goals are stated for the ten minutes of `--full`, so the default run has few
+kills. A checkpoint is due every five seconds.
 """
 
-import argparse
 import os
 import random
 import signal
@@ -19,7 +21,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from benchmarks.pages import Watch, page_of
-from benchmarks.report import Report
+from benchmarks.report import Report, create_parser
 from benchmarks.service import DIGITS, Json, Service, running
 
 PACE_MS = 50
@@ -144,13 +146,19 @@ def measure(
 
 def main() -> int:
     """Run at both failure rates and report the goals."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="exit 1 when a stated goal is missed")
-    parser.add_argument("--full", action="store_true", help="ten minutes each, as the goals are stated for")
+    parser = create_parser(__doc__)
     parser.add_argument("--seed", type=int, default=1)
     chosen = parser.parse_args()
     minutes = 10.0 if chosen.full else 2.0
-    columns = ("kills every", "kills", "stalled %", "of attainable %", "raw %", "redone", "oldest save s")
+    columns = (
+        "kill interval",
+        "kills",
+        "stalled, %",
+        "% of attainable",
+        "% of peak",
+        "steps repeated",
+        "max checkpoint age, s",
+    )
     report = Report("goodput", columns)
     with running(cpus=8) as service:
         for mean, still, least in ((60.0, 0.01, 0.98), (15.0, 0.05, 0.95)):
@@ -163,8 +171,8 @@ def main() -> int:
             }  # fmt: skip
             report.goal(f"every {mean:g} s: stall time ≤ {still:.0%}", 100 * got.still, got.still <= still)
             report.goal(f"every {mean:g} s: ≥ {least:.0%} of attainable steps", 100 * got.done, got.done >= least)
-            report.goal(f"every {mean:g} s: committed steps redone: 0", got.redone, got.redone == 0)
-            word = f"every {mean:g} s: a checkpoint younger than three save periods"
+            report.goal(f"every {mean:g} s: committed steps repeated: 0", got.redone, got.redone == 0)
+            word = f"every {mean:g} s: checkpoint age in seconds ≤ three save intervals"
             report.goal(word, got.oldest_save, got.oldest_save <= 3 * SAVE_EVERY)
     return report.end(chosen.check)
 

@@ -1,6 +1,6 @@
 """Hang recovery time: from SIGSTOP of a rank to the next committed step, with default timeouts.
 
-An external observer reads the ranks' activity pages. Ranks are suspended in turn, each after the last was replaced.
+An external observer polls each rank's step counter. Ranks are suspended in turn, each after the last was replaced.
 """
 
 import os
@@ -46,7 +46,7 @@ def main() -> int:
     """Suspend the ranks of a paced job in turn."""
     chosen = options(__doc__)
     count = 20 if chosen.full else 6
-    report = Report("hang", ("job", "stops", "left out after s", "committed step after s", "p95", "longest"))
+    report = Report("hang", ("job", "hangs", "exclusion, s", "next committed step, s", "p95", "max"))
     random.seed(1)
     with running(cpus=4) as service:
         job = service.submit(
@@ -66,7 +66,7 @@ def main() -> int:
     report.figures["stops"] = {"left_out": left, "back": back}
     report.goal("hang recovery: median ≤ 4 s", median(back), median(back) <= 4)
     report.goal("hang recovery: p95 ≤ 6 s", p95(back), p95(back) <= 6)
-    report.goal("committed steps redone: 0", redone, redone == 0)
+    report.goal("committed steps repeated: 0", redone, redone == 0)
     return report.end(chosen.check)
 
 

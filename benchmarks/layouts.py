@@ -1,8 +1,13 @@
 """Speedup of tensor and pipeline parallelism on two ranks, compared with PyTorch on the same GPT.
 
-Two cores cannot run more busy ranks, so the paced runs use tiny cells and sleep to simulate accelerator time. Pipeline
-efficiency is compared with the theoretical bound in two settings: a fixed 240 ms sleep of which only the sleep counts
-as useful time, and an easier one that sleeps for the GPT's measured micro-batch time and also counts graph time.
+The GPT has four blocks of width 256, and a step has eight micro-batches of 8 × 128 tokens. Both frameworks use one
+thread per rank; PyTorch uses DTensor and 1F1B. Every tensor-parallel rank repeats the replicated layers (norms,
+embedding, head and loss), which limits the speedup. In graph mode, the first pipeline stage runs its forward pass
+twice.
+
+The paced runs use tiny cells and report fractions of a step. Pipeline efficiency is compared with the theoretical bound
+in two settings. `sleep only` counts just a fixed 240 ms sleep as useful time. `paced` is easier: it sleeps for the
+GPT's measured micro-batch time and also counts graph time.
 """
 
 import sys
@@ -70,12 +75,13 @@ def compare_with_torch(report: Report, rounds: int) -> float:
         ours_ms, peer_ms = (1000 * each / SPEC["shards"] for each in (seconds, theirs[name]))
         report.row(name, ours_ms, gain, peer_ms, peer_gain)
         report.figures[name] = {"ms": ours_ms, "gain": gain, "torch_ms": peer_ms, "torch_gain": peer_gain}
+        report.compare(f"GPT micro-batch, {name}", "ms", ours_ms, {"PyTorch": peer_ms})
         if name == "one rank":
             most = 2 * seconds / apart(rounds)
-            report.row("two such jobs at once, each alone", 1000 * seconds / SPEC["shards"] * 2 / most, most, "-", "-")
+            report.row("two independent one-rank jobs", 1000 * seconds / SPEC["shards"] * 2 / most, most, "-", "-")
             report.figures["apart"] = most
-            report.figures["without exchange"] = seconds / by_itself(report, 1, "half of the parts, without the others")
-            report.figures["outside of parts"] = by_itself(report, 0, "what is outside of the parts") / seconds
+            report.figures["without exchange"] = seconds / by_itself(report, 1, "one tensor partition, no all-reduce")
+            report.figures["outside of parts"] = by_itself(report, 0, "replicated layers only") / seconds
         if name in GOALS:
             report.goal(f"{name}: at least {GOALS[name]} × one rank", gain, gain >= GOALS[name])
             report.goal(f"{name}: at least PyTorch's speedup, {peer_gain:.2f}", gain, gain >= peer_gain)
@@ -88,7 +94,7 @@ def pipeline(report: Report, pause: float, stages: int, shards: int, schedule: s
     ranks = train(CHAIN, layout, shards=shards, steps=8, pace_ms=1000 * pause)
     share = mean((rank["step_graph"] + rank["step_paced"]) / rank["step_whole"] for rank in ranks)
     theory = shards / (shards + (stages - 1) / (VIRTUAL_STAGES if schedule == "interleaved" else 1))
-    name = f"paced, {stages} stages, {shards} shards, {schedule}"
+    name = f"paced, {stages} stages, {shards} micro-batches, {schedule}"
     report_efficiency(report, name, 1000 * max(rank["step_whole"] for rank in ranks) / shards, share, theory)
 
 
@@ -112,16 +118,18 @@ def reduces(report: Report, pause: float) -> None:
     runs = [train(SUMS, {"tensor": 2}, steps=8, pace_ms=1000 * pause) for _ in range(3)]
     share = median([mean(rank["step_row"] / rank["step_whole"] for rank in ranks) for ranks in runs])
     step = median([ranks[0]["step_whole"] for ranks in runs])
-    report.row("paced, tensor 2: share of reduces", 1000 * step / SPEC["shards"], share, "-", "-")
+    report.row("paced, tensor 2: all-reduce fraction", 1000 * step / SPEC["shards"], share, "-", "-")
     report.figures["reduces"] = share
-    report.goal(f"tensor 2: all-reduce at most {MAX_REDUCE_SHARE:.0%} of a step", share, share <= MAX_REDUCE_SHARE)
+    report.goal(f"tensor 2: all-reduce at most {MAX_REDUCE_SHARE} of a step", share, share <= MAX_REDUCE_SHARE)
 
 
 def main() -> int:
     """Run the benchmark and report its goals."""
     chosen = options(__doc__)
     python()
-    report = Report("layouts", ("layout", "ms a micro-batch", "gain", "PyTorch ms", "its gain, or theory"))
+    report = Report(
+        "layouts", ("layout", "ms per micro-batch", "speedup or fraction", "PyTorch, ms", "PyTorch speedup or bound")
+    )
     pause = compare_with_torch(report, 3 if chosen.full else 1)
     reduces(report, pause)
     for stages in (2, 4):

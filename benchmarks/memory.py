@@ -2,6 +2,8 @@
 
 The weights and Adam's two moments total 400 MB. The estimate assumes four copies of this state during a checkpoint
 (live, MindSpore's pool, snapshot and serialized file), plus four gradient buffers per weight.
+
+Restoring a checkpoint is not measured.
 """
 
 import sys
@@ -24,7 +26,7 @@ WEIGHTS = BLOCKS * 4 * 1024 * 1024 * 4 / MB
 STATES, GRADIENTS, COPIES = 2, 4, 4
 """Adam moments per weight, gradient buffers per weight, and copies of the state."""
 LAYOUTS: dict[str, dict[str, int]] = {
-    "one rank": {}, "2 × 2": {"tensor": 2, "stages": 2}, "optimizer over 2": {"optimizer": 2},
+    "one rank": {}, "tensor 2, stages 2": {"tensor": 2, "stages": 2}, "optimizer 2": {"optimizer": 2},
 }  # fmt: skip
 
 
@@ -72,17 +74,17 @@ def formula(layout: dict[str, int]) -> float:
 def main() -> int:
     """Run the benchmark and report its goals."""
     chosen = options(__doc__)
-    report = Report("memory", ("layout", "MB a rank beyond a bare one", "by the formula"))
+    report = Report("memory", ("layout", "peak per rank above an idle rank, MB", "estimate, MB"))
     bare = peak(0, {})
     found = {name: peak(BLOCKS, layout) - bare for name, layout in LAYOUTS.items()}
     for name, megabytes in found.items():
         report.row(name, megabytes, formula(LAYOUTS[name]))
     report.figures = found | {"bare": bare}
     whole = found["one rank"]
-    share = found["2 × 2"] / whole
-    report.goal("2 × 2: at most 35 % of single-rank memory", share, share <= 0.35)
-    saved = (whole - found["optimizer over 2"]) / (STATES * WEIGHTS)
-    report.goal("ZeRO-1 on 2 ranks: saves at least 40 % of the optimizer state size", saved, saved >= 0.4)
+    share = found["tensor 2, stages 2"] / whole
+    report.goal("tensor 2, stages 2: at most 0.35 × single-rank memory", share, share <= 0.35)
+    saved = (whole - found["optimizer 2"]) / (STATES * WEIGHTS)
+    report.goal("ZeRO-1 on 2 ranks: saves at least 0.4 × the optimizer state size", saved, saved >= 0.4)
     return report.end(chosen.check)
 
 

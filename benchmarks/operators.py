@@ -1,6 +1,6 @@
 """Bitwise reproducibility of MindSpore's operators and optimizers across core counts, calls and process history.
 
-Each setting runs in its own process. `--write` generates docs/reference/operators.md.
+Each setting runs in its own process. `--write` generates the [operator table](reference/operators.md).
 """
 
 import argparse
@@ -18,7 +18,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from benchmarks.report import Report, machine
+from benchmarks.report import Report, create_parser, machine
 from benchmarks.simulated_cores import confine_to_cores, simulate_cores
 from service.settings import ROOT
 from workers.host.environment import FIXED
@@ -184,17 +184,15 @@ def build_report(cases: Sequence[str]) -> Report:
     sensitive = sum(row[4] == "differs" for row in report.rows)
     report.figures = {"cases": len(report.rows), "failed": failed, "differ unpinned": sensitive}
     report.goal("no case with a CPU kernel differs or fails", ", ".join(failed) or "none", not failed)
-    report.goal("the control detects a dependence on cores", sensitive, sensitive > 0)
+    report.goal("cases that differ without thread pinning (control): at least 1", sensitive, sensitive > 0)
     return report
 
 
 def main() -> int:
     """Process entry, of the parent and of each child."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = create_parser(__doc__)
     parser.add_argument("cases", nargs="*", help="such as 'operator matmul' (default: all)")
     parser.add_argument("--write", action="store_true", help="generate docs/reference/operators.md")
-    parser.add_argument("--check", action="store_true", help="exit 1 when a goal is missed")
-    parser.add_argument("--full", action="store_true", help="the same as the default run")
     parser.add_argument("--child", type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--threads", type=int, help=argparse.SUPPRESS)
     for flag in ("--used", "--unpinned", "--partitions"):
@@ -203,6 +201,8 @@ def main() -> int:
     if chosen.child:
         chosen.child.write_text(json.dumps(compute_cases(chosen)))
         return 0
+    if chosen.record and chosen.cases:
+        parser.error("--record needs all cases; omit the case names")
     report = build_report(chosen.cases)
     if chosen.write:
         write_page(report, ROOT / "docs" / "reference" / "operators.md")

@@ -40,11 +40,11 @@ def rows(table: str) -> list[dict[str, Any]]:
 def steps(cluster: Cluster) -> Factors:
     """Compare predicted and published step times."""
     found = {
-        f"Megatron-LM, 1.7 to 1008 billion weights, {name}": [_megatron(row, most, cluster) for row in rows("megatron")]
-        for name, most in (("if 1F1B", 1), ("if interleaved", 128))
+        f"Megatron-LM, 1.7 to 1008B parameters, {name}": [_megatron(row, most, cluster) for row in rows("megatron")]
+        for name, most in (("assuming 1F1B", 1), ("assuming interleaving", 128))
     }
     for recompute in ("full", "selective"):
-        found[f"22 to 1008 billion weights, recomputation {recompute}"] = [
+        found[f"22 to 1008B parameters, recomputation {recompute}"] = [
             step_seconds(*recomputed(row, recompute), cluster) / row[recompute] for row in rows("recomputation")
         ]
     for name in ("1f1b", "interleaved", *ZERO_BUBBLE):

@@ -1,8 +1,14 @@
-"""Accuracy of the planner's accelerator cost model against published step times.
+"""Accuracy of `muster plan --device A100` against published step times and memory use.
 
-vTrain (github.com/VIA-Research/vTrain at f8dda84, MIT license) provides 1,440 measurements on one node of eight A100s
-and 109 on 8 to 64 nodes. Efficiency coefficients are fitted to the single-node data only. The multi-node data and
-papers.py informed the form of the model, so errors on unseen data may be larger.
+[vTrain](https://github.com/VIA-Research/vTrain) (f8dda84, MIT license) provides the measurements on one node of eight
+A100s and on 8 to 64 nodes; the latter are also shown by model. The other rows come from papers on
+[Megatron-LM](https://arxiv.org/abs/2104.04473), [recomputation](https://arxiv.org/abs/2205.05198) and [pipeline
+schedules](https://arxiv.org/abs/2401.10241). Muster does not offer the zero-bubble schedules `zb1p` and `zb2p`.
+Per-layout fits are in-sample, and indicate the best rank correlation that a smooth cost model can reach.
+
+The coefficients are fitted to the single-node data only, but the formula was selected from about ten with all rows in
+view. Expect larger errors elsewhere. All data is from A100s without FlashAttention. Estimates for the H100, H200 and
+910B are optimistic, especially with `--flash`; use them only to compare layouts.
 """
 
 import csv
@@ -87,13 +93,13 @@ def of_own_curves(rows: Sequence[Measured]) -> float:
 def model_rows(report: Report, rows: Sequence[Measured], reached: Efficiency) -> None:
     """Report how well the planner ranks one model's parallelism configurations."""
     model = rows[0][0]
-    name = f"{model.layers * model.products / 1e9:.3g} billion weights"
+    name = f"{model.layers * model.products / 1e9:.3g}B parameters"
     order, slower = _ordered(report, name, rows, reached)
     apart = [row for row in rows if row[1].tensor in (1, 8)]
     if len(apart) > FEW:
-        _ordered(report, "- a layer on 1 or 8 devices", apart, reached)
+        _ordered(report, "… with tensor-parallel degree 1 or 8", apart, reached)
     report.goal(f"{name}: rank correlation at least 0.93", order, order >= 0.93)
-    report.goal(f"{name}: the chosen layout at most 3 % slower than the best", slower, slower <= 3)
+    report.goal(f"{name}: the selected layout at most 3 % slower than the best", slower, slower <= 3)
 
 
 def _ordered(report: Report, name: str, rows: Sequence[Measured], reached: Efficiency) -> tuple[float, float]:
@@ -123,7 +129,7 @@ def searches(report: Report) -> None:
     began = time.process_time()
     plans(GPT3, cluster, *LARGE)
     spent = time.process_time() - began
-    report.goal("planning for 1,024 devices and 96 layers within 1 s of one core", spent, spent <= 1)
+    report.goal("planning for 1,024 devices and 96 layers within 1 s of CPU time", spent, spent <= 1)
     found = [stages_of(GPT3, spread, cluster) for spread in spreads(GPT3, *LARGE)]
     best = [(stages, stages.step(deal)) for stages in found if (deal := SEARCHES["dynamic"](stages))]
     for name in ("greedy", "genetic"):
@@ -135,7 +141,15 @@ def searches(report: Report) -> None:
 def main() -> int:
     """Fit the cost model, evaluate it and report the goals."""
     chosen = options(__doc__)
-    columns = "measured on", "figures", "mean error %", "median %", "rank correlation", "of own curves", "chosen %"
+    columns = (
+        "data",
+        "points",
+        "mean error, %",
+        "median error, %",
+        "rank correlation",
+        "of per-layout fits",
+        "selected layout's slowdown, %",
+    )
     report = Report("planner", columns)
     one, many = read("single"), read("multi")
     reached = fitted(one)

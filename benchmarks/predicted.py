@@ -2,6 +2,9 @@
 
 Each runs twice: on shared cores, and with sleeps that simulate one accelerator per rank. Because the speed of a shared
 machine can halve within a minute, unpaced runs are profiled both before and after each configuration.
+
+On shared cores, tensor-parallel ranks wait for a core at each all-reduce, which the planner underestimates. A missed
+ranking goal lists the pairs in the wrong order.
 """
 
 import os
@@ -27,15 +30,15 @@ GPT = ROOT / "examples" / "topics_gpt"
 CHANGES = ("shards=8", "evaluate_every=0", "checkpoint=null")
 LAYOUTS: dict[str, tuple[int, dict[str, Any]]] = {
     "one rank": (1, {}),
-    "2 copies": (2, {}),
-    "4 copies": (4, {}),
-    "2 copies, optimizer 2": (2, {"optimizer": 2}),
+    "2 replicas": (2, {}),
+    "4 replicas": (4, {}),
+    "2 replicas, optimizer 2": (2, {"optimizer": 2}),
     "tensor 2": (2, {"tensor": 2}),
     "stages 2": (2, {"stages": 2}),
     "stages 2, interleaved": (2, {"stages": 2, "schedule": "interleaved"}),
     "tensor 2, stages 2": (4, {"tensor": 2, "stages": 2}),
-    "tensor 2, 2 copies": (4, {"tensor": 2}),
-    "stages 2, 2 copies, optimizer 2": (4, {"stages": 2, "optimizer": 2}),
+    "tensor 2, 2 replicas": (4, {"tensor": 2}),
+    "stages 2, 2 replicas, optimizer 2": (4, {"stages": 2, "optimizer": 2}),
 }
 """Rank count and `layout` field, by configuration name."""
 USUAL = {"tensor": 1, "stages": 1, "schedule": "1f1b", "optimizer": 1}
@@ -94,17 +97,17 @@ def compare(report: Report, name: str, steps: int, pause_ms: int) -> None:
     off = {layout: guess / seconds for layout, (guess, seconds) in found.items()}
     worst, wrong = max(off, key=lambda layout: abs(off[layout] - 1)), [*misjudged(found)]
     report.figures[name] = {"predicted / measured": off, "wrong order": wrong}
-    report.goal(f"{name}: each step within {NEAR:.0%}", f"{off[worst]:.2f} ({worst})", abs(off[worst] - 1) <= NEAR)
-    report.goal(f"{name}: layouts that differ by more than {NEAR:.0%} in the right order",
+    report.goal(f"{name}: worst ratio within {NEAR:.0%}", f"{off[worst]:.2f} ({worst})", abs(off[worst] - 1) <= NEAR)
+    report.goal(f"{name}: layouts that differ by more than {NEAR:.0%} are ranked correctly",
                 "; ".join(wrong) or "all", not wrong)  # fmt: skip
 
 
 def main() -> int:
     """Run the comparison with and without pacing."""
     chosen = options(__doc__)
-    report = Report("predicted", ("ranks", "layout", "number", "predicted ms", "measured ms", "quotient"))
+    report = Report("predicted", ("mode", "layout", "ranks", "predicted, ms", "measured, ms", "ratio"))
     times = 3 if chosen.full else 1
-    compare(report, "sharing two cores", 32 * times, 0)
+    compare(report, "shared cores", 32 * times, 0)
     compare(report, "paced", 6 * times, PAUSE_MS)
     return report.end(chosen.check)
 

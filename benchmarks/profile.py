@@ -83,7 +83,7 @@ def quotients(code: Path, rounds: int) -> list[float]:
 def main() -> int:
     """Run the benchmark and report its goal."""
     chosen = options(__doc__)
-    report = Report("profile", ("model", "steps after a profile take longer by %"))
+    report = Report("profile", ("model", "slowdown after profiling, %"))
     for name, code in (("mlp", MLP), ("digits", DIGITS)):
         more = 100 * (median(quotients(code, ROUNDS * (3 if chosen.full else 1))) - 1)
         report.row(name, more)

@@ -1,7 +1,9 @@
 """Recovery time from SIGKILL of a rank to the next committed step, broken down by phase.
 
-An external observer reads the ranks' activity pages. A step is committed once all members have applied it. Half of the
-kills occur at a random time; the rest target the all-reduce and the optimizer update.
+An external observer polls each rank's step counter. A step is committed once all ranks have applied it. Added delay is
+the recovery time minus a normal step. In the first three rows, half of the kills target the all-reduce or the optimizer
+update; all others occur at a random time. A 2 × 2 replica has tensor-parallel degree 2 and two pipeline stages. After a
+controller outage, timing starts when the controller resumes. The `soak` benchmark times other faults.
 """
 
 import os
@@ -21,7 +23,7 @@ from service.settings import ROOT, load_settings
 from workers.host.process import folder_of
 from workers.wire.activity import Activity, read_activity
 
-PARTS = ("detect and decide", "form", "copy", "first step")
+PARTS = ("detect and decide", "rendezvous", "state transfer", "first step")
 AIMED = (Activity.SEND, Activity.GATHER, Activity.APPLY)
 PACE_MS = 50
 GAPS = 12
@@ -130,7 +132,7 @@ def _second_generation(service: Service, job: str) -> Json:
         if len(rows) > 1:
             return rows[1]
         time.sleep(0.05)
-    raise TimeoutError("the next generation never lived")
+    raise TimeoutError("the next generation did not start training")
 
 
 def add(report: Report, name: str, runs: Sequence[Kill]) -> list[float]:
@@ -150,7 +152,19 @@ def add(report: Report, name: str, runs: Sequence[Kill]) -> list[float]:
 def main() -> int:
     """Measure recovery across rank counts, without pacing, after a controller outage and with model parallelism."""
     chosen = options(__doc__)
-    report = Report("recovery", ("job", "kills", "beyond s", "p95", "usual gap", *PARTS, "committed redone", "applied"))
+    report = Report(
+        "recovery",
+        (
+            "job",
+            "kills",
+            "added delay, s",
+            "p95",
+            "normal step",
+            *PARTS,
+            "committed steps repeated",
+            "applied steps repeated",
+        ),
+    )
     random.seed(1)
     count = 10 if chosen.full else 4
     whole: list[Kill] = []
@@ -163,25 +177,25 @@ def main() -> int:
         unpaced = [one_kill(service, 2, 200, None, 0) for _ in range(count)]
         fast = add(report, "2 ranks, unpaced", unpaced)
         alone = [one_kill(service, 3, random.randint(*EARLY), None, PACE_MS, is_alone=True) for _ in range(count)]
-        away = add(report, "3 ranks, paced, from the controller's return", alone)
+        away = add(report, "3 ranks, paced, after a controller outage", alone)
         spread = [one_kill(service, 8, random.randint(*EARLY), None, PACE_MS, **SPREAD) for _ in range(count)]
         add(report, "two 2 × 2 replicas", spread)
         doubled = [one_kill(service, 8, random.randint(*EARLY), None, PACE_MS, redundancy=1, **SPREAD)
                    for _ in range(count)]  # fmt: skip
-        replaced = add(report, "one 2 × 2 replica computes, one repeats updates", doubled)
+        replaced = add(report, "one 2 × 2 replica and a hot standby", doubled)
     whole += spread
     beyond = [run.beyond for run in whole]
     report.goal("median ≤ 0.3 s beyond a normal step", median(beyond), median(beyond) <= 0.3)
     report.goal("p95 ≤ 1 s beyond a normal step", p95(beyond), p95(beyond) <= 1.0)
     report.goal("unpaced: median ≤ 0.3 s", median(fast), median(fast) <= 0.3)
     report.goal("unpaced: p95 ≤ 1 s", p95(fast), p95(fast) <= 1.0)
-    report.goal("from the controller's return: median ≤ 0.3 s", median(away), median(away) <= 0.3)
-    report.goal("from the controller's return: p95 ≤ 1 s", p95(away), p95(away) <= 1.0)
-    report.goal("a replica of 2 × 2 with redundancy: median ≤ 2 s", median(replaced), median(replaced) <= 2.0)
+    report.goal("after a controller outage: median ≤ 0.3 s", median(away), median(away) <= 0.3)
+    report.goal("after a controller outage: p95 ≤ 1 s", p95(away), p95(away) <= 1.0)
+    report.goal("hot standby failover: median ≤ 2 s", median(replaced), median(replaced) <= 2.0)
     whole += unpaced + alone + doubled
     redone = max(run.committed_redone for run in whole), max(run.applied_redone for run in whole)
-    report.goal("committed steps redone: 0", redone[0], redone[0] == 0)
-    report.goal("applied steps redone ≤ 1", redone[1], redone[1] <= 1)
+    report.goal("committed steps repeated: 0", redone[0], redone[0] == 0)
+    report.goal("applied steps repeated ≤ 1", redone[1], redone[1] <= 1)
     return report.end(chosen.check)
 
 

@@ -1,4 +1,8 @@
-"""Latency of Muster's deterministic all-reduce, compared with MCCL and Gloo in the same run."""
+"""Latency of Muster's deterministic all-reduce, compared with MCCL and Gloo in the same run.
+
+All ranks are on one node, where Muster uses shared memory. The goals apply to two ranks. MPICH does not run here: its
+times are constants measured on another machine. The goal between nodes uses rate-limited loopback connections.
+"""
 
 import socket
 import sys
@@ -120,7 +124,19 @@ def main() -> int:
     chosen = options(__doc__)
     python()  # install PyTorch before any timing starts
     found = measure(5, 30) if chosen.full else measure(2, 10)
-    columns = ("size", "ranks", "shards", "Muster ms", "p95", "MCCL ms", "p95", "Gloo ms", "p95", "× MCCL", "× Gloo")
+    columns = (
+        "size",
+        "ranks",
+        "micro-batches",
+        "Muster, ms",
+        "p95",
+        "MCCL, ms",
+        "p95",
+        "Gloo, ms",
+        "p95",
+        "speedup over MCCL",
+        "over Gloo",
+    )
     report = Report("reduce", columns)
     for (name, ranks), seconds in found["Muster"].items():
         cells: list[object] = [name, ranks, SHARDS[ranks], 1000 * median(seconds), 1000 * p95(seconds)]
@@ -134,13 +150,23 @@ def main() -> int:
                 figures[f"{peer.lower()}_ms"] = 1000 * median(theirs)
         report.row(*cells, *(times.get(peer, "-") for peer in ("MCCL", "Gloo")))
         report.figures[f"{name} {ranks} ranks"] = figures
+        if times:
+            compare_with_peers(report, name, ranks, figures)
         if ranks == 2:
             report_goals(report, name, times, figures["ms"])
     cable = {name: 1000 * median(seconds) for name, seconds in pieces_or_whole(3, 10).items()}
     report.figures["16 MB between nodes, 2.5 Gbit/s, ms"] = cable
-    text = "16 MB between nodes over 2.5 Gbit/s: chunked no slower than unchunked"
+    text = "16 MB between nodes over 2.5 Gbit/s: speedup from chunking at least 1"
     report.goal(text, cable["whole"] / cable["in pieces"], cable["in pieces"] <= cable["whole"])
     return report.end(chosen.check)
+
+
+def compare_with_peers(report: Report, size: str, ranks: int, figures: dict[str, float]) -> None:
+    """Compare one all-reduce latency with every peer that has a figure for it."""
+    peers = {"MCCL": figures["mccl_ms"], "Gloo": figures["gloo_ms"]}
+    if ranks == 2 and size in MPICH_MS:
+        peers["MPICH, on another machine"] = MPICH_MS[size]
+    report.compare(f"All-reduce of {size}, {ranks} ranks", "ms", figures["ms"], peers)
 
 
 def report_goals(report: Report, name: str, times: dict[str, float], mine: float) -> None:
@@ -149,10 +175,10 @@ def report_goals(report: Report, name: str, times: dict[str, float], mine: float
         report.goal("4 KB: at most twice Gloo's time", 1 / times["Gloo"], times["Gloo"] >= 0.5)
         return
     least = 6 if name == "64 MB" else 8
-    report.goal(f"{name}: at least {least} × MCCL", times["MCCL"], times["MCCL"] >= least)
-    report.goal(f"{name}: at least Gloo's speed", times["Gloo"], times["Gloo"] >= 1)
+    report.goal(f"{name}: at least {least} × MCCL's speed", times["MCCL"], times["MCCL"] >= least)
+    report.goal(f"{name}: speedup over Gloo at least 1", times["Gloo"], times["Gloo"] >= 1)
     mark = MPICH_MS[name]
-    report.goal(f"{name}: at most {1.5 * mark:.3g} ms (1.5 × MPICH on a similar machine)", mine, mine <= 1.5 * mark)
+    report.goal(f"{name}: at most {1.5 * mark:.3g} ms (1.5 × MPICH on another machine)", mine, mine <= 1.5 * mark)
 
 
 if __name__ == "__main__":

@@ -140,7 +140,7 @@ def _wait(service: Service, job: str, is_wanted: Callable[[Json], bool]) -> tupl
         if found["phase"] == "RUNNING" and live and is_wanted(live[0]):
             return live[0]["number"], live[0]["from_step"] or 0
         time.sleep(0.05)
-    raise TimeoutError(f"{job} never had the ranks that were asked for: {service.client.job(job)['reason']}")
+    raise TimeoutError(f"{job} did not reach the requested configuration: {service.client.job(job)['reason']}")
 
 
 def _change(generations: dict[int, Any], number: int, times: dict[int, float], name: str) -> Change:
@@ -149,7 +149,7 @@ def _change(generations: dict[int, Any], number: int, times: dict[int, float], n
     later = range(step + 1, step + GAPS + 1)
     gap = median([times[index + 1] - times[index] for index in later if {index, index + 1} <= times.keys()])
     live = datetime.fromisoformat(row["live_at"]).timestamp()
-    assert abs(times[step] - live) < 30, "the clock and the generation tell of the same moment"
+    assert abs(times[step] - live) < 30, "the observed step time matches the generation's start"
     stall = times[step + 1] - times[step] - gap
     seconds = row["seconds"]
     redone = max(0, (earlier["ended_step"] or 0) - step)
@@ -160,7 +160,10 @@ def main() -> int:
     """Measure all rescales and parallelism changes, and report the goals."""
     chosen = options(__doc__)
     rate = bandwidth(LARGE_BYTES)
-    report = Report("rescale", ("job", "change", "runs", "stall s", "p95", "usual gap", "form", "copy", "redone"))
+    report = Report(
+        "rescale",
+        ("job", "change", "runs", "stall, s", "p95", "normal step", "rendezvous", "state transfer", "steps repeated"),
+    )
     gpt = {"params": read_spec(GPT)["params"], "environment": environment_of(GPT)}
     with running(cpus=4) as service:
         for name, make, code, spec in (
@@ -190,7 +193,7 @@ def _judge(report: Report, name: str, runs: list[Change], limit: float) -> None:
     report.row(name, runs[0].name, len(runs), median(stalls), p95(stalls), *cells, redone)
     report.figures[f"{name}, {runs[0].name}"] = {"stall": stalls, "gap": cells[0], "copy": cells[2]}
     report.goal(f"{name}, {runs[0].name}: stall ≤ {limit:.2f} s", median(stalls), median(stalls) <= limit)
-    report.goal(f"{name}, {runs[0].name}: committed steps redone: 0", redone, redone == 0)
+    report.goal(f"{name}, {runs[0].name}: committed steps repeated: 0", redone, redone == 0)
 
 
 if __name__ == "__main__":

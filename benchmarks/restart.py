@@ -99,7 +99,7 @@ def _last_worker(mark: str) -> int:
 def main() -> int:
     """Compare the restart times of both launchers."""
     chosen = options(__doc__)
-    report, kills = Report("restart", ("under", "kills", "seconds", "p95")), 8 if chosen.full else 4
+    report, kills = Report("restart", ("launcher", "kills", "restart, s", "p95")), 8 if chosen.full else 4
     with tempfile.TemporaryDirectory(prefix="muster-restart-") as name, running(cpus=RANKS) as service:
         folder = Path(name)
         mine = under_muster(service, folder / "steps-of-muster", kills)
@@ -107,8 +107,9 @@ def main() -> int:
     for who, found in (("Muster", mine), ("msrun in a loop", theirs)):
         report.row(who, len(found), median(found), p95(found))
         report.figures[who] = [round(value, 2) for value in found]
+    report.compare("Script restart after a rank is killed", "s", median(mine), {"MindSpore msrun": median(theirs)})
     share = median(mine) / median(theirs)
-    report.goal("less than half of msrun's time", share, share < 0.5)
+    report.goal("restart time below 0.5 × msrun's", share, share < 0.5)
     return report.end(chosen.check)
 
 

@@ -97,7 +97,7 @@ def measure_controller(report: Report, kills: int) -> None:
             waits.append(kill(plane, plane.names[0]))
         is_over.set()
         loop.result()
-    text = f"{CONTROLLED} ranks: from a death to the controller's decision at most 100 ms"
+    text = f"{CONTROLLED} ranks: controller decision latency at most 100 ms"
     report.goal(text, 1000 * median(waits), median(waits) <= 0.1)
 
 

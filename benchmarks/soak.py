@@ -69,11 +69,13 @@ def soak(cluster: Machines, steps: int, report: Report) -> None:
     report.goal("at least 3 faults per minute", struck, struck >= 3)
     report.goal("the job succeeds", found["phase"], found["phase"] == "SUCCEEDED")
     report.goal("weights match the baseline run", same, same)
-    report.goal("each sample once", str(drill["each_sample_once"]), drill["each_sample_once"] is True)
-    report.goal("committed steps redone: 0", found["steps_redone"], found["steps_redone"] == 0)
+    report.goal(
+        "each sample is trained once per epoch", str(drill["each_sample_once"]), drill["each_sample_once"] is True
+    )
+    report.goal("committed steps repeated: 0", found["steps_redone"], found["steps_redone"] == 0)
     half = len(sizes) // 2
     growth = max(sizes[half:]) / median([size for size in sizes[:half] if size])
-    report.goal(f"the controller's memory grows by less than {MAX_MEMORY_GROWTH:g}", growth, growth < MAX_MEMORY_GROWTH)
+    report.goal(f"controller memory growth factor below {MAX_MEMORY_GROWTH:g}", growth, growth < MAX_MEMORY_GROWTH)
 
 
 def main() -> int:
@@ -88,9 +90,9 @@ def main() -> int:
         left = [process.pid for process in rank_trees() if is_below(process, Path(folder))]
         commands = {process.pid: process.info["cmdline"] or () for process in psutil.process_iter(["cmdline"])}
         left += [pid for pid, command in commands.items() if folder in " ".join(command)]
-    report.goal("no process is left", len(left), not left)
+    report.goal("leaked processes: 0", len(left), not left)
     kept = shared_memory() - before
-    report.goal("no shared memory is left", len(kept), not kept)
+    report.goal("leaked shared memory segments: 0", len(kept), not kept)
     return report.end(chosen.check)
 
 

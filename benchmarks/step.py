@@ -1,7 +1,12 @@
-"""Step time of the full service, bare ranks, MindSpore under msrun and PyTorch DDP, in one run.
+"""Data-parallel step time, compared with MindSpore under `msrun` and PyTorch DDP on Gloo.
 
-Muster's overhead is a rank's time outside graph execution, all-reduce and waiting for peers. Local gradient
-accumulation counts as all-reduce time.
+Two ranks with 32 samples each train an MLP of 5 million parameters or `examples/digits` on one node, where Muster
+all-reduces over shared memory. Peers run with their defaults and with one thread per rank. `service` rows use the full
+service, and `bare` rows only Muster's training loop. `parameters copied` simulates the host-device transfers of an NPU.
+The paced runs divide four micro-batches of 50 ms among their ranks.
+
+Overhead is a rank's time outside graph execution, gradient accumulation, all-reduce and waiting for peers. Transfer
+time includes the peer wait.
 """
 
 import os
@@ -176,16 +181,28 @@ def report_paced(report: Report, pace: dict[int, Json]) -> None:
     for ranks, mid in pace.items():
         share, most = pace[1]["whole"] / (ranks * mid["whole"]), best(pace[1], ranks)
         gap = 1000 * (mid["whole"] - mid["paced"])
-        name = f"paced digits, {ranks} ranks, gap {gap:.1f} ms"
+        name = f"paced digits, {ranks} ranks, sleep + {gap:.1f} ms"
         whole, late, graph, apply = (1000 * mid[part] for part in ("whole", "p95", "graph", "apply"))
         report.row(name, whole, late, graph, *["-"] * 4, apply, "-", "-")
         report.figures[f"paced {ranks}"] = {
             "ms": 1000 * mid["whole"], "gap_ms": gap, "efficiency": share, "cores_allow": most,
             "service_cores": mid["cores"],
         }  # fmt: skip
-        words = f"paced, {ranks} ranks: efficiency at least 90 % (the cores here allow {100 * most:.1f} %)"
+        words = f"paced, {ranks} ranks: scaling efficiency at least 90 % (these cores allow {100 * most:.1f} %)"
         report.goal(words, 100 * share, share >= 0.9)
-        report.goal(f"paced, {ranks} ranks: service at most 0.15 core", mid["cores"], mid["cores"] <= 0.15)
+        report.goal(f"paced, {ranks} ranks: service CPU at most 0.15 cores", mid["cores"], mid["cores"] <= 0.15)
+
+
+def compare_with_peers(report: Report) -> None:
+    """Compare the service's step times with each peer's faster thread setting."""
+    msrun_only = {"msrun": "MindSpore msrun"}
+    for title, peers in (("MLP", msrun_only | {"DDP": "PyTorch DDP"}), ("Digits", msrun_only)):
+        model = title.lower()
+        times = {
+            name: min(report.figures[f"{key} {model}, {threads}"] for threads in ("defaults", "1 thread"))
+            for key, name in peers.items()
+        }
+        report.compare(f"{title} step, 2 ranks on one node", "ms", report.figures[f"service {model}"]["whole"], times)
 
 
 def main() -> int:
@@ -196,17 +213,17 @@ def main() -> int:
     report = Report(
         "step",
         (
-            "what",
-            "ms a step",
+            "configuration",
+            "step, ms",
             "p95",
-            "graph",
-            "sum",
-            "exchange",
-            "of it wait",
-            "add",
-            "apply",
-            "over",
-            "over % of 50 ms",
+            "forward and backward",
+            "accumulation",
+            "transfer",
+            "peer wait",
+            "reduction",
+            "optimizer",
+            "overhead",
+            "overhead, % of 50 ms",
         ),
     )
     for name, runs in inside.items():
@@ -218,12 +235,13 @@ def main() -> int:
     for name, seconds in plain.items():
         report.row(name, 1000 * median(seconds), 1000 * p95(seconds), *["-"] * 8)
         report.figures[name] = 1000 * median(seconds)
+    compare_with_peers(report)
     mine = report.figures["service mlp"]["whole"]
     for name in ("defaults", "1 thread"):
         factor = report.figures[f"msrun mlp, {name}"] / mine
-        report.goal(f"at least 4 × faster than msrun at 5 M parameters, {name}", factor, factor >= 4)
+        report.goal(f"mlp: speedup over msrun at least 4, {name}", factor, factor >= 4)
         factor = report.figures[f"DDP mlp, {name}"] / mine
-        report.goal(f"faster than PyTorch's DDP on Gloo at 5 M parameters, {name}", factor, factor > 1)
+        report.goal(f"mlp: speedup over PyTorch DDP above 1, {name}", factor, factor > 1)
     report_paced(report, {ranks: middle(runs) for ranks, runs in pace.items()})
     return report.end(chosen.check)
 

@@ -65,13 +65,13 @@ CUT: Json = {
     "epochs": None, "steps": 3000, "shards": IN_LAYOUTS, "shard_batch": 4, "layout": BOTH | {"min": 1},
     "ranks": {"initial": IN_LAYOUTS, "max": IN_LAYOUTS}, "resources": {"cpu": CPUS / IN_LAYOUTS},
 }  # fmt: skip
-LACKS = {"lack 1": 1, "lack 2": 1, "lack 3": 1}
+LOSSES = {"lose 1": 1, "lose 2": 1, "lose 3": 1}
 """Actions that kill 1, 2 or 3 ranks with no capacity for replacements, leaving 7, 6 or 5 to train."""
 FIRST = 3
 """Initial rank count of the parallelism scenario, while another job holds the remaining capacity."""
-FULL_IN_LAYOUTS = Scenario(SPREAD, read_spec(SPREAD) | CUT, {"kill": 4, "layout": 6, "controller": 1} | LACKS, 5)
+FULL_IN_LAYOUTS = Scenario(SPREAD, read_spec(SPREAD) | CUT, {"kill": 4, "layout": 6, "controller": 1} | LOSSES, 5)
 SHORT_IN_LAYOUTS = replace(
-    FULL_IN_LAYOUTS, spec=FULL_IN_LAYOUTS.spec | {"steps": 600}, acts={"kill": 1, "layout": 2, "lack 1": 1}
+    FULL_IN_LAYOUTS, spec=FULL_IN_LAYOUTS.spec | {"steps": 600}, acts={"kill": 1, "layout": 2, "lose 1": 1}
 )
 
 
@@ -107,8 +107,8 @@ def run_scenario(service: Service, scenario: Scenario, seed: int) -> Json:
                 service.client.scale(job, draw.randint(2, MAX_RANKS))
             case "layout":
                 service.client.layout(job, **draw.choice(LAYOUTS), min=1)
-            case _ if act.startswith("lack"):
-                killed |= _lack(service, job, int(act.split()[1]))
+            case _ if act.startswith("lose"):
+                killed |= _lose_ranks(service, job, int(act.split()[1]))
             case _:
                 service.controller().kill()
     if "scale" in acts:
@@ -156,7 +156,7 @@ def _begin_small(service: Service, scenario: Scenario, changes: Json) -> str:
     return job
 
 
-def _lack(service: Service, job: str, count: int) -> set[int]:
+def _lose_ranks(service: Service, job: str, count: int) -> set[int]:
     """Kill the last ranks on a cordoned node and wait for the survivors to train. Return the killed hosts."""
     ranks = _wait_ranks(service, job, IN_LAYOUTS)
     [node] = service.client.nodes()
@@ -195,7 +195,10 @@ def spread(ranks: int, layout: dict[str, Any], recompute: str = "none") -> str:
 def main() -> int:
     """Run all scenarios and compare them with their baselines."""
     chosen = options(__doc__)
-    report = Report("traceless", ("scenario", "generations", "goodput %", "stalled s", "redone", "weights", "ledger"))
+    report = Report(
+        "traceless",
+        ("scenario", "generations", "goodput, %", "stalled, s", "steps repeated", "weights", "sample ledger"),
+    )
     mismatches, redone, seeds = 0, 0, range(1, 6) if chosen.full else range(1, 2)
     scenarios = (FULL, FULL_IN_LAYOUTS) if chosen.full else (SHORT, SHORT_IN_LAYOUTS)
     with running(cpus=CPUS) as service:
@@ -206,20 +209,24 @@ def main() -> int:
                 same = {name: ended["result"][name] == value for name, value in baseline.items()}
                 mismatches += not all(same.values())
                 redone = max(redone, ended["avoidable_steps_redone"])
-                words = ["equal" if same[name] else "OTHER" for name in ("weights_sha256", "ledger")]
+                words = ["equal" if same[name] else "DIFFERENT" for name in ("weights_sha256", "ledger")]
                 cells = (100 * ended["goodput"], ended["stalled_seconds"], ended["steps_redone"])
                 name = f"{', '.join(scenario.acts)}: seed {seed}"
                 report.row(name, ended["generation"], *cells, *words)
                 report.figures[name] = {"same": same, "generations": ended["generation"], "redone": cells[2]}
     found = {f"{ranks} ranks, {layout}": spread(ranks, layout) for ranks, layout in FEW + (MORE if chosen.full else [])}
     if chosen.full:
-        found["4 ranks, activations computed again"] = spread(4, BOTH, "all")
+        found["4 ranks, activation recomputation"] = spread(4, BOTH, "all")
     for name, weights in found.items():
         report.row(name, 1, "-", "-", 0, weights[:12], "-")
     report.figures["layouts"] = found
-    report.goal(f"hashes of {len(found)} layouts: 1", len(set(found.values())), len(set(found.values())) == 1)
+    report.goal(
+        f"distinct weights hashes across {len(found)} layouts: 1",
+        len(set(found.values())),
+        len(set(found.values())) == 1,
+    )
     report.goal("runs that differ from the baseline: 0", mismatches, mismatches == 0)
-    report.goal("committed steps redone, except after losing a partition's sole holder: 0", redone, redone == 0)
+    report.goal("committed steps repeated, except after losing a partition's sole holder: 0", redone, redone == 0)
     return report.end(chosen.check)
 
 

@@ -1,0 +1,60 @@
+"""Generation of the performance page from recorded benchmark results."""
+
+import json
+import re
+
+import pytest
+
+from benchmarks import publish, report
+
+
+@pytest.fixture
+def output(tmp_path, monkeypatch, capsys):
+    """Record a run that misses a goal and loses to one of two peers, and return its output."""
+    monkeypatch.setattr(report, "RESULTS", tmp_path)
+    monkeypatch.setattr("sys.argv", ["step", "--check", "--record"])
+    run = report.Report("step", ("model", "ms"))
+    run.row("a|b", 2124.4)
+    run.goal("≤ 3 s", 2.124, True)
+    run.goal("≤ 1 s", 2.124, False)
+    run.compare("Step", "s", 2.124, {"slow": 9.0, "fast": 1.5})
+    assert run.end(report.options(None).check) == 1
+    return capsys.readouterr().out
+
+
+def test_the_published_figures_are_up_to_date():
+    """Regenerate them with `python -m benchmarks.publish`."""
+    for path, text in publish.render_files().items():
+        assert path.read_text("utf-8").splitlines() == text.splitlines()
+
+
+def test_every_report_and_recorded_result_has_a_section():
+    sources = "".join(path.read_text("utf-8") for path in report.RESULTS.parent.rglob("*.py"))
+    reports = set(re.findall(r'\bReport\(\s*"(\w+)"', sources))
+    sections = set(re.findall(r"\n## `(\w+)`", (publish.ROOT / "docs" / "performance.md").read_text("utf-8")))
+    assert "step" in reports
+    assert reports | {path.stem for path in report.RESULTS.iterdir()} <= sections
+
+
+def test_the_page_shows_missed_goals_the_strongest_peer_and_missing_results(output, tmp_path):
+    result = json.loads((tmp_path / "step.json").read_bytes())
+    page = publish.render_page({"step": "Step time.", "soak": "Soak test."}, {"step": result})
+    assert {
+        "| a\\|b | 2,124 |",
+        "| ≤ 3 s | 2.12 | met |",
+        "| ≤ 1 s | 2.12 | **missed** |",
+        "| [Step](#step) | 2.12 s | **1.5 s** (fast) |",
+        "| [`step`](#step) | Step time. | 1 | **1** |",
+        "| [`soak`](#soak) | Soak test. | not recorded | not recorded |",
+    } <= set(page.splitlines())
+
+
+def test_a_log_imports_as_the_recorded_result_unless_it_is_incomplete(output, tmp_path):
+    log = tmp_path / "step.log"
+    for encoding in ("utf-8", "utf-16"):
+        log.write_text(output, encoding, newline="\r\n")
+        assert publish.read_log(log) == [json.loads((tmp_path / "step.json").read_bytes())]
+    for key, cause in (('"benchmark"', "no JSON result"), ('"date"', "lacks date"), ('"step"', "not a module")):
+        log.write_text(output.replace(key, '"../x"'), "utf-8")
+        with pytest.raises(ValueError, match=cause):
+            publish.read_log(log)
