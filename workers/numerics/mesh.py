@@ -53,6 +53,8 @@ class RankGroups:
     """The micro-batches of each rank in the data-parallel group."""
     tp_group: tuple[int, ...]
     """The tensor-parallel group."""
+    pp_group: tuple[int, ...]
+    """The pipeline-parallel group, in stage order."""
     before: int
     """The corresponding rank in the previous stage. Wraps around for the interleaved schedule."""
     after: int
@@ -86,6 +88,7 @@ def find_groups(plan: Plan, rank: int) -> RankGroups:
         zero_group=along(mesh.optimizer_rank, layout.optimizer, layout.network),
         ranges=tuple((plan.members[other].begin, plan.members[other].end) for other in dp_group),
         tp_group=along(mesh.tensor_rank, layout.tensor, 1),
+        pp_group=pipeline,
         before=pipeline[mesh.stage - 1],
         after=pipeline[(mesh.stage + 1) % layout.stages],
         reports_loss=rank == pipeline[-1] and mesh.tensor_rank == 0,
