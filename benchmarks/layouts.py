@@ -21,12 +21,21 @@ from typing import Any
 from benchmarks.peers.torch_run import python, run_torch
 from benchmarks.report import Report, median, options
 from service.settings import ROOT
+from tests.fork_servers import SERVERS
 from workers.local import run_local
 from workers.numerics.schedules import VIRTUAL_STAGES
 
 GPT, CHAIN, SUMS = (ROOT / "benchmarks" / "programs" / name for name in ("gpt", "chain", "sums"))
 PEER = str(Path(__file__).parent / "peers" / "gpt_step.py")
-SPEC: dict[str, Any] = {"name": "spread", "program": "program:build", "shards": 8, "shard_batch": 8, "steps": 12}
+IS_FULL = "--full" in sys.argv
+PACED_STEPS = 8 if IS_FULL else 4
+SPEC: dict[str, Any] = {
+    "name": "spread",
+    "program": "program:build",
+    "shards": 8,
+    "shard_batch": 8,
+    "steps": 12 if IS_FULL else 6,
+}
 LAYOUTS: dict[str, dict[str, int]] = {"one rank": {}, "tensor 2": {"tensor": 2}, "stages 2": {"stages": 2}}
 PEERS = {"one rank": ("whole", 1), "tensor 2": ("whole", 2), "stages 2": ("staged", 2)}
 GOALS = {"tensor 2": 1.35, "stages 2": 1.3}
@@ -38,7 +47,7 @@ def train(code: Path, layout: dict[str, Any], **changes: Any) -> list[dict[str, 
     """Train and return each rank's step time breakdown, in seconds."""
     ranks = layout.get("tensor", 1) * layout.get("stages", 1)
     with tempfile.TemporaryDirectory() as folder:
-        ended = run_local(SPEC | {"layout": layout} | changes, code, ranks, Path(folder))
+        ended = run_local(SPEC | {"layout": layout} | changes, code, ranks, Path(folder), servers=SERVERS)
     return [report.seconds for report in ended.reports]
 
 
@@ -76,7 +85,7 @@ def compare_with_torch(report: Report, rounds: int) -> float:
         report.row(name, ours_ms, gain, peer_ms, peer_gain)
         report.figures[name] = {"ms": ours_ms, "gain": gain, "torch_ms": peer_ms, "torch_gain": peer_gain}
         report.compare(f"GPT micro-batch, {name}", "ms", ours_ms, {"PyTorch": peer_ms})
-        if name == "one rank":
+        if name == "one rank" and IS_FULL:  # these runs explain the speedups, but decide no goal
             most = 2 * seconds / apart(rounds)
             report.row("two independent one-rank jobs", 1000 * seconds / SPEC["shards"] * 2 / most, most, "-", "-")
             report.figures["apart"] = most
@@ -91,7 +100,7 @@ def compare_with_torch(report: Report, rounds: int) -> float:
 def pipeline(report: Report, pause: float, stages: int, shards: int, schedule: str = "1f1b") -> None:
     """Compare pipeline efficiency with the theoretical bound, counting graph time and sleep as useful."""
     layout = {"stages": stages, "schedule": schedule}
-    ranks = train(CHAIN, layout, shards=shards, steps=8, pace_ms=1000 * pause)
+    ranks = train(CHAIN, layout, shards=shards, steps=PACED_STEPS, pace_ms=1000 * pause)
     share = mean((rank["step_graph"] + rank["step_paced"]) / rank["step_whole"] for rank in ranks)
     theory = shards / (shards + (stages - 1) / (VIRTUAL_STAGES if schedule == "interleaved" else 1))
     name = f"paced, {stages} stages, {shards} micro-batches, {schedule}"
@@ -100,7 +109,9 @@ def pipeline(report: Report, pause: float, stages: int, shards: int, schedule: s
 
 def pipeline_with_fixed_sleep(report: Report, stages: int, shards: int) -> None:
     """Compare 1F1B efficiency with the theoretical bound, counting only the nominal sleep as useful."""
-    micro_batch_ms = 1000 * ours(CHAIN, {"stages": stages}, shards=shards, steps=8, pace_ms=FIXED_SLEEP_MS) / shards
+    micro_batch_ms = (
+        1000 * ours(CHAIN, {"stages": stages}, shards=shards, steps=PACED_STEPS, pace_ms=FIXED_SLEEP_MS) / shards
+    )
     name = f"{FIXED_SLEEP_MS} ms sleep only, {stages} stages, {shards} micro-batches, 1f1b"
     share = FIXED_SLEEP_MS / stages / micro_batch_ms
     report_efficiency(report, name, micro_batch_ms, share, shards / (shards + stages - 1))
@@ -115,7 +126,7 @@ def report_efficiency(report: Report, name: str, micro_batch_ms: float, share: f
 
 def reduces(report: Report, pause: float) -> None:
     """Measure the fraction of a step spent in tensor-parallel all-reduce, including waiting."""
-    runs = [train(SUMS, {"tensor": 2}, steps=8, pace_ms=1000 * pause) for _ in range(3)]
+    runs = [train(SUMS, {"tensor": 2}, steps=PACED_STEPS, pace_ms=1000 * pause) for _ in range(3 if IS_FULL else 1)]
     share = median([mean(rank["step_row"] / rank["step_whole"] for rank in ranks) for ranks in runs])
     step = median([ranks[0]["step_whole"] for ranks in runs])
     report.row("paced, tensor 2: all-reduce fraction", 1000 * step / SPEC["shards"], share, "-", "-")

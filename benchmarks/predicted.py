@@ -1,7 +1,8 @@
 """Predicted versus measured step time of `examples/topics_gpt` in ten parallelism configurations.
 
 Each runs twice: on shared cores, and with sleeps that simulate one accelerator per rank. Because the speed of a shared
-machine can halve within a minute, unpaced runs are profiled both before and after each configuration.
+machine can halve within a minute, `--full` profiles the program before and after each unpaced run. The default profiles
+it once.
 
 On shared cores, tensor-parallel ranks wait for a core at each all-reduce, which the planner underestimates. A missed
 ranking goal lists the pairs in the wrong order.
@@ -16,6 +17,8 @@ from itertools import combinations
 from pathlib import Path
 from statistics import fmean
 from typing import Any
+
+from msgspec.structs import replace
 
 from benchmarks.report import Report, options
 from service.planning.layouts import choices
@@ -46,10 +49,9 @@ PAUSE_MS = 400
 NEAR = 0.1
 
 
-def surveyed(pause_ms: int) -> Survey:
+def profile_costs() -> Survey:
     """Profile the cost of the program's cells, as `muster plan` does."""
-    changes = *CHANGES, f"pace_ms={pause_ms}"
-    words = [str(GPT), *(f"--set={change}" for change in changes)]
+    words = [str(GPT), *(f"--set={change}" for change in CHANGES)]
     found = measure(sys.executable, words, os.environ | {"PYTHONPATH": str(ROOT)})
     assert isinstance(found, Survey), found
     return found
@@ -81,17 +83,17 @@ def misjudged(found: dict[str, tuple[float, float]]) -> Iterator[str]:
             yield f"{one} and {other}"
 
 
-def compare(report: Report, name: str, steps: int, pause_ms: int) -> None:
+def compare(report: Report, name: str, survey: Survey, steps: int, pause_ms: int, reprofile: bool) -> None:
     """Compare predicted and measured step times for all configurations."""
     found = dict[str, tuple[float, float]]()
-    surveys = [surveyed(pause_ms)]
+    surveys = [replace(survey, pause=pause_ms / 1000)]  # the profiler never sleeps, so one profile serves both modes
     with tempfile.TemporaryDirectory() as folder:
         servers = ForkServers(Path(folder), timedelta(seconds=30))
         for layout, (ranks, asked) in LAYOUTS.items():
             seconds = measured(ranks, asked, servers, steps, pause_ms)
-            if not pause_ms:
-                surveys.append(surveyed(pause_ms))
-            guess = fmean(predicted(survey, ranks, asked) for survey in surveys[-2:])
+            if reprofile:
+                surveys.append(profile_costs())
+            guess = fmean(predicted(each, ranks, asked) for each in surveys[-2:])
             found[layout] = guess, seconds
             report.row(name, layout, ranks, 1000 * guess, 1000 * seconds, guess / seconds)
     off = {layout: guess / seconds for layout, (guess, seconds) in found.items()}
@@ -106,9 +108,9 @@ def main() -> int:
     """Run the comparison with and without pacing."""
     chosen = options(__doc__)
     report = Report("predicted", ("mode", "layout", "ranks", "predicted, ms", "measured, ms", "ratio"))
-    times = 3 if chosen.full else 1
-    compare(report, "shared cores", 32 * times, 0)
-    compare(report, "paced", 6 * times, PAUSE_MS)
+    survey = profile_costs()
+    compare(report, "shared cores", survey, 96 if chosen.full else 12, 0, reprofile=chosen.full)
+    compare(report, "paced", survey, 18 if chosen.full else 4, PAUSE_MS, reprofile=False)
     return report.end(chosen.check)
 
 

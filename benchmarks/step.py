@@ -2,8 +2,8 @@
 
 Two ranks with 32 samples each train an MLP of 5 million parameters or `examples/digits` on one node, where Muster
 all-reduces over shared memory. Peers run with their defaults and with one thread per rank. `service` rows use the full
-service, and `bare` rows only Muster's training loop. `parameters copied` simulates the host-device transfers of an NPU.
-The paced runs divide four micro-batches of 50 ms among their ranks.
+service, and `bare` rows (with `--full`) only Muster's training loop. `parameters copied` simulates the host-device
+transfers of an NPU. The paced runs divide four micro-batches of 50 ms among their ranks.
 
 Overhead is a rank's time outside graph execution, gradient accumulation, all-reduce and waiting for peers. Transfer
 time includes the peer wait.
@@ -159,7 +159,7 @@ def measure(rounds: int, steps: int) -> tuple[dict[str, list[float]], dict[str, 
             inside.setdefault("digits", []).append(digits)
             for ranks in (1, 2, 4):
                 pace.setdefault(ranks, []).append(paced(service, ranks, 60))
-        for road in ("", "copied"):
+        for road in ("", "copied") if rounds > 1 else ():  # bare ranks decide no goal
             words = f", parameters {road}" if road else ""
             plain.setdefault(f"bare mlp{words}", []).extend(bare(MLP, 2, 32, steps, road))
             plain.setdefault(f"bare digits{words}", []).extend(bare(DIGITS, 2, 32, steps * 2, road))

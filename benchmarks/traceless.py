@@ -20,6 +20,7 @@ from typing import Any
 from benchmarks.report import Report, options
 from benchmarks.service import DIGITS, GPT, Json, Service, running
 from service.settings import ROOT
+from tests.fork_servers import SERVERS
 from workers.local import run_local
 from workers.local_spec import read_spec
 
@@ -78,7 +79,7 @@ SHORT_IN_LAYOUTS = replace(
 def run_baseline(scenario: Scenario) -> Json:
     """Return the result of a local single-rank run."""
     with tempfile.TemporaryDirectory() as folder:
-        result = run_local(scenario.spec | {"layout": {}}, scenario.code, 1, Path(folder)).result
+        result = run_local(scenario.spec | {"layout": {}}, scenario.code, 1, Path(folder), servers=SERVERS).result
     return {"weights_sha256": result.weights_sha256, "ledger": result.ledger, "samples": result.samples}
 
 
@@ -189,7 +190,7 @@ def spread(ranks: int, layout: dict[str, Any], recompute: str = "none") -> str:
     spec = read_spec(GPT)
     spec |= {"steps": 4, "layout": layout, "recompute": recompute, "params": spec["params"] | {"parts": 4}}
     with tempfile.TemporaryDirectory() as folder:
-        return run_local(spec, GPT, ranks, Path(folder)).result.weights_sha256
+        return run_local(spec, GPT, ranks, Path(folder), servers=SERVERS).result.weights_sha256
 
 
 def main() -> int:
