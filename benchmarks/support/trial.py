@@ -15,11 +15,16 @@ import numpy as np
 from mindspore import Tensor, nn, ops
 from mindspore.graph._parse.resources import convert_object_map
 
-from workers.compute.engine.model import Model
+from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.compute.engine.step import Step
+from workers.compute.graph.construction import create_graph_executor
+from workers.compute.graph.partition import WHOLE
 from workers.compute.loading.building import refuse_lambdas, seed_everything
+from workers.compute.optimizers.sharding import Placement
+from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.data.feed import Feed
 from workers.numerics.flat_buffer import Floats, merge
+from workers.numerics.mesh import Mesh
 from workers.numerics.reduction import combine
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import State
@@ -27,6 +32,7 @@ from workers.program import Context, Program
 from workers.rank.session import Prepared
 from workers.wire.activity import ActivityPage
 from workers.wire.headers import ShardRecord
+from workers.wire.protocol import Layout, Precision
 
 SEED, SAMPLES, BATCH, STEPS = 1, 16, 4, 3
 UNSWAPPED = dict(convert_object_map)
@@ -59,12 +65,16 @@ def attempt(make: Make, plain: Make, compared: Callable[[str], bool]) -> Found:
     Raises ProgramError if Muster rejects the program.
     """
     program = _built(make)
-    model = Model(program)
+    placement, tp_group = Placement(UnshardedNetwork(program), Mesh(Layout())), TensorParallelGroup()
+    executor = create_graph_executor(program, placement, [WHOLE], Precision(), tp_group)
+    model = executor.model
     state = State(model.views, model.weight_names())
     feed = Feed(program.dataset, program, SEED)
 
     def stepping(shards: int) -> Step:
-        return Step(model, feed, Sampling(feed.length, shards, BATCH, SEED), Context(SEED, {}, Path(), STEPS), 0.0)
+        return Step(
+            executor, feed, Sampling(feed.length, shards, BATCH, SEED), Context(SEED, {}, Path(), STEPS), 0.0, tp_group
+        )
 
     alone = stepping(1)
     page = ActivityPage(Path(tempfile.mkdtemp()) / "phase")

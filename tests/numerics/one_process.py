@@ -57,7 +57,7 @@ def evaluated(prepared: Prepared, ranks: int) -> str:
     sampling = prepared.step.sampling
     shares = reversed(split_evenly(sampling.shards, ranks))
     records = [record for share in shares
-               for record in evaluate(prepared.step.model, sampling.shards, sampling.shard_batch, share)]  # fmt: skip
+               for record in evaluate(prepared.step, sampling.shards, sampling.shard_batch, share)]  # fmt: skip
     return str(aggregate_metrics(tuple(sorted(records, key=lambda record: record.shard)), "eval_") or "")
 
 
@@ -73,7 +73,7 @@ def train(work: Work, page: ActivityPage) -> dict[str, Any]:
         found["digests"].append(prepared.state.weights_sha256() + evaluated(prepared, ranks))
     moved = [name for name, value in start.items() if not np.array_equal(value, prepared.state.arrays[name])]
     return found | {"notes": prepared.notes, "losses": losses, "moved": moved,
-                    "graphs": len(prepared.step.model._graphs[0][0].compile_cache)}  # fmt: skip
+                    "graphs": len(prepared.step.executor.stages[0].gradient.compile_cache)}  # fmt: skip
 
 
 def main() -> None:

@@ -7,6 +7,7 @@ its replica.
 
 from dataclasses import dataclass
 
+from workers.numerics.schedules import count_virtual_stages
 from workers.wire.protocol import Layout, Plan
 
 
@@ -31,6 +32,16 @@ class Mesh:
     def optimizer_rank(self) -> int:
         """The index in the optimizer sharding group."""
         return self.seat // self.layout.network
+
+    @property
+    def stage_count(self) -> int:
+        """The number of virtual pipeline stages on all ranks."""
+        return self.layout.stages * count_virtual_stages(self.layout.schedule) if self.layout.stages > 1 else 1
+
+    @property
+    def virtual_stages(self) -> range:
+        """The numbers of this rank's virtual stages."""
+        return range(self.stage, self.stage_count, self.layout.stages)
 
     def get_speeds(self, stage: int) -> tuple[int, ...]:
         """Return the relative speeds of a stage's ranks, or () if all ranks are equally fast."""

@@ -73,6 +73,12 @@ class Sampling:
         """Return the epoch to which the step with index `step` (from 0) belongs."""
         return step // self.steps_per_epoch
 
+    def list_ids_of_each_size(self) -> list[Ids]:
+        """Return the sample ids of an epoch's first micro-batch, and of its last if that is smaller."""
+        step = self.steps_per_epoch - 1
+        first, last = self.ids(0, 0), self.ids(step, self.occupied(step) - 1)
+        return [first] if len(first) == len(last) else [first, last]
+
     def ends_epoch(self, step: int) -> bool:
         """Return whether the step with index `step` is the last of its epoch."""
         return (step + 1) % self.steps_per_epoch == 0

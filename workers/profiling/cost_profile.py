@@ -19,13 +19,13 @@ import numpy as np
 import psutil
 
 from workers.compute.cells.chain import chain_of, is_chain
-from workers.compute.engine.model import Array, Model
 from workers.compute.engine.step import Step
+from workers.compute.graph.partition import make_dummy_tensor, make_last_stage_runner, profile_cells
 from workers.compute.optimizers.sharding import UnshardableOptimizer
-from workers.compute.pipeline_parallel.partition import make_dummy_tensor, make_last_stage_runner, profile_cells
 from workers.error_text import summarize
 from workers.errors import WorkerError
 from workers.messages.reason import Reason
+from workers.numerics.state import Array
 from workers.profiling.contention import Contention, Others, measure_contention, shard_of, start_load_generators
 from workers.profiling.interleaved_timing import time_interleaved
 from workers.profiling.process import encode_error, refuse_too_large
@@ -84,9 +84,9 @@ def survey(work: Work, others: Others = ()) -> Survey:
 def _compile(step: Step, work: Work) -> Variant:
     """Compile everything that will be timed, and measure the activation memory."""
     batch = step.feed.fetch(step.sampling.ids(0, 0), 0).arrays
-    growth = _measure_rss_growth(lambda: step.model.gradient(batch))
+    growth = _measure_rss_growth(lambda: step.compute_loss(batch))
     shard_of(step)()
-    activation_bytes = _measure_activations(step.model, batch, growth)
+    activation_bytes = _measure_activations(step, batch, growth)
     step.apply()
     return Variant(step, work, batch, activation_bytes)
 
@@ -111,13 +111,13 @@ def _build_cost(variant: Variant, shard: float, update: float, contention: Conte
     return Cost(cells, shard, update, state, variant.activation_bytes, next(step.tp_group.sums), loss, slowdown)
 
 
-def _measure_activations(model: Model, arrays: Sequence[Array], first: int) -> int:
+def _measure_activations(step: Step, arrays: Sequence[Array], first: int) -> int:
     """Return a micro-batch's activation memory in bytes. Fall back to `first`, the RSS growth of the first run."""
     half, double = [array[: -(-len(array) // 2)] for array in arrays], [np.concatenate((item, item)) for item in arrays]
     try:
         # A half batch reuses freed activation memory, so its growth measures the overhead of one more graph.
-        graph = _measure_rss_growth(lambda: model.gradient(half))
-        return max(0, _measure_rss_growth(lambda: model.gradient(double)) - graph)
+        graph = _measure_rss_growth(lambda: step.compute_loss(half))
+        return max(0, _measure_rss_growth(lambda: step.compute_loss(double)) - graph)
     except Exception:  # noqa: BLE001 - the network takes no other batch, which MindSpore says in many ways
         return first
 

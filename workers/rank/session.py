@@ -20,9 +20,9 @@ from workers.compute.checks.loss_check import check_loss
 from workers.compute.checks.probe import numeric_class, probe
 from workers.compute.device.runtime import choose_device, reset_modes
 from workers.compute.device.thread_pools import describe_thread_limit
-from workers.compute.engine.model import Model
 from workers.compute.engine.side_effects import describe_python_state, read_numeric_attributes
 from workers.compute.engine.step import Step
+from workers.compute.graph.construction import create_graph_executor, plan_stages
 from workers.compute.loading.building import build, refuse_free_gradients
 from workers.compute.loading.error_hints import Given, of_build, of_graph
 from workers.compute.loading.recomputing import recompute
@@ -32,7 +32,6 @@ from workers.compute.optimizers.lr_checks import compare_rate
 from workers.compute.optimizers.search import OptimizerSearch
 from workers.compute.optimizers.sharding import Placement
 from workers.compute.optimizers.unsharded import UnshardedNetwork
-from workers.compute.pipeline_parallel.execution import PipelineStep, build_stages
 from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
 from workers.compute.tensor_parallel.sums import drop_remote_partitions
 from workers.data.feed import Feed
@@ -84,13 +83,13 @@ class Prepared:
             digests = probe(self.step, self.state, page)
             self.notes.extend(describe_python_state(attributes, read_numeric_attributes(network)))
             # A joining rank skips these checks: the running ranks have done them and are waiting.
-            if not self.is_newcomer and type(self.step) is Step:
+            if not self.is_newcomer and self.step.model.mesh.layout.stages == 1:
                 self.notes.extend(note for note in check_loss(self.step, self.state) if note)
         except WorkerError:
             raise
         except Exception as error:
-            types = tuple(str(array.dtype) for array in self.step.model.given)
-            samples = len(self.step.model.given[0]) if types else 0
+            types = tuple(str(array.dtype) for array in self.step.last_batch)
+            samples = len(self.step.last_batch[0]) if types else 0
             given = Given(types, samples, self.step.sampling.shard_batch)
             if advice := of_graph(error, given) or of_build(error, partial(_find_asset, self.code)):
                 raise ProgramError(advice) from error
@@ -132,13 +131,9 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
         notes += slice_marked(program, context.marked, batch, tp_group, unties=work.legacy_numerics)
     recompute(program.network, work.recompute)
     program = add_boundary_casts(program, work.precision)
-    step: Step
-    if work.layout.stages > 1:
-        stages = build_stages(work, program, feed, sampling, tp_group, placement)
-        step = PipelineStep(stages, feed, sampling, context, work.pace_seconds / work.layout.network, tp_group)
-    else:
-        whole = Model(program, zeros, placement, work.precision)
-        step = Step(whole, feed, sampling, context, work.pace_seconds / work.layout.network, tp_group)
+    stages = plan_stages(work, program, feed, sampling)
+    executor = create_graph_executor(program, placement, stages, work.precision, tp_group)
+    step = Step(executor, feed, sampling, context, work.pace_seconds / work.layout.network, tp_group)
     model = step.model
     if tp_group.ranks > tp_group.most == 1:
         notes.append(Reason.of("heard_note_alike", ranks=tp_group.ranks))

@@ -285,7 +285,7 @@ class Trainer:
             return
         self.page.enter(Activity.EVALUATE, self.state.step)
         self.channel.say(state="evaluating")
-        records = evaluate(self.step.model, self.work.shards, self.work.shard_batch, groups.shards)
+        records = evaluate(self.step, self.work.shards, self.work.shard_batch, groups.shards)
         self.step.end_exchanges()
         self.step.drop_metrics()
         headers = self._gather_headers(plan, tree, records if groups.reports_loss else ())

@@ -38,8 +38,7 @@ def check_loss(step: Step, state: State) -> tuple[str, ...]:
 
 def _loss(step: Step, ids: Ids) -> tuple[float, float]:
     """Return the loss and its weight for some samples."""
-    step.model.reseed(step.sampling.seed, 0, 0)
-    output = step.model.gradient(step.feed.fetch(ids, 0).arrays)
+    output = step.compute_loss(step.feed.fetch(ids, 0).arrays)
     return output.loss / output.weight if output.weight else 0.0, output.weight
 
 

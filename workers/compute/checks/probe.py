@@ -14,6 +14,7 @@ from workers.compute.engine.evaluation import warm_up_evaluation
 from workers.compute.engine.model import Model, versions
 from workers.compute.engine.side_effects import refuse_undeclared
 from workers.compute.engine.step import Clock, Step
+from workers.compute.graph.executor import GraphExecutor
 from workers.data.digests import code_digest, columns_digest, data_digest
 from workers.data.feed import Feed
 from workers.errors import ProgramError
@@ -29,15 +30,16 @@ RULES = "3"
 
 def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     """Run and roll back the first micro-batch. Return digests of initial weights, sample ids, gradient and result."""
-    model = step.model
+    model, executor = step.model, step.executor
+    assert isinstance(executor, GraphExecutor)
     before = state.copy()
     initial = state.weights_sha256()
-    warm_up_evaluation(model, step.sampling.shard_batch)
+    warm_up_evaluation(step, step.sampling.shard_batch)
     step.drop_metrics()
     _refuse_changed_by_evaluation(model, before)
     # The first run compiles and may relocate parameters. The next two must be bitwise identical.
     _one_shard(step, page)
-    model.check_shared_generators()
+    executor.check_shared_generators()
     refuse_undeclared(_changed(model, before))
     _compile_tail(step, page)
     state.write(before)
@@ -48,13 +50,13 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     if model.scaler is not None:  # an overflow would skip the update and its compilation
         np.nan_to_num(model.reduced, copy=False, posinf=0.0, neginf=0.0)
     given = model.reduced.copy()
-    step.apply()  # warmup run (see Step)
+    step.apply()  # warmup run (see GraphExecutor)
     model.transfer.bind()
     state.write(before)
     model.reduced[:] = given  # on_gradients may have overwritten it
     step.apply()
     _refuse_detached(model)
-    model.refuse_hidden()
+    executor.refuse_hidden()
     result = sha256_of(state.arrays)
     state.write(before)
     model.reduced[:] = given
@@ -64,7 +66,7 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     state.write(before)
     # Exclude the probe from the step statistics.
     step.clock = Clock()
-    step.is_probed = True
+    executor.is_probed = True
     ids = hashlib.sha256(step.sampling.ids(0, 0).tobytes()).hexdigest()
     return {"initial_weights": initial, "sample_ids": ids, "gradient": gradient, "result": result}
 

@@ -3,7 +3,7 @@
 Gradients are merged as they arrive, so only about log2(micro-batches) partial sums are kept.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -33,57 +33,40 @@ class Pool:
 
 
 class GradientAccumulator:
-    """Accumulates micro-batch gradients into one partial sum per subtree."""
+    """Accumulates micro-batch gradients into one partial sum per subtree.
+
+    Each slot must get its micro-batches in order, but slots may be at different micro-batches.
+    """
 
     def __init__(self, pool: Pool, nodes: Sequence[Subtree]) -> None:
         self._pool, self._nodes = pool, nodes
-        self._stack: list[Floats] = []
-        self.done: dict[Subtree, Floats] = {}
-        """The sums of the completed subtrees."""
+        self._stack = [pool.take() for _ in nodes]
+        """The completed subtrees, followed by the partial sums of the current one."""
+        self._depths = dict.fromkeys(pool.slots, 0)
 
-    def push(self, shard: int, leaf: Mapping[str, Array]) -> None:
-        """Accumulate the next micro-batch."""
-        node = next(node for node in self._nodes if shard < node[1])
-        self._merge(merges_after(node, shard), leaf)
-        if shard == node[1] - 1:
-            self.done[node] = self._stack.pop()
+    def push(self, shard: int, name: str, value: Array) -> None:
+        """Push a slot's next micro-batch on its stack. If a merge is due, add it directly to the top."""
+        slot, depth = self._pool.slots[name], self._depths[name]
+        merges = merges_after(next(node for node in self._nodes if shard < node[1]), shard)
+        self._depths[name] = depth + 1 - merges
+        if merges == 0:
+            if depth == len(self._stack):
+                self._stack.append(self._pool.take())
+            np.copyto(top := slot.view(self._stack[depth]), value)
+            if slot.kind == "rounded":
+                round_to_bf16(top)
+            return
+        value = rounded(value) if slot.kind == "rounded" else value
+        for flat in reversed(self._stack[depth - merges : depth]):
+            merge(slot.kind, top := slot.view(flat), value)
+            value = top
+
+    def finish(self) -> dict[Subtree, Floats]:
+        """Return the sums of the subtrees, and release the other buffers."""
+        assert set(self._depths.values()) <= {len(self._nodes)}, "every slot got every micro-batch"
+        self._pool.free.extend(self._stack[len(self._nodes) :])
+        return dict(zip(self._nodes, self._stack, strict=False))
 
     def release(self) -> None:
         """Return all buffers to the pool."""
-        self._pool.free.extend([*self.done.values(), *self._stack])
-        self.done, self._stack = {}, []
-
-    def _merge(self, merges: int, leaf: Mapping[str, Array]) -> None:
-        """Push a micro-batch on the stack of partial sums. If a merge is due, add it directly to the top."""
-        if merges == 0:
-            flat = self._pool.take()
-            for name, value in leaf.items():
-                slot = self._pool.slots[name]
-                np.copyto(slot.view(flat), value)
-                if slot.kind == "rounded":
-                    round_to_bf16(slot.view(flat))
-            self._stack.append(flat)
-            return
-        top = self._stack[-1]
-        for name, value in leaf.items():
-            slot = self._pool.slots[name]
-            merge(slot.kind, slot.view(top), rounded(value) if slot.kind == "rounded" else value)
-        for _ in range(merges - 1):
-            right = self._stack.pop()
-            for section in self._pool.layout.sections:
-                part = slice(section.begin, section.end)
-                merge(section.kind, self._stack[-1][part], right[part])
-            self._pool.free.append(right)
-
-
-def merge_virtual_stages(
-    whole: Pool, each: Sequence[GradientAccumulator], pools: Sequence[Pool]
-) -> dict[Subtree, Floats]:
-    """Combine the partial sums of several virtual stages into the rank's flat buffers."""
-    found: dict[Subtree, Floats] = {}
-    for node in each[0].done:
-        found[node] = whole.take()
-        for sums, pool in zip(each, pools, strict=True):
-            for slot in pool.layout.slots:
-                whole.slots[slot.name].view(found[node])[...] = slot.view(sums.done[node])
-    return found
+        self._pool.free.extend(self._stack)

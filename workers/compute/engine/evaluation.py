@@ -9,22 +9,23 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from workers.compute.engine.model import Array, Model
+from workers.compute.engine.step import Step
 from workers.data.feed import Feed
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 from workers.numerics.sampling import Ids, split_evenly
+from workers.numerics.state import Array
 from workers.program import Evaluation, Program
 from workers.wire.headers import ShardRecord
 
 
-def warm_up_evaluation(model: Model, batch: int) -> None:
+def warm_up_evaluation(step: Step, batch: int) -> None:
     """Evaluate one batch of each size and discard the results, to compile and to surface errors before training."""
-    wanted = model.program.evaluate
+    wanted = step.model.program.evaluate
     if wanted is not None:
-        feed = Feed(wanted.dataset, model.program, 0, training=False)
-        for number in sorted({0, _batches(model.program, feed, batch) - 1}):
-            _one_batch(model, wanted, feed, number, batch)
+        feed = Feed(wanted.dataset, step.model.program, 0, training=False)
+        for number in sorted({0, _batches(step.model.program, feed, batch) - 1}):
+            _one_batch(step, wanted, feed, number, batch)
 
 
 def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Array]]:
@@ -35,18 +36,18 @@ def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Arra
             yield feed.fetch(_ids(feed, number, batch), 0).arrays
 
 
-def evaluate(model: Model, shards: int, batch: int, mine: tuple[int, int]) -> tuple[ShardRecord, ...]:
+def evaluate(step: Step, shards: int, batch: int, mine: tuple[int, int]) -> tuple[ShardRecord, ...]:
     """Evaluate this rank's evaluation shards; each record's metrics are (sum, samples) by name."""
-    wanted = model.program.evaluate
+    wanted = step.model.program.evaluate
     if wanted is None:
         return ()
-    feed = Feed(wanted.dataset, model.program, 0, training=False)
-    dealt = split_evenly(_batches(model.program, feed, batch), shards)
+    feed = Feed(wanted.dataset, step.model.program, 0, training=False)
+    dealt = split_evenly(_batches(step.model.program, feed, batch), shards)
     records = []
     for shard in range(*mine):
         sums, samples = [0.0] * len(wanted.names), 0
         for number in range(*dealt[shard]):
-            values, used = _one_batch(model, wanted, feed, number, batch)
+            values, used = _one_batch(step, wanted, feed, number, batch)
             sums = [total + value for total, value in zip(sums, values, strict=True)]
             samples += used
         if samples:
@@ -61,11 +62,12 @@ def _batches(program: Program, feed: Feed, batch: int) -> int:
     return max(1, feed.length // batch) if program.drop_remainder else -(-feed.length // batch)
 
 
-def _one_batch(model: Model, wanted: Evaluation, feed: Feed, number: int, batch: int) -> tuple[tuple[float, ...], int]:
+def _one_batch(step: Step, wanted: Evaluation, feed: Feed, number: int, batch: int) -> tuple[tuple[float, ...], int]:
     ids = _ids(feed, number, batch)
     arrays = feed.fetch(ids, 0).arrays
-    model.reseed(0, -1, number)
-    values = model.evaluate(arrays)
+    values = step.evaluate(arrays, number)
+    if values is None:
+        values = (0.0,) * len(wanted.names)
     if len(values) != len(wanted.names):
         raise ProgramError(Reason.of("refused_sums", count=len(values), names=str(wanted.names)))
     return values, len(ids)

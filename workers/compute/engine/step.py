@@ -6,32 +6,33 @@ statistics are captured and reset after each micro-batch. The trainer runs the a
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TypeVar
+from functools import partial
 
 import numpy as np
 
 from workers.collectives.all_gather import all_gather_weights
 from workers.collectives.group import Group
+from workers.collectives.pipe import StageChannel
 from workers.collectives.tensor_parallel import TensorParallelGroup
-from workers.compute.engine.accumulation import GradientAccumulator, Pool, merge_virtual_stages
-from workers.compute.engine.model import MicroBatchOutput, Model
-from workers.compute.engine.side_effects import refuse_constant_noise
-from workers.data.feed import Feed, LoadedBatch
-from workers.data.seeding import seed_sample
+from workers.compute.engine.accumulation import GradientAccumulator, Pool
+from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
+from workers.data.feed import Feed
 from workers.messages.reason import Reason
 from workers.numerics.clipping import compute_clip_factor, overflows, square_sum
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import RankGroups
 from workers.numerics.reduction import Subtree, cover
 from workers.numerics.sampling import Sampling
+from workers.numerics.schedules import FORWARD, Backward, Forward, schedule_passes
 from workers.numerics.state import Array, ids_digest
 from workers.program import Context
 from workers.wire.activity import Activity, ActivityPage
 from workers.wire.headers import ShardRecord
 
-Given = TypeVar("Given")
+EVALUATION = -1
+"""The micro-batch index of evaluation batches in transfers between stages."""
 DATA_CHECK_STEPS = 100
 
 
@@ -84,79 +85,87 @@ class Clock:
 
 
 class Step:
-    """Computes and applies steps of one program on this rank."""
+    """Computes and applies the steps of one program on this rank, in any execution mode and layout."""
 
     def __init__(
         self,
-        model: Model,
+        executor: Executor,
         feed: Feed,
         sampling: Sampling,
         context: Context,
         pace: float,
-        tp_group: TensorParallelGroup | None = None,
+        tp_group: TensorParallelGroup,
     ) -> None:
-        self.model = model
+        self.executor = executor
+        self.model = model = executor.model
         self.feed = feed
         self.sampling = sampling
-        self.pace = pace
-        self.tp_group = tp_group or TensorParallelGroup()
+        self.tp_group = tp_group
         self.clock = Clock()
-        self.is_probed = False
-        """After the startup probe, the order in which graphs are compiled depends on the rank."""
+        self.last_batch: Sequence[Array] = ()
+        """Kept for error messages."""
+        self._stages, self._last_stage = model.mesh.virtual_stages, model.mesh.stage_count - 1
+        self._pace = pace / len(self._stages)
         self._context = context
         self._pool = Pool(model.layout, model.flat)
-        parts = model.layouts
-        self._pools = [self._pool] if len(parts) == 1 else [Pool(each, each.empty) for each in parts]
-        """One pool of accumulation buffers per virtual stage."""
-        self._shapes: set[tuple[object, ...]] = set()
-        """The (graph, input shapes) combinations that are already compiled."""
+        self._pipe = StageChannel(tp_group.zeros, np.float16 if model.precision.activations == "fp16" else np.float32)
 
     def compute(self, step: int, shards: tuple[int, int], page: ActivityPage, poll: Callable[[], None]) -> Computed:
         """Compute and accumulate this rank's micro-batches. `poll` is polled between them and may raise to abort."""
         occupied = self.sampling.occupied(step)
-        nodes, records = cover(occupied, *shards), list[ShardRecord]()
-        sums = [GradientAccumulator(pool, nodes) for pool in self._pools]
         if (step + 1) % DATA_CHECK_STEPS == 0 or step + 1 == self._context.steps:
             page.enter(Activity.FETCH, step)
             self.feed.verify_first_batch()
-        before = self._buffers()
+        sums = GradientAccumulator(self._pool, cover(occupied, *shards))
         try:
-            for output, record in self._outputs(step, range(shards[0], min(shards[1], occupied)), page, poll):
-                leaf = self._leaf(output, record.samples, before)
-                self._reset(before)
-                began = time.perf_counter()
-                sums[output.run].push(record.shard, leaf)
-                self.clock.sum += time.perf_counter() - began
-                if output.run in (-1, len(sums) - 1):  # only the last virtual stage reports the micro-batch
-                    records.append(record)
-                    self.clock.shards += 1
+            load = partial(self._load, step, sums, page)
+            records = tuple(self._run_schedule(range(shards[0], min(shards[1], occupied)), load, poll))
+            self.end_exchanges()
         except BaseException:
-            for each in sums:
-                each.release()
+            sums.release()
+            self.executor.discard()
             raise
         finally:
-            self._reset(before)
             self.clock.row = self.tp_group.seconds
-        return Computed(self._whole(sums), tuple(records))
+        return Computed(sums.finish(), records)
+
+    def evaluate(self, arrays: Sequence[Array], number: int) -> tuple[float, ...] | None:
+        """Do this rank's part of evaluation batch `number`. Only the last stage returns the user's sums."""
+        batch, self.last_batch = MicroBatch((0, -1, number), len(arrays[0]), arrays), arrays
+        for run, stage in enumerate(self._stages):
+            output = self.executor.evaluate(batch, run, self._receive_input(stage, EVALUATION))
+            if stage == self._last_stage:
+                return tuple(output.tolist())
+            self._send_output(stage, EVALUATION, output)
+        return None
+
+    def compute_loss(self, arrays: Sequence[Array]) -> BackwardResult:
+        """Run both passes on a batch outside training, and discard the gradients. Not for pipelines."""
+        batch = MicroBatch((self.sampling.seed, 0, 0), len(arrays[0]), arrays)
+        self.executor.forward(batch, 0, None)
+        return self.executor.backward(batch, 0, None)
 
     @property
     def load(self) -> float:
         """This rank's fraction of its data-parallel replica's compute."""
-        return self.tp_group.load
+        return self.tp_group.load * self.executor.load
 
     def enter(self, group: Group, groups: RankGroups, page: ActivityPage) -> None:
         """Attach model-parallel communication to a generation's process group."""
         self.tp_group.enter(group, groups.tp_group, page)
+        self._pipe.enter(group, groups.before, groups.after, page)
 
     def end_exchanges(self) -> None:
         """Complete model-parallel communication and raise any deferred error."""
         self.tp_group.raise_deferred()
+        self._pipe.drain()
+        self.clock.bubble = self._pipe.waited
 
     def share(self, group: Group, groups: RankGroups, page: ActivityPage) -> None:
         """All-gather the updated weights if the optimizer is sharded (ZeRO-1)."""
         if self.model.others:
             with page.within(Activity.SEND):
-                all_gather_weights(group, groups.zero_group, self.model.views, self.model.weight_shards)
+                all_gather_weights(group, groups.zero_group, self.model.views, self.model.update.shares)
 
     def release(self, buffers: list[Floats]) -> None:
         """Keep these flat vectors for the next step."""
@@ -197,7 +206,7 @@ class Step:
         if not squares:
             return True
         if model.scaler is not None and overflows(squares):
-            model.follow(overflows=True)
+            model.update_loss_scale(overflows=True)
             return False
         by = compute_clip_factor(squares, model.program.clip_norm, model.loss_scale) * np.float32(
             model.scale / model.loss_scale
@@ -205,104 +214,87 @@ class Step:
         if by != 1:
             for slot in model.layout.gradients:
                 slot.view(model.reduced)[...] *= by
-        model.follow(overflows=False)
+        model.update_loss_scale(overflows=False)
         return True
 
-    def _outputs(
-        self, step: int, shards: range, page: ActivityPage, poll: Callable[[], None]
-    ) -> Iterator[tuple[MicroBatchOutput, ShardRecord]]:
-        """Yield each micro-batch's output and record, in order."""
-        for shard in shards:
-            poll()
-            yield self._shard(step, shard, page)
+    def _run_schedule(
+        self, shards: range, load: Callable[[int, int], MicroBatch], poll: Callable[[], None]
+    ) -> Iterator[ShardRecord]:
+        """Run the pipeline schedule, and yield one record per micro-batch. Only the last stage's have the loss."""
+        mesh, in_flight = self.model.mesh, dict[tuple[int, int], MicroBatch]()
+        schedule = mesh.layout.schedule if mesh.layout.stages > 1 else "1f1b"
+        for each in schedule_passes(schedule, mesh.layout.stages, mesh.stage, shards):
+            is_last = self._stages[each.run] == self._last_stage
+            match each:
+                case Forward(shard, run) if not is_last:
+                    poll()
+                    in_flight[shard, run] = self._forward(load(shard, run), run, FORWARD)
+                    self.drop_metrics()  # the last stage reads the same samples
+                case Backward(shard, run):
+                    poll()
+                    batch = self._forward(load(shard, run), run, 0.0) if is_last else in_flight.pop((shard, run))
+                    result = self._backward(batch, run, 1.0 if is_last else 1 - FORWARD)
+                    if run == len(self._stages) - 1:
+                        self.clock.shards += 1
+                        yield self._make_record(batch, result)
 
-    def _shard(self, step: int, shard: int, page: ActivityPage) -> tuple[MicroBatchOutput, ShardRecord]:
+    def _load(self, step: int, sums: GradientAccumulator, page: ActivityPage, shard: int, run: int) -> MicroBatch:
         page.enter(Activity.FETCH, step)
+        began, ids = time.perf_counter(), self.sampling.ids(step, shard)
+        self.last_batch = ()
+        if self.executor.needs_samples(run):
+            fed = self.feed.fetch(ids, self.sampling.epoch_of(step))
+            if fed.ids is not ids and not np.array_equal(fed.ids, ids):
+                raise ValueError(Reason.of("sample_order_mismatch", found=str(fed.ids[:4]), wanted=str(ids[:4])))
+            self.last_batch = fed.arrays
+        self.clock.fetch += time.perf_counter() - began
+        key, accumulate = (self.sampling.seed, step, shard), partial(self._accumulate, sums, shard)
+        return MicroBatch(key, len(ids), self.last_batch, accumulate, lambda activity: page.enter(activity, step))
+
+    def _accumulate(self, sums: GradientAccumulator, shard: int, slot: str, value: Array) -> None:
         began = time.perf_counter()
-        fed = self._fetch(step, shard)
-        ready = time.perf_counter()
-        output = self._run(self.model.gradient, fed.arrays, (step, shard), page)
-        self.clock.fetch += ready - began
-        self.clock.graph += time.perf_counter() - ready
-        self._pause()
+        sums.push(shard, slot, value)
+        self.clock.sum += time.perf_counter() - began
+
+    def _forward(self, batch: MicroBatch, run: int, pace: float) -> MicroBatch:
+        stage, shard = self._stages[run], batch.key[-1]
+        received = self._receive_input(stage, shard)
+        with self._timed(pace):
+            output = self.executor.forward(batch, run, received)
+        self._send_output(stage, shard, output)
+        return batch
+
+    def _backward(self, batch: MicroBatch, run: int, pace: float) -> BackwardResult:
+        stage, shard, pipe, received = self._stages[run], batch.key[-1], self._pipe, None
+        if pipe.is_open and stage < self._last_stage:
+            received = pipe.receive(pipe.after, ("gradient", stage, shard))
+        with self._timed(pace):
+            result = self.executor.backward(batch, run, received)
+        if pipe.is_open and result.boundary is not None:
+            pipe.send(pipe.before, ("gradient", stage - 1, shard), result.boundary)
+        return result
+
+    def _receive_input(self, stage: int, shard: int) -> Array | None:
+        pipe = self._pipe
+        return pipe.receive(pipe.before, ("input", stage, shard)) if pipe.is_open and stage > 0 else None
+
+    def _send_output(self, stage: int, shard: int, output: Array | None) -> None:
+        if self._pipe.is_open and output is not None:
+            self._pipe.send(self._pipe.after, ("input", stage + 1, shard), output)
+
+    @contextmanager
+    def _timed(self, pace: float) -> Iterator[None]:
+        """Time a pass, and then sleep for the fraction `pace` of `pace_ms`."""
+        began, accumulating = time.perf_counter(), self.clock.sum
+        yield
+        ended = time.perf_counter()
+        self.clock.graph += ended - began - (self.clock.sum - accumulating)
+        if self._pace * pace:
+            time.sleep(self._pace * pace)
+            self.clock.paced += time.perf_counter() - ended
+
+    def _make_record(self, batch: MicroBatch, result: BackwardResult) -> ShardRecord:
+        _, step, shard = batch.key
+        ids = ids_digest(self.sampling.ids(step, shard))
         metrics = self._context.take_metrics(is_first=(step, shard) == (0, 0))
-        return output, ShardRecord(shard, len(fed.ids), output.loss, output.weight, ids_digest(fed.ids), metrics)
-
-    def _pause(self, share: float = 1.0) -> None:
-        """Sleep for a fraction of `pace_ms`."""
-        if self.pace:
-            began = time.perf_counter()
-            time.sleep(self.pace * share)
-            self.clock.paced += time.perf_counter() - began
-
-    def _fetch(self, step: int, shard: int) -> LoadedBatch:
-        ids = self.sampling.ids(step, shard)
-        fed = self.feed.fetch(ids, self.sampling.epoch_of(step))
-        if fed.ids is not ids and not np.array_equal(fed.ids, ids):
-            raise ValueError(Reason.of("sample_order_mismatch", found=str(fed.ids[:4]), wanted=str(ids[:4])))
-        return fed
-
-    def _run(
-        self,
-        graph: Callable[[Sequence[Array], int], Given],
-        arrays: Sequence[Array],
-        at: tuple[int, int],
-        page: ActivityPage,
-        run: int = -1,
-    ) -> Given:
-        """Run a graph of virtual stage `run`, compiling it first if needed. `at` is (step, micro-batch)."""
-        step, shard = at
-        self.model.reseed(self.sampling.seed, step, shard)
-        shapes = (graph, run, *(array.shape for array in arrays))
-        if shapes not in self._shapes:
-            page.enter(Activity.COMPILE, step)
-            self._warm_up(graph, arrays, run)
-            self._shapes.add(shapes)
-            self.model.reseed(self.sampling.seed, step, shard)
-        page.enter(Activity.COMPUTE, step)
-        output = graph(arrays, run)
-        self.tp_group.raise_deferred()
-        return output
-
-    def _warm_up(self, graph: Callable[[Sequence[Array], int], object], arrays: Sequence[Array], run: int) -> None:
-        """Compile a graph and discard its first result: with unpinned threads, only that run flushes denormals."""
-        before = self._buffers()
-        if self.is_probed:  # the compiler turns draws from the global generators into constants
-            seed_sample(self.sampling.seed, *(size for array in arrays for size in array.shape))
-        check = refuse_constant_noise() if self.load < 1 else nullcontext()
-        with check, self.tp_group.alone():  # peers may have compiled already and would not take part
-            graph(arrays, run)
-        self.model.transfer.bind()  # the first run may have moved the parameters
-        self._reset(before)
-
-    def _whole(self, sums: Sequence[GradientAccumulator]) -> Mapping[Subtree, Floats]:
-        """Combine the partial sums of this rank's virtual stages."""
-        if len(sums) == 1:
-            return sums[0].done
-        found = merge_virtual_stages(self._pool, sums, self._pools)
-        for each in sums:
-            each.release()
-        return found
-
-    def _buffers(self) -> dict[str, Array]:
-        """Return copies of the model's buffers."""
-        return {item.parameter.name: self.model.views[item.parameter.name].copy() for item in self.model.buffers}
-
-    def _leaf(self, output: MicroBatchOutput, samples: int, before: Mapping[str, Array]) -> dict[str, Array]:
-        leaf: dict[str, Array] = dict(output.gradients)
-        for item in self.model.buffers:
-            if (name := item.parameter.name) not in self._pools[output.run].slots:
-                continue
-            after = self.model.views[name]
-            match item.kind:
-                case "mean":
-                    leaf[name] = after * np.float32(samples)
-                case "sum":
-                    leaf[name] = after - before[name]
-                case _:
-                    leaf[name] = after.copy()
-        return leaf
-
-    def _reset(self, before: Mapping[str, Array]) -> None:
-        for name, value in before.items():
-            self.model.views[name][...] = value
+        return ShardRecord(shard, batch.samples, result.loss, result.weight, ids, metrics)

@@ -16,12 +16,12 @@ from numpy.typing import NDArray
 
 from workers.compute.cells.chain import CellSequence, chain_of
 from workers.compute.cells.modes import capture_modes
-from workers.compute.pipeline_parallel.stage_graphs import LastStage
+from workers.compute.graph.stage_graphs import LastStage
 from workers.compute.tensor_parallel.sums import refuse_shared
 from workers.errors import ProgramError, StorageError
 from workers.messages.reason import Reason
 from workers.numerics.mesh import Mesh
-from workers.numerics.schedules import Schedule, count_virtual_stages
+from workers.numerics.schedules import count_virtual_stages
 from workers.numerics.stage_partition import compute_stage_loads, partition_stages
 from workers.program import Program
 from workers.storage.folder import Storage
@@ -40,7 +40,6 @@ class Stage:
 
     number: int
     stages: int
-    schedule: Schedule
     cells: tuple[int, int]
     """The cell range [begin, end)."""
     takes: dict[int, TensorSpec]
@@ -59,6 +58,10 @@ class Stage:
     def is_last(self) -> bool:
         """Whether the stage computes the loss."""
         return self.number == self.stages - 1
+
+
+WHOLE = Stage(0, 1, (0, 0), {}, {}, 1.0)
+"""The only stage of a network that is not pipelined."""
 
 
 def find_stages(
@@ -90,7 +93,6 @@ def find_stages(
         Stage(
             number,
             count,
-            layout.schedule,
             (begin, end),
             {samples: given[begin] for samples, given in forms.items()},
             {samples: given[end] for samples, given in forms.items()},

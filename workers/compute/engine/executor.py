@@ -1,0 +1,60 @@
+"""The executor interface: forward, backward and evaluation passes over a rank's part of the network.
+
+`run` is the index of a virtual pipeline stage on this rank. Without pipelining there is one stage, which is both the
+first and the last. The step loop moves the boundary arrays between stages without interpreting them.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from workers.compute.engine.model import Model
+from workers.numerics.state import Array
+from workers.wire.activity import Activity
+
+
+@dataclass(frozen=True, slots=True)
+class MicroBatch:
+    """The samples of one pass, and the destinations of its results."""
+
+    key: tuple[int, int, int]
+    """(seed, step, micro-batch index), from which all random numbers are derived."""
+    samples: int
+    arrays: Sequence[Array]
+    """The sample columns. Empty if the stage does not need them."""
+    accumulate: Callable[[str, Array], None] = lambda slot, value: None
+    """Takes each of the stage's gradients and buffer updates once, by its slot in the flat buffer."""
+    report: Callable[[Activity], None] = lambda activity: None
+    """Tells hang detection whether the rank compiles or computes."""
+
+
+@dataclass(frozen=True, slots=True)
+class BackwardResult:
+    """The boundary gradient for the previous stage and, on the last stage, the loss."""
+
+    boundary: Array | None
+    loss: float = 0.0
+    weight: float = 1.0
+
+
+class Executor(Protocol):
+    """Runs the passes of one rank. `received` is None at the ends of the pipeline, and before the first generation."""
+
+    model: Model
+    load: float
+    """The fraction of the network's compute that is in this rank's stages."""
+
+    def needs_samples(self, run: int) -> bool:
+        """Return whether the stage reads sample columns."""
+
+    def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
+        """Run the forward pass, and return the boundary for the next stage, if there is one."""
+
+    def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
+        """Run the backward pass of a micro-batch whose forward pass is done."""
+
+    def evaluate(self, batch: MicroBatch, run: int, received: Array | None) -> Array:
+        """Return the boundary for the next stage in evaluation mode, or on the last stage the user's sums."""
+
+    def discard(self) -> None:
+        """Drop the micro-batches in flight."""

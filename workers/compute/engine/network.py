@@ -1,0 +1,61 @@
+"""The cells that a program trains, with their training modes and random number generators."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from mindspore import Parameter
+
+from workers.compute.cells.modes import capture_modes
+from workers.compute.cells.parameters import get_root_cells
+from workers.compute.rng.substitution import FUNCTIONS, replace_random_operators
+from workers.program import Program
+
+
+class Network:
+    """A program's network and loss cell, with stateful random operators replaced."""
+
+    def __init__(self, program: Program) -> None:
+        self.program = program
+        self.roots = get_root_cells(program)
+        self._modes = [capture_modes(root) for root in self.roots]
+        self.generators = replace_random_operators(self.roots)
+        self.shared_generators = self.generators[-FUNCTIONS:]
+        """The generators shared by all calls of functional operators such as ops.dropout."""
+
+    def restrict(self, program: Program) -> None:
+        """Keep only the cells of `program`, which are some of the present ones."""
+        self.program, self.roots = program, get_root_cells(program)
+        self._modes = [replace(modes, network=root) for modes, root in zip(self._modes, self.roots, strict=False)]
+        kept = {id(cell) for root in self.roots for _, cell in root.cells_and_names()}
+        self.generators = tuple(cell for cell in self.generators if id(cell) in kept or cell in self.shared_generators)
+
+    def list_parameters(self) -> list[Parameter]:
+        """Return the parameters of the network, and those of its loss that extra_state does not name."""
+        keys, extra = {id(cell.key) for cell in self.generators}, {id(item) for item in self.program.extra_state}
+        found = {
+            id(item): item
+            for root in self.roots
+            for item in root.get_parameters()
+            if id(item) not in keys and (root is self.program.network or id(item) not in extra)
+        }
+        return list(found.values())
+
+    def describe_modes(self) -> list[str]:
+        """Return warnings about cells that stay in evaluation mode."""
+        return [note for modes in self._modes if (note := modes.note())]
+
+    def set_train(self) -> None:
+        """Put the cells into training mode."""
+        for modes in self._modes:
+            modes.train()
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Put the cells into evaluation mode within the context."""
+        for modes in self._modes:
+            modes.evaluate()
+        try:
+            yield
+        finally:
+            self.set_train()

@@ -1,0 +1,1 @@
+"""`execution: graph`: the network, or each pipeline stage, compiled as one graph."""

@@ -1,0 +1,98 @@
+"""Construction of a rank's model and graphs for the graph executor."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from mindspore import Parameter, nn
+
+from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.compute.cells.barriers import insert_barriers
+from workers.compute.cells.graphs import Evaluate, Gradient
+from workers.compute.cells.precision import enable_mixed_precision
+from workers.compute.engine.evaluation import batches_of_each_size
+from workers.compute.engine.model import Model
+from workers.compute.engine.network import Network
+from workers.compute.graph.executor import GraphExecutor, StageGraphs
+from workers.compute.graph.partition import WHOLE, Stage, find_stages, select_stages
+from workers.compute.graph.stage_graphs import LastStage, StageBackward, StageForward
+from workers.compute.optimizers.sharding import Placement, shard_optimizer
+from workers.data.feed import Feed
+from workers.numerics.mesh import Mesh
+from workers.numerics.sampling import Sampling
+from workers.numerics.schedules import count_virtual_stages
+from workers.numerics.state import Array
+from workers.program import Program
+from workers.storage.folder import open_storage
+from workers.storage.lineage import folder
+from workers.wire.protocol import Precision, Work
+
+
+def plan_stages(work: Work, program: Program, feed: Feed, sampling: Sampling) -> tuple[Stage, ...]:
+    """Return this rank's virtual stages. Raises ProgramError if the network cannot be partitioned."""
+    layout = work.layout
+    if layout.stages == 1:
+        return (WHOLE,)
+    # Cell costs depend on the tensor-parallel degree.
+    words = ("cut-into", layout.stages * count_virtual_stages(layout.schedule), layout.tensor, *layout.speeds)
+    key = f"{folder(work.job)}/{'-'.join(map(str, words))}.json"
+    batches = [*_fetch_each_size(program, feed, sampling)]
+    return find_stages(program, batches, Mesh(layout, work.seat), open_storage(work.storage), key)
+
+
+def create_graph_executor(
+    program: Program, placement: Placement, stages: Sequence[Stage], precision: Precision, tp_group: TensorParallelGroup
+) -> GraphExecutor:
+    """Restrict the program to `stages`, and create their optimizer and graphs."""
+    network = Network(program)
+    all_stages, cells = network.list_parameters(), [program.network]
+    if stages[0] is not WHOLE:
+        program, cells = select_stages(program, stages)
+        network.restrict(program)
+    for cell in cells:
+        insert_barriers(cell)
+        enable_mixed_precision(cell, precision)
+    network.set_train()
+    held = network.list_parameters()
+    update = shard_optimizer(program, placement, held, all_stages)
+    model = Model(network, held, update, placement.mesh, precision, tp_group.zeros)
+    weights = [*model.weights, *_require_frozen_gradients(model, placement)]
+    graphs = [_make_graphs(model, stage, cell, weights) for stage, cell in zip(stages, cells, strict=True)]
+    return GraphExecutor(model, graphs, tp_group)
+
+
+def _require_frozen_gradients(model: Model, placement: Placement) -> list[Parameter]:
+    """Mark and return the frozen parameters whose gradients are computed and then discarded.
+
+    Otherwise the compiler would prune, on a rank with frozen partitions, all-reduces that its peers wait in.
+    """
+    if placement.mesh.layout.tensor == 1:
+        return []
+    names = placement.network.find_unevenly_frozen(model.update.trained) - model.buffers.keys()
+    found = [item for item in model.network.list_parameters() if item.name in names and item.is_floating_point()]
+    for item in found:
+        item.requires_grad = True
+    return found
+
+
+def _make_graphs(model: Model, stage: Stage, cells: nn.Cell, differentiated: Sequence[Parameter]) -> StageGraphs:
+    program = replace(model.program, network=cells)
+    roots = (cells, *model.network.roots[1:]) if stage.is_last else (cells,)
+    names = {item.name for root in roots for item in root.get_parameters()}
+    weights = [item for item in differentiated if item.name in names]
+    if stage.is_last:
+        forward, evaluation = None, Evaluate(program)
+        gradient = (Gradient if stage.is_first else LastStage)(program, weights, model.scale, model.scaler)
+    else:
+        forward, evaluation = StageForward(cells).set_train(), StageForward(cells)
+        gradient = StageBackward(cells, weights, is_first=stage.is_first)
+    return StageGraphs(stage, forward, gradient.set_train(), evaluation.set_train(False), weights, names)
+
+
+def _fetch_each_size(program: Program, feed: Feed, sampling: Sampling) -> Iterator[Sequence[Array]]:
+    """Yield one batch of each size that a training or an evaluation has."""
+    known = set[int]()
+    training = (feed.fetch(ids, 0).arrays for ids in sampling.list_ids_of_each_size())
+    for arrays in (*training, *batches_of_each_size(program, sampling.shard_batch)):
+        if len(arrays[0]) not in known:
+            known.add(len(arrays[0]))
+            yield arrays

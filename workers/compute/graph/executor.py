@@ -1,0 +1,167 @@
+"""The graph executor, which compiles the forward and backward passes of a whole stage as one graph.
+
+A graph cannot keep activations between runs, so all pipeline stages but the last keep each micro-batch's input and
+recompute the forward pass. Before the first generation, dummy tensors replace incoming activations and gradients.
+"""
+
+from collections.abc import Collection, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from mindspore import Parameter, Tensor, nn
+
+from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.compute.cells.graphs import get_dynamic_inputs
+from workers.compute.engine.executor import BackwardResult, MicroBatch
+from workers.compute.engine.model import Model
+from workers.compute.engine.side_effects import SideEffectGuard, refuse_constant_noise
+from workers.compute.graph.partition import Stage, make_dummy_tensor
+from workers.compute.rng import graph_checks
+from workers.compute.tensor_parallel.sliced_layers import ColumnParallelDense, PartitionSum
+from workers.compute.tensor_parallel.sums import Sum
+from workers.data.seeding import seed_sample
+from workers.messages.reason import Reason
+from workers.numerics.state import Array
+from workers.wire.activity import Activity
+
+TENSOR_PARALLEL_CELLS = Sum, ColumnParallelDense, PartitionSum
+"""The cell types that tensor parallelism partitions."""
+
+
+@dataclass(frozen=True, slots=True)
+class StageGraphs:
+    """The graphs of one virtual stage, each compiled on first use."""
+
+    stage: Stage
+    forward: nn.Cell | None
+    """None on the last stage, whose gradient graph is its only forward pass."""
+    gradient: nn.Cell
+    evaluation: nn.Cell
+    weights: Sequence[Parameter]
+    """The parameters whose gradients `gradient` returns."""
+    parameters: Collection[str]
+
+
+class GraphExecutor:
+    """See Executor."""
+
+    def __init__(self, model: Model, stages: Sequence[StageGraphs], tp_group: TensorParallelGroup) -> None:
+        self.model, self.stages, self._tp_group = model, stages, tp_group
+        self.load = sum(each.stage.load for each in stages)
+        self.is_probed = False
+        """After the startup probe, the order in which graphs are compiled depends on the rank."""
+        constants = {item.name: key for key, item in model.parameters.items() if key not in model.buffers}
+        self._guard = SideEffectGuard(constants, model.transfer, model.network.roots)
+        self._inputs = dict[object, Sequence[Array]]()
+        self._compiled = set[tuple[object, ...]]()
+
+    def needs_samples(self, run: int) -> bool:
+        """See Executor.needs_samples."""
+        return self.stages[run].stage.is_first or self.stages[run].stage.is_last
+
+    def forward(self, batch: MicroBatch, run: int, received: Array | None) -> Array | None:
+        """See Executor.forward."""
+        graphs = self.stages[run]
+        inputs = self._inputs[run, batch.key] = _select_inputs(graphs.stage, batch, received)
+        if graphs.forward is None:
+            return None
+        with self.model.restoring_buffers():  # buffer updates count once, in the recomputation
+            activations: Array = self._run_training(graphs.forward, inputs, batch).asnumpy()
+        return activations
+
+    def backward(self, batch: MicroBatch, run: int, received: Array | None) -> BackwardResult:
+        """See Executor.backward."""
+        graphs, model, inputs = self.stages[run], self.model, self._inputs.pop((run, batch.key))
+        if not graphs.stage.is_last:
+            inputs = (*inputs, make_dummy_tensor(graphs.stage.gives, batch.samples) if received is None else received)
+        with model.restoring_buffers() as before:
+            (loss, weight), gradients, *of_inputs = self._run_training(graphs.gradient, inputs, batch)
+            for name, value in model.read_buffer_updates(graphs.parameters, before, batch.samples):
+                batch.accumulate(name, value)
+        for parameter, gradient in zip(graphs.weights, gradients, strict=True):
+            if parameter.name in model.slots:
+                batch.accumulate(parameter.name, model.transfer.output(gradient))
+        boundary = None if graphs.stage.is_first else of_inputs[0][0].asnumpy()
+        if not graphs.stage.is_last:
+            return BackwardResult(boundary)
+        return BackwardResult(boundary, float(loss.asnumpy()) / model.loss_scale, float(weight.asnumpy()))
+
+    def evaluate(self, batch: MicroBatch, run: int, received: Array | None) -> Array:
+        """See Executor.evaluate."""
+        graphs = self.stages[run]
+        self.model.reseed(*batch.key)
+        with self.model.network.evaluating():
+            outputs = self._run(graphs.evaluation, _select_inputs(graphs.stage, batch, received))
+        if not graphs.stage.is_last:
+            return np.asarray(outputs.asnumpy())
+        return np.array([float(item.asnumpy()) for item in (outputs if isinstance(outputs, tuple) else (outputs,))])
+
+    def discard(self) -> None:
+        """See Executor.discard."""
+        self._inputs.clear()
+
+    def check_shared_generators(self) -> None:
+        """Raise ProgramError if a partitioned network calls random functions, whose results depend on the layout."""
+        network = self.model.network
+        cells = (cell for root in network.roots for _, cell in root.cells_and_names())
+        if self.model.mesh.layout.stages > 1 or any(isinstance(cell, TENSOR_PARALLEL_CELLS) for cell in cells):
+            shared = {cell.key.name for cell in network.shared_generators}
+            for graphs in self.stages:
+                graph_checks.refuse_shared(graphs.gradient.get_func_graph_proto(), shared)
+
+    def refuse_hidden(self) -> None:
+        """Raise ProgramError if a compiled graph uses stateful random operators or parameters outside the state."""
+        model, update = self.model, self.model.update
+        known = {item.name for item in (*model.parameters.values(), *(cell.key for cell in model.network.generators))}
+        for graphs in self.stages:
+            graph_checks.refuse_hidden(Reason.of("who_both"), graphs.gradient.get_func_graph_proto(), known)
+        if update.graph is not None:  # the guard has checked the other graphs for random operators
+            what, proto = Reason.of("who_update"), update.graph.get_func_graph_proto()
+            graph_checks.refuse_random(what, proto + graph_checks.serialize_subgraphs(update.graph, proto))
+            graph_checks.refuse_hidden(what, proto, known | {item.name for item in update.scratch})
+        for graphs in self.stages if model.program.evaluate is not None else ():
+            graph_checks.refuse_hidden(Reason.of("who_evaluation"), graphs.evaluation.get_func_graph_proto(), known)
+
+    def _run_training(self, graph: nn.Cell, arrays: Sequence[Array], batch: MicroBatch) -> Any:
+        """Run a graph with the micro-batch's random keys, compiling it first if needed."""
+        signature = (id(graph), *(array.shape for array in arrays))
+        if signature not in self._compiled:
+            batch.report(Activity.COMPILE)
+            self._warm_up(graph, arrays, batch)
+            self._compiled.add(signature)
+        self.model.reseed(*batch.key)
+        batch.report(Activity.COMPUTE)
+        outputs = self._run(graph, arrays)
+        self._tp_group.raise_deferred()
+        return outputs
+
+    def _warm_up(self, graph: nn.Cell, arrays: Sequence[Array], batch: MicroBatch) -> None:
+        """Compile a graph and discard its first result: with unpinned threads, only that run flushes denormals."""
+        self.model.reseed(*batch.key)
+        if self.is_probed:  # the compiler turns draws from the global generators into constants
+            seed_sample(batch.key[0], *(size for array in arrays for size in array.shape))
+        check = refuse_constant_noise() if self.load * self._tp_group.load < 1 else nullcontext()
+        # Peers may have compiled already and would not take part.
+        with self.model.restoring_buffers(), check, self._tp_group.alone():
+            self._run(graph, arrays)
+            self.model.transfer.bind()  # the first run may have moved the parameters
+
+    def _run(self, graph: nn.Cell, arrays: Sequence[Array]) -> Any:
+        tensors = [Tensor.from_numpy(array) for array in arrays]
+        if graph.get_inputs() is None and (inputs := get_dynamic_inputs(self.model.program.network, tensors)):
+            graph.set_inputs(*inputs)
+        with self._guard.watch(graph):
+            outputs = first = self.model.transfer.run(graph, tensors)
+            while isinstance(first, tuple):
+                first = first[0]
+            first.asnumpy()  # waits for the graph
+        return outputs
+
+
+def _select_inputs(stage: Stage, batch: MicroBatch, received: Array | None) -> Sequence[Array]:
+    """Return a stage's activations or first sample column, followed on the last stage by the other columns."""
+    if received is None:
+        received = batch.arrays[0] if stage.is_first else make_dummy_tensor(stage.takes, batch.samples)
+    return (received, *batch.arrays[1:]) if stage.is_last else (received,)

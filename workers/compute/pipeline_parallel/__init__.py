@@ -1,1 +1,0 @@
-"""Pipeline parallelism: partitioning into stages, and their execution."""
