@@ -49,7 +49,7 @@ RERUN_AT_RESTART = {
     "own_resume": "it read e",
     "own_initial_epoch": "it read e",
     "timestamped_output": "no longer writes to run-",
-    "skipped_folds": "differ from the earlier attempt's",
+    "skipped_folds": "differ from those before the restart",
 }
 ALL = [*RESUMED, *RERUN, *RERUN_AT_RESTART]
 RANKS = {"two_ranks": 2, "one_rank_opaque": 2}

@@ -1,7 +1,6 @@
 """Generator of the reference pages in docs/reference. Run `python -m tests.unit.docs.pages` to update them."""
 
 import json
-import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,8 +11,8 @@ from api.cli.__main__ import app
 from service.control.health.failure import MEMORY_BACKOFF
 from service.control.spec.model import Backoff, JobSpec, default_budgets
 from service.settings import ROOT
+from tests.unit.docs.errors_page import errors_page
 from tests.unit.docs.sdk_page import sdk_page
-from workers.messages.reason import CATALOGS, ERROR_CODES
 
 Json = dict[str, Any]
 SPEC_HEAD = """# Job spec
@@ -76,31 +75,6 @@ This table is generated from `/v1/openapi.json`, which also has the parameters a
 | Method | Path | Description |
 |---|---|---|
 """
-ERRORS_HEAD = """# Troubleshooting
-
-Start with `muster status JOB` and `muster events JOB`, and look up the code in brackets below. `muster logs JOB` shows
-the ranks' output, and `muster doctor` checks the installation.
-
-| Symptom | What to do |
-|---|---|
-| The job stays `WAITING` | Check free capacity with `muster nodes`. Lower `ranks.min` or `resources`. |
-| Startup timeout | Raise [`limits.start`](../guides/jobs.md#setting-timeouts). |
-| A slow step is reported as a hang | Raise [`limits.step`](../concepts/fault-tolerance.md#hang-detection). |
-| Out of memory (OOM) | [Reduce memory use](../guides/memory.md), or [split the model](../guides/parallelism.md). |
-| The program fails | [Reproduce the error locally](../guides/programs.md#debugging). |
-| A rank cannot join | Compare its [numeric class](../concepts/reproducibility.md#numeric-class) with the job's. |
-| A script restarts from step 0 | See [what causes a rerun](../guides/scripts.md#what-causes-a-rerun). |
-| Low throughput | [Profile the job](../guides/jobs.md#profiling). |
-
-Codes are stable; wording is not. In JSON, fields such as `reason_parts` and `text_parts` hold the code as `kind` and
-its arguments as `values`, which can contain nested messages. The tables are generated from the message catalogs.
-"""
-ERROR_SECTIONS = {
-    "failures.json": "Rank, node and storage failures",
-    "refusals.json": "Program errors",
-    "resume.json": "Resuming scripts",
-}
-"""Titles of the catalogs whose file name is not a sufficient title."""
 IMPLICIT_DEFAULTS = {
     "budgets": f"`{json.dumps(default_budgets())}`",
     "backoff": f"`{Backoff().model_dump_json()}`; with `MEMORY` `{MEMORY_BACKOFF.model_dump_json()}`",
@@ -207,28 +181,6 @@ def rest_page() -> str:
     rows = ((method.upper(), path, what["description"]) for path, methods in paths.items()
             for method, what in methods.items())  # fmt: skip
     return REST_HEAD + "".join(f"| {verb} | `{path}` | {text.partition(chr(10))[0]} |\n" for verb, path, text in rows)
-
-
-def errors_page() -> str:
-    """Render one table of error codes per message catalog."""
-    page = ERRORS_HEAD
-    for name in dict.fromkeys([*ERROR_SECTIONS, *CATALOGS]):
-        rows = [
-            f'| <a id="{code}"></a>`{code}` | {_escape_template(english)} |\n'
-            for code, (english, _) in sorted(CATALOGS[name].items())
-            if code in ERROR_CODES
-        ]
-        if rows:
-            title = ERROR_SECTIONS.get(name, Path(name).stem.capitalize())
-            page += f"\n## {title}\n\n| Code | Message |\n|---|---|\n{''.join(rows)}"
-    return page
-
-
-def _escape_template(template: str) -> str:
-    """Escape Markdown outside code spans, so that names such as __len__ survive."""
-    text = " ".join(template.replace("{{", "{").replace("}}", "}").split())
-    escapes = {"__": r"\_\_", "*": r"\*", "|": r"\|", "<": "&lt;"}
-    return re.sub(r"`[^`]*`|__|[*|<]", lambda match: escapes.get(match[0], match[0]), text)
 
 
 PAGES = {

@@ -7,7 +7,9 @@ import pytest
 
 from api import VERSION
 from service.settings import ROOT
+from tests.unit.docs.errors_page import render_in_context
 from tests.unit.docs.pages import PAGES
+from workers.messages.reason import Reason
 
 DOCS = ROOT / "docs"
 MANUAL = [
@@ -24,6 +26,12 @@ def find_in_manual(pattern):
 def test_a_generated_page_is_up_to_date(name):
     """Regenerate the pages with `python -m tests.unit.docs.pages`."""
     assert (DOCS / "reference" / name).read_text("utf-8").splitlines() == PAGES[name]().splitlines()
+
+
+def test_a_fragment_is_shown_within_its_enclosing_messages():
+    cause = Reason.of("heard_optimizer_untraceable", what=f"**{Reason.of('heard_optimizer_loop')}**")
+    message = Reason.of("heard_optimizer_layout", fields="{fields}", why=cause)
+    assert render_in_context("heard_optimizer_loop") == message
 
 
 def test_relative_links_resolve():

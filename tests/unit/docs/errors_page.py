@@ -1,0 +1,151 @@
+"""Generator of the troubleshooting reference, which shows each message fragment within a complete message."""
+
+import re
+from pathlib import Path
+
+from workers.messages.reason import CATALOGS, SENTENCES
+
+ERRORS_HEAD = """# Troubleshooting
+
+Start with `muster status JOB` and `muster events JOB`, and look up the code in brackets below. `muster logs JOB` shows
+the ranks' output, and `muster doctor` checks the installation.
+
+| Symptom | What to do |
+|---|---|
+| The job stays `WAITING` | Check free capacity with `muster nodes`. Lower `ranks.min` or `resources`. |
+| Startup timeout | Raise [`limits.start`](../guides/jobs.md#setting-timeouts). |
+| A slow step is reported as a hang | Raise [`limits.step`](../concepts/fault-tolerance.md#hang-detection). |
+| Out of memory (OOM) | [Reduce memory use](../guides/memory.md), or [split the model](../guides/parallelism.md). |
+| The program fails | [Reproduce the error locally](../guides/programs.md#debugging). |
+| A rank cannot join | Compare its [numeric class](../concepts/reproducibility.md#numeric-class) with the job's. |
+| A script restarts from step 0 | See [what causes a rerun](../guides/scripts.md#what-causes-a-rerun). |
+| Low throughput | [Profile the job](../guides/jobs.md#profiling). |
+
+## Reading a message
+
+Codes are stable; wording is not. In JSON, fields such as `reason_parts` and `text_parts` hold the code as `kind` and
+its arguments as `values`, which can contain nested messages. The tables are generated from the message catalogs.
+A code that is part of a longer message is shown in **bold** within a typical one. See the
+[terminology](../concepts/jobs.md) for host, generation, replica and other terms.
+
+| Argument | Meaning |
+|---|---|
+| `{why}`, `{error}`, `{details}`, `{said}` | The cause: another message, or a Python or system error. |
+| `{ranks}` | A count, such as "2 ranks". After the word "rank", a list of rank numbers. |
+| `{least}`, `{most}`, `{wanted}` | A minimum, a maximum, and the expected or requested value. |
+| `{now}`, `{then}` | The current layout or time, and the one it is compared with. |
+| `{room}` | The resources per rank, then the free capacity: `needs 2 × {cpu 4}; free: node-a cpu 6`. |
+| `{outcome}` | A [failure kind](../concepts/jobs.md#failure-kinds). |
+| `{phase}` | The rank's [activity](../concepts/jobs.md#jobs), such as `fetch` or `compute`. |
+| `{wish}` | The spec field that requires something, such as `layout.stages`. |
+| `{entry}` | The program's entry point, such as `program:build`. |
+| `{key}` | A file's path within the checkpoint storage. |
+| `{seen}` | A rank's stack trace or last output. |
+"""
+ERROR_SECTIONS = {
+    "failures.json": "Rank, node and storage failures",
+    "refusals.json": "Program errors",
+    "resume.json": "Resuming scripts",
+    "events.json": "Status and events",
+    "fragments.json": "Details within other messages",
+}
+"""Titles of the catalogs whose file name is not a sufficient title."""
+NESTED = {
+    "advice_takes.what": "advice_meant",
+    "all_refused.why": "class_differs probe_differs",
+    "closed.nodes": "closed_node",
+    "closed_node.why": "cordoned draining quarantined",
+    "crashed.how": "by_signal by_code",
+    "cut.pairs": "pair",
+    "does_not_join.why": "late did_not_form process_ended knows_no_layouts",
+    "failed_again.count": "budget no_budget",
+    "free.rooms": "less_elsewhere no_node no_other_node",
+    "hangs.how": "hangs_stopped hangs_silent",
+    "hangs_in.how": "hangs_idle hangs_busy",
+    "heard_optimizer_layout.why": "heard_optimizer_(coupled|whole_tensor|positional|untraceable)",
+    "heard_optimizer_untraceable.what": "heard_optimizer_(loop|nesting|dispatch|python)",
+    "heard_resume_inexact.why": "heard_resume_(weights_only|rescaled|seeks)",
+    "heard_resume_left_alone.why": "heard_resume_(requested|sink)",
+    "heard_resume_rerunning.why": "heard_resume_(reads_own_output|other_.*|file_lost|no_snapshot)",
+    "heard_resume_reruns.why": (
+        "heard_resume_(moved_directory|unrestorable|shared_with_dataset|random_operator|synchronized_dataset)"
+        " heard_resume_(independent_ranks|inspection_failed|too_many_calls)"
+    ),
+    "heard_skipped.why": "heard_size heard_unreadable missing_piece other_checksum",
+    "held.holders": "holds holds_pinned gives_back pause_frees more_hold",
+    "host_gone.why": "node_gone rank_gone node_unresponsive processes_unkillable",
+    "host_is.state": "not_there",
+    "in_training.ranks": "one_rank ranks",
+    "is_to_leave.why": "operator_asks node_drains node_told by_sigterm",
+    "no_cause.symptoms": "lost_its_peers",
+    "node_full.why": "heard_full",
+    "not_ready.states": "host_is host_dead",
+    "planned.why": "without more less leaves lost_each_other other_layout larger_replica other_is_faster recut",
+    "refused_dataset.what": "dataset_(dict|loader|type)",
+    "refused_hidden.what": "who_both who_update who_evaluation",
+    "refused_no_tensor.who": "who_network who_loss",
+    "refused_node.why": "computes_wrong storage_mismatch peer_unreachable",
+    "refused_pipeline.why": "refused_(has|filter|buckets|padded|sync|after_batch|repeat)",
+    "saved_and_waits.why": "parked_long only_rank_leaves only_holders no_successor places_go",
+    "train.source": "beginning from_checkpoint",
+    "unsliced_layers.layers": "and_more",
+    "without.why": "lost",
+}
+"""Space-separated regexes of the codes that appear in each `code.argument`."""
+CONTEXTS = {
+    "*A damaged checkpoint is skipped in favor of an earlier one:* {}": "heard_skipped",
+    "*A drill skips a fault that would lose state, because* {}": "only_rank last_holder one_node",
+    "*A hang is detected:* {}": "hangs",
+    "*A node is quarantined:* {}": "slow_node unreachable_node deadly_node",
+    "*A rank lost a peer:* rank {rank}: {}": (
+        "heard_(unreached|unanswered|nobody) closed_connection not_connected left_forming left_reading"
+        " peer_memory_unreadable"
+    ),
+    "*A job waits for capacity:* {}": "needs held",
+    "*A job waits for capacity:* needs {ranks} × …; {}": "free closed whole_cluster kept_for",
+    "*Autoscaling:* {}": "asked_back room_lost no_faster no_gain no_time grows",
+    "*A rank or job failed:* {}": "failed failed_last of_rank counted evidence",
+    "*Why a generation started:* {}": "first_start resumed",
+    "*`muster plan` lists only data parallelism:* {}": "heard_optimizer_on_gradients",
+}
+"""The same for codes whose context is an event kind, a column or surrounding code rather than a template."""
+UNLISTED = re.compile(r"name_.*|all|because|caused")
+"""Translations of single words, and templates that only join other messages."""
+
+
+def errors_page() -> str:
+    """Render one table per message catalog, with errors first."""
+    page = ERRORS_HEAD
+    names = dict.fromkeys([*ERROR_SECTIONS, *CATALOGS])
+    for name in sorted(names, key=lambda name: name in ("events.json", "fragments.json")):
+        codes = sorted(code for code in CATALOGS[name] if not UNLISTED.fullmatch(code))
+        rows = "".join(f'| <a id="{code}"></a>`{code}` | {render_in_context(code)} |\n' for code in codes)
+        page += (
+            f"\n## {ERROR_SECTIONS.get(name, Path(name).stem.capitalize())}\n\n| Code | Message |\n|---|---|\n{rows}"
+        )
+    return page
+
+
+def render_in_context(code: str) -> str:
+    """Render a template, in bold within its enclosing messages if it has any."""
+    text = _escape_template(SENTENCES[code][0])
+    if _find_key(NESTED, code) or _find_key(CONTEXTS, code):
+        text = re.sub(r"^(; )?(.*)", r"\1**\2**", text)
+    elif code in CATALOGS["fragments.json"]:
+        raise ValueError(f"the fragment {code} has no context; add it to NESTED in {__file__}")
+    while slot := _find_key(NESTED, code):
+        code, argument = slot.split(".")
+        before, after = _escape_template(SENTENCES[code][0]).split(f"{{{argument}}}", 1)
+        text = before + text + after
+    return (_find_key(CONTEXTS, code) or "{}").replace("{}", text)
+
+
+def _find_key(table: dict[str, str], code: str) -> str:
+    return next((key for key, codes in table.items() if re.fullmatch(codes.replace(" ", "|"), code)), "")
+
+
+def _escape_template(template: str) -> str:
+    """Escape Markdown outside code spans, so that names such as __len__ survive."""
+    text = " ".join(template.replace("{{", "{").replace("}}", "}").split())
+    escapes = {"__": r"\_\_", "*": r"\*", "|": r"\|", "<": "&lt;"}
+    return re.sub(r"`[^`]*`|__|[*|<]", lambda match: escapes.get(match[0], match[0]), text)
