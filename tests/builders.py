@@ -1,4 +1,4 @@
-"""Small builders, so that a test names only what it is about."""
+"""Test data builders with defaults, so that a test sets only the relevant fields."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What do all tests share? One PostgreSQL a session, made when the first test asks for it, and the order of files."""
+"""Shared pytest configuration: a lazily started PostgreSQL server per session, and the order of test files."""
 
 import os
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""The truth and the bulk for a test: two SQLite files, or one PostgreSQL database for both."""
+"""Job state and metrics databases for a test: two SQLite files, or one PostgreSQL database."""
 
 from functools import cache
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""How does a test wait? It looks until something is true, and says what it saw last."""
+"""Polling for a condition, with the last observed value in the timeout error."""
 
 import time
 from collections.abc import Callable

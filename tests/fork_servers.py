@@ -1,4 +1,4 @@
-"""Which fork servers do the tests' own runs share? With one for each run, each would load MindSpore anew."""
+"""Fork servers shared by the tests' local runs, so that MindSpore is imported only once."""
 
 from datetime import timedelta
 

@@ -1,4 +1,4 @@
-"""A Muster on several machines of their own network, as `muster configure` and `muster serve` make it. Needs root."""
+"""A multi-node installation in network namespaces, set up by `muster configure` and `muster serve`. Needs root."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Machines with addresses of their own, on this one: network namespaces on a bridge. Needs root."""
+"""Simulated machines: network namespaces connected by a bridge. Needs root."""
 
 import os
 import shutil

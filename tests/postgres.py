@@ -1,4 +1,4 @@
-"""A PostgreSQL for the tests: Debian's server on a socket of its own, and a fresh migrated database for each test."""
+"""A PostgreSQL server on a private socket, with a freshly migrated database for each test."""
 
 import os
 import shutil

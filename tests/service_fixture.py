@@ -1,4 +1,4 @@
-"""One Muster for the tests that need a real one: started as a user would, and looked at after its end."""
+"""A real Muster service for tests, started through the CLI and checked for leaks after shutdown."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""What must every Cluster do? One suite; the fake and Ray each bring a stage for it."""
+"""Contract tests of the Cluster interface, shared by the Ray implementation and the fake."""
 
 from abc import ABC, abstractmethod
 from datetime import timedelta

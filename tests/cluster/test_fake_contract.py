@@ -1,4 +1,4 @@
-"""Does the fake keep the contract of a Cluster?"""
+"""The Cluster contract tests, run against the fake cluster."""
 
 from pathlib import Path
 from random import Random

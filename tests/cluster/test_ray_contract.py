@@ -1,4 +1,4 @@
-"""Does Ray, as the cluster room uses it, keep the contract of a Cluster?"""
+"""The Cluster contract tests, run against Ray."""
 
 import inspect
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""What may happen to a simulated control plane between two turns, and how often?"""
+"""Random events between reconciliation steps of the simulated control plane, and their frequencies."""
 
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,7 @@
-"""What is one simulated schedule, and which invariants hold in it after every turn?
+"""One simulated schedule, and the invariants checked after each reconciliation step.
 
-The real reconciler over the real repositories on SQLite, and a fake cluster; a fuse ends a controller before or after
-any of its store or cluster calls. It must not choose what happens.
+The real reconciler and SQLite store run against a fake cluster. The controller can crash before or after any store or
+cluster call. happenings.py selects the events.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,7 @@
-"""Does the control plane keep its invariants whatever crashes when?
+"""Randomized crash simulation of the control plane.
 
-Random schedules of what may happen (happenings.py), each with the invariants of run.py after every turn.
-`python -m tests.control_plane.simulation --schedules 100000` runs more than the test does.
+Runs random schedules of events (happenings.py) and checks the invariants of run.py. For a longer run than the test's,
+use `python -m tests.control_plane.simulation --schedules 100000`.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Does a job go on elsewhere whose rank is on a node that neither dies nor answers?"""
+"""Recovery of a job from a node that is alive in Ray but unresponsive."""
 
 from datetime import timedelta
 from random import Random

@@ -1,4 +1,4 @@
-"""Does a job keep its room whatever befalls its row or its turn?"""
+"""A job keeps its allocated capacity when its database row or its reconciliation fails."""
 
 from collections.abc import Iterator, Mapping
 from datetime import timedelta

@@ -1,4 +1,4 @@
-"""Do random schedules with crashes anywhere keep the control plane's invariants?"""
+"""Control plane invariants under random schedules and controller crashes."""
 
 import pytest
 

@@ -1,7 +1,7 @@
-"""What would the containers of docker-compose.yml do? The same, as processes of this machine.
+"""Emulation of the containers of docker-compose.yml with local processes.
 
-The image is a folder with what the Dockerfile copies and a clean environment of what it installs. Each container has a
-network of its own, in which it finds the others by their names, and a home folder of its own over the shared one.
+The image is a folder with the files and packages of the Dockerfile. Each container has its own network namespace,
+resolves the others by name, and has a private home folder over the shared one.
 """
 
 import json

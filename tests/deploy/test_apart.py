@@ -1,4 +1,4 @@
-"""Do the parts of docker-compose.yml work together, each alone, and while one of them or the database is away?"""
+"""The Compose services as separate processes, including service and database outages."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Do programs and editors find the same in the installed package as in a checkout?"""
+"""The installed package exposes the same API to programs and editors as a checkout."""
 
 import shutil
 import subprocess

@@ -1,4 +1,4 @@
-"""Are the files under deploy/ what the tools that read them take?"""
+"""Validation of the deployment files in deploy/."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""Does Muster work as an installed package, away from this checkout, and keep out of other people's modules?"""
+"""The installed package works outside the checkout and does not shadow user modules."""
 
 import os
 import subprocess

@@ -1,6 +1,6 @@
-"""A whole life of a Muster on an awkward machine: started by test_outside.py where there is nothing but loopback.
+"""The full service lifecycle on an unusually configured machine with only a loopback interface.
 
-`python -m tests.e2e.awkward HOME` prints what came of it as JSON.
+test_outside.py runs `python -m tests.e2e.awkward HOME`, which prints the outcome as JSON.
 """
 
 import json

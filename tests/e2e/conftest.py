@@ -1,4 +1,4 @@
-"""What do the tests of the whole share? One Muster, which is up only while they run."""
+"""The Muster service shared by the end-to-end tests."""
 
 from collections.abc import Iterator
 from pathlib import Path

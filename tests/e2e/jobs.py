@@ -1,4 +1,4 @@
-"""What the tests of the whole do with a job: wait, strike, compare with an undisturbed run."""
+"""End-to-end test helpers: wait for a job, inject faults, and compare with a baseline run."""
 
 import json
 import os

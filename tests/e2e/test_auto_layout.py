@@ -1,4 +1,4 @@
-"""Does a job whose layout is left to Muster come to a faster one while it trains?"""
+"""A job with `layout: auto` switches to a faster layout during training."""
 
 import json
 import re

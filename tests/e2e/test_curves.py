@@ -1,4 +1,4 @@
-"""Does MLflow take what a job may be called, whatever was done there before?"""
+"""MLflow export with unusual job names and existing MLflow state."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Does a fire drill do real harm to a running job, and tell the truth about it?"""
+"""Drills inject real faults into a running job and report them accurately."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Do ranks run in an environment made of the code's requirements, to the same weights?"""
+"""Ranks in an environment built from requirements.txt produce the baseline weights."""
 
 import shutil
 import subprocess

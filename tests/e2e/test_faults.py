@@ -1,4 +1,4 @@
-"""Does a job live through what is nobody's fault, and is everybody else's fault told as it is?"""
+"""Recovery from infrastructure faults, and reporting of user errors."""
 
 import signal
 import sqlite3

@@ -1,4 +1,4 @@
-"""Is a rank that hangs found by evidence, shown, ended and replaced, and nobody else blamed? (frozen-rank)"""
+"""A hung rank is detected, reported and replaced, without false positives among its peers."""
 
 import os
 import signal

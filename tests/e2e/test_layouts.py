@@ -1,4 +1,4 @@
-"""Does a job whose network is spread over ranks live through the loss of one, and end with the same weights?"""
+"""A model-parallel job recovers from a lost rank with bitwise-identical weights."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Does a job go on in another layout when its operator asks for one, and in the old one where it cannot?"""
+"""Live layout changes, and fallback to the current layout when the new one fails."""
 
 from typing import Any
 

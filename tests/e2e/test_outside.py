@@ -1,4 +1,4 @@
-"""Does Muster run on an awkward machine, and does any of its processes ask somebody outside?"""
+"""The service runs on an unusually configured machine and opens no external connections."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Can somebody profile a running job from a shell, and does the job end as if nobody had?"""
+"""Profiling a running job from the CLI does not change its result."""
 
 import json
 from pathlib import Path

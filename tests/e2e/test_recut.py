@@ -1,4 +1,4 @@
-"""Does a slow rank get less of the network, and is it the same network then?"""
+"""Repartitioning gives a straggler a smaller partition without changing the weights."""
 
 import json
 import os

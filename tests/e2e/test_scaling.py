@@ -1,4 +1,4 @@
-"""Does a job follow the room and the speeds there are, and leave no trace of it in the result?"""
+"""Autoscaling and load balancing follow capacity and rank speed without changing the weights."""
 
 import os
 import re

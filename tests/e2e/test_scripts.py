@@ -1,4 +1,4 @@
-"""Do MindSpore scripts run as they are, through kills and rescales? Real Ray, real ranks, over HTTP."""
+"""Unmodified MindSpore scripts under rank kills and rescaling, on a real service."""
 
 import os
 import signal

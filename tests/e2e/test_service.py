@@ -1,4 +1,4 @@
-"""Does the whole of Muster keep its promise? Real Ray, real ranks, a real database, over HTTP."""
+"""Fault tolerance and bitwise reproducibility with real Ray, ranks, database and HTTP."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""Does what is left of a replica train on while there is no room for the rank that it lacks?"""
+"""A degraded replica keeps training while there is no capacity for a replacement rank."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Does what a user asks of a real Muster happen? Output, pauses, saves, clones, archives, figures."""
+"""User operations on a real service: logs, pause, checkpoint, clone, export and metrics."""
 
 import io
 import json

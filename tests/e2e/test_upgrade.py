@@ -1,4 +1,4 @@
-"""Does a job that was in training live through the upgrade of its Muster?"""
+"""Running jobs survive an upgrade of the service."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Do networks of model zoos train in environments of their own, to the same weights for any number of ranks?"""
+"""Model zoo networks train in their own environments, with identical weights for any rank count."""
 
 from pathlib import Path
 

@@ -1,6 +1,6 @@
-"""A world for the control plane alone: nodes, hosts and ranks that only count, over a real storage folder.
+"""A fake cluster for control plane tests: nodes, hosts and ranks that only count steps, with real storage.
 
-It outlives controllers, as Ray does. It must never stand in for training: what ranks compute is tested with real ranks.
+Like Ray, it outlives controllers. Numerical behavior must be tested with real ranks instead.
 """
 
 import json

@@ -1,8 +1,8 @@
-"""How are the files of a release made, which later releases must carry on?
+"""Generator of a release's migration fixtures: `python -m tests.migrations.keep v0.1.0`.
 
-`python -m tests.migrations.keep v0.1.0`: a real Muster trains, loses a rank, fails and cancels; its databases are kept
-without this machine's names, with the checkpoints and the program of a job that is in training. It must run on the tree
-of that release, into which this file and its package are copied; releases that have `muster backup` keep its archive.
+A real service runs jobs that succeed, lose a rank, fail and are cancelled. Its databases are stored without
+machine-specific names, with the checkpoints and program of a running job, and a `muster backup` archive if the release
+supports it. Copy this package into that release's tree and run it there.
 """
 
 import os

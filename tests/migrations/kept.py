@@ -1,7 +1,4 @@
-"""Which releases' files are kept, and how does a home folder come to hold them?
-
-keep.py made them. It must not migrate anything.
-"""
+"""Installation of the fixtures from keep.py into a home directory, without migrating them."""
 
 import shutil
 import tarfile

@@ -1,7 +1,7 @@
-"""Does a job go on while its controller and API are replaced by those of this tree? Prints what came of it as JSON.
+"""Upgrade of the controller and API to this tree while a job trains. Prints the outcome as JSON.
 
-`live_upgrade OLD FOLDER DATABASE`: OLD is the tree of an earlier release, whose Ray, hosts and ranks stay. Start it
-where there is nothing but loopback: Ray of early releases asks addresses outside.
+Usage: `live_upgrade OLD FOLDER DATABASE`. OLD is the tree of an earlier release, whose Ray, hosts and ranks keep
+running. Run it with only a loopback interface, because Ray contacts external addresses in early releases.
 """
 
 import json

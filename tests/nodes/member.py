@@ -1,7 +1,7 @@
-"""One rank of a group, as a process that a test puts on a node of its own: listens, forms, reduces, says what came out.
+"""A rank process for multi-node tests, which joins a process group and runs an all-reduce.
 
-Lines on standard input and output: its address, the plan, the digest of the result and how often it read in place. With
-`time` it measures the way to the other one instead.
+It prints its address, reads the plan from stdin, and prints the result's digest and its count of zero-copy reads. With
+`time`, it measures link latency and bandwidth instead.
 """
 
 import hashlib

@@ -1,4 +1,4 @@
-"""Do ranks on two nodes reduce to the same bits, over TCP? Two namespaces with a cable between them are the nodes."""
+"""All-reduce over TCP between two network namespaces is bitwise reproducible."""
 
 import hashlib
 import os

@@ -1,4 +1,4 @@
-"""What becomes of a job whose nodes are lost, cut off, drained or told to go? Each has a network of its own."""
+"""Recovery from node loss, network partition, drain and preemption, with a network namespace per node."""
 
 import signal
 import time

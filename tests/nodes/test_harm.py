@@ -1,4 +1,4 @@
-"""Does a drill mend what it cut, whatever becomes of who cut it?"""
+"""A drill's network partition is removed even if the process that injected it dies."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""What mask does the dropout cell draw? Writes masks for some keys to the file named first."""
+"""Helper process that writes dropout masks for several keys to the file given as its first argument."""
 
 import sys
 

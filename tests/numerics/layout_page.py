@@ -1,4 +1,4 @@
-"""The program of docs/guides/parallelism.md and its job, as a reader would save them."""
+"""Extraction of the example program and job spec from docs/guides/parallelism.md."""
 
 import re
 from pathlib import Path

@@ -1,7 +1,7 @@
-"""Trains small programs one after another in this process, each as 1, 2 and 3 ranks would, and writes what came of it.
+"""Training of small programs with 1, 2 and 3 simulated ranks in one process.
 
-A rank is played by computing its share of the shards, the last rank's first: whatever draws from an engine, or depends
-on what was computed before, gives other weights then. Usage: one_process FOLDER TARGET CASE...
+The last rank's micro-batches run first, so stateful RNGs and other order dependence change the weights. Usage:
+one_process FOLDER TARGET CASE...
 """
 
 import json

@@ -1,8 +1,8 @@
-"""Plain MindSpore, nothing of Muster: twenty steps of the digits network over eight shards, written out by hand.
+"""Plain MindSpore reference: 20 steps of the digits network with eight micro-batches per step.
 
-Batch normalisation is per shard and spelled in elementary operators; dropout is off; gradients are summed over the
-shards and divided by the number of samples; the optimizer is MindSpore's own Momentum (Adam divides by gradients near
-zero, so that the last bits of a sum grow to 1e-4 within twenty steps). Writes the weights to the file named first.
+Batch normalization is per micro-batch and uses elementary operators; dropout is off. Gradients are summed and divided
+by the sample count. The optimizer is Momentum, because Adam amplifies rounding differences to 1e-4 within 20 steps.
+Writes the weights to the file given as its first argument.
 """
 
 import random

@@ -1,4 +1,4 @@
-"""How do the tests of the numbers train? With the rank processes of `workers.local`, as a user would."""
+"""Helpers that train with real rank processes through `workers.local`."""
 
 from pathlib import Path
 from typing import Any

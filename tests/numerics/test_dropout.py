@@ -1,4 +1,4 @@
-"""Is the dropout mask what its hash says, and is it random enough?"""
+"""Dropout masks match their reference hash and pass statistical checks."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""Does a fork server give ranks to hosts, tell how they end, and end itself? Real processes that have MindSpore."""
+"""The fork server starts ranks, reports their exit status and shuts down."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Does somebody who asks for a program's graphs get them, or the reason why there are none?"""
+"""Dumping of a program's compiled graphs, and the errors when that fails."""
 
 from pathlib import Path
 

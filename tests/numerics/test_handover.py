@@ -1,4 +1,4 @@
-"""Do ranks of one layout take the state from those of another while a job trains, without a trace?"""
+"""In-memory resharding between layouts does not change the weights."""
 
 from pathlib import Path
 from typing import Any

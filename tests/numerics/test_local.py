@@ -1,4 +1,4 @@
-"""Does the folder of local runs hold what each of them left, apart?"""
+"""Local runs that share a folder keep their outputs separate."""
 
 from pathlib import Path
 

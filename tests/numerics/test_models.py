@@ -1,4 +1,4 @@
-"""Do the examples learn, and does an independent script come to the same numbers?"""
+"""The examples converge and match an independent MindSpore script."""
 
 import os
 import subprocess

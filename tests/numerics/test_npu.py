@@ -1,4 +1,4 @@
-"""Does a rank train on the NPU that it was given, or say why not? Fakes stand for NPUs: no machine here has any."""
+"""NPU selection and its errors, tested with fake devices."""
 
 from dataclasses import dataclass, field
 from pathlib import Path

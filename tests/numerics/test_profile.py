@@ -1,4 +1,4 @@
-"""Does a profile in the middle of a training leave the weights as they are, and what is in it?"""
+"""Profiling leaves the weights unchanged and records the expected trace."""
 
 import json
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""Do networks, losses and optimizers train right as people write them, or are they refused in words that help?
+"""Common styles of networks, losses and optimizers train correctly, or are refused with a remedy.
 
-All are trained in one process, each as 1, 2 and 3 ranks would (one_process.py).
+All run in one process with 1, 2 and 3 simulated ranks (one_process.py).
 """
 
 import json

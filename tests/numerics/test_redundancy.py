@@ -1,4 +1,4 @@
-"""Do ranks that only repeat updates hold the same state, and go on with it at once? Real processes."""
+"""Hot standby ranks hold the same state as active ranks and take over immediately."""
 
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Do live ranks go on without a lost one, take a new one in, and let one go, without a trace? Real processes."""
+"""Losing, adding and removing real rank processes does not change the weights."""
 
 import os
 import signal

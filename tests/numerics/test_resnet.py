@@ -1,4 +1,4 @@
-"""Does the planner see in a measured ResNet-50 what is published of it?"""
+"""The cost profile of ResNet-50 agrees with published figures."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Do both roads between MindSpore's memory and numpy's keep what road.py says of them? One contract, for either."""
+"""Contract tests of both host-device transfer modes."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""Does a sample depend on nothing but (seed, epoch, index), with MindSpore's own operations and pipelines?
+"""A sample depends only on (seed, epoch, index), also with MindSpore transforms and pipelines.
 
-Then no deal of samples to ranks leaves a trace, and no rank is needed here: two feeds with other histories must agree.
+Two data loaders with different histories must agree, so the assignment of samples to ranks cannot affect results.
 """
 
 import random

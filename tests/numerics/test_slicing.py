@@ -1,4 +1,4 @@
-"""Which layers of networks from other hands are computed in parts, and does it leave a trace?"""
+"""Layer selection and bitwise reproducibility of `ctx.slice` on third-party network styles."""
 
 from pathlib import Path
 from typing import Any

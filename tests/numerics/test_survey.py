@@ -1,4 +1,4 @@
-"""Is a program measured as it is, and told which layouts it may have?"""
+"""Cost profiles of programs, and the layouts that they allow."""
 
 import json
 import os

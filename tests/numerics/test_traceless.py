@@ -1,4 +1,4 @@
-"""Does the number of ranks, an aborted step or a used process leave a trace? Real training, bit by bit."""
+"""Bitwise reproducibility across rank counts, aborted steps and reused processes."""
 
 from functools import cache
 from pathlib import Path

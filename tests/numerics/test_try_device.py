@@ -1,4 +1,4 @@
-"""Does the doctor say what holds on a device? On this machine's CPU, as nobody here has another one."""
+"""The device self-test of `muster doctor`, run on the CPU."""
 
 import os
 import subprocess

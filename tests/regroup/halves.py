@@ -1,6 +1,6 @@
-"""What does a rank do that holds half of the network, and hears of others what they sent before they died?
+"""Model of a rank that holds half of the network, and can receive messages that peers sent before dying.
 
-It follows the real rules of `workers.rank.regroup`, as the trainer does. It must not plan generations.
+It uses the real rules of `workers.rank.regroup`. Generations are planned elsewhere.
 """
 
 from collections.abc import Iterator

@@ -1,6 +1,6 @@
-"""What goes for ranks in each model of regrouping: how a plan reaches them, and when a peer is gone?
+"""Plan delivery and peer loss, shared by the regroup models.
 
-A world has `ranks`, `plans`, `told` and `notes`. It must not know what a rank does in an exchange.
+It needs a world with `ranks`, `plans`, `told` and `notes`, and is independent of the exchange protocol.
 """
 
 from functools import cache

@@ -1,9 +1,8 @@
-"""Is the protocol of regrouping right in every order in which things can happen?
+"""Exhaustive model checking of the regroup protocol.
 
-Every distinct state is visited: ranks that step, form, agree and copy by the real rules of `workers.rank.regroup`,
-messages that arrive or are lost with their sender, deaths at every message, a link between two healthy ranks that is
-cut, and a controller that plans what it must and one thing more. `python -m tests.regroup.model --deaths 2 --changes 0`
-goes further than the test does; with a change besides it takes more than ten minutes.
+Ranks step, rendezvous and synchronize state by the real rules of `workers.rank.regroup`. The model covers message loss,
+rank death at every message, a failed link between healthy ranks, and one optional membership change. `python -m
+tests.regroup.model --deaths 2 --changes 0` exceeds the test's bounds; adding a change takes over ten minutes.
 """
 
 import sys

@@ -1,9 +1,7 @@
-"""Is regrouping right where no rank holds the whole network? Two replicas of two ranks, and one that may join.
+"""Model checking of regrouping under model parallelism: two replicas of two ranks, and one joining rank.
 
-Every distinct state is visited, with deaths at every message. The controller follows the real rules of
-`service.control.state.replicas`; whom it prefers of equal hosts is left open.
-`python -m tests.regroup.replicas --deaths 2`
-goes further than the tests do.
+Ranks can die at every message. The controller uses the real rules of `service.control.state.replicas`, with arbitrary
+tie-breaking. `python -m tests.regroup.replicas --deaths 2` exceeds the tests' bounds.
 """
 
 import sys

@@ -1,7 +1,4 @@
-"""Is everything right in each state that a protocol can come to?
-
-It visits every distinct state of any model, and knows none.
-"""
+"""A generic explicit-state model checker, which visits every reachable state."""
 
 import argparse
 import sys

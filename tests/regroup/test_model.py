@@ -1,4 +1,4 @@
-"""Does the protocol of regrouping hold in every order, within the bounds that a test has time for?"""
+"""Bounded model checking of the regroup protocol."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Networks, losses and optimizers as people write them: one a case, chosen by params.case."""
+"""Common styles of networks, losses and optimizers. `params.case` selects one."""
 
 from dataclasses import replace
 

@@ -1,7 +1,7 @@
-"""Networks as other libraries build them: attention and feed-forward layers in cells of their own, none made for parts.
+"""Transformers in the style of third-party libraries, written without tensor parallelism in mind.
 
-`params.kind`: "bert" (queries, keys and values apart, each residual in the cell behind it), "vit" (all three in one
-layer, images), "gpt" (the same, and the table of tokens also gives the logits), "mindcv" (its vision transformer).
+`params.kind`: "bert" (separate QKV projections, residuals in the output cells), "vit" (fused QKV, image input), "gpt"
+(fused QKV, tied embedding and head), "mindcv" (its vision transformer).
 """
 
 import numpy as np

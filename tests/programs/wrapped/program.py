@@ -1,4 +1,4 @@
-"""Another program, built in a process to which something was done before: params say what."""
+"""A wrapper that modifies the rank process as `params` specifies, then builds another program."""
 
 import dataclasses
 import importlib.util

@@ -1,4 +1,4 @@
-"""An API over real databases, without a controller, for the tests."""
+"""A test API server with real databases and no controller."""
 
 from dataclasses import asdict
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""One API for a test."""
+"""The per-test API fixture."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Store today's OpenAPI document: `python -m tests.unit.api.keep`."""
+"""Generator of the OpenAPI snapshot: `python -m tests.unit.api.keep`."""
 
 import json
 import tempfile

@@ -1,4 +1,4 @@
-"""A job as the API shows it, and a client of one that never changes, for tests of whoever looks at them."""
+"""A static job response and a stub client, for tests of job displays."""
 
 from typing import Any
 

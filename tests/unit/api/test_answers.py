@@ -1,4 +1,4 @@
-"""Are the API's answers what the SDK says of them, field by field?"""
+"""API responses match the SDK's types, field by field."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""What does the API answer, and whom does it let in?"""
+"""Responses, authentication and authorization of the REST API."""
 
 import hashlib
 import json

@@ -1,4 +1,4 @@
-"""Does who gives the SDK or the shell a wrong address or token learn what is wrong with it?"""
+"""SDK and CLI errors for a wrong address or token."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Is OpenAPI the contract? A stored copy shows every change of it, and generated requests find no other answers."""
+"""The OpenAPI contract: a snapshot comparison, and conformance under generated requests."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Who gets to the page and to the figures, and how?"""
+"""Access control for the web UI and the metrics endpoint."""
 
 import re
 from datetime import timedelta

@@ -1,4 +1,4 @@
-"""Can somebody who has no job train the example?"""
+"""Submission of the bundled examples."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Does who watches a job from a terminal see what it does, and for what it waits?"""
+"""Terminal display of a followed job's progress and waiting reasons."""
 
 import io
 import time

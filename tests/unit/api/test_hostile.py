@@ -1,4 +1,4 @@
-"""Does a hostile or clumsy request get a clear answer, and harm nobody?"""
+"""Malformed and malicious requests get clear errors and have no side effects."""
 
 import base64
 import json

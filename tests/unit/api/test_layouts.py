@@ -1,4 +1,4 @@
-"""Does the API list the layouts that a measured job's ranks could have?"""
+"""The endpoint that lists candidate layouts for a profiled job."""
 
 import msgspec
 import pytest

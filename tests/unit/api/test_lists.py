@@ -1,4 +1,4 @@
-"""Are jobs found, and what belongs to one, a page at a time and as a chart needs it?"""
+"""Filtering, pagination and downsampling of jobs and their resources."""
 
 import base64
 import io

@@ -1,4 +1,4 @@
-"""Does `muster local` say how a run ended as `muster submit --follow` does, and nothing twice?"""
+"""`muster local` reports its outcome once, in the same way as `muster submit --follow`."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Does who submits a job learn of all its mistakes at once, and of none that is only the trace of another?"""
+"""Submission reports all validation errors at once, without follow-on errors."""
 
 from typing import Any
 

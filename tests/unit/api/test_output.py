@@ -1,4 +1,4 @@
-"""Is what a command prints whole, and fit for other programs to read?"""
+"""CLI output is complete and machine-readable."""
 
 import csv
 import json

@@ -1,4 +1,4 @@
-"""Does `muster plan` show what it found, and refuse what means nothing?"""
+"""Output and input validation of `muster plan`."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""May a job be profiled now, and does one document hold the parts of all ranks?"""
+"""Admission of profiling requests, and merging of per-rank traces."""
 
 import json
 from dataclasses import replace

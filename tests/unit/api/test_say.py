@@ -1,4 +1,4 @@
-"""Does the page say in Chinese what the service stored in English? In Chromium, with no server but this test."""
+"""Chinese translation of service messages in the web UI, tested in Chromium."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""Does the shell say what is wrong with what it is given, before and after anything is sent?"""
+"""CLI error reporting for local validation and rejected requests."""
 
 import io
 import re

@@ -1,4 +1,4 @@
-"""What may an operator ask of nodes, and of a job's fire drill?"""
+"""Operator requests for node maintenance and fault injection drills."""
 
 import pytest
 

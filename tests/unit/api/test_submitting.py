@@ -1,4 +1,4 @@
-"""Does the API take a job as people write it, and say what it doubts?"""
+"""Accepted forms of job submissions, and their warnings."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Does who starts or stops Muster learn what it does, and what becomes of the jobs?"""
+"""Progress and job information printed when the service starts or stops."""
 
 import io
 import os

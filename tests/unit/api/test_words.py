@@ -1,4 +1,4 @@
-"""Does the form say everything in both languages?"""
+"""Completeness of the submission form's English and Chinese text."""
 
 import json
 import re

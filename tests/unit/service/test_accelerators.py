@@ -1,4 +1,4 @@
-"""Does the planner know what is published of large models on accelerators?"""
+"""The accelerator cost model, compared with published results for large models."""
 
 import json
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Is the right thing advised to a job whose ranks wait?"""
+"""Performance advice for stragglers, pipeline bubbles and all-reduce overhead."""
 
 import re
 from typing import Any

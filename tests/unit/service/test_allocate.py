@@ -1,4 +1,4 @@
-"""Is room offered once, in order, and is a shortage said in words?"""
+"""FIFO capacity allocation without double booking, and shortage messages."""
 
 import time
 from dataclasses import replace

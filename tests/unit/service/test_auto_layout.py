@@ -1,4 +1,4 @@
-"""Does a job whose layout is left to Muster come to the fastest one that fits its ranks?"""
+"""`layout: auto` selects the fastest layout that fits a job's ranks."""
 
 from dataclasses import replace
 from typing import Any

@@ -1,4 +1,4 @@
-"""Does an archive bring back what was there, while the databases are in use?"""
+"""Online backup and restore of the databases."""
 
 import shutil
 import tarfile

@@ -1,4 +1,4 @@
-"""Does a clock that was set back hold up nobody?"""
+"""Timeouts stay bounded after the clock jumps back."""
 
 from datetime import timedelta
 

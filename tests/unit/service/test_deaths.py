@@ -1,4 +1,4 @@
-"""Is it found out why and how a host has died, or that its node does not answer?"""
+"""Diagnosis of host deaths and unresponsive nodes."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What is decided, and for which reason? One job, one sight, one turn."""
+"""Decisions and reasons of single reconciliation steps."""
 
 from dataclasses import replace
 from datetime import datetime, timedelta

@@ -1,4 +1,4 @@
-"""When does a fire drill strike again, and what does its report say?"""
+"""Fault scheduling and reports of drills."""
 
 from collections.abc import Iterator
 from dataclasses import replace

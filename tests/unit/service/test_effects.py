@@ -1,4 +1,4 @@
-"""Which effects do committed rows call for?"""
+"""Side effects derived from committed job state."""
 
 from dataclasses import replace
 

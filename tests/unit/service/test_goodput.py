@@ -1,4 +1,4 @@
-"""What do a job's generations say of its time?"""
+"""Goodput accounting from a job's generations."""
 
 from typing import Any
 

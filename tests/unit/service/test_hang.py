@@ -1,4 +1,4 @@
-"""Which rank is given up for a hang, by whose evidence?"""
+"""The controller's hang verdicts, given the hosts' evidence."""
 
 from dataclasses import replace
 

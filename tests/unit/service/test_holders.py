@@ -1,4 +1,4 @@
-"""Is a job that waits told who holds the room, and how that is given back?"""
+"""A waiting job's status names the jobs that hold capacity, and how to release it."""
 
 from dataclasses import replace
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Is the line that tells why something ended found in its log?"""
+"""Extraction of a crash's cause from a service log."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What happens to a job that trains when its operator asks for another layout?"""
+"""Controller decisions during a requested layout change."""
 
 from collections.abc import Mapping
 from dataclasses import replace

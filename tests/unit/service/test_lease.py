@@ -1,4 +1,4 @@
-"""Who leads where several controllers share one PostgreSQL?"""
+"""Leader election among controllers that share a PostgreSQL database."""
 
 import threading
 import time

@@ -1,4 +1,4 @@
-"""What do the hosts do whose replica lacks a rank for which there is no room?"""
+"""Formation of a degraded replica when a lost rank cannot be replaced."""
 
 from collections.abc import Mapping
 from dataclasses import replace

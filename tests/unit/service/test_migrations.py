@@ -1,4 +1,4 @@
-"""Do the database files of every release come into today's schema with nothing lost?"""
+"""Databases of every release migrate to the current schema without data loss."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime

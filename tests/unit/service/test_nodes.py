@@ -1,4 +1,4 @@
-"""Which nodes take ranks, which are left, and which is judged unfit, by what?"""
+"""Node cordoning, draining and quarantine."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Where may a home folder lie, how is its API reached, and what is said of a place that cannot work?"""
+"""Validation of the home directory's location and the API's address."""
 
 import os
 import socket

@@ -1,4 +1,4 @@
-"""Which layouts does the planner find, and are its steps as long as theory says?"""
+"""The planner's layout enumeration, and its step times compared with theory."""
 
 import msgspec
 import pytest

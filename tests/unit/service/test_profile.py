@@ -1,4 +1,4 @@
-"""When is a rank asked to record steps, and when is a profile complete?"""
+"""State machine of profiling requests."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Does what is on this machine stay on it, whatever proxy the environment names?"""
+"""Requests to local addresses bypass any configured HTTP proxy."""
 
 import os
 import threading

@@ -1,4 +1,4 @@
-"""Does the controller take over records without waiting for those who cannot answer?"""
+"""Record collection does not block on unresponsive hosts."""
 
 from unittest.mock import MagicMock
 

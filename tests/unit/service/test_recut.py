@@ -1,4 +1,4 @@
-"""Is a network cut by how fast its ranks are?"""
+"""Repartitioning of a model by measured rank speed."""
 
 from dataclasses import replace
 from typing import Any

@@ -1,4 +1,4 @@
-"""Who computes, and who only repeats updates, when each part of the state must have a second holder?"""
+"""Assignment of active and hot standby replicas."""
 
 from dataclasses import replace
 from typing import Any

@@ -1,4 +1,4 @@
-"""Who is in the next generation when ranks are lost, come or leave, and what does the job say of it?"""
+"""Membership and status of the next generation when ranks fail, join or leave."""
 
 from collections.abc import Mapping
 from dataclasses import replace

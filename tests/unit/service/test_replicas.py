@@ -1,4 +1,4 @@
-"""Who trains, who waits and who is started, when a replica takes several ranks?"""
+"""Scheduling and recovery of replicas that span several ranks."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

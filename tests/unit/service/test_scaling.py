@@ -1,4 +1,4 @@
-"""Does a job take up room that stays free, when it pays, and give it back when another needs it?"""
+"""Autoscaling uses idle capacity when it is worthwhile, and releases it for waiting jobs."""
 
 from dataclasses import replace
 from typing import Any

@@ -1,4 +1,4 @@
-"""What follows for the job of a script, in whose generation nobody can join or leave?"""
+"""Controller decisions for script jobs, whose membership is fixed within a generation."""
 
 from collections.abc import Mapping
 from dataclasses import replace

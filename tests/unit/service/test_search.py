@@ -1,4 +1,4 @@
-"""Do the searches find how layers are best dealt to stages?"""
+"""Search algorithms that assign layers to pipeline stages."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""What becomes of a job whose replica is larger than the room that there is?"""
+"""Degraded layouts when the capacity is below one full replica."""
 
 from dataclasses import replace
 from typing import Any

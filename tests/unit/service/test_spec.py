@@ -1,4 +1,4 @@
-"""What does a spec refuse, and in which words?"""
+"""Job spec validation and its error messages."""
 
 from typing import Any
 

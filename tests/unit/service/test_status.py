@@ -1,4 +1,4 @@
-"""Is it shown what each rank is at, also before it trains?"""
+"""Publication of rank status, including during startup."""
 
 from dataclasses import replace
 from pathlib import Path

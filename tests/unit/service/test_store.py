@@ -1,4 +1,4 @@
-"""Does the store keep one truth: fenced, versioned, each thing once?"""
+"""Fencing, versioning and idempotency of the SQL store."""
 
 from collections.abc import Iterator
 from dataclasses import replace

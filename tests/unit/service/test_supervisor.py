@@ -1,4 +1,4 @@
-"""How soon does Ray see a dead node, and what if a process cannot be started?"""
+"""Ray's node failure detection settings, and supervision of processes that fail to start."""
 
 import os
 import sys

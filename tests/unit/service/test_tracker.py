@@ -1,4 +1,4 @@
-"""Do all points of a curve come to where the job wants them, once, whatever fails on the way?"""
+"""Metrics export delivers each point exactly once despite failures."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,4 +1,4 @@
-"""Does the planner know what it takes ranks on different nodes to exchange something?"""
+"""The planner's latency-bandwidth model of communication between nodes."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""Is each job visited when it is due, and left alone while its visits fail?"""
+"""Timers and failure backoff of the reconciler's work queue."""
 
 from datetime import timedelta
 

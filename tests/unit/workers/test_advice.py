@@ -1,4 +1,4 @@
-"""Does an error that MindSpore words for its own authors come with a way out, and only where it helps?"""
+"""Remedies are added to common MindSpore errors, and only where they apply."""
 
 import pytest
 

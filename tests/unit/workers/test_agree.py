@@ -1,4 +1,4 @@
-"""Do the members of a generation come to one state, with all that belongs to it?"""
+"""State synchronization at the start of a generation."""
 
 from typing import Any
 

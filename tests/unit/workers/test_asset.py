@@ -1,4 +1,4 @@
-"""Is the path of a file that came with a program all that programs and libraries take for a path?"""
+"""The result of `ctx.asset` works both as a string and as a path."""
 
 import copy
 import pickle

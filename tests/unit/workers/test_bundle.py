@@ -1,4 +1,4 @@
-"""Is a bundle its content alone, unpacked whole, and is everything else refused by name?"""
+"""Content addressing, extraction and validation of code bundles."""
 
 import io
 import os

@@ -1,4 +1,4 @@
-"""Do real groups over loopback reduce to the same bits, and notice a lost peer at once?"""
+"""Bitwise-reproducible all-reduce and prompt peer loss detection over loopback."""
 
 import secrets
 import socket

@@ -1,4 +1,4 @@
-"""What does a program learn of its job?"""
+"""The job information that `ctx` exposes to a program."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Does all that a rank says reach its host?"""
+"""Delivery of a rank's reports and records to its host."""
 
 import socket
 import threading

@@ -1,4 +1,4 @@
-"""Which NPU does a rank get, and when does it wait for one? Files stand for devices: no machine here has any."""
+"""NPU assignment and waiting for a busy device, tested with mock device files."""
 
 from datetime import timedelta
 from pathlib import Path

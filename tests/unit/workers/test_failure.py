@@ -1,4 +1,4 @@
-"""Does a rank's failure reach its host, whatever is in the text?"""
+"""A rank's failure report reaches its host, whatever its text contains."""
 
 from workers.rank.rank_main import failure_of
 from workers.wire.protocol import decode, encode

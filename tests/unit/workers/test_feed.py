@@ -1,4 +1,4 @@
-"""What is a sample of the datasets that people have, and what reaches the network?"""
+"""Sample reading and collation for the supported dataset types."""
 
 import os
 import random

@@ -1,4 +1,4 @@
-"""In a large generation, does everybody hear everybody over few connections, and does a state reach all?"""
+"""Header exchange and state transfer over the sparse topology of large generations."""
 
 import pytest
 from hypothesis import given

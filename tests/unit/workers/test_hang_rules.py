@@ -1,4 +1,4 @@
-"""When does a host suspect its rank, and when not?"""
+"""A host's hang detection rules."""
 
 from collections.abc import Iterable
 

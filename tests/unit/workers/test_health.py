@@ -1,4 +1,4 @@
-"""What does a host find out about its node before it starts a rank there?"""
+"""The node health check that runs before a rank starts."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Does an ignore file mean what it means to git?"""
+"""Ignore patterns match as they do in Git."""
 
 import pytest
 

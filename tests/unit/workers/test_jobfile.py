@@ -1,4 +1,4 @@
-"""Does a job file mean the same however it was saved and typed, and is the rest refused by its place?"""
+"""Job file parsing across encodings and notations, with error locations."""
 
 import codecs
 from pathlib import Path

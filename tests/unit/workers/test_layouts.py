@@ -1,4 +1,4 @@
-"""Where is a network cut, who is whose neighbour, and in which order do stages compute?"""
+"""Stage partitioning, mesh neighbors and pipeline schedules."""
 
 from functools import cache
 from itertools import pairwise

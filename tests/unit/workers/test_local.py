@@ -1,4 +1,4 @@
-"""Does a local run say what is wrong with what it is given, as the service would?"""
+"""Local runs validate their input as the service does."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""By how much is a loss multiplied, and what is an overflow?"""
+"""Dynamic loss scaling and overflow detection."""
 
 import pytest
 

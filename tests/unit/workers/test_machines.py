@@ -1,4 +1,4 @@
-"""Does a rank go on where a machine lacks what others have: a kernel's newer parts, hard links, rights, an x86?"""
+"""Portability to older kernels, file systems without hard links, restricted permissions and non-x86 CPUs."""
 
 import ctypes
 import errno

@@ -1,4 +1,4 @@
-"""Is a rank's memory read in place by its peers, written by nobody else, and not believed once its owner has left?"""
+"""Shared memory is zero-copy, read-only for peers, and invalid once its owner has left."""
 
 import mmap
 import multiprocessing

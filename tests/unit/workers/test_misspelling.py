@@ -1,4 +1,4 @@
-"""Is a misspelt name in params told, and nothing else?"""
+"""Warnings for misspelled keys in `params`, without false positives."""
 
 from pathlib import Path
 from typing import Any

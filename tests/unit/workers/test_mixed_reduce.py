@@ -1,4 +1,4 @@
-"""Do replicas that are cut differently add to the same bits?"""
+"""All-reduce across differently partitioned replicas is bitwise reproducible."""
 
 from collections.abc import Mapping
 

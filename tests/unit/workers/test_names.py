@@ -1,4 +1,4 @@
-"""Does a program import its own modules, whatever Muster's are called?"""
+"""User modules take precedence over Muster's packages of the same name."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Is SIGTERM a notice for the rank that gets it, and for nobody else?"""
+"""SIGTERM is a preemption notice only for the rank process that receives it."""
 
 import subprocess
 import sys

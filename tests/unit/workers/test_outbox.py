@@ -1,4 +1,4 @@
-"""Does everything that a host keeps come out again, whatever it is?"""
+"""Buffering and delivery of a host's records."""
 
 from workers.host.outbox import MAX_BATCH_RECORDS, Outbox
 from workers.wire.protocol import MAX_FRAME, encode

@@ -1,4 +1,4 @@
-"""Does what a rank writes come line by line, once, and does a flood of it stay small?"""
+"""Line-by-line capture and rate limiting of a rank's output."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Does what a program needs go along, and the rest of its folder stay behind or get named?"""
+"""Selection of a code bundle's files, and reporting of excluded ones."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Small parts: layout, regroup's judgements, state and ledger, outbox, channel, feed."""
+"""Flat buffer layout, regroup rules, training state, sample ledger, outbox, host channel and data loader."""
 
 import socket
 import threading

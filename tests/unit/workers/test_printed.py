@@ -1,4 +1,4 @@
-"""What does Muster hear of the lines that a script prints?"""
+"""Progress parsing from a script's output."""
 
 import io
 from pathlib import Path

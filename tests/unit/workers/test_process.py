@@ -1,4 +1,4 @@
-"""Is a rank's whole tree found and ended, and what does it inherit?"""
+"""Cleanup of a rank's process tree, and the environment that it inherits."""
 
 import fcntl
 import os

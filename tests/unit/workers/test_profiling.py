@@ -1,4 +1,4 @@
-"""Do all ranks record the same steps, and does each give what it has?"""
+"""All ranks profile the same steps and store their traces."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Does a host refuse what an older controller says, and know how its rank ended?"""
+"""A host rejects commands of stale controllers, and reports how its rank exited."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Are sums the same bits whoever adds which part?"""
+"""Tree reduction is bitwise identical for any assignment of micro-batches to ranks."""
 
 import numpy as np
 from hypothesis import given

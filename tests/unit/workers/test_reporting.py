@@ -1,4 +1,4 @@
-"""Do enough ranks report the metrics of a step, and do these outlive the ranks that were to report them?"""
+"""Step metrics are reported redundantly and survive the loss of the reporting ranks."""
 
 from types import SimpleNamespace
 from typing import Any

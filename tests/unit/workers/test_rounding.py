@@ -1,4 +1,4 @@
-"""Are gradients rounded to 16 bits as bfloat16 has it, and do they travel so between nodes, to the same sums?"""
+"""Gradient compression to bfloat16: rounding, transfer between nodes and reproducible sums."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""Does every sample get its one place in an epoch?"""
+"""The sampler uses each sample exactly once per epoch."""
 
 from dataclasses import asdict, replace
 from itertools import product

@@ -1,4 +1,4 @@
-"""Does a save live through a regroup if its writers do, and is it owed anew if one of them is lost?"""
+"""A checkpoint save continues across a regroup, and is repeated if a writer is lost."""
 
 import time
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Is a script's state saved whole, by all its ranks together, and given back to as many or to others?"""
+"""Coordinated checkpointing of scripts, and restore with the same or a different rank count."""
 
 import time
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""What do the ranks of a script agree on, and what do they read in its lines?"""
+"""Consensus among a script's ranks, and parsing of its log lines."""
 
 import threading
 from collections.abc import Callable

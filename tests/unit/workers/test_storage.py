@@ -1,4 +1,4 @@
-"""Storage, lineage and checkpoints: is each thing whole, once, and found again?"""
+"""Atomicity, write-once semantics and lookup of stored objects, lineage entries and checkpoints."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Does a host measure cells once, and the way to another node when there is one, and are refusals told?"""
+"""Background cost profiling and link measurement on a host, including caching and errors."""
 
 import os
 from collections.abc import Iterator

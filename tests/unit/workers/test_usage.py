@@ -1,4 +1,4 @@
-"""What does a host say its rank uses?"""
+"""CPU and memory usage reporting for a rank."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Do activations and sums of parts reach the other ranks of a replica, in shared memory and between nodes?"""
+"""Pipeline transfers and tensor-parallel all-reduce, over shared memory and between nodes."""
 
 from pathlib import Path
 from typing import Any

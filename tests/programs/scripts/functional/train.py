@@ -1,6 +1,6 @@
-"""A loop of its own, as in MindSpore's tutorial of data parallelism: value_and_grad, and a reducer of gradients.
+"""A custom training loop with value_and_grad and a gradient reducer, as in MindSpore's data-parallel tutorial.
 
-It keeps its own checkpoints, and goes on from the newest one.
+It saves its own checkpoints and resumes from the latest one.
 """
 
 import argparse

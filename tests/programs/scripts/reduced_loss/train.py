@@ -1,4 +1,4 @@
-"""A network that trains itself, whose loss is reduced over all ranks by an AllReduce, as in manual parallelism."""
+"""A network with its own training step and an explicit all-reduce of the loss, as in manual parallelism."""
 
 import argparse
 import time

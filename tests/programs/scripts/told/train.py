@@ -1,4 +1,4 @@
-"""A loop of its own that tells Muster of its steps, and leaves its state to it: `train.py STEPS PAUSE`."""
+"""A custom training loop that uses `muster.script` for progress and checkpoints: `train.py STEPS PAUSE`."""
 
 import sys
 import time
