@@ -1,4 +1,4 @@
-"""The warning that pausing a script may lose progress."""
+"""The warning that `muster pause` prints if a script job would be rerun instead of resumed from its checkpoint."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -1,4 +1,7 @@
-"""Partial validation of a submitted spec, so that one response lists all errors and no follow-on errors."""
+"""Partial validation of a submitted job spec, so that one response lists all errors.
+
+Invalid fields are dropped until the rest validates. Checks that depend on a dropped field are skipped.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

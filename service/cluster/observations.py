@@ -1,4 +1,4 @@
-"""Cache of host observations, written by listener threads and read by the reconcile loop."""
+"""Cache of each host's last known status, written by listener threads and read by the reconcile loop."""
 
 import threading
 from collections import defaultdict

@@ -1,7 +1,8 @@
-"""The cluster interface used by the reconciler.
+"""The cluster interface through which the controller starts, commands and observes hosts.
 
-Only `drain` and `strike` block on a host, for a few seconds at most. Other methods return cached observations or start
-asynchronous work. The Ray implementation and the test fake pass the same contract tests.
+Only `drain` (record collection) and `strike` (fault injection) block on a host, for a few seconds at most. Other
+methods return cached observations or start asynchronous work. The Ray implementation and the test fake pass the same
+contract tests.
 """
 
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""State machine of an on-demand profiling request."""
+"""State machine of a `muster profile` request: when to ask a rank for a trace, and when the request has ended."""
 
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,4 +1,4 @@
-"""Collection of a job's observations from its hosts, its nodes and storage."""
+"""Collection of a job's observed state from its hosts, its nodes and storage, as input to reconciliation."""
 
 from service.cluster.port import Cluster
 from service.control.state.job import Phase, Snapshot

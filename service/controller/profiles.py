@@ -1,4 +1,4 @@
-"""Execution of profiling requests: send the command until a trace arrives, and record completion."""
+"""Execution of `muster profile` requests: send the command until a trace arrives, and record completion."""
 
 from datetime import datetime, timedelta
 

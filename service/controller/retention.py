@@ -1,6 +1,7 @@
-"""Checkpoint retention.
+"""Checkpoint retention (`checkpoint.keep`).
 
-An old checkpoint is deleted only after a newer one has been verified and its own embedded records have been stored.
+An old checkpoint is deleted only after a newer one has been verified, and the metrics that the old one embeds have been
+written to the database.
 """
 
 from collections.abc import Collection

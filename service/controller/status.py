@@ -1,4 +1,4 @@
-"""Publication of rank and node status for the API. No decision depends on these rows."""
+"""Publication of rank and node status to the database, for display by the API. Scheduling never reads it."""
 
 from datetime import datetime, timedelta
 

@@ -1,4 +1,4 @@
-"""Discrete-event simulation of dependent tasks on ranks that share CPU cores."""
+"""Discrete-event simulation that predicts the step time of ranks that wait for each other and share CPU cores."""
 
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass

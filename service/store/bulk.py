@@ -1,7 +1,7 @@
-"""Idempotent ingestion of metric points, log lines, epoch ledgers and checkpoint records.
+"""Idempotent ingestion of metric points, log lines, per-epoch sample ledgers and checkpoint records.
 
-Points are written before their acknowledgement is committed, so a crash in between only causes a redelivery. A repeated
-point with a different value is reported as a divergence.
+Points are written before their acknowledgement is committed, so a crash in between only causes a redelivery. If a
+repeated step gives a different metric value, a DIVERGENCE event reports it.
 """
 
 import math

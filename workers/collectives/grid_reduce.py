@@ -1,8 +1,8 @@
-"""Hierarchical all-reduce for large generations that are not fully connected.
+"""Hierarchical all-reduce for jobs with too many ranks to connect every pair.
 
-The phases are a reduce-scatter within each block, an all-reduce along each lane (tree.py), and an all-gather within
-each block. workers/numerics/grid.py defines blocks and lanes. All phases follow the same summation tree, so the result
-is bitwise identical to a flat all-reduce.
+Ranks form a two-dimensional grid of rows (blocks) and columns (lanes); see workers/numerics/grid.py. The phases are a
+reduce-scatter within each row, an all-reduce along each column, and an all-gather within each row. All phases follow
+the same summation tree, so the result is bitwise identical to a flat all-reduce.
 """
 
 import time

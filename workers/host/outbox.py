@@ -1,4 +1,4 @@
-"""A host's outbox of records, with at-least-once delivery to the control plane.
+"""A host's buffer of metrics, log lines and other records, with at-least-once delivery to the controller.
 
 Records have sequence numbers. Requesting the records after a number acknowledges all up to that number.
 """

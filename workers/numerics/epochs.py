@@ -1,4 +1,4 @@
-"""Positions in a script's training by epochs, and their conversion to another epoch length."""
+"""A script's data position (epoch and step), and its conversion when a rescale changes the steps per epoch."""
 
 import msgspec
 

@@ -1,7 +1,7 @@
-"""Connection topology for hierarchical all-reduce in large generations.
+"""Connection topology for hierarchical all-reduce in jobs with many ranks.
 
-Headers use a dissemination all-gather (`distances`), and gradients a two-dimensional `Grid`. With 300 ranks, each needs
-about 50 connections.
+Step headers are all-gathered in a logarithmic number of rounds (`distances`), and gradients are reduced along the rows
+and columns of a `Grid`. With 300 ranks, each needs about 50 connections.
 """
 
 from dataclasses import dataclass

@@ -1,7 +1,7 @@
-"""Pure decision rules for elastic membership changes on a rank.
+"""Pure rules by which ranks agree on a membership change.
 
-Step headers determine when all members leave a generation. The opening headers of the next generation determine the
-state from which it starts.
+From the headers exchanged in each step, all ranks derive the same step at which to leave a generation. From the first
+headers of the next one, they derive which ranks hold the latest state and which must copy it.
 """
 
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence

@@ -1,7 +1,7 @@
 """Reporting of metrics and progress for committed steps.
 
-A step is committed once all members have applied it. Its records are buffered until then, and are transferred with the
-state to any rank that copies it.
+A step is committed once all ranks have applied it. Its metrics are buffered until then. A rank that copies the training
+state also gets the buffer, so that a failure does not lose them.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""One attempt of a script: its job, rank and starting checkpoint, and the reports that it sends to its host."""
+"""Context of one run of a script between restarts: its job, rank, starting checkpoint and reports to the host."""
 
 import time
 from collections import deque

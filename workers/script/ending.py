@@ -1,6 +1,6 @@
 """Completion barrier for script jobs.
 
-Each rank writes a marker to storage when its script exits. Rank 0 writes the end record once all markers exist.
+Each rank writes a marker to storage when its script exits. Rank 0 writes the job's result once all markers exist.
 """
 
 import shutil

@@ -1,6 +1,6 @@
 """Interception of a script's stdout and stderr, to report the progress of uninstrumented training loops.
 
-No output may stall the script.
+Parsing runs inside the script's write calls, so it must stay fast for any output.
 """
 
 import contextlib

@@ -1,7 +1,7 @@
-"""The choice between resuming a training call from a snapshot and running it as the script asks.
+"""The decision, after a script restarts, to resume a `Model.train` call from a snapshot or to rerun it.
 
-The choice is made before anything is restored, and by all ranks together. Once a call runs from its start, no later
-call uses a snapshot, so the fallback is always what a manual restart would do.
+All ranks decide together, before anything is restored. Once a call is rerun, no later call uses a snapshot, so the
+fallback is always what a manual restart would do.
 """
 
 import errno

@@ -1,4 +1,4 @@
-"""Initial state of the global random number generators in a script's rank."""
+"""Per-job, per-rank seeding of `random` and NumPy, so that an unseeded script repeats its setup after a restart."""
 
 import random
 

@@ -1,7 +1,7 @@
-"""Shallow state and outgoing references of Python objects, by type.
+"""Per-type rules for the state and references of one Python object, from which graph.py builds a script's snapshot.
 
-`describe` returns a `Node` for one object. Code is followed through its closure and, for the project's own files,
-through the globals that its bytecode names.
+`describe` returns a `Node` for one object. A function refers to its closure and, if it is in the user's own files, to
+the globals that its bytecode names.
 """
 
 import dis

@@ -1,4 +1,4 @@
-"""Inference of the weight index from tensor names and shapes, for checkpoints that do not record one."""
+"""Mapping of checkpoint tensors to the user's parameters by name and shape, for checkpoints of earlier releases."""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping

@@ -1,4 +1,4 @@
-"""Endpoints that start fire drills (fault injection) and report their results. The controller injects the faults."""
+"""Endpoints that start fault injection drills and report their results. The controller injects the faults."""
 
 import secrets
 from collections.abc import Iterable, Sequence

@@ -1,6 +1,7 @@
 """Endpoints for health checks, job status and job control.
 
-A control request records the desired state in one transaction. Long polls read only the job's version.
+A control request records the desired state in one transaction. While it waits, a long poll reads only the job's
+version, which identifies a change of status.
 """
 
 import asyncio

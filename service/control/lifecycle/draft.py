@@ -1,4 +1,4 @@
-"""The result of a reconciliation step (`Decision`) and its mutable builder (`Draft`)."""
+"""The result of reconciling one job: its new state and events (`Decision`), and their mutable builder (`Draft`)."""
 
 from collections.abc import KeysView, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,8 +1,8 @@
 """Degraded replicas: training on the survivors of a replica while there is no capacity for replacements.
 
-Each survivor prepares a standby rank for a smaller replica, which comes last in its generation. Its seats are offset by
-the size of a full replica, so that they cannot be mistaken for seats of one. When capacity returns, the hosts prepare
-ranks for a full replica again.
+Each surviving host prepares a standby rank for a smaller replica, which gets the generation's last rank numbers. Its
+mesh positions (`seat`) are offset by the size of a full replica to keep the two kinds apart. When capacity returns, the
+hosts prepare ranks for a full replica again.
 """
 
 from collections import Counter

@@ -1,6 +1,7 @@
 """Status of standby ranks.
 
-A standby is a second rank process that a host prepares for another layout or seat while its current rank trains.
+A standby is a second rank process that a host prepares for another layout or mesh position while its current rank
+trains.
 """
 
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Promotion of a planned generation to the live one."""
+"""Completion of a regroup: the planned generation becomes the current one once one of its ranks trains in it."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Worst-fit placement of ranks on nodes, with soft anti-affinity."""
+"""Worst-fit placement: a rank goes to the node with the most free capacity, subject to soft anti-affinity."""
 
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping

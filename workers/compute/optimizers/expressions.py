@@ -1,7 +1,8 @@
-"""Value numbering of tensor expressions: equal digests mean equal computations.
+"""Hashing of symbolic tensor expressions (value numbering), to compare sharded and unsharded optimizer updates.
 
-The digest of an elementwise operator omits shapes, so it is the same for a tensor and for its slices. The digest of
-every other operator, including an unknown one, contains the shapes of its inputs.
+Equal digests mean equal computations. The digest of an elementwise operator omits shapes, so it is the same for a
+tensor and for its slices. The digest of every other operator, including an unknown one, contains the shapes of its
+inputs.
 """
 
 import hashlib

@@ -1,4 +1,7 @@
-"""Whole-tensor updates under `ctx.slice`, for optimizers that are not elementwise (trust ratios, factored moments)."""
+"""Optimizer updates on parameters reassembled from the slices of `ctx.slice`.
+
+This is needed for optimizers that are not elementwise, such as those with trust ratios or factored moments.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any

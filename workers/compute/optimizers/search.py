@@ -1,4 +1,7 @@
-"""Search for an optimizer over some parameters that provably updates them as the unsharded optimizer does."""
+"""Search for a sharded optimizer: one that updates only a rank's parameters, exactly as the unsharded one does.
+
+Candidates come from restriction.py, and equivalence.py verifies them. If none passes, the layout is refused.
+"""
 
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence

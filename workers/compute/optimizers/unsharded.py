@@ -1,4 +1,7 @@
-"""A snapshot of the network as `build` returned it, before it is sliced or partitioned across ranks."""
+"""A snapshot of the network as `build` returned it, before it is sliced or partitioned across ranks.
+
+It lets the optimizer factory see the same cells, parameter names and shapes in every layout.
+"""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""Snapshot support for MindSpore's objects: which state of cells, tensors, models and datasets matters."""
+"""Rules for saving MindSpore cells, tensors, models and datasets in the snapshot from which a script resumes."""
 
 import dis
 import functools

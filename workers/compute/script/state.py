@@ -1,4 +1,7 @@
-"""The Python state that one `Model.train` call can change: callbacks, cells, what their code refers to, global RNGs."""
+"""Snapshot and restore of the Python state that a script's `Model.train` call can change.
+
+It covers callbacks, cells, the objects that their code refers to, and the global RNGs.
+"""
 
 import functools
 import io

@@ -1,4 +1,4 @@
-"""Data dependency tracing: runs a network eagerly with perturbed layer outputs and observes what changes."""
+"""Data dependency tracing for `ctx.slice`: runs a network with perturbed layer outputs and observes what changes."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Per-node cache of virtual environments, keyed by requirements file and lock."""
+"""Per-node cache of virtual environments, keyed by the requirements file and the locked package versions."""
 
 import fcntl
 import hashlib

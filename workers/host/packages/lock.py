@@ -1,4 +1,4 @@
-"""Locks: the exact package versions and Git commits of an environment, in requirements-file syntax."""
+"""Lock files: the exact package versions and Git commits of a job's environment, in requirements-file syntax."""
 
 import json
 import re

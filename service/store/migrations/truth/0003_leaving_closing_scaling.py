@@ -1,4 +1,4 @@
-"""Add host eviction, closing generations, autoscaling and load balancing."""
+"""Add host eviction, generations that only save and stop, autoscaling and load balancing."""
 
 import sqlalchemy as sa
 from alembic import op
