@@ -15,7 +15,6 @@ from benchmarks.control import Plane, kill
 from benchmarks.group import run_group
 from benchmarks.report import Report, median, options
 from workers.collectives.exchange import HostGroup
-from workers.collectives.grid_reduce import SharedBuffers
 from workers.collectives.reduce import Reduce, create_all_reduce
 from workers.errors import PeerLost
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
@@ -39,7 +38,7 @@ def waited_for_a_core() -> float:
 def exchange(group: HostGroup, plan: Plan) -> tuple[float, float, float]:
     """Return the CPU seconds for rendezvous and for one header exchange, and the time of failure detection."""
     formed, place = time.process_time(), find_groups(plan, group.rank)
-    reduce = create_all_reduce(plan, group, place, lay_out([]), aligned_zeros(0), SharedBuffers(aligned_zeros))
+    reduce = create_all_reduce(plan, group, place, lay_out([]), aligned_zeros)
     records = (ShardRecord(group.rank, 16, 0.5, 16.0, b"x" * 32, {"loss": (8.0, 16.0)}),)
     header = Header(0, 0, 1, False, b"", records)
     reduce.gather_headers(header)

@@ -11,9 +11,10 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from workers.collectives.background import CommunicationThread
 from workers.collectives.group import Outgoing, Received
 from workers.collectives.links import SILENCE_SECONDS, AbortSignal, is_silent
 from workers.collectives.memory import LOAN, PeerMemory, SharedMemory
@@ -165,6 +166,7 @@ class HostGroup:
         """Peers whose shared memory this rank has read."""
         self._posting: dict[int, threading.Thread] = {}
         """The thread of the latest asynchronous send, by peer."""
+        self._background = CommunicationThread()
         if self.memory is not None:
             self.memory.set_generation(plan.generation)
         self.waiting = 0.0
@@ -221,9 +223,17 @@ class HostGroup:
             while not send.advance(self.links[peer]):
                 ready.poll()
 
+    def submit(self, collective: Callable[[], None]) -> None:
+        """See Group.submit."""
+        self._background.submit(collective)
+
+    def join(self) -> None:
+        """See Group.join."""
+        self._background.join()
+
     def confirm(self) -> None:
         """See Group.confirm."""
-        for peer in self._borrowed:
+        for peer in tuple(self._borrowed):  # the other thread may add to it
             if not self.near[peer].is_valid(self._generation):
                 raise PeerLost(peer, Reason.of("left_reading"))
 
@@ -231,6 +241,7 @@ class HostGroup:
         """See Group.poll."""
         if self._abort_signal.why is not None:
             raise StepAborted(self._abort_signal.why)
+        self._background.raise_error()
         for number, _ in self._ends.poll(0):
             raise PeerLost(self._peers[number], Reason.of("closed_connection"))
 
@@ -246,7 +257,11 @@ class HostGroup:
         for sock in self.links.values():
             with contextlib.suppress(OSError):  # the peer has closed it
                 sock.shutdown(socket.SHUT_RDWR)  # a background send would otherwise keep it open
+        self._background.close()  # the shutdown has woken it
+        for sock in self.links.values():
             sock.close()
+        for memory in self.near.values():
+            memory.release()
         self._abort_signal.close()
 
     def _turn(self, peer: int, turns: dict[int, int] | None) -> int:
@@ -292,7 +307,7 @@ class HostGroup:
         while open_parts:
             began = time.perf_counter()
             events = ready.poll(0 if has_work else 1000 * SILENCE_POLL_SECONDS)
-            self.waiting += time.perf_counter() - began
+            self.waiting += self._background.get_exposed_seconds(began)
             if not events and not has_work:
                 silent = self._refuse_silent(open_parts, silent)
             for number, _ in events:

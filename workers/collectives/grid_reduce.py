@@ -28,7 +28,7 @@ HEADERS_PER_DECODE = 64
 
 
 class SharedBuffers:
-    """Named shared-memory buffers. They live as long as the process, so later generations reuse them."""
+    """Named shared-memory buffers. They are allocated on first use and live for one generation."""
 
     def __init__(self, zeros: Callable[[int], Floats]) -> None:
         self._zeros = zeros
@@ -37,8 +37,7 @@ class SharedBuffers:
     def floats(self, name: Hashable, size: int) -> Floats:
         """Return the buffer with this name, without clearing it."""
         if name not in self._kept or len(self._kept[name]) < size:
-            # Grow in powers of two, because a replaced buffer is never freed.
-            self._kept[name] = self._zeros(1 << (size - 1).bit_length() if size else 0)
+            self._kept[name] = self._zeros(size)
         return self._kept[name][:size]
 
 
@@ -58,7 +57,7 @@ class GridReduce:
         self._cuts = {rank: slice(*cut) for rank, cut in zip(block, cuts, strict=False)}
         """The slice that each rank of the block reduces. One rank may have none."""
         self._packing = GradientCodec(layout, group.far)
-        self._layout = _slice_layout(layout, self._cuts.get(group.rank, slice(0, 0)))
+        self._layout = slice_layout(layout, self._cuts.get(group.rank, slice(0, 0)))
         spans = [(self._ranges[each[0]][0], self._ranges[each[-1]][1]) for each in grid.blocks]
         self._span = spans[grid.block_of(group.rank)]
         """The block's range of micro-batches."""
@@ -93,10 +92,13 @@ class GridReduce:
 
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers, reduce-scatter `mine` within the block, and start the lane's all-reduce."""
-        headers = self.gather_headers(header)
+        headers, started = self.gather_headers(header), self.scatter(shards, mine)
+        return totals_of(headers, shards, started.mine, started.theirs)
+
+    def scatter(self, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
+        """Do the same as `collect` without headers. The totals describe an unnormalized sum."""
         sums = self._add_block(shards, mine) if self._mates else mine
-        theirs = self._lane.gather(shards, sums) if self._lane is not None else {}
-        return totals_of(headers, shards, sums, theirs)
+        return self._lane.scatter(shards, sums) if self._lane is not None else Totals((), 1.0, 1.0, shards, {}, {})
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's slice and all-gather the slices into `result`."""
@@ -170,7 +172,7 @@ class GridReduce:
         return received
 
 
-def _slice_layout(layout: FlatLayout, cut: slice) -> FlatLayout:
+def slice_layout(layout: FlatLayout, cut: slice) -> FlatLayout:
     """Return the layout of one slice of the vector."""
     sections = [
         Section(section.kind, max(section.begin, cut.start) - cut.start, min(section.end, cut.stop) - cut.start)

@@ -1,6 +1,6 @@
 """The transport-independent process group interface on which the collectives are built."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 
@@ -43,7 +43,7 @@ class Group(Protocol):
 
     @property
     def waiting(self) -> float:
-        """Total seconds spent blocked on peers."""
+        """Total seconds that the training thread has been blocked on peers."""
         ...
 
     @property
@@ -65,6 +65,17 @@ class Group(Protocol):
         """Send a message asynchronously."""
         ...
 
+    def submit(self, collective: Callable[[], None]) -> None:
+        """Queue a collective for the communication thread, which has the sole use of its peers until `join`.
+
+        If it fails, later ones are skipped, and `poll` and `join` raise its error.
+        """
+        ...
+
+    def join(self) -> None:
+        """Wait for all submitted collectives."""
+        ...
+
     def confirm(self) -> None:
         """Raise PeerLost if a peer left the generation while its shared memory was being read."""
         ...
@@ -78,5 +89,5 @@ class Group(Protocol):
         ...
 
     def close(self) -> None:
-        """Close all connections, which peers detect immediately, and invalidate this rank's shared buffers."""
+        """Close all connections, stop submitted collectives, and invalidate this rank's shared buffers."""
         ...

@@ -2,9 +2,10 @@
 
 Segments come from memfd_create, so they have no file name and cannot leak after a crash. Only the owner writes. A peer
 maps a segment read-only through /proc/PID/fd and verifies it with a nonce from the authenticated handshake. A loan is a
-handle to a buffer within a segment, valid for one generation.
+handle to a buffer within a segment, valid for one generation. A segment is freed with its last array.
 """
 
+import ctypes
 import errno
 import fcntl
 import hashlib
@@ -13,7 +14,10 @@ import mmap
 import os
 import secrets
 import struct
-from dataclasses import dataclass
+import threading
+import weakref
+from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 
 import numpy as np
@@ -38,6 +42,11 @@ SEALS = 0x1 | 0x2 | 0x4
 ONE_WRITER = 0x10
 """No other mapping may write; since Linux 5.1."""
 NO_LOCATOR = bytes(LOCATOR.size)
+MAP_FIXED = 0x10
+LIBC = ctypes.CDLL(None, use_errno=True)
+LIBC.mmap.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long
+LIBC.mmap.restype = ctypes.c_void_p
+LIBC.madvise.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
 
 
 def node_id() -> bytes:
@@ -46,17 +55,35 @@ def node_id() -> bytes:
     return hashlib.sha256(f"{boot} {os.stat('/proc/self/ns/pid').st_ino}".encode()).digest()[:16]
 
 
-@dataclass(frozen=True, slots=True)
 class _Segment:
-    """One memfd."""
+    """The memfd behind an address range. It is closed when the range is unmapped."""
 
-    number: int
-    """Its file descriptor."""
-    serial: int
-    map: mmap.mmap
-    address: int
-    """Where its mapping begins in this process."""
-    size: int
+    def __init__(self, region: mmap.mmap, nonce: bytes, serials: Iterator[int]) -> None:
+        self._nonce, self._serials = nonce, serials
+        self.address, self.size = _get_address(memoryview(region)), len(region)
+        self._attach(region)
+
+    def renew(self, region: mmap.mmap) -> None:
+        """Replace the memfd with an empty one. Its seals forbid freeing the pages in any other way."""
+        self.close()
+        self._attach(region)
+
+    def _attach(self, region: mmap.mmap) -> None:
+        self.serial = next(self._serials)
+        self.number = os.memfd_create(f"muster-{self.serial}", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self.close = weakref.finalize(region, os.close, self.number)
+        os.ftruncate(self.number, self.size)
+        access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | MAP_FIXED
+        if LIBC.mmap(self.address, self.size, access, flags, self.number, 0) != self.address:
+            raise _last_error()
+        _seal(self.number)
+        SEGMENT_HEADER.pack_into(region, 0, self._nonce, self.serial)
+
+
+class _Region(mmap.mmap):
+    """An address range that stays mapped while an array refers to it."""
+
+    segment: _Segment
 
 
 class SharedMemory:
@@ -64,52 +91,67 @@ class SharedMemory:
 
     def __init__(self) -> None:
         self._nonce = secrets.token_bytes(16)
-        self._pieces: list[_Segment] = []
-        self._head = self._piece(0)
+        self._serials = count()
+        self._segments: list[_Segment] = []
+        self._lock = threading.Lock()
+        """The training and communication threads both allocate."""
+        self._head = self._allocate(0)
 
     @property
     def place(self) -> bytes:
         """The locator that peers use to map this memory."""
-        return LOCATOR.pack(node_id(), os.getpid(), self._head.number, self._nonce)
+        return LOCATOR.pack(node_id(), os.getpid(), self._head.segment.number, self._nonce)
 
     def floats(self, size: int) -> Floats:
         """Allocate a zeroed, 64-byte-aligned vector of `size` floats."""
-        piece = self._piece(size * 4)
-        return np.frombuffer(piece.map, dtype=np.float32, count=size, offset=PAGE)
+        return np.frombuffer(self._allocate(size * 4), dtype=np.float32, count=size, offset=PAGE)
 
     def set_generation(self, generation: int) -> None:
         """Mark buffer handles as valid in `generation`. 0 invalidates them.
 
         Peers check the mark after reading, so a stalled rank detects that it may have read another step's data.
         """
-        TERM.pack_into(self._head.map, TERM_AT, generation)
+        TERM.pack_into(self._head, TERM_AT, generation)
 
     def loan(self, view: memoryview) -> bytes | None:
         """Return a handle for `view`, or None if it is not in shared memory."""
-        address = int(np.frombuffer(view, np.uint8).__array_interface__["data"][0])
-        for piece in self._pieces:
-            offset = address - piece.address
-            if offset >= 0 and offset + len(view) <= piece.size:
-                return LOAN.pack(piece.number, piece.serial, offset, len(view))
+        address = _get_address(view)
+        for segment in self._segments:
+            offset = address - segment.address
+            if offset >= 0 and offset + len(view) <= segment.size and segment.close.alive:
+                return LOAN.pack(segment.number, segment.serial, offset, len(view))
         return None
 
     def close(self) -> None:
         """Release the memory once no vector uses it; peers that mapped it can still read it."""
-        for piece in self._pieces:
-            os.close(piece.number)
-        self._pieces = []
+        for segment in self._segments:
+            segment.close()
 
-    def _piece(self, size: int) -> _Segment:
-        serial = len(self._pieces)
-        number = os.memfd_create(f"muster-{serial}", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-        os.ftruncate(number, PAGE + size)
-        mapped = mmap.mmap(number, PAGE + size)
-        _seal(number)
-        SEGMENT_HEADER.pack_into(mapped, 0, self._nonce, serial)
-        address = int(np.frombuffer(mapped, np.uint8).__array_interface__["data"][0])
-        piece = _Segment(number, serial, mapped, address, PAGE + size)
-        self._pieces.append(piece)
-        return piece
+    def _allocate(self, size: int) -> _Region:
+        region = _Region(-1, PAGE + size, flags=mmap.MAP_PRIVATE)
+        with self._lock:
+            region.segment = _Segment(region, self._nonce, self._serials)
+            self._segments = [*(segment for segment in self._segments if segment.close.alive), region.segment]
+        return region
+
+
+def discard_pages(buffer: Floats) -> None:
+    """Return the pages of a whole shared or private buffer to the OS. Its views stay usable, but lose their values."""
+    if isinstance(region := getattr(buffer.base, "obj", buffer.base), _Region):
+        region.segment.renew(region)
+        return
+    skipped = -buffer.ctypes.data % mmap.PAGESIZE
+    size = (buffer.nbytes - skipped) // mmap.PAGESIZE * mmap.PAGESIZE
+    if size > 0 and LIBC.madvise(buffer.ctypes.data + skipped, size, mmap.MADV_DONTNEED):
+        raise _last_error()
+
+
+def _get_address(view: memoryview) -> int:
+    return int(np.frombuffer(view, np.uint8).__array_interface__["data"][0])
+
+
+def _last_error() -> OSError:
+    return OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def _seal(number: int) -> None:
@@ -157,14 +199,19 @@ class PeerMemory:
         """Return whether the peer's buffers, and thus all reads so far, are still valid in `generation`."""
         return bool(TERM.unpack_from(self._head, TERM_AT)[0] == generation)
 
+    def release(self) -> None:
+        """Drop the mappings of the peer's buffers, which would keep freed segments in memory."""
+        self._pieces.clear()
+
     def _map(self, number: int, serial: int) -> mmap.mmap:
-        opened = os.open(f"/proc/{self._process}/fd/{number}", os.O_RDONLY | os.O_CLOEXEC)
+        # A peer that has left may have freed the segment and reused its descriptor, even for a pipe.
+        opened = os.open(f"/proc/{self._process}/fd/{number}", os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         try:
+            if os.pread(opened, SEGMENT_HEADER.size, 0) != SEGMENT_HEADER.pack(self._nonce, serial):
+                raise WireError("the file descriptor was reused for another file")
             mapped = mmap.mmap(opened, 0, prot=mmap.PROT_READ)
         finally:
             os.close(opened)
-        if SEGMENT_HEADER.unpack_from(mapped, 0) != (self._nonce, serial):
-            raise WireError("the file descriptor was reused for another file")
         self._pieces[serial] = mapped
         return mapped
 

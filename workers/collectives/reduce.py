@@ -1,13 +1,14 @@
 """The gradient all-reduce interface and the selection of its algorithm."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Protocol
 
+from workers.collectives.buckets import BucketedReduce, split_buckets
 from workers.collectives.grid_reduce import GridReduce, SharedBuffers
 from workers.collectives.group import Group
 from workers.collectives.mixed_reduce import MixedReduce
 from workers.collectives.tree import Totals, TreeReduce
-from workers.numerics.flat_buffer import FlatLayout, Floats
+from workers.numerics.flat_buffer import LINE, FlatLayout, Floats
 from workers.numerics.mesh import RankGroups
 from workers.numerics.reduction import Subtree
 from workers.wire.headers import Header
@@ -36,16 +37,33 @@ class Reduce(Protocol):
         ...
 
     def finish(self, totals: Totals, result: Floats) -> None:
-        """Reduce this rank's slice and all-gather the slices into `result`."""
+        """Reduce this rank's slice and all-gather the slices into `result`, which may be one of `mine`."""
         ...
 
 
 def create_all_reduce(
-    plan: Plan, group: Group, groups: RankGroups, layout: FlatLayout, shared: Floats, lent: SharedBuffers
+    plan: Plan,
+    group: Group,
+    groups: RankGroups,
+    layout: FlatLayout,
+    zeros: Callable[[int], Floats],
+    *,
+    overlaps: bool = False,
 ) -> Reduce:
-    """Create the all-reduce that suits the plan. See TreeReduce for `shared`."""
+    """Create the all-reduce that suits the plan. `zeros` allocates shared memory.
+
+    `overlaps` allows buckets that overlap the backward pass. It changes the messages, so all ranks must agree on it.
+    """
+    # Only the pages that are written take memory.
+    shared, lent = zeros(layout.size // 2 + LINE), SharedBuffers(zeros)
     if plan.smaller is not None:
         return MixedReduce(group, layout, plan, shared, lent)
-    if plan.is_grid:
-        return GridReduce(group, layout, groups, shared, lent)
-    return TreeReduce(group, layout, groups.ranges, shared, groups.dp_group)
+
+    def create(part: FlatLayout) -> GridReduce | TreeReduce:
+        if plan.is_grid:
+            return GridReduce(group, part, groups, shared, lent)
+        return TreeReduce(group, part, groups.ranges, shared, groups.dp_group)
+
+    if overlaps and len(groups.dp_group) > 1 and len(split_buckets(layout.size)) > 1:
+        return BucketedReduce(group, layout, groups.dp_group, create)
+    return create(layout)

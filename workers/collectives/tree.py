@@ -96,9 +96,10 @@ class TreeReduce:
         received = self._exchange(encode(header), load)
         return totals_of(self._ordered(header, received), shards, mine, self._sums(shards, received, 0))
 
-    def gather(self, shards: int, mine: Mapping[Subtree, Floats]) -> Mapping[Subtree, Floats]:
-        """Exchange the first piece of `mine` only; return the peers' sums."""
-        return self._sums(shards, self._exchange(b"", self._load(0, shards, mine)), 0)
+    def scatter(self, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
+        """Exchange the first piece of `mine` without headers. The totals describe an unnormalized sum."""
+        theirs = self._sums(shards, self._exchange(b"", self._load(0, shards, mine)), 0)
+        return Totals((), 1.0, 1.0, shards, mine, theirs)
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's slice and all-gather the slices into `result`."""
@@ -169,15 +170,15 @@ class TreeReduce:
             for kind, begin, end in self._stretches(cut.start, cut.stop):
                 began = time.perf_counter()
                 pieces = {node: part[begin - cut.start : end - cut.start] for node, part in parts.items()}
-                self._add_chunk(kind, pieces, totals, result[begin:end])
+                target = result[begin:end]
+                # `result` may be one of the partial sums, so the total must form elsewhere.
+                scratch = self._shared[begin - base : end - base] if self._peers else target
+                total = sum_subtree(kind, (0, totals.shards), pieces, scratch)
+                average(kind, total, totals.weight, totals.samples, scratch)
                 if self._peers:
-                    np.copyto(self._shared[begin - base : end - base], result[begin:end])
+                    np.copyto(target, scratch)
                 self.adding += time.perf_counter() - began
                 yield
-
-    @staticmethod
-    def _add_chunk(kind: Kind, pieces: Mapping[Subtree, Floats], totals: Totals, target: Floats) -> None:
-        average(kind, sum_subtree(kind, (0, totals.shards), pieces, target), totals.weight, totals.samples, target)
 
     def _stretches(self, base: int, limit: int) -> Iterator[tuple[Kind, int, int]]:
         for section in self._layout.sections:
@@ -187,10 +188,11 @@ class TreeReduce:
 
     def _place(self, peer: int, node: Subtree, piece: int) -> Floats:
         """Return the receive buffer for a piece of a peer's partial sum. Unused with shared memory."""
-        if (peer, node) not in self._inbox:
-            own = self._cuts[self._group.rank]
-            self._inbox[peer, node] = np.zeros(own[-1].stop - own[0].start, dtype=np.float32)
-        return self._inbox[peer, node][self._within(piece)]
+        own = self._cuts[self._group.rank]
+        if (peer, node) not in self._inbox:  # one piece arrives while the previous one is added
+            shape = min(2, self._pieces), max(cut.stop - cut.start for cut in own)
+            self._inbox[peer, node] = np.empty(shape, dtype=np.float32)
+        return self._inbox[peer, node][piece % 2, : own[piece].stop - own[piece].start]
 
     def _within(self, piece: int) -> slice:
         """Return a piece's range relative to this rank's slice."""

@@ -80,3 +80,13 @@ def merges_after(node: Subtree, shard: int) -> int:
             break
         due += 1
     return due
+
+
+def count_partial_sums(shards: int, begin: int, end: int) -> int:
+    """Return the peak number of partial sums that a rank holds while it accumulates micro-batches [begin, end)."""
+    depth = peak = 0
+    for node in cover(shards, begin, end):
+        for shard in range(*node):
+            depth += 1 - merges_after(node, shard)
+            peak = max(peak, depth)
+    return peak

@@ -16,7 +16,6 @@ import pytest
 
 from tests.eventually import eventually
 from workers.collectives.exchange import HostGroup
-from workers.collectives.grid_reduce import SharedBuffers
 from workers.collectives.group import Outgoing
 from workers.collectives.links import AbortSignal, Listener, listen
 from workers.collectives.memory import SharedMemory
@@ -134,7 +133,7 @@ def reduce_with(count: int, occupied: int, *, near: int = 0, nodes: int = 1, is_
         header = Header(0, 0, 1, False, b"", records)
         zeros = aligned_zeros if group.memory is None else group.memory.floats
         place, result = find_groups(rank.plan, rank.rank), LAYOUT.empty()
-        tree = create_all_reduce(rank.plan, group, place, LAYOUT, zeros(LAYOUT.size), SharedBuffers(zeros))
+        tree = create_all_reduce(rank.plan, group, place, LAYOUT, zeros)
         for _ in range(2):  # that a peer reads one's memory is known from its first message on
             mine = {}
             for node, flat in sums_of(occupied, begin, end).items():

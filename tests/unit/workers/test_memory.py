@@ -6,6 +6,7 @@ import os
 import threading
 from collections.abc import Iterator
 from multiprocessing.connection import Connection
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -15,7 +16,15 @@ from tests.unit.workers.test_collectives import Rank, members, together
 from workers.collectives.buffers import as_bytes
 from workers.collectives.exchange import MIN_SHARED_BYTES, HostGroup
 from workers.collectives.group import Outgoing
-from workers.collectives.memory import LOCATOR, NO_LOCATOR, PAGE, PeerMemory, SharedMemory, map_peer_memory
+from workers.collectives.memory import (
+    LOCATOR,
+    NO_LOCATOR,
+    PAGE,
+    PeerMemory,
+    SharedMemory,
+    discard_pages,
+    map_peer_memory,
+)
 from workers.errors import PeerLost, WireError
 from workers.numerics.flat_buffer import Floats
 
@@ -136,3 +145,43 @@ def test_what_was_read_while_its_owner_left_is_not_believed() -> None:
 
     with members(2, near=2) as ranks:
         assert together(ranks, act) == ["not believed", "left"]
+
+
+def segment_inodes():
+    """Return the segments that this process has open or mapped."""
+    maps = Path("/proc/self/maps").read_text().splitlines()
+    with os.scandir("/proc/self/fd") as entries:
+        opened = {entry.stat().st_ino for entry in entries if "memfd:muster" in os.readlink(entry)}
+    return opened | {int(line.split()[4]) for line in maps if "memfd:muster" in line}
+
+
+def test_a_segment_is_freed_with_its_last_view(memory):
+    peer, before = PeerMemory(memory.place), segment_inodes()
+    view = memory.floats(1000)[10:20]
+    loan = lent(memory, view)
+    peer.view(loan)
+    assert len(segment_inodes() - before) == 1
+    del view
+    peer.release()
+    assert not segment_inodes() - before
+    successor = memory.floats(1000)  # reuses the descriptor, and usually the address
+    successor[:] = 4
+    assert np.frombuffer(peer.view(lent(memory, successor)), np.float32)[0] == 4
+    with pytest.raises((WireError, OSError)):
+        peer.view(loan)
+
+
+def test_discarding_pages_frees_the_segment_and_keeps_views_usable(memory):
+    before, values = segment_inodes(), memory.floats(10_000)
+    view, old = values[5000:], segment_inodes() - before
+    values[:] = 1
+    discard_pages(values)
+    assert not old & segment_inodes()
+    view[0] = 2
+    assert np.frombuffer(PeerMemory(memory.place).view(lent(memory, values)), np.float32).sum() == 2
+
+
+def test_discarding_private_pages_spares_adjacent_memory():
+    values = np.ones(100_000, np.float32)
+    discard_pages(values[7:-7])
+    assert (values[:7].all(), values[-7:].all(), values[50_000]) == (True, True, 0)

@@ -9,7 +9,6 @@ import pytest
 from tests.messages import pattern
 from tests.unit.workers.test_collectives import LAYOUT, Rank, members, reduce_with, sums_of, together
 from workers.collectives.exchange import HostGroup
-from workers.collectives.grid_reduce import SharedBuffers
 from workers.collectives.reduce import create_all_reduce
 from workers.errors import DivergenceError
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
@@ -42,7 +41,7 @@ def test_each_value_is_the_same_however_replicas_are_cut(occupied: int, near: in
         mine = lay_out([(slot.name, slot.kind, slot.shape) for slot in LAYOUT.slots if slot.name in HELD[rank.rank]])
         zeros = aligned_zeros if group.memory is None else group.memory.floats
         begin, end = (place := find_groups(plan, rank.rank)).shards
-        tree = create_all_reduce(plan, group, place, mine, zeros(mine.size), SharedBuffers(zeros))
+        tree = create_all_reduce(plan, group, place, mine, zeros)
         records = tuple(ShardRecord(shard, 3 + shard, 0.5, 2.0, b"", {}) for shard in range(begin, min(end, occupied)))
         header, result = Header(0, 0, 1, False, b"", records if place.reports_loss else ()), mine.empty()
         for _ in range(2):  # that a peer reads one's memory is known from its first message on
@@ -51,6 +50,7 @@ def test_each_value_is_the_same_however_replicas_are_cut(occupied: int, near: in
                 for slot in mine.slots:
                     whole = next(other for other in LAYOUT.slots if other.name == slot.name)
                     slot.cut(sums[node])[:] = whole.cut(flat)
+            result = next(iter(sums.values()), result)  # in place, as in training
             tree.finish(tree.collect(header, occupied, sums), result)
         tree.gather_headers(header)  # all have read what was lent
         return {slot.name: slot.cut(result).tobytes() for slot in mine.slots}

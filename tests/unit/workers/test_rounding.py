@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 from tests.unit.workers.test_collectives import Rank, members, together
 from workers.collectives.buffers import GradientCodec
 from workers.collectives.exchange import HostGroup
-from workers.collectives.grid_reduce import SharedBuffers
 from workers.collectives.reduce import create_all_reduce
 from workers.numerics.flat_buffer import Floats, aligned_zeros, lay_out, merge
 from workers.numerics.mesh import find_groups
@@ -67,9 +66,7 @@ def reduced(count: int, nodes: int, *, is_grid: bool = False) -> bytes:
 
     def act(rank: Rank, group: HostGroup) -> bytes:
         place, result = find_groups(rank.plan, rank.rank), LAYOUT.empty()
-        tree = create_all_reduce(
-            rank.plan, group, place, LAYOUT, aligned_zeros(LAYOUT.size), SharedBuffers(aligned_zeros)
-        )
+        tree = create_all_reduce(rank.plan, group, place, LAYOUT, aligned_zeros)
         records = tuple(ShardRecord(shard, 3, 0.5, 3.0, b"", {}) for shard in range(*place.shards))
         totals = tree.collect(Header(0, 0, 1, False, b"", records), SHARDS, sums_of(*place.shards))
         tree.finish(totals, result)

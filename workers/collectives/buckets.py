@@ -1,0 +1,121 @@
+"""Gradient bucketing, which overlaps the all-reduce with the backward pass.
+
+The flat buffer is split into buckets, and each gets an ordinary all-reduce (tree.py, grid_reduce.py) on the
+communication thread once its slots are final. All ranks reduce the buckets in one agreed order, so a rank that produces
+them in another order only overlaps less. The last bucket carries the step's headers. These hold the loss weight, so the
+other buckets are normalized afterwards. All operations are element-wise: bucketing does not change the result.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+import msgspec
+
+from workers.collectives.grid_reduce import GridReduce, slice_layout
+from workers.collectives.group import Group
+from workers.collectives.tree import Totals, TreeReduce
+from workers.numerics.flat_buffer import FlatLayout, Floats, average
+from workers.numerics.reduction import Subtree
+from workers.wire.headers import Header
+
+BUCKET = 1 << 21
+"""Floats per bucket. A bucket may hold many slots, or part of one."""
+
+
+def split_buckets(size: int) -> list[slice]:
+    """Return the buckets of a flat buffer of `size` floats."""
+    return [slice(begin, min(begin + BUCKET, size)) for begin in range(0, size, BUCKET)]
+
+
+class BucketedReduce:
+    """Bucketed all-reduce for one generation. `create` returns the all-reduce for a bucket's layout.
+
+    Each step calls `begin`, then `mark_ready` for any of the slots, then `collect` and `finish`.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        layout: FlatLayout,
+        dp_group: Sequence[int],
+        create: Callable[[FlatLayout], GridReduce | TreeReduce],
+    ) -> None:
+        self._group, self._dp_group = group, dp_group
+        self._cuts = split_buckets(layout.size)
+        self._layouts = [slice_layout(layout, cut) for cut in self._cuts]
+        distinct = {part: create(part) for part in set(self._layouts)}  # equal buckets share their receive buffers
+        self._reduces = [distinct[part] for part in self._layouts]
+        self._buckets = {slot.name: range(slot.begin // BUCKET, -(-slot.end // BUCKET)) for slot in layout.slots}
+        self._slot_counts = Counter(bucket for buckets in self._buckets.values() for bucket in buckets)
+        self._order = tuple(reversed(range(len(self._cuts))))
+        self._is_order_observed = False
+        self.exchanging = 0.0
+        """Seconds of communication that computation did not hide."""
+        self.adding = 0.0
+        """Seconds spent normalizing the buckets."""
+
+    def begin(self, shards: int, mine: Mapping[Subtree, Floats], result: Floats) -> None:
+        """Start a step whose partial sums will be accumulated in `mine`."""
+        self._step = shards, mine, result
+        self._pending_slots = self._slot_counts.copy()
+        self._ready = list[int]()
+        self._started = 0
+
+    def mark_ready(self, name: str) -> None:
+        """Record that a slot's partial sums are final, and start the buckets that waited for it."""
+        for bucket in reversed(self._buckets[name]):
+            self._pending_slots[bucket] -= 1
+            if not self._pending_slots[bucket]:
+                self._ready.append(bucket)
+        self._start_ready_buckets()
+
+    def gather_headers(self, header: Header) -> tuple[Header, ...]:
+        """All-gather the headers and return them in rank order."""
+        began = time.perf_counter()
+        headers = self._reduces[0].gather_headers(header)
+        self.exchanging += time.perf_counter() - began
+        return headers
+
+    def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
+        """Complete all buckets but the last, then all-gather the headers and start its reduce-scatter."""
+        began, last = time.perf_counter(), self._order[-1]
+        self._pending_slots.clear()  # a rank without micro-batches has marked nothing
+        self._start_ready_buckets()
+        self._group.join()
+        if not self._is_order_observed and len(self._ready) == len(self._order):
+            header = msgspec.structs.replace(header, bucket_order=tuple(self._ready))
+        totals = self._reduces[last].collect(header, shards, self._cut(mine, last))
+        self.exchanging += time.perf_counter() - began
+        return totals
+
+    def finish(self, totals: Totals, result: Floats) -> None:
+        """Complete the last bucket and normalize the others. `result` is the buffer given to `begin`."""
+        began, last = time.perf_counter(), self._order[-1]
+        self._reduces[last].finish(totals, result[self._cuts[last]])
+        exchanged = time.perf_counter()
+        for bucket in self._order[:-1]:
+            for section in self._layouts[bucket].sections:
+                values = result[self._cuts[bucket]][section.begin : section.end]
+                average(section.kind, values, totals.weight, totals.samples, values)
+        self._adopt_order(totals.headers)
+        self.exchanging += exchanged - began
+        self.adding += time.perf_counter() - exchanged
+
+    def _start_ready_buckets(self) -> None:
+        while self._started < len(self._order) - 1 and not self._pending_slots[self._order[self._started]]:
+            self._group.submit(partial(self._sum_bucket, *self._step, self._order[self._started]))
+            self._started += 1
+
+    def _sum_bucket(self, shards: int, mine: Mapping[Subtree, Floats], result: Floats, bucket: int) -> None:
+        reduce = self._reduces[bucket]
+        reduce.finish(reduce.scatter(shards, self._cut(mine, bucket)), result[self._cuts[bucket]])
+
+    def _cut(self, mine: Mapping[Subtree, Floats], bucket: int) -> dict[Subtree, Floats]:
+        return {node: flat[self._cuts[bucket]] for node, flat in mine.items()}
+
+    def _adopt_order(self, headers: Sequence[Header]) -> None:
+        """Use the order that the first computing rank observed, or one late slot could delay all buckets."""
+        if order := next(filter(None, (headers[rank].bucket_order for rank in self._dp_group)), None):
+            self._order, self._is_order_observed = order, True

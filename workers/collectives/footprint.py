@@ -1,0 +1,37 @@
+"""Memory model of gradient accumulation and the all-reduce."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from workers.collectives.buckets import BUCKET
+from workers.collectives.tree import PIECE
+from workers.numerics.reduction import count_partial_sums, cover
+
+
+@dataclass(frozen=True, slots=True)
+class GradientMemory:
+    """The bytes that one rank needs for gradients."""
+
+    owned: int
+    """Accumulation, result and receive buffers."""
+    mapped: int
+    """Peers' shared memory that the rank reads. It counts in the rank's RSS, but takes no more of the node's memory."""
+
+
+def estimate_gradient_memory(
+    gradient_bytes: int, ranges: Sequence[tuple[int, int]], index: int, *, overlaps: bool, is_one_node: bool = True
+) -> GradientMemory:
+    """Estimate the memory of rank `index` in a fully connected data-parallel group without a degraded replica.
+
+    `gradient_bytes` is the size of its flat buffer, and `ranges` holds each rank's micro-batches. `overlaps` is the
+    argument of `create_all_reduce`.
+    """
+    shards, ranks = max(end for _, end in ranges), len(ranges)
+    accumulation = gradient_bytes * max(1, count_partial_sums(shards, *ranges[index]))
+    if ranks == 1:
+        return GradientMemory(accumulation, 0)
+    result = (min(gradient_bytes, 4 * BUCKET) if overlaps else gradient_bytes) // ranks
+    peer_sums = sum(len(cover(shards, *each)) for peer, each in enumerate(ranges) if peer != index)
+    if is_one_node:
+        return GradientMemory(accumulation + result, peer_sums * gradient_bytes // ranks + (ranks - 1) * result)
+    return GradientMemory(accumulation + result + peer_sums * min(result, 2 * 4 * PIECE), 0)
