@@ -39,7 +39,7 @@ def bare_steps(group: HostGroup, plan: Plan, code: str, batch: int, steps: int, 
 
     `road` is the host-device transfer mode; `copied` simulates device memory (workers/compute/device/transfer.py).
     """
-    from workers.collectives.tree import TreeReduce  # mindspore's import must not run in the parent
+    from workers.collectives.reduce import create_all_reduce  # mindspore's import must not run in the parent
     from workers.rank.session import prepare
     from workers.wire.activity import ActivityPage
     from workers.wire.headers import Header
@@ -74,7 +74,7 @@ def bare_steps(group: HostGroup, plan: Plan, code: str, batch: int, steps: int, 
         page = ActivityPage(Path(folder) / "phase")
         prepared.probe(page)
         step, header = prepared.step, Header(0, 0, 1, False, b"", ())
-        tree, seconds = TreeReduce(group, step.model.layout, place.ranges, step.model.shared), []
+        tree, seconds = create_all_reduce(plan, group, place, step.model.layout, group.memory.floats), []
         samples = float(shards * batch)
         for index in range(steps):
             began = time.perf_counter()

@@ -48,6 +48,7 @@ def step(prepared: Prepared, index: int, ranks: int, page: ActivityPage) -> floa
         part = slice(section.begin, section.end)
         model.reduced[part] = total[part] / np.float32(divisors.get(section.kind, 1.0))
     prepared.step.release(list(sums.values()))
+    prepared.step.sum_tied()
     prepared.step.apply(index)
     return aggregate_metrics(tuple(records))["loss"]
 

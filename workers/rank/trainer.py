@@ -9,12 +9,12 @@ from collections.abc import Callable
 
 import msgspec
 
-from workers.collectives.grid_reduce import SharedBuffers
 from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce, create_all_reduce
 from workers.collectives.tree import TreeReduce
 from workers.compute.engine.evaluation import evaluate
 from workers.compute.engine.step import Step
+from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.mesh import RankGroups, find_groups
 from workers.numerics.metrics import aggregate_metrics, check_finite_losses, check_nonzero_weight, collect_records
 from workers.numerics.state import State
@@ -67,7 +67,6 @@ class Trainer:
         self.profiling = Profiling(work, channel, storage, page)
         self._holds_state = False
         self._step_commit = StepCommit(step)
-        self._shared_buffers = SharedBuffers(step.tp_group.zeros)
         self._evaluation: dict[str, float] = {}
         self.moved_at = time.monotonic()
         """When the last step was applied, or a generation began."""
@@ -90,7 +89,8 @@ class Trainer:
     def run(self, plan: Plan, group: Group) -> Outcome:
         """Train in this generation until it ends. Raise PeerLost if a peer is lost: the state stays as last applied."""
         model, groups = self.step.model, find_groups(plan, group.rank)
-        tree = create_all_reduce(plan, group, groups, model.layout, model.shared, self._shared_buffers)
+        overlaps = self.work.execution != "graph"  # a single graph returns all gradients at once
+        tree = create_all_reduce(plan, group, groups, model.layout, self.step.tp_group.zeros, overlaps=overlaps)
         self._agree(plan, group, tree, groups)
         self.step.enter(group, groups, self.page)
         if plan.is_closing:
@@ -116,14 +116,14 @@ class Trainer:
         givers, model = len(plan.givers), self.step.model
         before = msgspec.structs.replace(plan, members=plan.members[:givers], layout=plan.given_in)
         groups = find_groups(before, group.rank)
-        tree = TreeReduce(group, model.layout, groups.ranges, model.shared, groups.dp_group)
+        tree = TreeReduce(group, model.layout, groups.ranges, aligned_zeros(0), groups.dp_group)
         self._reconcile(before, group, tree, groups)
         send_state(self.state, group, range(givers, group.size), self._extras())
 
     def take(self, plan: Plan, group: Group) -> None:
         """Receive the state from the senders of a resharding group."""
         opening, model = self._opening(plan, has_state_peers=False), self.step.model
-        tree = TreeReduce(group, model.layout, ((0, 0),), model.shared, (group.rank,))
+        tree = TreeReduce(group, model.layout, ((0, 0),), aligned_zeros(0), (group.rank,))
         # Take part in the header exchanges by which the senders first synchronize their state.
         headers = tree.gather_headers(opening)
         self.moved_at = time.monotonic()  # the senders have finished their last step
@@ -203,7 +203,7 @@ class Trainer:
 
     def _one_step(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> Verdict:
         index, watch = self.state.step, StepWatch(self.step.clock, tree, group)
-        computed = self.step.compute(index, groups.shards, self.page, group.poll)
+        computed = self.step.compute(index, groups.shards, self.page, group.poll, tree)
         mine = dict(computed.sums)
         try:
             occupied = self.step.sampling.occupied(index)
@@ -217,6 +217,7 @@ class Trainer:
             check_nonzero_weight(index, totals.weight)
             self.page.enter(Activity.GATHER, index)
             tree.finish(totals, self.step.model.reduced)
+            self.step.sum_tied(group, groups)
             if plan.layout.ranks > 1:
                 self._step_commit.agree(self._header(plan), tree, records)
         finally:

@@ -4,32 +4,42 @@ Gradients are merged as they arrive, so only about log2(micro-batches) partial s
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 
 import numpy as np
 
-from workers.numerics.flat_buffer import FlatLayout, Floats, Slot, merge
+from workers.collectives.memory import discard_pages
+from workers.numerics.flat_buffer import FlatLayout, Floats, merge
 from workers.numerics.reduction import Subtree, merges_after
 from workers.numerics.rounding import round_to_bf16, rounded
 from workers.numerics.state import Array
 
 
-@dataclass(slots=True)
 class Pool:
-    """A free list of flat buffers, which avoids allocation in each step."""
+    """A free list of flat buffers, which avoids allocation in each step.
 
-    layout: FlatLayout
-    make: Callable[[], Floats]
-    free: list[Floats] = field(default_factory=list)
-    slots: dict[str, Slot] = field(init=False)
+    `first` is handed out before any other. It is the optimizer's input, so the all-reduce works in place.
+    """
 
-    def __post_init__(self) -> None:
-        """Index the slots by name."""
-        self.slots = {slot.name: slot for slot in self.layout.slots}
+    def __init__(self, layout: FlatLayout, make: Callable[[], Floats], first: Floats) -> None:
+        self.slots = {slot.name: slot for slot in layout.slots}
+        self._make, self._first, self._free = make, first, [first]
 
     def take(self) -> Floats:
         """Return a buffer without clearing it."""
-        return self.free.pop() if self.free else self.make()
+        return self._free.pop(0) if self._free else self._make()
+
+    def release(self, buffers: Sequence[Floats]) -> None:
+        """Keep buffers for reuse."""
+        self._free = sorted([*self._free, *buffers], key=lambda buffer: buffer is not self._first)
+
+    def trim(self, count: int) -> None:
+        """Free the unused buffers beyond `count`, but never the first."""
+        del self._free[max(1, count) :]
+
+    def free_memory(self) -> None:
+        """Return the memory of all buffers to the OS. The pool stays usable."""
+        self.trim(1)
+        discard_pages(self._first)
 
 
 class GradientAccumulator:
@@ -43,8 +53,18 @@ class GradientAccumulator:
         self._stack = [pool.take() for _ in nodes]
         """The completed subtrees, followed by the partial sums of the current one."""
         self._depths = dict.fromkeys(pool.slots, 0)
+        self.sums = dict(zip(nodes, self._stack, strict=True))
+        """The buffers in which the sums of the subtrees form."""
+        self.on_ready: Callable[[str], None] = lambda name: None
+        """Called when a slot has got its last micro-batch."""
 
     def push(self, shard: int, name: str, value: Array) -> None:
+        """Accumulate a slot's next micro-batch."""
+        self._merge(shard, name, value)
+        if shard == self._nodes[-1][1] - 1:
+            self.on_ready(name)
+
+    def _merge(self, shard: int, name: str, value: Array) -> None:
         """Push a slot's next micro-batch on its stack. If a merge is due, add it directly to the top."""
         slot, depth = self._pool.slots[name], self._depths[name]
         merges = merges_after(next(node for node in self._nodes if shard < node[1]), shard)
@@ -64,9 +84,9 @@ class GradientAccumulator:
     def finish(self) -> dict[Subtree, Floats]:
         """Return the sums of the subtrees, and release the other buffers."""
         assert set(self._depths.values()) <= {len(self._nodes)}, "every slot got every micro-batch"
-        self._pool.free.extend(self._stack[len(self._nodes) :])
-        return dict(zip(self._nodes, self._stack, strict=False))
+        self._pool.release(self._stack[len(self._nodes) :])
+        return self.sums
 
     def release(self) -> None:
         """Return all buffers to the pool."""
-        self._pool.free.extend(self._stack)
+        self._pool.release(self._stack)

@@ -7,6 +7,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter
 
+from workers.collectives.tied import TiedWeight
 from workers.compute.cells.loss_scale import LOSS_SCALE_KEY, LossScale
 from workers.compute.cells.parameters import buffers
 from workers.compute.device.transfer import create_transfer
@@ -14,7 +15,7 @@ from workers.compute.engine.network import Network
 from workers.compute.engine.notes import notes_of
 from workers.compute.optimizers.sharding import RankOptimizer
 from workers.compute.rng.dropout import keys
-from workers.numerics.flat_buffer import LINE, Floats, Kind, lay_out
+from workers.numerics.flat_buffer import Floats, Kind, lay_out
 from workers.numerics.loss_scale import MIN_SCALE, resolve_loss_scale, update_loss_scale
 from workers.numerics.mesh import Mesh
 from workers.numerics.state import Array
@@ -27,10 +28,11 @@ GRADIENTS: Mapping[str, Kind] = {"fp32": "gradient", "bf16": "rounded"}
 class Model:
     """The training state of the rank that holds the parameters `held`.
 
-    `views` holds the values (see Transfer.views), and `notes` holds warnings for the user.
+    `views` holds the values (see Transfer.views), and `notes` holds warnings for the user. `tied` lists the trained
+    weights with several uses in this rank's pipeline. Each local use gets its own gradient slot.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         network: Network,
         held: Sequence[Parameter],
@@ -38,6 +40,7 @@ class Model:
         mesh: Mesh,
         precision: Precision,
         zeros: Callable[[int], Floats],
+        tied: Sequence[TiedWeight] = (),
     ) -> None:
         self.network, self.program, self.mesh, self.precision = network, network.program, mesh, precision
         self.update, self.optimizer, self.weights, self.scale = update, update.optimizer, update.weights, update.scale
@@ -55,19 +58,24 @@ class Model:
         self.others = frozenset(item.name for item in self.weights) - {item.name for item in update.updated}
         """The weights that other ranks update."""
         self.notes = (*network.describe_modes(), *notes_of(self.program, network.roots, self.weights, self.scale))
+        self.tied = tuple(tied)
+        uses = {item.name: [item.name] for item in self.weights}
+        uses |= {weight.name: [name for name, stage in weight.uses if stage == mesh.stage] for weight in tied}
+        gradient = GRADIENTS[precision.gradients]
         self.layout = lay_out(
-            [(item.name, GRADIENTS[precision.gradients], tuple(item.shape)) for item in self.weights]
+            [(name, gradient, tuple(item.shape)) for item in self.weights for name in uses[item.name]]
             + [(name, kind, tuple(self._held[name].shape)) for name, kind in self.buffers.items()]
         )
         self.slots = {slot.name: slot for slot in self.layout.slots}
-        self.reduced = self.layout.empty()
-        self.shared = zeros(self.layout.size // 2 + LINE)
-        """Memory in which peers read this rank's part of `reduced`."""
+        self.reduced = self.flat()
+        """The result of the all-reduce. The next step accumulates in it."""
+        self.gradients = {item.name: self.slots[uses[item.name][0]].view(self.reduced) for item in self.weights}
+        """Each weight's total gradient within `reduced`."""
         self.parameters = dict(self._list_state())
         """The parameters of the training state, by their keys in it."""
         self.transfer = create_transfer(self.parameters, [cell.key for cell in network.generators])
         self.views = self.transfer.views
-        self._gradients = self.transfer.inputs([self.slots[item.name].view(self.reduced) for item in update.updated])
+        self._gradients = self.transfer.inputs([self.gradients[item.name] for item in update.updated])
 
     @property
     def loss_scale(self) -> float:

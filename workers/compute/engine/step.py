@@ -13,9 +13,12 @@ from functools import partial
 import numpy as np
 
 from workers.collectives.all_gather import all_gather_weights
+from workers.collectives.buckets import BucketedReduce
 from workers.collectives.group import Group
 from workers.collectives.pipe import StageChannel
+from workers.collectives.reduce import Reduce
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.collectives.tied import sum_tied_gradients
 from workers.compute.engine.accumulation import GradientAccumulator, Pool
 from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
 from workers.data.feed import Feed
@@ -23,7 +26,7 @@ from workers.messages.reason import Reason
 from workers.numerics.clipping import compute_clip_factor, overflows, square_sum
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import RankGroups
-from workers.numerics.reduction import Subtree, cover
+from workers.numerics.reduction import Subtree, count_partial_sums, cover
 from workers.numerics.sampling import Sampling
 from workers.numerics.schedules import FORWARD, Backward, Forward, schedule_passes
 from workers.numerics.state import Array, ids_digest
@@ -107,16 +110,29 @@ class Step:
         self._stages, self._last_stage = model.mesh.virtual_stages, model.mesh.stage_count - 1
         self._pace = pace / len(self._stages)
         self._context = context
-        self._pool = Pool(model.layout, model.flat)
+        self._pool = Pool(model.layout, model.flat, model.reduced)
         self._pipe = StageChannel(tp_group.zeros, np.float16 if model.precision.activations == "fp16" else np.float32)
 
-    def compute(self, step: int, shards: tuple[int, int], page: ActivityPage, poll: Callable[[], None]) -> Computed:
-        """Compute and accumulate this rank's micro-batches. `poll` is polled between them and may raise to abort."""
+    def compute(
+        self,
+        step: int,
+        shards: tuple[int, int],
+        page: ActivityPage,
+        poll: Callable[[], None],
+        reduce: Reduce | None = None,
+    ) -> Computed:
+        """Compute and accumulate this rank's micro-batches. `poll` is polled between them and may raise to abort.
+
+        This overwrites `model.reduced`. A bucketed `reduce` starts during the last backward pass.
+        """
         occupied = self.sampling.occupied(step)
         if (step + 1) % DATA_CHECK_STEPS == 0 or step + 1 == self._context.steps:
             page.enter(Activity.FETCH, step)
             self.feed.verify_first_batch()
         sums = GradientAccumulator(self._pool, cover(occupied, *shards))
+        if isinstance(reduce, BucketedReduce):
+            reduce.begin(occupied, sums.sums, self.model.reduced)
+            sums.on_ready = reduce.mark_ready
         try:
             load = partial(self._load, step, sums, page)
             records = tuple(self._run_schedule(range(shards[0], min(shards[1], occupied)), load, poll))
@@ -154,6 +170,7 @@ class Step:
         """Attach model-parallel communication to a generation's process group."""
         self.tp_group.enter(group, groups.tp_group, page)
         self._pipe.enter(group, groups.before, groups.after, page)
+        self._pool.trim(count_partial_sums(self.sampling.shards, *groups.shards))
 
     def end_exchanges(self) -> None:
         """Complete model-parallel communication and raise any deferred error."""
@@ -169,7 +186,18 @@ class Step:
 
     def release(self, buffers: list[Floats]) -> None:
         """Keep these flat vectors for the next step."""
-        self._pool.free.extend(buffers)
+        self._pool.release(buffers)
+
+    def free_buffers(self) -> None:
+        """Return the gradient memory to the OS until the next step. No reduced step may be waiting to be applied."""
+        self._pool.free_memory()
+
+    def sum_tied(self, group: Group | None = None, groups: RankGroups | None = None) -> None:
+        """Add up the reduced gradients of each tied weight's uses. Without a group, only local uses count."""
+        if self.model.tied:
+            began = time.perf_counter()
+            sum_tied_gradients(group, groups, self.model.tied, self.model.slots, self.model.reduced)
+            self.clock.exchange += time.perf_counter() - began
 
     def drop_metrics(self) -> None:
         """Discard metrics that user code recorded outside a step, such as during evaluation."""
@@ -179,7 +207,7 @@ class Step:
         """Return the sum of squares of each reduced gradient, if these are clipped, or the loss is scaled."""
         if self.model.program.clip_norm is None and self.model.scaler is None:
             return {}
-        return {slot.name: square_sum(slot.view(self.model.reduced)) for slot in self.model.layout.gradients}
+        return {name: square_sum(gradient) for name, gradient in self.model.gradients.items()}
 
     def apply(self, step: int = 0, squares: Mapping[str, float] | None = None) -> None:
         """Apply the reduced buffers and gradients.
@@ -212,8 +240,8 @@ class Step:
             model.scale / model.loss_scale
         )
         if by != 1:
-            for slot in model.layout.gradients:
-                slot.view(model.reduced)[...] *= by
+            for gradient in model.gradients.values():
+                gradient[...] *= by
         model.update_loss_scale(overflows=False)
         return True
 
