@@ -304,7 +304,7 @@ def test_newest_is_half_written(storage: FolderStorage, tmp_path: Path, harm: st
         "flipped": Reason.of("other_checksum"),
         "missing piece": "is missing",
         "missing manifest": "is missing",
-        "torn manifest": Reason.of("invalid_manifest", key="", why=""),
+        "torn manifest": Reason.of("invalid_manifest", key=key(JOB, newest), why=""),
     }[harm]
     assert len(loaded.skipped) == 1
     assert words in loaded.skipped[0]
