@@ -96,6 +96,8 @@ class Context:
         self._steps = steps
         self.make_sum: Callable[[Sequence[Any]], Any] | None = None
         """The factory behind `Sum`, set by the rank."""
+        self.make_adamw: Callable[..., Any] | None = None
+        """The factory behind `AdamW`, set by the rank."""
         self.marked: list[tuple[Any, int]] = []
         """The cells passed to `slice`, with their partition counts."""
         self._metrics: dict[str, tuple[float, float]] = {}
@@ -125,6 +127,22 @@ class Context:
             raise ProgramError(Reason.of("refused_rate", batch=per_batch, warmup=warmup))
         full = base * self.batch / per_batch
         return [full * min(1.0, (step + 1) / max(1, warmup)) for step in range(self.steps)]
+
+    def AdamW(  # noqa: N802 - it makes an optimizer, as MindSpore's classes do
+        self,
+        parameters: Sequence[Any],
+        learning_rate: Any = 1e-3,
+        betas: Sequence[float] = (0.9, 0.999),
+        eps: float = 1e-8,
+        weight_decay: Any = 0.01,
+    ) -> Any:
+        """Return an `nn.Optimizer` with the semantics and defaults of `torch.optim.AdamW`, for float32 parameters.
+
+        Unlike `nn.AdamWeightDecay`, it corrects the bias of both moments and decays every parameter. Parameter groups
+        (`lr`, `weight_decay`) and schedules work as in MindSpore's optimizers.
+        """
+        assert self.make_adamw is not None, "only a rank calls `build`"
+        return self.make_adamw(parameters, learning_rate, betas, eps, weight_decay)
 
     def Sum(self, parts: Sequence[Any]) -> Any:  # noqa: N802 - it makes a cell, as MindSpore's classes do
         """Return a tensor-parallel cell that passes its input to every cell in `parts` and sums their outputs.

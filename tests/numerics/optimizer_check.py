@@ -3,22 +3,26 @@
 import gc
 import tempfile
 import zlib
+from contextlib import contextmanager, nullcontext
 from functools import cache
 from pathlib import Path
 
+import mindspore as ms
 import msgspec
 import numpy as np
-from mindspore import Tensor, nn
+import pytest
+from mindspore import Parameter, Tensor, nn
 
 from benchmarks.support.optimizers import OPTIMIZERS, SCHEDULES
 from service.settings import ROOT
 from tests.numerics import one_process
 from workers.compute.device.runtime import choose_device
 from workers.compute.loading.building import load
+from workers.compute.optimizers.adamw import AdamW
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.errors import ProgramError
 from workers.local_spec import checked, read_spec, work_of
-from workers.messages.reason import Reason
+from workers.messages.reason import Reason, kinds_in
 from workers.numerics.optimizer_state import migrate_optimizer_state
 from workers.profiling.cost_profile import survey
 from workers.rank.session import prepare
@@ -113,6 +117,50 @@ def resume_released(optimizer):
             assert np.array_equal(joined[:, :9], stored["optimizer/moment.2.weight.0"][:, :9])
         page = ActivityPage(Path(storage) / "phase")
         return [one_process.step(prepared, index, 1, page) for index in (2, 3)][-1], released
+
+
+@contextmanager
+def pynative_mode():
+    load_program()
+    ms.set_context(mode=ms.PYNATIVE_MODE)
+    ms.runtime.launch_blocking()
+    try:
+        yield
+    finally:
+        ms.set_context(mode=ms.GRAPH_MODE)
+
+
+def compare_adamw(is_eager, has_groups):
+    """The large eps shows where it is added. The first shape has two chunks and a remainder."""
+    load_program()
+    shapes, rates = {"weight": (257, 259), "gamma": (5,), "scalar": ()}, [0.1, 0.0, 0.05, 0.2]
+    parameters = [Parameter(Tensor(make_gradient(name, shape, 9)), name) for name, shape in shapes.items()]
+    groups = [
+        {"params": parameters[2:], "weight_decay": nn.ExponentialDecayLR(0.4, 0.5, 1)},
+        {"params": parameters[1:2], "weight_decay": 0.0, "lr": 0.25},
+        {"params": parameters[:1]},
+    ]
+    with pynative_mode() if is_eager else nullcontext():
+        optimizer = AdamW(groups if has_groups else parameters, rates, (0.8, 0.999), 0.1, 0.3)
+        for step in range(len(rates)):
+            optimizer(tuple(Tensor(make_gradient(item.name, item.shape, step)) for item in optimizer.parameters))
+    for item in parameters:
+        weight, mean, square = make_gradient(item.name, item.shape, 9).astype(np.float64), 0, 0
+        for step, default in enumerate(rates):
+            overrides = {"gamma": (0.25, 0), "scalar": (default, 0.4 * 0.5**step)} if has_groups else {}
+            rate, decay = overrides.get(item.name, (default, 0.3))
+            gradient = make_gradient(item.name, item.shape, step).astype(np.float64)
+            mean, square = 0.8 * mean + 0.2 * gradient, 0.999 * square + 0.001 * gradient**2
+            direction = mean / (1 - 0.8 ** (step + 1)) / (np.sqrt(square / (1 - 0.999 ** (step + 1))) + 0.1)
+            weight = weight - rate * (direction + decay * weight)
+        np.testing.assert_allclose(item.asnumpy(), weight, rtol=0, atol=5e-6, err_msg=item.name)
+
+
+def refuse_adamw(dtype, arguments):
+    load_program()
+    with pytest.raises(ProgramError) as caught:
+        AdamW([Parameter(np.ones(3, dtype), "weight")], **arguments)
+    return kinds_in(Reason.from_error(caught.value))
 
 
 def profile(params):

@@ -50,6 +50,7 @@ def assert_matches_one_rank(check, params, layout):
         ("last two", "plain", {"optimizer": 3}),
         ("closure", "sliced", TENSOR),
         ("decay", "sliced", TENSOR),
+        ("adamw", "sliced", TENSOR),
         ("Warmup", "sliced", TENSOR),
         ("mask", "plain", ZERO),
         ("GroupsInside", "plain", ZERO),
@@ -108,6 +109,19 @@ def test_sliced_state_keeps_its_checkpoint_names(check, optimizer, prefix):
 def test_state_of_the_previous_release_is_restored(check, optimizer, was_correct):
     loss, released = check("resume_released", optimizer)
     assert (loss == pytest.approx(released, rel=1e-6)) == was_correct
+
+
+@pytest.mark.parametrize("has_groups", [False, True])
+@pytest.mark.parametrize("is_eager", [False, True])
+def test_adamw_matches_a_float64_reference(check, is_eager, has_groups):
+    check("compare_adamw", is_eager, has_groups)
+
+
+def test_adamw_rejects_invalid_arguments(check):
+    assert check("refuse_adamw", "float32", {"betas": (0.9, 1.0)}) == {"adamw_betas"}
+    assert check("refuse_adamw", "float32", {"betas": 0.9}) == {"adamw_betas"}
+    assert check("refuse_adamw", "float32", {"eps": "1e-8"}) == {"adamw_eps"}
+    assert check("refuse_adamw", "float16", {}) == {"adamw_dtype"}
 
 
 @pytest.mark.endurance

@@ -206,6 +206,7 @@ def make_network(params, make_sum=PlainSum):
 
 
 def build(ctx):
+    FACTORIES["adamw"] = lambda parameters: ctx.AdamW(layerwise(parameters), weight_decay=0.3)
     network = make_network(ctx.params, ctx.Sum)
     if ctx.params["network"] == "sliced":
         ctx.slice(network, parts=2)

@@ -13,6 +13,7 @@ import numpy as np
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.compute.loading.user_modules import apply_python_path, step_aside
+from workers.compute.optimizers.adamw import AdamW
 from workers.compute.tensor_parallel.sums import Sum, refuse_tied
 from workers.data.dataset import as_indexable
 from workers.data.seeding import install_seeding
@@ -53,6 +54,7 @@ def build(entry: str, code: Path, context: Context, tp_group: TensorParallelGrou
     seed_everything(context.seed)  # the module may sample when it is imported
     function = load(entry, code)
     seed_everything(context.seed)
+    context.make_adamw = AdamW
     context.make_sum = partial(Sum, tp_group=tp_group)
     try:
         program = function(context)

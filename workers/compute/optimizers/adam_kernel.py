@@ -1,0 +1,57 @@
+"""A cache-blocked, in-place AdamW update of NumPy arrays on the SIMD routine behind `ops.Adam`.
+
+Calling the routine directly avoids the dispatch cost of PyNative operators, and lets weight decay share one pass over
+memory with the update. It runs on the calling thread, so results do not depend on the core count.
+"""
+
+import ctypes
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+import mindspore as ms
+import numpy as np
+
+from workers.numerics.flat_buffer import Floats
+
+CHUNK = 1 << 16
+"""Elements per call. A multiple of the SIMD width, because the routine rounds the remainder differently."""
+
+
+@dataclass(frozen=True, slots=True)
+class Coefficients:
+    """The scalars of one update. `step_size` and `eps` include the bias correction."""
+
+    step_size: float
+    beta1: float
+    beta2: float
+    eps: float
+    decay_factor: float
+
+
+@cache
+def load_kernel() -> Callable[..., int] | None:
+    """Return the routine, or None if this build of MindSpore does not export it."""
+    path = Path(ms.__file__).parent / "lib" / "libnnacl.so"
+    kernel = getattr(ctypes.CDLL(str(path)), "AdamFp32", None) if path.exists() else None
+    if kernel is not None:
+        pointer, size = ctypes.c_void_p, ctypes.c_size_t
+        kernel.argtypes = [*[pointer] * 3, *[ctypes.c_float] * 4, pointer, size, size, ctypes.c_bool]
+    return kernel
+
+
+def update_in_place(weight: Floats, mean: Floats, square: Floats, gradient: Floats, step: Coefficients) -> None:
+    """Update a weight and its two moments. All arrays are contiguous float32 arrays of one shape."""
+    kernel, arrays = load_kernel(), (weight, mean, square, gradient)
+    assert kernel is not None
+    if not all(item.dtype == np.float32 and item.shape == weight.shape and item.flags.c_contiguous for item in arrays):
+        raise ValueError(f"AdamW needs a float32{weight.shape} gradient, got {gradient.dtype}{gradient.shape}")
+    *state, source = (item.ctypes.data for item in arrays)
+    arguments = (*state, step.step_size, step.beta1, step.beta2, step.eps, source)
+    flat, factor = weight.reshape(-1), np.float32(step.decay_factor)
+    for begin in range(0, flat.size, CHUNK):
+        chunk = flat[begin : begin + CHUNK]
+        if step.decay_factor != 1:
+            chunk *= factor
+        kernel(*arguments, begin, begin + chunk.size, False)

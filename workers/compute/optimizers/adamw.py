@@ -1,0 +1,98 @@
+"""AdamW with PyTorch's semantics: bias-corrected moments and decoupled weight decay (arXiv 1711.05101)."""
+
+import math
+from collections.abc import Iterable, Sequence
+from numbers import Real
+from typing import Any
+
+import mindspore as ms
+import numpy as np
+from mindspore import Tensor, nn, ops
+
+from workers.compute.device.transfer import shares_memory
+from workers.compute.optimizers.adam_kernel import Coefficients, load_kernel, update_in_place
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+
+
+class AdamW(nn.Optimizer):  # type: ignore[misc]
+    """See Context.AdamW."""
+
+    def __init__(
+        self,
+        parameters: Iterable[Any],
+        learning_rate: Any = 1e-3,
+        betas: Sequence[float] = (0.9, 0.999),
+        eps: float = 1e-8,
+        weight_decay: Any = 0.01,
+    ) -> None:
+        super().__init__(learning_rate, parameters, weight_decay)
+        _validate(self.parameters, betas, eps)
+        # The kernel takes float32 betas, and the bias correction must match them.
+        self.beta1, self.beta2 = (Tensor(float(beta), ms.float32) for beta in betas)
+        self.eps, self.zero = Tensor(float(eps), ms.float32), Tensor(0.0, ms.float32)
+        self.exp_avg = self.parameters.clone("exp_avg", "zeros")
+        self.exp_avg_sq = self.parameters.clone("exp_avg_sq", "zeros")
+        if not self.is_group:  # MindSpore exempts parameters named beta or gamma; PyTorch does not
+            self.decay_flags = (self.exec_weight_decay,) * len(self.parameters)
+        self.adam = ops.Adam()
+
+    def __call__(self, gradients: Sequence[Tensor]) -> Any:
+        """Apply gradients. Compiled callers use `construct` instead."""
+        is_eager = ms.get_context("mode") == ms.PYNATIVE_MODE and type(self).construct is AdamW.construct
+        if is_eager and shares_memory() and load_kernel() is not None:
+            self._update_arrays(gradients)
+            return True
+        return super().__call__(gradients)
+
+    def construct(self, gradients: Sequence[Tensor]) -> bool:
+        """Apply gradients with MindSpore operators."""
+        gradients = self.gradients_centralization(gradients)
+        rates, decays = self.get_lr(), self.get_weight_decay()
+        self.assignadd(self.global_step, self.global_step_increase_tensor)
+        step = ops.cast(self.global_step, ms.float32).reshape(())
+        root = ops.sqrt(1 - ops.pow(self.beta2, step))
+        correction, eps = root / (1 - ops.pow(self.beta1, step)), self.eps * root
+        for index, weight in enumerate(self.parameters):
+            rate = rates[index] if self.is_group_lr else rates
+            if self.decay_flags[index]:
+                decay = decays[index] if self.is_group else decays
+                ops.assign(weight, weight * (1 - rate * decay.reshape(())))
+            # Zero powers turn off the kernel's own bias correction, which does not scale eps.
+            scalars = self.zero, self.zero, rate * correction, self.beta1, self.beta2, eps
+            self.adam(weight, self.exp_avg[index], self.exp_avg_sq[index], *scalars, gradients[index])
+        return True
+
+    def _update_arrays(self, gradients: Sequence[Tensor]) -> None:
+        if self.is_group and any(self.grad_centralization_flags):
+            gradients = self.gradients_centralization(gradients)
+        count = len(self.parameters)
+        rates = self._evaluate(list(self.learning_rate) if self.is_group_lr else [self.learning_rate] * count)
+        decays = self._evaluate(self.weight_decay if self.is_group else [self.weight_decay] * count)
+        self.global_step.asnumpy()[...] += 1
+        step, beta1, beta2, eps = (x.asnumpy().item() for x in (self.global_step, self.beta1, self.beta2, self.eps))
+        root = math.sqrt(1 - beta2**step)
+        rows = zip(self.parameters, self.exp_avg, self.exp_avg_sq, gradients, rates, decays, strict=True)
+        for weight, mean, square, gradient, rate, decay in rows:
+            coefficients = Coefficients(rate * root / (1 - beta1**step), beta1, beta2, eps * root, 1 - rate * decay)
+            values = np.asarray(gradient.asnumpy(), order="C")
+            update_in_place(weight.asnumpy(), mean.asnumpy(), square.asnumpy(), values, coefficients)
+
+    def _evaluate(self, settings: Sequence[Any]) -> list[float]:
+        """Return the current value of each tensor or schedule. A schedule that parameters share runs once."""
+        values = {
+            key: (item(self.global_step) if isinstance(item, nn.Cell) else item).asnumpy().item()
+            for key, item in {id(item): item for item in settings}.items()
+        }
+        return [values[id(item)] for item in settings]
+
+
+def _validate(parameters: Iterable[Any], betas: Any, eps: Any) -> None:
+    is_pair = isinstance(betas, Sequence) and len(betas) == 2
+    if not is_pair or not all(isinstance(beta, Real) and 0 <= np.float32(beta) < 1 for beta in betas):
+        raise ProgramError(Reason.of("adamw_betas", value=repr(betas)))
+    if not (isinstance(eps, Real) and 0 <= float(eps) < math.inf):
+        raise ProgramError(Reason.of("adamw_eps", value=repr(eps)))
+    for item in parameters:
+        if item.dtype != ms.float32:
+            raise ProgramError(Reason.of("adamw_dtype", name=item.name, type=item.dtype))
