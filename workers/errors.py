@@ -40,6 +40,10 @@ class DivergenceError(WorkerError):
     """Two ranks hold different states at the same step. This violates reproducibility and fails the job."""
 
 
+class PartitionReleased(WorkerError):
+    """A plan returns to a layout whose tensors this rank has already freed. The rank exits and is replaced."""
+
+
 class RestoreError(WorkerError):
     """All checkpoints failed verification. Restarting from step 0 would hide the data loss."""
 

@@ -24,6 +24,7 @@ from workers.wire.protocol import (
     SaveCommand,
     Work,
 )
+from workers.wire.reports import HostReport
 
 MAX_EARLIER_HOSTS = 64
 """Maximum number of earlier hosts whose orphaned processes a new host cleans up."""
@@ -108,7 +109,7 @@ def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
         match seen.host(host.number):
             case Reporting(report) if report.can_prepare and report.exit is None and not host.is_ahead:
                 found = None if report.standby is None else (report.standby.layout, report.standby.seat)
-                is_member = report.standby is not None and report.standby.rank.address in generation.addresses
+                is_member = _is_standby_process_member(report, generation)
             case _:
                 continue
         ahead = _layout_ahead(host) if host.state is HostState.WANTED else None
@@ -119,6 +120,13 @@ def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
             command = Prepare(snapshot.last, term, *(wanted or (None, 0)))
             told.append(SendCommand(job.id, host.number, command))
     return told
+
+
+def _is_standby_process_member(report: HostReport, generation: Generation) -> bool:
+    """Return whether a host runs its standby as a second process, and that process is a member."""
+    if report.standby is None or report.standby.rank.address == report.rank.address:
+        return False
+    return report.standby.rank.address in generation.addresses
 
 
 def _commands(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> list[Effect]:

@@ -1,8 +1,8 @@
 """The host actor, which starts, supervises and terminates one rank process.
 
-It forwards commands, rejects those of stale controllers, and reports the rank's status. Before a parallelism change it
-also starts a standby rank. `service/cluster/actors.py` wraps the class as a Ray actor, so this module imports neither
-Ray nor MindSpore.
+It forwards commands, rejects those of stale controllers, and reports the rank's status. Before a parallelism change in
+graph mode it also starts a standby rank. `service/cluster/actors.py` wraps the class as a Ray actor, so this module
+imports neither Ray nor MindSpore.
 """
 
 import contextlib
@@ -242,7 +242,10 @@ class RankHost:
             self._change(standby=None if told.layout is None else Standby(told.layout, told.seat))
         if before is not None:
             before.dismiss()
-        if told.layout is not None:
+        if self._work.execution != "graph":
+            assert self._rank is not None, "a command is refused before it has started"
+            send_frame(self._rank.process.channel, encode(told))
+        elif told.layout is not None:
             work = msgspec.structs.replace(self._work, layout=told.layout, seat=told.seat, is_newcomer=True)
             threading.Thread(target=self._run_standby, args=(work,), name="standby", daemon=True).start()
 
@@ -269,7 +272,7 @@ class RankHost:
                 self._change(standby=None)
             if rank is self._rank:
                 said = {"rank": rank.report, "exit": rank.exit, "stuck": rank.stuck, "usage": rank.usage}
-                self._change(is_news=is_news, **said)
+                self._change(is_news=is_news, standby=_update_standby(self._report.standby, rank), **said)
             elif rank is self._standby:
                 standby = Standby(rank.work.layout, rank.work.seat, rank.report, rank.exit)
                 self._change(is_news=is_news, standby=standby)
@@ -278,6 +281,14 @@ class RankHost:
             if former is not None and former.report.state in ("parked", "stopped"):
                 self._former = None
                 former.dismiss()
+
+
+def _update_standby(requested: Standby | None, rank: SupervisedRank) -> Standby | None:
+    """Return the status of the requested standby, updated if the rank has built it within its own process."""
+    reply = rank.report.standby
+    if requested is None or reply is None or (reply.layout, reply.seat) != (requested.layout, requested.seat):
+        return requested
+    return msgspec.structs.replace(reply, exit=rank.exit)
 
 
 def _not_started(error: Exception) -> RankReport:

@@ -106,7 +106,7 @@ class SupervisedRank:
 
 
 def _is_routine_progress(before: RankReport, now: RankReport) -> bool:
-    said = [(report.generation, report.saved, report.notice, report.trouble) for report in (before, now)]
+    said = [(each.generation, each.saved, each.notice, each.trouble, each.standby) for each in (before, now)]
     return now.state == before.state == "training" and said[0] == said[1]
 
 

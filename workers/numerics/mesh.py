@@ -85,7 +85,7 @@ def count_active_ranks(ranks: int, each: int, redundancy: int) -> int:
 def find_groups(plan: Plan, rank: int) -> RankGroups:
     """Return the communication groups of a member of the plan."""
     layout, ranks = _find_layout(plan, rank)
-    mesh = Mesh(layout, (rank - ranks[0]) % layout.ranks)
+    mesh = find_mesh(plan, rank)
 
     def along(index: int, size: int, stride: int) -> tuple[int, ...]:
         return tuple(rank + (other - index) * stride for other in range(size))
@@ -104,6 +104,12 @@ def find_groups(plan: Plan, rank: int) -> RankGroups:
         after=pipeline[(mesh.stage + 1) % layout.stages],
         reports_loss=rank == pipeline[-1] and mesh.tensor_rank == 0,
     )
+
+
+def find_mesh(plan: Plan, rank: int) -> Mesh:
+    """Return the layout and coordinates of a member of the plan."""
+    layout, ranks = _find_layout(plan, rank)
+    return Mesh(layout, (rank - ranks[0]) % layout.ranks)
 
 
 def list_dp_replicas(plan: Plan) -> tuple[range, ...]:

@@ -1,13 +1,16 @@
-"""In-memory resharding: transfers training state from outgoing ranks to their replacements.
+"""In-memory state transfer from the ranks of one generation to those of the next.
 
 This is needed when the layout changes, or when the only holder of a partition leaves. Senders (`Plan.givers`) and
-receivers form a temporary group. Senders list their tensors, and a receiver requests each tensor from one sender.
+receivers form a temporary group. Senders list their tensors, and a receiver requests each tensor that it lacks from one
+sender. A rank that reshards within its process (resharding.py) is both.
 """
 
 import hmac
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 
 import msgspec
+import numpy as np
 import xxhash
 
 from workers.collectives.buffers import as_bytes, copy_received
@@ -16,7 +19,7 @@ from workers.errors import DivergenceError
 from workers.messages.reason import Reason
 from workers.numerics.state import Array, State
 from workers.rank.state_sync import StateExtras
-from workers.wire.protocol import Plan, decode, encode
+from workers.wire.protocol import Member, Plan, decode, encode
 
 
 class Inventory(msgspec.Struct, frozen=True, array_like=True):
@@ -27,73 +30,118 @@ class Inventory(msgspec.Struct, frozen=True, array_like=True):
     extras: StateExtras
 
 
-def is_sender(plan: Plan, host: int, address: str) -> bool:
-    """Return whether this rank is a sender in the plan. Another rank on its host may be a receiver."""
-    return any((giver.host, giver.address) == (host, address) for giver in plan.givers)
+@dataclass(frozen=True, slots=True)
+class Transfer:
+    """The temporary group of a state transfer. Each process has one rank in it, and senders come first."""
+
+    plan: Plan
+    senders: range
+    receivers: tuple[int, ...]
+
+    @property
+    def source_plan(self) -> Plan:
+        """The senders in their own layout."""
+        members = self.plan.members[: len(self.senders)]
+        return msgspec.structs.replace(self.plan, members=members, layout=self.plan.given_in)
+
+    def find_rank(self, host: int, address: str) -> int | None:
+        """Return the rank of a process, or None if it takes no part."""
+        return next((each.rank for each in self.plan.members if _identify(each) == (host, address)), None)
 
 
-def build_transfer_plan(plan: Plan) -> Plan:
-    """Return the plan of the temporary group, with senders before receivers."""
-    stays = {giver.host for giver in plan.givers if plan.counts_on(giver.host, giver.address)}
-    everybody = (*plan.givers, *(member for member in plan.members if member.host not in stays))
-    members = tuple(msgspec.structs.replace(member, rank=rank) for rank, member in enumerate(everybody))
+def plan_transfer(plan: Plan, *, is_in_process: bool) -> Transfer:
+    """Return the state transfer that precedes a generation. Senders also receive only if `is_in_process`."""
+    processes = {_identify(each): each for each in plan.givers}
+    processes |= {_identify(each): each for each in plan.members if _identify(each) not in processes}
+    members = tuple(msgspec.structs.replace(member, rank=rank) for rank, member in enumerate(processes.values()))
+    training = set(map(_identify, plan.members))
+    candidates = members if is_in_process else members[len(plan.givers) :]
+    receivers = tuple(each.rank for each in candidates if _identify(each) in training)
     # A derived secret keeps this group's connections distinct from the training group's.
     secret = hmac.digest(bytes.fromhex(plan.secret), b"handover", "sha256").hex()
-    return msgspec.structs.replace(plan, members=members, secret=secret, is_grid=False, smaller=None)
+    group_plan = msgspec.structs.replace(plan, members=members, secret=secret, is_grid=False, smaller=None)
+    return Transfer(group_plan, range(len(plan.givers)), receivers)
 
 
-def send_state(state: State, group: Group, takers: Sequence[int], extras: StateExtras) -> None:
-    """Send each receiver the tensors that it requests."""
-    held = Inventory({name: array.nbytes for name, array in state.arrays.items()}, extras)
-    group.exchange(dict.fromkeys(takers, Outgoing(encode(held))), {})
-    parcels = {}
-    for taker, asked in group.exchange({}, dict.fromkeys(takers, ())).items():
-        tensors = _bytes(state.arrays, decode(list[str], asked.header))
-        parcels[taker] = Outgoing(_digest(tensors), tensors)
-    group.exchange(parcels, {})
+def transfer_state(
+    transfer: Transfer, group: Group, local: Mapping[str, Array], extras: StateExtras, target: State
+) -> StateExtras:
+    """Send from `local` and fill `target`, as far as this rank has these roles. Return the non-tensor state.
 
-
-def receive_state(state: State, group: Group, givers: Sequence[int], near: Collection[int]) -> StateExtras:
-    """Receive this rank's tensors and return the non-tensor state. `near` lists the senders on this node.
-
-    Raises DivergenceError if a tensor is missing or fails its checksum.
+    `local` holds this rank's up-to-date tensors. They may be shared with `target`, and are never written. Raises
+    DivergenceError if a tensor is missing or fails its checksum.
     """
-    received = group.exchange({}, dict.fromkeys(givers, ()))
-    held = {giver: decode(Inventory, arrival.header) for giver, arrival in received.items()}
-    asked = choose_senders(state.names, {giver: each.tensors for giver, each in held.items()}, near, group.rank)
-    group.exchange({giver: Outgoing(encode(names)) for giver, names in asked.items()}, {})
-    places = {giver: _bytes(state.arrays, names) for giver, names in asked.items()}
-    for giver, arrival in group.exchange({}, places).items():
-        copy_received(arrival, places[giver])
-        if _digest(places[giver]) != arrival.header:
-            raise DivergenceError(Reason.of("refused_handover", rank=giver))
-    group.confirm()
-    extras = held[givers[0]].extras
-    state.step, state.ledger, state.epoch_ledger = extras.step, extras.ledger, extras.epoch_ledger
+    is_sender, is_receiver = group.rank in transfer.senders, group.rank in transfer.receivers
+    senders = [rank for rank in transfer.senders if is_receiver and rank != group.rank]
+    receivers = [rank for rank in transfer.receivers if is_sender and rank != group.rank]
+    inventory = Outgoing(encode(Inventory({name: array.nbytes for name, array in local.items()}, extras)))
+    received = group.exchange(dict.fromkeys(receivers, inventory), dict.fromkeys(senders, ()))
+    inventories = {sender: decode(Inventory, message.header) for sender, message in received.items()}
+    missing = [name for name in target.names if is_receiver and name not in local]
+    sizes = {sender: each.tensors for sender, each in inventories.items()}
+    requests = choose_senders(missing, sizes, set(senders) - group.far, group.rank)
+    _exchange_tensors(group, local, receivers, target.arrays, requests)
+    if not is_sender:
+        extras = inventories[senders[0]].extras
+    if is_receiver:
+        _copy_unshared(local, target.arrays)
+        target.step, target.ledger, target.epoch_ledger = extras.step, extras.ledger, extras.epoch_ledger
     return extras
 
 
 def choose_senders(
-    wanted: Sequence[str], held: Mapping[int, Mapping[str, int]], near: Collection[int], taker: int
+    names: Sequence[str], sizes: Mapping[int, Mapping[str, int]], near: Collection[int], receiver: int
 ) -> dict[int, list[str]]:
-    """Choose a sender for each tensor, preferring the same node and then the lowest load.
+    """Choose a sender for each tensor, preferring those on this node (`near`) and then the lowest load.
 
-    Raises DivergenceError if no sender has a tensor.
+    `sizes` holds each sender's inventory. Raises DivergenceError if no sender has a tensor.
     """
-    asked: dict[int, list[str]] = {giver: [] for giver in held}
-    load = dict.fromkeys(held, 0)
-    for name in wanted:
-        having = [giver for giver, tensors in held.items() if name in tensors]
-        if not having:
+    requests: dict[int, list[str]] = {sender: [] for sender in sizes}
+    load = dict.fromkeys(sizes, 0)
+    for name in names:
+        holders = [sender for sender, tensors in sizes.items() if name in tensors]
+        if not holders:
             raise DivergenceError(Reason.of("refused_unheld", name=name))
         # Break ties differently per receiver to spread the load.
-        best = min(having, key=lambda giver: (giver not in near, load[giver], (giver - taker) % len(held)))
-        asked[best].append(name)
-        load[best] += held[best][name]
-    return asked
+        best = min(holders, key=lambda sender: (sender not in near, load[sender], (sender - receiver) % len(sizes)))
+        requests[best].append(name)
+        load[best] += sizes[best][name]
+    return requests
 
 
-def _bytes(arrays: Mapping[str, Array], names: Sequence[str]) -> list[memoryview]:
+def _exchange_tensors(
+    group: Group,
+    source: Mapping[str, Array],
+    receivers: Sequence[int],
+    target: Mapping[str, Array],
+    requests: Mapping[int, Sequence[str]],
+) -> None:
+    """Exchange requests and then tensors. Both directions share one exchange, so two ranks can swap tensors."""
+    outgoing = {sender: Outgoing(encode(names)) for sender, names in requests.items()}
+    replies = {}
+    for receiver, request in group.exchange(outgoing, dict.fromkeys(receivers, ())).items():
+        tensors = _view_bytes(source, decode(list[str], request.header))
+        replies[receiver] = Outgoing(_digest(tensors), tensors)
+    buffers = {sender: _view_bytes(target, names) for sender, names in requests.items()}
+    for sender, reply in group.exchange(replies, buffers).items():
+        copy_received(reply, buffers[sender])
+        group.confirm()
+        if _digest(buffers[sender]) != reply.header:
+            raise DivergenceError(Reason.of("refused_handover", rank=sender))
+
+
+def _copy_unshared(source: Mapping[str, Array], target: Mapping[str, Array]) -> None:
+    for name in source.keys() & target.keys():
+        if not np.may_share_memory(source[name], target[name]):
+            np.copyto(target[name], source[name], casting="no")
+
+
+def _identify(member: Member) -> tuple[int, str]:
+    """Identify a process. In graph mode, a host may run both a rank and a standby."""
+    return member.host, member.address
+
+
+def _view_bytes(arrays: Mapping[str, Array], names: Sequence[str]) -> list[memoryview]:
     return [as_bytes(arrays[name]) for name in names]
 
 

@@ -45,6 +45,7 @@ class HostChannel:
         self._saying = threading.Lock()
         self._sending = threading.Lock()
         self._plan: Plan | None = None
+        self._prepare: Prepare | None = None
         self.wanted_save = -1
         """The minimum step of the requested checkpoint, or -1."""
         self.wanted_profile = (0, 0)
@@ -127,6 +128,21 @@ class HostChannel:
             assert self._plan is not None, "it was waited for"
             return self._plan
 
+    def wait_command(self, after: int) -> Plan | Prepare:
+        """Wait for a plan newer than generation `after`, or else for a Prepare command."""
+        with self._changed:
+            while self.newest_plan() <= after:
+                if (command := self.pop_prepare()) is not None:
+                    return command
+                self._changed.wait()
+            return self.wait_plan(after)
+
+    def pop_prepare(self) -> Prepare | None:
+        """Return the latest Prepare command, unless it was returned before."""
+        with self._changed:
+            command, self._prepare = self._prepare, None
+            return command
+
     def interrupt_by(self, interrupt: Callable[[Plan], None] | None) -> None:
         """Register a callback for new plans, and call it immediately with the current one."""
         with self._changed:
@@ -151,6 +167,8 @@ class HostChannel:
                     self.wanted_save = max(self.wanted_save, command.step)
                 case ProfileCommand():
                     self.wanted_profile = max(self.wanted_profile, (command.number, command.steps))
-                case Prepare() | Measure():
+                case Prepare():
+                    self._prepare = command
+                case Measure():
                     raise WireError("a rank received a command that only its host can handle")
             self._changed.notify_all()

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
 from workers.error_text import summarize
-from workers.errors import PeerLost, ProgramError, StepAborted, StorageError, WorkerError
+from workers.errors import PartitionReleased, PeerLost, ProgramError, StepAborted, StorageError, WorkerError
 from workers.messages.reason import Reason
 from workers.rank.host_channel import HostChannel
 from workers.rank.notice import on_notice
@@ -107,7 +107,7 @@ def run(channel: HostChannel, work: Work) -> None:
     generation = 0
     is_done = False
     while not is_done:
-        plan = channel.wait_plan(generation)
+        plan = session.wait_plan(generation)
         generation = plan.generation
         is_done = _one_generation(session, plan, listener, channel)
 
@@ -119,7 +119,7 @@ def _one_generation(session: "Session", plan: Plan, listener: "Listener", channe
         return True
     channel.say(state="forming", lost=None)
     try:
-        return session.live(plan, listener)
+        return session.join(plan, listener)
     except PeerLost as error:
         channel.say(
             state="parked", generation=plan.generation, lost=Lost(error.ranks, Reason.from_error(error), error.is_cut)
@@ -133,7 +133,7 @@ def _failure(error: BaseException, channel: HostChannel) -> Failure:
     match error:
         case ProgramError():
             kind = "user"
-        case StorageError():
+        case StorageError() | PartitionReleased():
             kind = "storage"
         case WorkerError():
             kind = "muster"

@@ -2,6 +2,7 @@
 
 import os
 import time
+import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -35,24 +36,26 @@ from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
 from workers.compute.tensor_parallel.sums import drop_remote_partitions
 from workers.data.feed import Feed
+from workers.error_text import summarize
 from workers.errors import ProgramError, StepAborted, WorkerError
 from workers.jobfolder.misspelling import notes_of
 from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import Floats, aligned_zeros
-from workers.numerics.mesh import Mesh
+from workers.numerics.mesh import Mesh, find_mesh
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import State
 from workers.program import Context
-from workers.rank.handover import build_transfer_plan, is_sender
+from workers.rank.handover import plan_transfer
 from workers.rank.host_channel import HostChannel
 from workers.rank.regroup import Finished, Left, Stopped, aborts_generation
+from workers.rank.resharding import Partitioner, Partitions
 from workers.rank.trainer import Trainer
 from workers.storage.folder import Storage
 from workers.storage.lineage import put_result
 from workers.weights.index import Origins
 from workers.wire.activity import Activity, ActivityPage
-from workers.wire.protocol import Plan, Work
-from workers.wire.reports import Result
+from workers.wire.protocol import Plan, Prepare, Work
+from workers.wire.reports import Failure, RankReport, Result, Standby
 
 RENDEZVOUS_TIMEOUT = timedelta(minutes=30)
 """Rendezvous timeout. It is long because a joining rank waits for the current step. A newer plan aborts the wait."""
@@ -74,6 +77,8 @@ class Prepared:
     sharding_obstacle: str = ""
     """With `for_planning`: why the program supports data parallelism only, if so."""
     origins: Origins = field(default_factory=dict)
+    partitioner: "Partitioner[Prepared] | None" = None
+    """Builds this program for other layouts. None in graph mode, where that takes another process."""
 
     def probe(self, page: ActivityPage) -> dict[str, str]:
         """Compile the graphs and run the reproducibility probe. Known MindSpore errors become ProgramError."""
@@ -165,20 +170,26 @@ class Session:
         self._trainer.checkpointing.numeric_class = prepared.numeric_class
         self._trainer.checkpointing.origins = prepared.origins
         self._left_at: float | None = None
+        self._partitions: Partitions[Prepared] | None = None
+        if prepared.partitioner is not None:
+            self._partitions = Partitions(prepared.partitioner, Mesh(work.layout, work.seat), prepared)
         if prepared.notes:
             channel.say(notes=tuple(prepared.notes))
 
-    def live(self, plan: Plan, listener: Listener) -> bool:
+    def wait_plan(self, after: int) -> Plan:
+        """Wait for a plan newer than generation `after`, and prepare standbys meanwhile."""
+        while isinstance(command := self._channel.wait_command(after), Prepare):
+            self._prepare_standby(command)
+        return command
+
+    def join(self, plan: Plan, listener: Listener) -> bool:
         """Take part in a generation and return whether this rank is done with the job.
 
         Raises PeerLost if a member is lost, and StepAborted if a newer plan ends the generation.
         """
-        # The member may be this host's standby, in which case this rank may still have to send it the state.
-        is_giver = is_sender(plan, self.work.host, listener.address)
-        is_member = plan.counts_on(self.work.host, listener.address)
-        if plan.givers and (is_giver or is_member):
-            self._hand_over(plan, listener, is_giver=is_giver)
-        if is_member:
+        if plan.givers:
+            self._hand_over(plan, listener)
+        if plan.counts_on(self.work.host, listener.address):
             return self._train(plan, listener)
         self._park(plan)
         return False
@@ -186,13 +197,15 @@ class Session:
     def _train(self, plan: Plan, listener: Listener) -> bool:
         """Restore or synchronize the state, then train."""
         rank = next(member.rank for member in plan.members if member.host == self.work.host)
+        if not plan.givers:
+            self._select_partition(find_mesh(plan, rank))
         self._trainer.restore(plan)
         if self._left_at is not None:
             # detect: from the last applied step to leaving the generation, including the discarded step. decide: from
             # then to receiving this plan.
             self._book(detect=self._left_at - self._trainer.moved_at, decide=time.monotonic() - self._left_at)
         with self._connected(plan, rank, listener) as group:
-            outcome = self._trainer.run(plan, group)
+            outcome = self._trainer.run(plan, group, self._before_step)
         if not isinstance(outcome, Left):
             self._trainer.profiling.end()
         match outcome:
@@ -205,13 +218,58 @@ class Session:
             case Left():
                 return False
 
-    def _hand_over(self, plan: Plan, listener: Listener, *, is_giver: bool) -> None:
-        """Send or receive the state in a temporary process group."""
-        group_plan, givers = build_transfer_plan(plan), len(plan.givers)
-        among = group_plan.members[:givers] if is_giver else group_plan.members[givers:]
-        rank = next(member.rank for member in among if member.host == self.work.host)
-        with self._connected(group_plan, rank, listener, is_short=True) as group:
-            (self._trainer.give if is_giver else self._trainer.take)(group_plan, group)
+    def _hand_over(self, plan: Plan, listener: Listener) -> None:
+        """Send and receive the state in a temporary process group."""
+        transfer = plan_transfer(plan, is_in_process=self._partitions is not None)
+        rank = transfer.find_rank(self.work.host, listener.address)
+        if rank is None:  # only this host's standby process takes part
+            return
+        if rank in transfer.senders:
+            self._select_partition(find_mesh(transfer.source_plan, rank))
+        with self._reshard(plan) as target, self._connected(transfer.plan, rank, listener, is_short=True) as group:
+            self._trainer.hand_over(transfer, group, target)
+
+    @contextmanager
+    def _reshard(self, plan: Plan) -> Iterator[State]:
+        """Yield the state that this rank needs in the plan, and switch to it once the context has filled it."""
+        member = plan.member(self.work.host)
+        if self._partitions is None or member is None:
+            yield self._trainer.state
+            return
+        with self._partitions.reshard(find_mesh(plan, member.rank)) as target:
+            yield target.state
+        self._activate(target)
+
+    def _select_partition(self, mesh: Mesh) -> None:
+        if self._partitions is not None:
+            self._partitions.select(mesh)
+            self._activate(self._partitions.active)
+
+    def _activate(self, partition: Prepared) -> None:
+        if partition.step is not self._trainer.step:
+            self._trainer.switch(partition.step, partition.state)
+            self._trainer.checkpointing.origins = partition.origins
+            self._channel.say(load=partition.step.load)
+
+    def _before_step(self) -> None:
+        if self._partitions is not None:
+            self._partitions.release_previous()
+            if (command := self._channel.pop_prepare()) is not None:
+                self._prepare_standby(command)
+
+    def _prepare_standby(self, command: Prepare) -> None:
+        """Build or drop the standby partition, and report its status. A refused layout does not affect training."""
+        assert self._partitions is not None, "in graph mode, the host handles this command"
+        own, layout = self._channel.report, command.layout
+        status = RankReport("ready", address=own.address, pid=own.pid, probe=own.probe, numeric_class=own.numeric_class)
+        try:
+            self._partitions.prepare_standby(None if layout is None else Mesh(layout, command.seat))
+        except Exception as error:  # noqa: BLE001 - the optimizer factory is user code
+            failure = Failure("user", summarize(Reason.from_error(error)), "", own.applied)
+            status = RankReport("failed", failure=failure)
+            traceback.print_exc()
+        self._channel.say(standby=None if layout is None else Standby(layout, command.seat, status))
+        self._channel.flush()
 
     def _park(self, plan: Plan) -> None:
         """Park and keep the state, in case the ranks that received it fail."""

@@ -17,9 +17,9 @@ from workers.compute.engine.step import Step
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.mesh import RankGroups, find_groups
 from workers.numerics.metrics import aggregate_metrics, check_finite_losses, check_nonzero_weight, collect_records
-from workers.numerics.state import State
+from workers.numerics.state import Array, State
 from workers.rank.deduplication import announce_keys, find_duplicates
-from workers.rank.handover import receive_state, send_state
+from workers.rank.handover import Transfer, transfer_state
 from workers.rank.host_channel import HostChannel
 from workers.rank.profiling import Profiling
 from workers.rank.regroup import (
@@ -86,7 +86,7 @@ class Trainer:
         notes = self.channel.report.notes + notes_of_class(loaded, self.checkpointing.numeric_class)
         self.channel.say(restored=restored, applied=loaded.step, step=loaded.step, seconds=seconds, notes=notes)
 
-    def run(self, plan: Plan, group: Group) -> Outcome:
+    def run(self, plan: Plan, group: Group, before_step: Callable[[], None]) -> Outcome:
         """Train in this generation until it ends. Raise PeerLost if a peer is lost: the state stays as last applied."""
         model, groups = self.step.model, find_groups(plan, group.rank)
         overlaps = self.work.execution != "graph"  # a single graph returns all gradients at once
@@ -98,6 +98,7 @@ class Trainer:
         # The previous generation may have ended during this step's evaluation or save, so repeat them.
         self._after_step(plan, group, tree, groups, is_called=False)
         while self.state.step < self.steps_total:
+            before_step()
             match self._one_step(plan, group, tree, groups):
                 case LeaveFor():
                     self._commit(self._gather_headers(plan, tree), plan)
@@ -111,31 +112,47 @@ class Trainer:
         self._saving.enter(plan, self.state.step + 1)
         self._saving.wait(self.state.step, poll)
 
-    def give(self, plan: Plan, group: Group) -> None:
-        """Send the state to the receivers of a resharding group (handover.py)."""
-        givers, model = len(plan.givers), self.step.model
-        before = msgspec.structs.replace(plan, members=plan.members[:givers], layout=plan.given_in)
-        groups = find_groups(before, group.rank)
-        tree = TreeReduce(group, model.layout, groups.ranges, aligned_zeros(0), groups.dp_group)
-        self._reconcile(before, group, tree, groups)
-        send_state(self.state, group, range(givers, group.size), self._extras())
+    def switch(self, step: Step, state: State) -> None:
+        """Continue with another partition. One that has missed a step counts as empty."""
+        self._holds_state &= state.step >= self.state.step
+        step.clock = self.step.clock
+        self.step, self.state = step, state
+        self._step_commit = StepCommit(step)
 
-    def take(self, plan: Plan, group: Group) -> None:
-        """Receive the state from the senders of a resharding group."""
-        opening, model = self._opening(plan, has_state_peers=False), self.step.model
-        tree = TreeReduce(group, model.layout, ((0, 0),), aligned_zeros(0), (group.rank,))
-        # Take part in the header exchanges by which the senders first synchronize their state.
-        headers = tree.gather_headers(opening)
-        self.moved_at = time.monotonic()  # the senders have finished their last step
-        if find_partial_step(headers) is not None:
-            tree.gather_headers(opening)
-        tree.gather_headers(opening)
-        self._saving.take_published(max(header.saved for header in headers))
-        nodes = [member.address.rpartition(":")[0] for member in plan.members]
-        givers = range(len(plan.givers))
-        near = [giver for giver in givers if nodes[giver] == nodes[group.rank]]
-        self._take_over(receive_state(self.state, group, givers, near), -1)
+    def hand_over(self, transfer: Transfer, group: Group, target: State) -> None:
+        """Take part in a state transfer (handover.py). A receiver fills `target`, which may be its current state."""
+        applied = self.state.step if self._holds_state else -1
+        is_sender = group.rank in transfer.senders
+        local = self._prepare_to_send(transfer, group) if is_sender else self._prepare_to_receive(transfer, group)
+        if target is not self.state:
+            self.step.free_buffers()
+        extras = transfer_state(transfer, group, local, self._extras(), target)
+        if not is_sender:
+            self._adopt_extras(extras, self.state.step if local else applied)
         self._holds_state = True
+
+    def _prepare_to_send(self, transfer: Transfer, group: Group) -> dict[str, Array]:
+        """Synchronize with the other senders, and return this rank's tensors."""
+        plan = transfer.source_plan
+        self._reconcile(plan, group, self._create_header_exchange(group), find_groups(plan, group.rank))
+        return dict(self.state.arrays)
+
+    def _prepare_to_receive(self, transfer: Transfer, group: Group) -> dict[str, Array]:
+        """Join the header exchanges by which the senders synchronize. Return this rank's up-to-date tensors."""
+        tree = self._create_header_exchange(group)
+        headers = tree.gather_headers(self._opening(transfer.plan, has_state_peers=False))
+        self.moved_at = time.monotonic()  # the senders have finished their last step
+        headers = self._complete_partial_step(transfer.plan, tree, headers, has_state_peers=False)
+        applied = {header.applied for header in headers}
+        if len(applied) > 1:
+            tree.gather_headers(headers[group.rank])
+        # An outdated state is overwritten in place, so it must not be used again if the transfer fails.
+        self._holds_state &= self.state.step == max(applied)
+        names = self.state.arrays.keys() - self.state.others if self._holds_state else ()
+        return {name: self.state.arrays[name] for name in names}
+
+    def _create_header_exchange(self, group: Group) -> Reduce:
+        return TreeReduce(group, self.step.model.layout, ((0, 0),), aligned_zeros(0), (group.rank,))
 
     def _agree(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> None:
         began = time.monotonic()
@@ -158,21 +175,28 @@ class Trainer:
             msgspec.structs.replace(self._opening(plan, has_state_peers=has_state_peers), tensor_keys=keys)
         )
         self.checkpointing.duplicates = find_duplicates(self.state.names, headers, plan.layout, group.rank)
-        if find_partial_step(headers) is not None:
-            if self._step_commit.must_follow(headers, self.state.step):
-                self._apply(plan, self._step_commit.records)  # the ZeRO-1 all-gather follows below
-            headers = tree.gather_headers(self._opening(plan, has_state_peers=has_state_peers))
-        self._step_commit.end()
+        headers = self._complete_partial_step(plan, tree, headers, has_state_peers=has_state_peers)
         applied = headers[group.rank].applied
-        self._saving.take_published(max(header.saved for header in headers))
         received = synchronize_state(self.state, group, tree, headers, self._extras(), plan)
         self.step.share(group, groups, self.page)
         if received is not None and plan.restore is not None:
             refuse_other_start(self.channel.report.restored, applied, received.step)
         if received is not None:
-            self._take_over(received, applied)
+            self._adopt_extras(received, applied)
 
-    def _take_over(self, received: StateExtras, applied: int) -> None:
+    def _complete_partial_step(
+        self, plan: Plan, tree: Reduce, headers: tuple[Header, ...], *, has_state_peers: bool
+    ) -> tuple[Header, ...]:
+        """Apply the pending step if another rank has, and otherwise discard it. Return the updated headers."""
+        if find_partial_step(headers) is not None:
+            if self._step_commit.must_follow(headers, self.state.step):
+                self._apply(plan, self._step_commit.records)  # the caller all-gathers the ZeRO-1 shards
+            headers = tree.gather_headers(self._opening(plan, has_state_peers=has_state_peers))
+        self._step_commit.end()
+        self._saving.take_published(max(header.saved for header in headers))
+        return headers
+
+    def _adopt_extras(self, received: StateExtras, applied: int) -> None:
         """Adopt another rank's evaluation, and its records for the steps after `applied`."""
         self._evaluation = received.evaluation
         self._reporting.take_over(received.pending, applied)

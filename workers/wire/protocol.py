@@ -130,7 +130,7 @@ class SaveCommand(msgspec.Struct, frozen=True, tag="save"):
 
 
 class Prepare(msgspec.Struct, frozen=True, tag="prepare"):
-    """Start a standby: a second rank on the host, built for the job's next layout."""
+    """Build a standby for the job's next layout: a second rank process in graph mode, otherwise a second partition."""
 
     generation: int
     term: int

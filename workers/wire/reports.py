@@ -102,6 +102,8 @@ class RankReport(msgspec.Struct, frozen=True):
     result: Result | None = None
     load: float = 0.0
     """This rank's fraction of its data-parallel replica's compute, estimated at startup. 0 if not reported."""
+    standby: "Standby | None" = None
+    """The reply to the latest Prepare command, if the rank reshards within its process."""
     profiled: int = 0
     """The latest profile that this rank has finished."""
     notes: tuple[str, ...] = ()
@@ -178,7 +180,7 @@ class Usage(msgspec.Struct, frozen=True):
 
 
 class Standby(msgspec.Struct, frozen=True):
-    """The status of a second rank on a host, built for the job's next layout."""
+    """The status of a standby for the job's next layout. One within the rank's process has the rank's address."""
 
     layout: Layout
     seat: int
@@ -207,7 +209,7 @@ class HostReport(msgspec.Struct, frozen=True):
     health: Health | None = None
     usage: Usage | None = None
     standby: Standby | None = None
-    """It becomes the host's rank once it trains."""
+    """A standby process becomes the host's rank once it trains."""
     can_prepare: bool = False
     """Whether the host can start a standby: those of older releases cannot."""
     knows_grids: bool = False

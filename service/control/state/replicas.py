@@ -58,14 +58,19 @@ def locate_partition(rank: int, count: int, layout: Layout, smaller: Layout | No
     return divmod(rank % layout.network, layout.tensor)
 
 
-def needs_handover(job: Job, hosts: Iterable[Host], before: Generation, after: Generation) -> bool:
+def needs_handover(job: Job, hosts: Collection[Host], before: Generation, after: Generation) -> bool:
     """Return whether the next generation needs a state handover from the current ranks.
 
-    This is the case if some of its ranks use another layout, or if the sole holder of a partition leaves.
+    This is the case if some of its ranks use another layout, or if the sole holder of a partition leaves. A rank that
+    changes its seat within its process also needs one, because it receives only the tensors that it lacks.
     """
     layout, staying = job.layout_in(before), set(before.hosts) & set(after.hosts)
     if set(after.hosts) <= set(before.rest):
         return False  # the degraded replica holds the full state
+    if job.spec.execution != "graph" and any(
+        host.next_layout == layout and host.number in after.whole for host in hosts
+    ):
+        return True
     has_new_rest = bool(after.rest) and (after.rest, after.smaller) != (before.rest, before.smaller)
     return has_new_rest or job.layout_in(after) != layout or not has_full_state(hosts, staying, layout.ranks)
 
