@@ -63,7 +63,7 @@ def read_log(path: Path) -> list[Json]:
     """Return the results in a benchmark's output. Raises ValueError if there are none, or one is incomplete."""
     data = path.read_bytes()
     text = data.decode(json.detect_encoding(data), errors="replace")
-    results = [json.loads(line) for line in re.findall(r'\{"benchmark": [^\r\n]*', text)]
+    results = [json.JSONDecoder().raw_decode(text, match.start())[0] for match in re.finditer('{"benchmark": ', text)]
     if not results:
         raise ValueError("no JSON result line; pass the plain-text output of a benchmark that finished")
     for result in results:

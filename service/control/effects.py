@@ -1,4 +1,4 @@
-"""Derivation of idempotent side effects from committed rows and observations.
+"""Derivation of side effects, such as starting a host or sending a plan, from stored and observed job state.
 
 The same inputs always yield the same effects, and applying an effect twice is harmless. The reconciler applies them.
 """

@@ -61,7 +61,7 @@ def test_transcribed_figures_are_marked_wherever_they_appear(output, tmp_path, m
 def test_a_log_imports_as_the_recorded_result_unless_it_is_incomplete(output, tmp_path):
     log = tmp_path / "step.log"
     for encoding in ("utf-8", "utf-16"):
-        log.write_text(output, encoding, newline="\r\n")
+        log.write_text(output.replace("\n", "\x1b[0m\n"), encoding, newline="\r\n")
         assert publish.read_log(log) == [json.loads((tmp_path / "step.json").read_bytes())]
     for key, cause in (('"benchmark"', "no JSON result"), ('"date"', "lacks date"), ('"step"', "not a module")):
         log.write_text(output.replace(key, '"../x"'), "utf-8")
