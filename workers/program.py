@@ -58,6 +58,8 @@ class Program:
     - `clip_norm` clips gradients by their global norm.
     - `buffers` gives the reduction for each non-trainable parameter that the forward pass modifies. Batch normalization
       statistics are declared automatically.
+    - `weights` gives the network's initial weights: a safetensors or .ckpt file, a shard index, a folder, or a list of
+      these. Every parameter must be in them, except those that match a pattern in `new_parameters`, such as "*.lora_*".
     """
 
     network: Any
@@ -72,6 +74,8 @@ class Program:
     evaluate: Evaluation | None = None
     drop_remainder: bool = False
     clip_norm: float | None = None
+    weights: str | Path | Sequence[str | Path] | None = None
+    new_parameters: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         """Reject a non-positive `clip_norm`."""
@@ -98,6 +102,7 @@ class Context:
         """The factory behind `Sum`, set by the rank."""
         self.make_adamw: Callable[..., Any] | None = None
         """The factory behind `AdamW`, set by the rank."""
+        self.make_binding: Callable[[str, Sequence[Any], int], None] | None = None
         self.marked: list[tuple[Any, int]] = []
         """The cells passed to `slice`, with their partition counts."""
         self._metrics: dict[str, tuple[float, float]] = {}
@@ -162,6 +167,14 @@ class Context:
             raise ProgramError(Reason.of("refused_no_parts", parts=parts))
         self.marked.append((cell, parts))
         return cell
+
+    def bind_weight(self, name: str, parameters: Any, axis: int = 0) -> None:
+        """Declare that tensor `name` is a parameter, or the concatenation of a list of parameters along `axis`.
+
+        `Program.weights` is read, and exports are written, under that name and with the whole shape.
+        """
+        assert self.make_binding is not None, "only a rank calls `build`"
+        self.make_binding(name, parameters if isinstance(parameters, list | tuple) else [parameters], axis)
 
     def asset(self, name: str) -> Asset:
         """Return the path of a file in the job's code folder. Raise ProgramError if it is missing or outside."""

@@ -19,6 +19,7 @@ from workers.data.dataset import as_indexable
 from workers.data.seeding import install_seeding
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
+from workers.pretrained.binding import bind_weight
 from workers.program import Context, Program
 from workers.wire.protocol import Layout
 
@@ -54,6 +55,7 @@ def build(entry: str, code: Path, context: Context, tp_group: TensorParallelGrou
     seed_everything(context.seed)  # the module may sample when it is imported
     function = load(entry, code)
     seed_everything(context.seed)
+    context.make_binding = bind_weight
     context.make_adamw = AdamW
     context.make_sum = partial(Sum, tp_group=tp_group)
     try:

@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping
 from mindspore import Parameter, nn
 
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
+from workers.pretrained.binding import get_binding
 from workers.program import Program
 from workers.weights.index import Origin, Origins
 
@@ -19,10 +20,11 @@ def find_origins(program: Program, keys: Collection[str], loss_names: Mapping[in
     origins = {}
     for item in _get_loss_parameters(program):
         key = item.name if item.name in keys else f"extra/{item.name}"
-        origins[key] = Origin(loss_names.get(id(item), item.name), "loss")
+        origins[key] = get_binding(item) or Origin(loss_names.get(id(item), item.name), "loss")
     for item in program.network.get_parameters():
         info = get_slice_info(item)
-        origins[item.name] = Origin(info.name if info else loss_names.get(id(item), item.name), "network", info)
+        name = info.name if info else loss_names.get(id(item), item.name)
+        origins[item.name] = get_binding(item) or Origin(name, "network", info)
     return {key: origin for key, origin in origins.items() if key in keys}
 
 

@@ -14,6 +14,7 @@ from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.compute.tensor_parallel.sums import CopyToPartitions, Pair, ReduceFromPartitions, tree
 from workers.numerics.reduction import cover
 from workers.numerics.slices import SliceInfo
+from workers.pretrained.binding import inherit_binding
 
 Span = tuple[int, int]
 
@@ -192,6 +193,7 @@ def _slice_parameter(parameter: Parameter, *spans: Span | None) -> Parameter:
     axis, offset = next((axis, span[0]) for axis, span in enumerate(spans) if span is not None)
     made = Parameter(Tensor(values, parameter.dtype), f"{parameter.name}.{offset}", parameter.requires_grad)
     made.muster_slice = SliceInfo(parameter.name, tuple(parameter.shape), axis, offset)
+    inherit_binding(made, parameter, made.muster_slice)
     return made
 
 

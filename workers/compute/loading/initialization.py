@@ -1,0 +1,52 @@
+"""Initial parameter values on demand, so that a rank allocates only the parameters it holds."""
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from hashlib import blake2b
+
+import numpy as np
+from mindspore import Parameter
+
+from workers.compute.loading.deferral import DeferredValues, defer_initialization, is_deferred
+from workers.compute.loading.pretrained import find_file_sources, list_parameters
+from workers.numerics.state import Array
+from workers.program import Program
+
+__all__ = ["InitialWeights", "defer_initialization"]
+
+Source = Callable[[Array], None]
+
+
+class InitialWeights:
+    """The source of each parameter's initial values: a file, a deferred initializer, or values that `build` made.
+
+    Create it right after `build`, before parameters are renamed or bound to other memory. Raises ProgramError if
+    `Program.weights` does not match the network.
+    """
+
+    def __init__(self, program: Program, seed: int) -> None:
+        self._parameters = list_parameters(program)  # keeps the ids valid
+        self._sources: dict[int, Source] = dict(find_file_sources(program))
+        occurrences = Counter[str]()
+        for item in self._parameters:
+            name = item.name.partition("#")[0]  # MindSpore numbers unnamed parameters with a process-wide counter
+            occurrences[name] += 1
+            if id(item) not in self._sources:
+                self._sources[id(item)] = _capture_source(item, f"{seed} {occurrences[name]} {name}")
+
+    def fill(self, parameter: Parameter, out: Array) -> None:
+        """Write a parameter's initial values to a contiguous array. They do not depend on any other call."""
+        assert out.flags.c_contiguous, "MindSpore's initializers ignore strides"
+        self._sources[id(parameter)](out.reshape(parameter.shape))
+
+
+def _capture_source(parameter: Parameter, key: str) -> Source:
+    if not is_deferred(parameter):
+        parameter.init = None  # or `asnumpy` would overwrite assigned values
+        return partial(np.copyto, src=parameter.asnumpy())
+    initializer = parameter.init_mode.init
+    values = initializer if isinstance(initializer, DeferredValues) else DeferredValues(initializer)
+    if values.key is None:
+        values.key = int.from_bytes(blake2b(key.encode(), digest_size=8).digest(), "little")
+    return values

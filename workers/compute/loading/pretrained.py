@@ -1,0 +1,112 @@
+"""Matching of a program's parameters to the tensors in `Program.weights`."""
+
+import os
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from difflib import get_close_matches
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from mindspore import Parameter, Tensor, nn
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.numerics.state import Array
+from workers.pretrained.binding import get_binding
+from workers.pretrained.files import index_weights
+from workers.pretrained.tensors import STORAGE_TYPES, StoredTensor
+from workers.program import Program
+
+MAX_NAMED = 5
+
+
+@dataclass(frozen=True, slots=True)
+class FileSource:
+    """The slice of a stored tensor that initializes a parameter."""
+
+    tensor: StoredTensor
+    axis: int = 0
+    offset: int = 0
+
+    def __call__(self, out: Array) -> None:
+        """Read the slice into `out`."""
+        self.tensor.read_into(out, self.axis, self.offset)
+
+
+def list_parameters(program: Program) -> list[Parameter]:
+    """Return the parameters of the network, the loss and `extra_state`, each once."""
+    cells = [cell for cell in (program.network, program.loss) if isinstance(cell, nn.Cell)]
+    found = [*(item for cell in cells for item in cell.get_parameters()), *program.extra_state]
+    return list({id(item): item for item in found if isinstance(item, Parameter)}.values())
+
+
+def find_file_sources(program: Program) -> dict[int, FileSource]:
+    """Return the source of each pretrained parameter by id. Raises ProgramError unless the files match the program."""
+    if program.weights is None:
+        return {}
+    paths = [program.weights] if isinstance(program.weights, str | os.PathLike) else program.weights
+    tensors = index_weights(Path(str(path)).expanduser() for path in paths)
+    candidates = _drop_new_parameters(_list_candidate_names(program), program.new_parameters)
+    names = {key: next((name for name in each if name in tensors), each[0]) for key, each in candidates.items()}
+    _refuse_missing(list(dict.fromkeys(names.values())), tensors)
+    loaded = [item for item in list_parameters(program) if id(item) in names]
+    return {id(item): _match_tensor(item, names[id(item)], tensors[names[id(item)]]) for item in loaded}
+
+
+def load_parameters(program: Program, sources: Mapping[int, FileSource]) -> None:
+    """Overwrite the program's allocated parameters with their pretrained values, one tensor at a time."""
+    for item in list_parameters(program):
+        if source := sources.get(id(item)):
+            values = item.asnumpy().copy()
+            source(values)
+            item.set_data(Tensor(values, item.dtype))
+
+
+def _list_candidate_names(program: Program) -> dict[int, list[str]]:
+    """Return the names under which each parameter may be stored, by id and in order of preference."""
+    names = defaultdict[int, list[str]](list)
+    counts = Counter(item.name for item in program.network.get_parameters())
+    for path, item in _walk_attributes(program.network):
+        names[id(item)] += [item.name, path] if counts[item.name] == 1 else [path]
+    return names | {id(item): [bound.name] for item in list_parameters(program) if (bound := get_binding(item))}
+
+
+def _walk_attributes(network: nn.Cell) -> Iterator[tuple[str, Parameter]]:
+    """Yield attribute paths. A tied parameter has several, and files store it under any one."""
+    for prefix, cell in network.cells_and_names():
+        for name, item in cell.parameters_and_names(expand=False):
+            yield f"{prefix}.{name}".removeprefix("."), item
+
+
+def _drop_new_parameters(candidates: dict[int, list[str]], patterns: str | Sequence[str]) -> dict[int, list[str]]:
+    new = set[int]()
+    for pattern in [patterns] if isinstance(patterns, str) else patterns:
+        matched = {key for key, names in candidates.items() if any(fnmatchcase(name, pattern) for name in names)}
+        if not matched:
+            examples = ", ".join([names[0] for names in candidates.values()][-MAX_NAMED:])
+            raise ProgramError(Reason.of("weights_unmatched_pattern", pattern=repr(pattern), examples=examples))
+        new |= matched
+    return {key: names for key, names in candidates.items() if key not in new}
+
+
+def _refuse_missing(names: Sequence[str], tensors: Mapping[str, StoredTensor]) -> None:
+    if not (missing := [name for name in names if name not in tensors]):
+        return
+    listed = ", ".join(missing[:MAX_NAMED])
+    if len(missing) > MAX_NAMED:
+        listed = Reason.of("and_more", names=listed, count=len(missing) - MAX_NAMED)
+    similar = get_close_matches(missing[0], tensors.keys() - names or tensors.keys(), cutoff=0)
+    raise ProgramError(Reason.of("weights_missing", names=listed, similar=", ".join(similar)))
+
+
+def _match_tensor(parameter: Parameter, name: str, tensor: StoredTensor) -> FileSource:
+    info = bound.slice if (bound := get_binding(parameter)) else None
+    shape, dtype = info.shape if info else tuple(parameter.shape), str(parameter.dtype).lower()
+    if tensor.shape != shape:
+        found, expected = str(tensor.shape), str(shape)
+        raise ProgramError(Reason.of("weights_shape", name=name, path=tensor.path, found=found, expected=expected))
+    # Integers in place of floats are quantized weights, which mean nothing without their scales.
+    if tensor.dtype not in STORAGE_TYPES or ("float" in tensor.dtype) != ("float" in dtype):
+        raise ProgramError(Reason.of("weights_dtype", name=name, path=tensor.path, found=tensor.dtype, expected=dtype))
+    return FileSource(tensor, info.axis, info.offset) if info else FileSource(tensor)

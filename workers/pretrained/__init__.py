@@ -1,0 +1,1 @@
+"""Streaming readers for pretrained weights in safetensors and .ckpt files."""
