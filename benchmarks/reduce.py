@@ -1,7 +1,8 @@
 """Latency of Muster's deterministic all-reduce, compared with MCCL and Gloo in the same run.
 
 All ranks are on one node, where Muster uses shared memory. The goals apply to two ranks. MPICH does not run here: its
-times are constants measured on another machine. The goal between nodes uses rate-limited loopback connections.
+times are constants measured on another machine. The goals between nodes use rate-limited loopback connections. The
+overlap goal times a simulated backward pass and its all-reduce; the pass is NumPy work as long as the transfer.
 """
 
 import socket
@@ -17,7 +18,9 @@ from benchmarks.peers.msrun import run_with_retries
 from benchmarks.peers.torch_run import python, run_torch
 from benchmarks.report import Report, median, options, p95
 from workers.collectives import tree
+from workers.collectives.buckets import BucketedReduce
 from workers.collectives.exchange import HostGroup
+from workers.collectives.reduce import create_all_reduce
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import cover
@@ -30,6 +33,8 @@ SHARDS = {2: 2, 4: 4, 3: 8}
 """Micro-batches by rank count. Three ranks do not align with the reduction tree and have no peer measurement."""
 CABLE, SO_MAX_PACING_RATE = 2_500_000_000 // 8, 47
 """Simulated link bandwidth in bytes per second, and the socket(7) option that enforces it."""
+LAYERS = 16
+"""Layers of the simulated backward pass."""
 MPICH_MS = {"1 MB": 0.36, "16 MB": 5.8, "64 MB": 54}
 MCCL = str(Path(__file__).parent / "peers" / "mccl_reduce.py")
 GLOO = str(Path(__file__).parent / "peers" / "gloo_reduce.py")
@@ -61,10 +66,58 @@ def reduce_seconds(group: HostGroup, plan: Plan, size: int, shards: int, repeats
     return seconds[2:]
 
 
-def over_a_cable(group: HostGroup, plan: Plan, piece: int, size: int, shards: int, repeats: int) -> list[float]:
-    """Return all-reduce latencies over rate-limited links, with chunks of `piece` floats."""
+def limit_bandwidth(group: HostGroup) -> None:
+    """Rate-limit this rank's connections."""
     for link in group.links.values():
         link.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, CABLE)
+
+
+def compute_for(seconds: float) -> None:
+    """Use `seconds` of CPU time in kernels that release the GIL."""
+    values, end = np.ones(1 << 17, np.float32), time.thread_time() + seconds
+    while time.thread_time() < end:
+        np.cos(values, out=values)
+
+
+def time_backward(group: HostGroup, plan: Plan, size: int, overlaps: bool, repeats: int) -> list[float]:
+    """Return the seconds of each simulated backward pass and its all-reduce. Verifies every result."""
+    limit_bandwidth(group)
+    layout = lay_out([(str(layer), "gradient", (size // 4 // LAYERS,)) for layer in range(LAYERS)])
+    groups, flat, seconds = find_groups(plan, group.rank), layout.empty(), []
+    reduce = create_all_reduce(plan, group, groups, layout, aligned_zeros, overlaps=overlaps)
+    header, mine = Header(0, 0, 1, False, b"", (ShardRecord(group.rank, 1, 0.0, 1.0, b"", {}),)), {groups.shards: flat}
+    for _ in range(repeats + 1):
+        reduce.gather_headers(header)
+        began = time.perf_counter()
+        if isinstance(reduce, BucketedReduce):
+            reduce.begin(group.size, mine, flat)
+        for slot in reversed(layout.slots):
+            compute_for(size / CABLE / LAYERS)
+            slot.cut(flat)[:] = group.rank + 1
+            if isinstance(reduce, BucketedReduce):
+                reduce.mark_ready(slot.name)
+        reduce.finish(reduce.collect(header, group.size, mine), flat)
+        seconds.append(time.perf_counter() - began)
+        if not np.all(flat == (group.size + 1) / 2):
+            raise ArithmeticError(f"the all-reduce gave {np.unique(flat)}")
+    return seconds[1:]
+
+
+def report_overlap(report: Report, repeats: int) -> None:
+    """Compare an all-reduce during the backward pass with one after it, between two simulated nodes."""
+    found = {}
+    for name, overlaps in (("sequential", False), ("overlapped", True)):
+        results = run_group(2, 2, time_backward, SIZES["64 MB"], overlaps, repeats, is_apart=True)
+        found[name] = 1000 * median([max(each) for each in zip(*results, strict=True)])
+    report.figures["backward pass and 64 MB all-reduce, 2.5 Gbit/s, ms"] = found
+    speedup = found["sequential"] / found["overlapped"]
+    text = "Backward pass and 64 MB all-reduce over 2.5 Gbit/s: speedup from overlap at least 1.3"
+    report.goal(text, speedup, speedup >= 1.3)
+
+
+def over_a_cable(group: HostGroup, plan: Plan, piece: int, size: int, shards: int, repeats: int) -> list[float]:
+    """Return all-reduce latencies over rate-limited links, with chunks of `piece` floats."""
+    limit_bandwidth(group)
     tree.PIECE = piece
     return reduce_seconds(group, plan, size, shards, repeats)
 
@@ -158,6 +211,7 @@ def main() -> int:
     report.figures["16 MB between nodes, 2.5 Gbit/s, ms"] = cable
     text = "16 MB between nodes over 2.5 Gbit/s: speedup from chunking at least 1"
     report.goal(text, cable["whole"] / cable["in pieces"], cable["in pieces"] <= cable["whole"])
+    report_overlap(report, 15 if chosen.full else 5)
     return report.end(chosen.check)
 
 

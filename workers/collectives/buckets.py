@@ -4,11 +4,15 @@ The flat buffer is split into buckets, and each gets an ordinary all-reduce (tre
 communication thread once its slots are final. All ranks reduce the buckets in one agreed order, so a rank that produces
 them in another order only overlaps less. The last bucket carries the step's headers. These hold the loss weight, so the
 other buckets are normalized afterwards. All operations are element-wise: bucketing does not change the result.
+
+Within one node there is no transfer to hide, and that extra pass would only cost CPU time. The buckets then follow the
+headers, and serve to bound the result buffer.
 """
 
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 import msgspec
@@ -43,10 +47,12 @@ class BucketedReduce:
         create: Callable[[FlatLayout], GridReduce | TreeReduce],
     ) -> None:
         self._group, self._dp_group = group, dp_group
+        self._is_one_node = group.far.isdisjoint(dp_group)
         self._cuts = split_buckets(layout.size)
         self._layouts = [slice_layout(layout, cut) for cut in self._cuts]
         distinct = {part: create(part) for part in set(self._layouts)}  # equal buckets share their receive buffers
         self._reduces = [distinct[part] for part in self._layouts]
+        self._distinct = tuple(distinct.values())
         self._buckets = {slot.name: range(slot.begin // BUCKET, -(-slot.end // BUCKET)) for slot in layout.slots}
         self._slot_counts = Counter(bucket for buckets in self._buckets.values() for bucket in buckets)
         self._order = tuple(reversed(range(len(self._cuts))))
@@ -54,7 +60,7 @@ class BucketedReduce:
         self.exchanging = 0.0
         """Seconds of communication that computation did not hide."""
         self.adding = 0.0
-        """Seconds spent normalizing the buckets."""
+        """Seconds of summation and normalization that computation did not hide."""
 
     def begin(self, shards: int, mine: Mapping[Subtree, Floats], result: Floats) -> None:
         """Start a step whose partial sums will be accumulated in `mine`."""
@@ -79,7 +85,7 @@ class BucketedReduce:
         return headers
 
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
-        """Complete all buckets but the last, then all-gather the headers and start its reduce-scatter."""
+        """Wait for the overlapped buckets, then all-gather the headers and start the last bucket's reduce-scatter."""
         began, last = time.perf_counter(), self._order[-1]
         self._pending_slots.clear()  # a rank without micro-batches has marked nothing
         self._start_ready_buckets()
@@ -91,26 +97,36 @@ class BucketedReduce:
         return totals
 
     def finish(self, totals: Totals, result: Floats) -> None:
-        """Complete the last bucket and normalize the others. `result` is the buffer given to `begin`."""
-        began, last = time.perf_counter(), self._order[-1]
+        """Complete and normalize all buckets. `result` is the buffer given to `begin`."""
+        began, added, last = time.perf_counter(), self.adding, self._order[-1]
+        summed = sum(reduce.adding for reduce in self._distinct)
         self._reduces[last].finish(totals, result[self._cuts[last]])
-        exchanged = time.perf_counter()
-        for bucket in self._order[:-1]:
-            for section in self._layouts[bucket].sections:
-                values = result[self._cuts[bucket]][section.begin : section.end]
-                average(section.kind, values, totals.weight, totals.samples, values)
+        for bucket in self._order[self._started : -1]:
+            self._reduce_bucket(bucket, totals.weight, totals.samples)
+        for bucket in self._order[: self._started]:
+            self._normalize(bucket, totals, result)
         self._adopt_order(totals.headers)
-        self.exchanging += exchanged - began
-        self.adding += time.perf_counter() - exchanged
+        self.adding += sum(reduce.adding for reduce in self._distinct) - summed
+        self.exchanging += time.perf_counter() - began - (self.adding - added)
 
     def _start_ready_buckets(self) -> None:
+        if self._is_one_node:
+            return
         while self._started < len(self._order) - 1 and not self._pending_slots[self._order[self._started]]:
-            self._group.submit(partial(self._sum_bucket, *self._step, self._order[self._started]))
+            self._group.submit(partial(self._reduce_bucket, self._order[self._started]))
             self._started += 1
 
-    def _sum_bucket(self, shards: int, mine: Mapping[Subtree, Floats], result: Floats, bucket: int) -> None:
-        reduce = self._reduces[bucket]
-        reduce.finish(reduce.scatter(shards, self._cut(mine, bucket)), result[self._cuts[bucket]])
+    def _reduce_bucket(self, bucket: int, weight: float = 1.0, samples: float = 1.0) -> None:
+        reduce, (shards, mine, result) = self._reduces[bucket], self._step
+        totals = replace(reduce.scatter(shards, self._cut(mine, bucket)), weight=weight, samples=samples)
+        reduce.finish(totals, result[self._cuts[bucket]])
+
+    def _normalize(self, bucket: int, totals: Totals, result: Floats) -> None:
+        began = time.perf_counter()
+        for section in self._layouts[bucket].sections:
+            values = result[self._cuts[bucket]][section.begin : section.end]
+            average(section.kind, values, totals.weight, totals.samples, values)
+        self.adding += time.perf_counter() - began
 
     def _cut(self, mine: Mapping[Subtree, Floats], bucket: int) -> dict[Subtree, Floats]:
         return {node: flat[self._cuts[bucket]] for node, flat in mine.items()}

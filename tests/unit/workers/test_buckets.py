@@ -108,7 +108,7 @@ class Worker:
     [
         (2, 7, {"nodes": 2}),
         (4, 7, {"near": 4}),
-        (3, 2, {"near": 2}),
+        (3, 2, {"near": 3, "nodes": 2}),
         (5, 7, {"near": 5, "is_grid": True}),
         (5, 3, {"nodes": 2, "is_grid": True}),
     ],
@@ -124,7 +124,7 @@ def test_the_sum_is_exact_in_place_whatever_order_each_rank_produces(count, occu
         assert together(ranks, act) == [[expected(step, occupied) for step in range(3)]] * count
 
 
-@pytest.mark.parametrize("transport", [{"nodes": 2}, {"near": 2}])
+@pytest.mark.parametrize("transport", [{"nodes": 2}, {"nodes": 2, "near": 2}])
 @pytest.mark.parametrize(("order", "step"), [(BACKWARD, 0), (list(SLOTS), 1)], ids=["reversed", "observed order"])
 def test_a_peers_gradients_arrive_before_the_backward_pass_ends(transport, order, step):
     def act(rank, group):
@@ -158,7 +158,7 @@ def test_model_parallel_traffic_continues_while_a_bucket_waits():
         first_replica_done.set()
         return worker.finish()
 
-    with members(4, layout=Layout(tensor=2)) as ranks:
+    with members(4, nodes=4, layout=Layout(tensor=2)) as ranks:
         plan = ranks[0].plan
         assigned = tuple(replace(each, begin=each.rank // 2, end=each.rank // 2 + 1) for each in plan.members)
         for rank in ranks:
@@ -185,7 +185,7 @@ def test_a_failure_with_buckets_in_flight_ends_the_step_and_the_thread(error):
             group.close()
             may_leave.set()
 
-    with members(2, 2) as ranks:
+    with members(2, 2, nodes=2) as ranks:
         raised, was_released = together(ranks, act)
     assert (type(raised), was_released) == (error, True)
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("muster-communication")]
