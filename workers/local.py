@@ -271,7 +271,8 @@ class Progress:
         self._next = now + 1.0
         metrics = "  ".join(f"{name} {value:.4g}" for name, value in sorted(report.metrics.items()))
         place = f"step {report.step}/{report.steps_total}  {metrics}" if report.steps_total else ""
-        print(f"{report.state}  {place}".rstrip(), file=sys.stderr)
+        state = report.progress.describe() if report.progress else report.state
+        print(f"{state}  {place}".rstrip(), file=sys.stderr)
 
 
 def told(error: LocalFailed) -> str:

@@ -29,6 +29,8 @@ REFRESH_SECONDS = 5.0
 """Refresh interval for an unchanged job, which reveals a controller outage."""
 OUTPUT_REFRESH_SECONDS = 0.5
 """Refresh interval while logs are shown, because new log lines do not change the job."""
+PROGRESS_LINE_SECONDS = 10.0
+"""Interval between lines of startup progress, for logs, which do not show the progress bar."""
 STARTING: dict[str, Any] = {"LAUNCHING": "ranks", "RUNNING": "newcomers", "REGROUPING": "newcomers"}
 """The list resource that contains the starting ranks, by job phase."""
 BAR = 16
@@ -87,9 +89,10 @@ class JobFeed:
         self._after, self._printed = 0, {"submitted", ""}
         self._last_line = 0
         self._is_stale = False
+        self._next_progress = time.monotonic() + PROGRESS_LINE_SECONDS
 
     def news(self, found: Json) -> Iterator[str]:
-        """Yield lines for new events, a changed waiting reason and a controller outage."""
+        """Yield lines for new events, a changed waiting reason, startup progress and a controller outage."""
         reason, failure = found["reason"], (found["failure"] or {}).get("text")
         events = self._client.rows(self._job, "events", after=self._after)
         if failure is None and any(event["kind"] == "DRAINING" for event in events):  # newer than `found`
@@ -105,6 +108,9 @@ class JobFeed:
         if found["phase"] == "WAITING" and reason not in self._printed:
             self._printed.add(reason)
             yield _format_event(found["as_of"], display_phase(found), reason)
+        if (progress := _get_startup_progress(found)) and time.monotonic() >= self._next_progress:
+            self._next_progress = time.monotonic() + PROGRESS_LINE_SECONDS
+            yield _format_event(found["as_of"], display_phase(found), progress)
         age = stale_warning(found)
         if age is not None and not self._is_stale:
             yield age
@@ -122,8 +128,16 @@ def _format_event(at: str, kind: str, text: str) -> str:
     return sanitize(f"{to_local_time(at):%H:%M:%S}  {kind:<12} {text.partition(chr(10))[0]}")
 
 
+def _get_startup_progress(job: Json) -> str:
+    """Return what a starting job's rank is doing, or ""."""
+    is_starting = (job.get("reason_parts") or {}).get("kind") == "starting_progress"
+    return str(job["reason"]).partition(": ")[2] if is_starting else ""
+
+
 def progress_items(job: Json, states: Sequence[str] = ()) -> list[str]:
     """Return the progress bar's items by priority. `states` are the states of starting or joining ranks."""
+    if progress := _get_startup_progress(job):
+        return [progress]
     shown = [f"{job['step']}/{job['steps_total'] or '?'}"]
     if job["ranks"]:
         shown.append(f"ranks {job['ranks']}")

@@ -24,6 +24,7 @@ from service.control.lifecycle.ending import (
     paused_at,
     result_of,
 )
+from service.control.lifecycle.startup import awaits_first_report, describe_startup, get_startup_deadline
 from service.control.policies.balance import assign_evenly
 from service.control.policies.scaling import autoscale
 from service.control.ranks.leaving import release_hosts
@@ -43,7 +44,7 @@ from service.control.state.membership import (
 )
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from service.control.state.replicas import assign_seats
-from workers.messages.reason import Reason, in_ranks
+from workers.messages.reason import Reason, in_ranks, kind_of
 from workers.numerics.grid import needs_grid
 from workers.wire.reports import RankReport
 
@@ -114,9 +115,7 @@ def _plan(draft: Draft, nodes: tuple[str, ...], secret: str) -> None:
         shares=assign_evenly(job.spec, len(hosts)),
         layout=job.spec.layout,
     )
-    reason = Reason.of("starting", ranks=in_ranks(len(nodes)), number=number)
-    if len(nodes) < job.target and job.spec.goal != "plan":
-        reason = Reason.of("starting_some", ranks=in_ranks(len(nodes)), number=number, wanted=job.target)
+    reason = describe_startup(job, number, [None] * len(nodes))
     draft.move(Phase.LAUNCHING, reason, generation=number, not_before=None)
 
 
@@ -137,12 +136,17 @@ def _launching(draft: Draft) -> None:
     if draft.live.seal is None and seal is not None and seal.generation == draft.live.number:
         draft.generation = replace(draft.live, seal=seal.number)
     reports = draft.reports() or []
-    deadline = draft.live.planned_at + timedelta(seconds=draft.job.spec.limits.start)
-    if draft.now >= deadline:
+    latest = [get_last_report(draft.seen, number) for number in draft.live.hosts]
+    reason = describe_startup(draft.job, draft.live.number, latest)
+    if kind_of(reason) == "starting_progress" or (reports and kind_of(draft.job.reason) == "starting_progress"):
+        draft.job = replace(draft.job, reason=reason)
+    deadline = get_startup_deadline(draft.job, draft.live.planned_at, latest)
+    if draft.now >= deadline and not awaits_first_report(draft):
         states = [_describe_host(draft.seen, number) for number in draft.live.hosts]
         fail(draft, Cause("STARTUP", Reason.of("not_ready", states=states), -1))
         return
-    draft.requeue_at(deadline)
+    if draft.now < deadline:
+        draft.requeue_at(deadline)
     if reports and not draft.live.addresses:
         _commit_addresses(draft, reports)
 
@@ -276,7 +280,8 @@ def _report_blockage(draft: Draft, reports: list[RankReport]) -> None:
 def _describe_host(seen: Seen, number: int) -> Reason:
     match seen.host(number):
         case Reporting(report):
-            return Reason.of("host_is", host=number, state=report.rank.state)
+            progress = report.rank.progress
+            return Reason.of("host_is", host=number, state=progress.describe() if progress else report.rank.state)
         case Starting():
             return Reason.of("host_is", host=number, state="starting")
         case Dead(why, _, _):

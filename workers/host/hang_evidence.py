@@ -36,7 +36,7 @@ class HangWatcher:
 
     def look(self, report: RankReport) -> Stuck | None:
         """Sample the rank and return the suspected hang, if any. The value is stable while the diagnosis is."""
-        seen = _state_of(self._process.pid)
+        seen = sample_process(self._process.pid)
         if seen is None:
             return None
         # The controller enforces the timeouts for startup and between generations.
@@ -65,7 +65,7 @@ def _kind(stuck: Stuck | None) -> tuple[str, int, bool] | None:
     return None if stuck is None else (stuck.how, stuck.step, stuck.is_certain)
 
 
-def _state_of(pid: int) -> tuple[str, float] | None:
+def sample_process(pid: int) -> tuple[str, float] | None:
     """Return the state and the CPU seconds of a process tree; None when the process is gone."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -73,7 +73,7 @@ def _state_of(pid: int) -> tuple[str, float] | None:
                     for child in (task / "children").read_text().split()]  # fmt: skip
     except OSError:
         return None
-    below = [found for child in children if (found := _state_of(int(child))) is not None]
+    below = [found for child in children if (found := sample_process(int(child))) is not None]
     # Include reaped children, or the total would drop when a child exits.
     ticks = sum(int(field) for field in fields[11:15])
     state = "R" if fields[0] != "T" and any(state == "R" for state, _ in below) else fields[0]

@@ -10,6 +10,7 @@ import os
 import shutil
 import signal
 import threading
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -185,6 +186,7 @@ class RankHost:
             raise UnfitNode(Reason.of("refused_node", why=health.wrong or health.apart))
 
     def _start(self, work: Work, folder: Path) -> SupervisedRank:
+        launched_at = time.monotonic()
         try:
             here, process = self._spawn(work, folder)
         except UnfitPython as error:
@@ -195,7 +197,7 @@ class RankHost:
         if self._is_ending:
             process.kill()
         send_frame(process.channel, encode(here))
-        return SupervisedRank(process, work, self._outbox, self._hear)
+        return SupervisedRank(process, work, self._outbox, self._hear, launched_at)
 
     def _spawn(self, work: Work, folder: Path) -> tuple[Work, RankProcess]:
         here, outer, python = self._here(work)

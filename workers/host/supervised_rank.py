@@ -10,9 +10,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from workers.host.hang_evidence import IN_STEPS, HangWatcher
+from workers.host.hang_evidence import IN_STEPS, HangWatcher, sample_process
 from workers.host.outbox import Outbox
 from workers.host.process import RankProcess
+from workers.host.startup_clock import StartupClock
 from workers.host.usage import Meter
 from workers.wire.activity import read_activity
 from workers.wire.frames import read_frame, unpack
@@ -29,12 +30,19 @@ class SupervisedRank:
     """A running rank and its last known state. `notify` is called on each change, with True if it is urgent."""
 
     def __init__(
-        self, process: RankProcess, work: Work, outbox: Outbox, notify: Callable[["SupervisedRank", bool], None]
+        self,
+        process: RankProcess,
+        work: Work,
+        outbox: Outbox,
+        notify: Callable[["SupervisedRank", bool], None],
+        launched_at: float | None = None,
     ) -> None:
         self.process, self.work = process, work
         self._outbox, self._notify = outbox, notify
         self._reading = threading.Lock()
         self._left_out = 0
+        self._startup = StartupClock(launched_at or time.monotonic(), work.patience)
+        self._reporting = threading.Lock()
         self.generation = 0
         """The generation of the latest plan sent to the rank."""
         self.report = RankReport()
@@ -71,7 +79,9 @@ class SupervisedRank:
                 is_news = not _is_routine_progress(self.report, said)
                 if is_news:  # collect output first: the report may cause this host to be terminated
                     self._take_lines()
-                self.report = said
+                with self._reporting:
+                    self._startup.observe_report(said, time.monotonic())
+                    self.report = msgspec.structs.replace(said, progress_seconds=self._startup.progress_seconds)
                 self._notify(self, is_news)
             else:
                 self._outbox.add(said)
@@ -85,11 +95,19 @@ class SupervisedRank:
                     self.process.channel.shutdown(socket.SHUT_RDWR)
             self.process.expire_low_priority()
             self._take_lines()
+            self._watch_compilation()
             before = self.stuck, self.usage
             self.stuck, self.usage = watcher.look(self.report), meter.look()
             if before != (self.stuck, self.usage):
                 self._notify(self, before[0] != self.stuck)
         self._take_lines(is_over=True)
+
+    def _watch_compilation(self) -> None:
+        if self._startup.is_compiling and (sample := sample_process(self.process.pid)) is not None:
+            with self._reporting:
+                self._startup.observe_cpu(sample[1], time.monotonic())
+                self.report = msgspec.structs.replace(self.report, progress_seconds=self._startup.progress_seconds)
+            self._notify(self, False)
 
     def _take_lines(self, *, is_over: bool = False) -> None:
         """Move new log lines to the outbox, or count and drop them if it is full."""
@@ -106,6 +124,8 @@ class SupervisedRank:
 
 
 def _is_routine_progress(before: RankReport, now: RankReport) -> bool:
+    if now.progress != before.progress:
+        return now == msgspec.structs.replace(before, progress=now.progress, progress_seconds=now.progress_seconds)
     said = [(each.generation, each.saved, each.notice, each.trouble, each.standby) for each in (before, now)]
     return now.state == before.state == "training" and said[0] == said[1]
 

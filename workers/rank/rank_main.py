@@ -25,6 +25,7 @@ from workers.rank.host_channel import HostChannel
 from workers.rank.notice import on_notice
 from workers.storage.folder import open_storage
 from workers.wire.activity import ActivityPage
+from workers.wire.progress import STARTUP
 from workers.wire.protocol import Plan, Work
 from workers.wire.reports import Failure, Lost
 
@@ -78,6 +79,7 @@ def run(channel: HostChannel, work: Work) -> None:
     channel.say(state="importing", pid=os.getpid())
     from workers.collectives.links import listen  # after the first report: the import below takes seconds
     from workers.collectives.memory import open_memory
+    from workers.compute.device.compilations import report_compilations
     from workers.numerics.flat_buffer import aligned_zeros
     from workers.rank.session import Session, prepare
 
@@ -86,16 +88,21 @@ def run(channel: HostChannel, work: Work) -> None:
     listener = listen(work.listen, memory)
     page = ActivityPage(Path("phase"))
     channel.say(state="building")
+    STARTUP.handler = lambda progress: channel.say(progress=progress)
     if work.goal == "plan":
         from workers.rank.planning_job import measure
 
-        measure(work, channel, listener)
+        with report_compilations():
+            measure(work, channel, listener)
         return
-    prepared = prepare(work, aligned_zeros if memory is None else memory.floats)
-    watch.lap("build")
-    channel.say(state="compiling")
-    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
-    digests = prepared.probe(page)
+    with report_compilations():
+        with STARTUP.track("building"):
+            prepared = prepare(work, aligned_zeros if memory is None else memory.floats)
+        watch.lap("build")
+        channel.say(state="compiling")
+        gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
+        with STARTUP.track("checking"):
+            digests = prepared.probe(page)
     if work.layout.ranks > 1:  # digests are comparable only within one partition
         digests = {f"{name} of seat {work.seat}": digest for name, digest in digests.items()}
     watch.lap("probe")

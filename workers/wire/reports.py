@@ -7,6 +7,7 @@ import msgspec
 
 from workers.messages.reason import Json
 from workers.wire.costs import Survey
+from workers.wire.progress import Progress
 from workers.wire.protocol import Layout
 
 Counts = dict[str, float]
@@ -110,6 +111,10 @@ class RankReport(msgspec.Struct, frozen=True):
     """Warnings for the program's author about possibly unexpected training behaviour."""
     message_parts: dict[str, Json] = {}
     """Codes and arguments of the texts in this report. Set only on the wire; see `message_codes`."""
+    progress: Progress | None = None
+    """The current startup phase, or None outside of one."""
+    progress_seconds: float = 0.0
+    """Seconds from the rank's launch to its latest startup progress. Set by the host."""
 
 
 class Record(msgspec.Struct, frozen=True, tag="record", omit_defaults=True):

@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 
 from service.control.health.failure import delay
 from service.control.lifecycle.draft import Draft
+from service.control.lifecycle.startup import get_startup_deadline
 from service.control.ranks.standby import get_ready_standby
 from service.control.scheduling.allocate import Offer
 from service.control.state.job import Host, Phase
@@ -49,7 +50,6 @@ def admit_joining_hosts(draft: Draft) -> tuple[int, ...]:
     Hosts that have failed, have timed out or have a different numeric class are terminated.
     """
     ready, is_waiting = [], False
-    limit = timedelta(seconds=draft.job.spec.limits.start)
     rows, each = {host.number: host for host in draft.hosts}, draft.job.spec.layout.ranks
     whole = draft.job.spec.layout
     for number in joining_hosts(draft):
@@ -66,7 +66,7 @@ def admit_joining_hosts(draft: Draft) -> tuple[int, ...]:
             if why is None:
                 ready.append(number)
                 continue
-        deadline = (_waited_for_since(draft, rows[number]) or draft.now) + limit
+        deadline = get_startup_deadline(draft.job, _waited_for_since(draft, rows[number]) or draft.now, [report])
         if why or draft.now >= deadline:
             reject_host(draft, number, why or Reason.of("late"))
         else:

@@ -6,9 +6,9 @@ ready, they receive the state from the live ranks. If that is not possible, the 
 
 from collections.abc import Callable, Container, Sequence
 from dataclasses import replace
-from datetime import timedelta
 
 from service.control.lifecycle.draft import Draft
+from service.control.lifecycle.startup import get_startup_deadline
 from service.control.policies.auto_layout import propose_layout
 from service.control.policies.balance import assign_evenly
 from service.control.policies.repartition import propose_repartition
@@ -19,6 +19,7 @@ from service.control.ranks.standby import (
     assign_standby,
     get_ready_standby,
     hosts_with_standby,
+    standby_of,
     why_refused,
     why_unready,
 )
@@ -134,10 +135,10 @@ def _find_failed_standby(draft: Draft) -> tuple[int, Reason] | None:
 
     A failed host that was launched in advance is terminated and replaced instead.
     """
-    limit = timedelta(seconds=draft.job.spec.limits.start)
+    reports = [standby.rank for host in hosts_with_standby(draft) if (standby := standby_of(draft, host))]
     for host in hosts_with_standby(draft):
         why = why_unready(draft, host)
-        deadline = (host.next_since or draft.now) + limit
+        deadline = get_startup_deadline(draft.job, host.next_since or draft.now, reports)
         if why is None and draft.now < deadline:
             draft.requeue_at(deadline)
             continue
