@@ -233,13 +233,12 @@ class Client(Connection):
     def export(self, job: str, target: Path, ckpt: bool = False, raw: bool = False) -> None:
         """Write a job's archive to a file. With `raw`, the weights are as stored, with slices not merged."""
         query = {"ckpt": ckpt} | ({"raw": True} if raw else {})  # older servers reject unknown parameters
-        answer = self._send("GET", f"{_job_path(job)}/export", params=query, timeout=None)
-        target.write_bytes(answer.content)
+        self._download(f"{_job_path(job)}/export", target, **query)
 
     def weights(self, job: str, target: Path, network: int | None = None) -> None:
         """Write a job's newest weights as safetensors. `network` selects one of a script's networks, from 0."""
         query = {} if network is None else {"network": network}
-        target.write_bytes(self._send("GET", f"{_job_path(job)}/weights", params=query, timeout=None).content)
+        self._download(f"{_job_path(job)}/weights", target, **query)
 
     def link(self) -> str:
         """Return a single-use login URL for the web UI, valid for two minutes."""
@@ -272,7 +271,7 @@ class Client(Connection):
 
     def trace(self, job: str, profile: int, target: Path) -> None:
         """Write a profile's timeline to a file, in Chrome's trace format."""
-        target.write_bytes(self._send("GET", f"{_job_path(job)}/profiles/{profile}", timeout=None).content)
+        self._download(f"{_job_path(job)}/profiles/{profile}", target)
 
     def wish_node(self, node: str, what: NodeWish, reason: str = "", deadline: float | None = None) -> list[Node]:
         """Request "drain", "cordon" or "uncordon" for a node, and return all nodes.

@@ -1,6 +1,10 @@
 """HTTP transport of the SDK: authentication, idempotent retries and error types."""
 
+import os
 import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, Self
 
 import httpx
@@ -70,17 +74,47 @@ class Connection:
             return self._call("POST", path, headers=headers, **options)
 
     def _send(self, method: str, path: str, **options: Any) -> httpx.Response:
-        try:
+        with self._translating_errors():
             answer = self._http.request(method, path, **options)
+        self._check_status(answer)
+        return answer
+
+    def _download(self, path: str, target: Path, **query: Any) -> None:
+        """Stream a response into a file."""
+        with self._translating_errors(), self._http.stream("GET", path, params=query, timeout=None) as answer:
+            self._check_status(answer)
+            with _replacing(target) as staging, staging.open("wb") as file:
+                file.writelines(answer.iter_bytes())
+
+    @contextmanager
+    def _translating_errors(self) -> Iterator[None]:
+        try:
+            yield
         except httpx.ConnectError as error:
             raise NotReachable(f"Muster is not running at {self._http.base_url}; start it with `muster up`") from error
         except httpx.HTTPError as error:
             raise NotReachable(f"{self._http.base_url} did not respond: {error}") from error
+
+    def _check_status(self, answer: httpx.Response) -> None:
         if answer.has_redirect_location:
             raise NotReachable(f"{self._http.base_url} redirects to {answer.headers['location']}; use that address")
         if answer.status_code >= 400:
+            answer.read()
             raise _parse_error(answer)
-        return answer
+
+
+@contextmanager
+def _replacing(target: Path) -> Iterator[Path]:
+    """Yield the path to write, so that a failed download leaves `target` unchanged."""
+    if target.is_symlink() or (target.exists() and not target.is_file()) or not os.access(target.parent, os.W_OK):
+        yield target  # it cannot be replaced, such as /dev/stdout
+        return
+    staging = target.with_name(f".muster-{secrets.token_hex(6)}.partial")
+    try:
+        yield staging
+        staging.replace(target)
+    finally:
+        staging.unlink(missing_ok=True)
 
 
 def _parse_error(answer: httpx.Response) -> MusterError:

@@ -1,118 +1,120 @@
-"""Checkpoint blocking time and background-write slowdown, compared with sync and async mindspore.save_checkpoint."""
+"""Time for which a checkpoint blocks training, compared with synchronous and asynchronous mindspore.save_checkpoint.
+
+Muster writes during the next step, and its time includes the wait before that step's optimizer update, so it depends
+on the step time. MindSpore's asynchronous save copies the whole state instead. A step is a loop of matmuls.
+"""
 
 import multiprocessing
 import sys
 import tempfile
+import threading
 import time
-from multiprocessing.connection import Connection
-from pathlib import Path
+from collections import defaultdict
+from concurrent.futures import ProcessPoolExecutor
+
+import numpy as np
 
 from benchmarks.report import Report, median, options, p95
+from workers.storage.checkpoint import Save, Saver
+from workers.storage.folder import open_storage
 
-SIZES = {"50 MB": 50, "500 MB": 500}
+SIZES_MB = (50, 500)
+LONG_STEP, SHORT_STEP = 1.0, 0.02
+"""Step times in seconds."""
+MAX_BLOCKED_RATIO = 0.3
 WIDTH = 1024
+COLUMNS = (
+    "state",
+    "step ms",
+    "Muster blocked ms",
+    "p95",
+    "until durable ms",
+    "save_checkpoint ms",
+    "async ms",
+    "step time during a write",
+)
 
 
-def measure(channel: Connection, megabytes: int, repeats: int) -> None:
-    """Send the blocking time of each save method, and step times with and without a background write, in seconds."""
+def compute(seconds: float) -> float:
+    """Run matmuls for a time, and return the mean seconds per matmul."""
+    matrix, count, began = np.ones((256, 256), np.float32), 0, time.perf_counter()
+    while not count or time.perf_counter() - began < seconds:
+        matrix @ matrix
+        count += 1
+    return (time.perf_counter() - began) / count
+
+
+def time_muster(state: dict[str, np.ndarray], step: float) -> dict[str, float]:
+    """Save as a rank does: begin, compute one step, fence. A third of the tensors count as weights, as with Adam."""
+    save = Save("bench", 1, 1, 0, 1, {}, weights=frozenset(list(state)[::3]), stable=frozenset(state))
+    quiet, published = compute(0.2), list[float]()
+    with tempfile.TemporaryDirectory() as folder:
+        saver = Saver(open_storage(folder), lambda *_: published.append(time.perf_counter()))
+        began = time.perf_counter()
+        saver.begin(save, state)
+        step_began = time.perf_counter()
+        busy = compute(step)
+        step_ended = time.perf_counter()
+        saver.fence()
+        blocked = step_began - began + time.perf_counter() - step_ended
+        saver.wait()
+    return {"Muster": blocked, "whole": published[0] - began, "quiet": quiet, "beside": busy}
+
+
+def time_mindspore(parameters: list[dict], *, is_async: bool) -> float:
+    """Return the seconds until save_checkpoint returns."""
     import mindspore as ms
-    import numpy as np
-    from mindspore import Parameter, Tensor, nn
 
-    from workers.storage.checkpoint import Save, Saver
-    from workers.storage.folder import open_storage
+    with tempfile.TemporaryDirectory() as folder:
+        threads, began = set(threading.enumerate()), time.perf_counter()
+        ms.save_checkpoint(parameters, f"{folder}/state.ckpt", async_save=is_async)
+        blocked = time.perf_counter() - began
+        for writer in set(threading.enumerate()) - threads:
+            writer.join()
+    return blocked
+
+
+def measure(megabytes: int, repeats: int) -> dict[float, dict[str, list[float]]]:
+    """Return samples in seconds, by step time and name."""
+    import mindspore as ms
 
     ms.set_device("CPU")
-
-    class Weights(nn.Cell):  # type: ignore[misc]
-        def __init__(self) -> None:
-            super().__init__()
-            count = megabytes * (1 << 20) // (4 * WIDTH * WIDTH)
-            parts = [
-                Parameter(Tensor(np.full((WIDTH, WIDTH), index, np.float32)), name=f"w{index}")
-                for index in range(count)
-            ]
-            self.parts = ms.ParameterTuple(parts)
-
-    network = Weights()
-    state = {item.name: item.asnumpy() for item in network.parts}
-    left, right = np.ones((512, 512), np.float32), np.ones((512, 512), np.float32)
-
-    def step() -> float:
-        began = time.perf_counter()
-        for _ in range(4):
-            left @ right
-        return time.perf_counter() - began
-
-    found: dict[str, list[float]] = {name: [] for name in ("Muster", "whole", "plain", "async", "quiet", "beside")}
-    with tempfile.TemporaryDirectory() as folder:
-        storage = open_storage(folder)
-        for turn in range(repeats):
-            saver = Saver(storage, lambda save, number: None)
-            found["quiet"] += [step() for _ in range(20)]
-            began = time.perf_counter()
-            saver.begin(Save("bench", turn, 1, 0, 1, {}), state)
-            found["Muster"].append(time.perf_counter() - began)
-            thread = saver._thread
-            while thread is not None and thread.is_alive():
-                found["beside"].append(step())
-            saver.wait()
-            found["whole"].append(time.perf_counter() - began)
-            for name, is_async in (("plain", False), ("async", True)):
-                target = Path(folder) / f"{name}-{turn}.ckpt"
-                began = time.perf_counter()
-                ms.save_checkpoint(network, str(target), async_save=is_async)
-                found[name].append(time.perf_counter() - began)
-                if is_async:
-                    ms.train.serialization._ckpt_async = None
-                    time.sleep(3.0 * megabytes / 500)
-            for path in Path(folder).rglob("*"):
-                if path.is_file():
-                    path.unlink()
-    channel.send(found)
-
-
-def run(megabytes: int, repeats: int) -> dict[str, list[float]]:
-    """Measure in a fresh process."""
-    context = multiprocessing.get_context("spawn")
-    ours, theirs = context.Pipe()
-    process = context.Process(target=measure, args=(theirs, megabytes, repeats))
-    process.start()
-    found: dict[str, list[float]] = ours.recv()
-    process.join()
+    parameters = [
+        {"name": f"w{index}", "data": ms.Parameter(np.full((WIDTH, WIDTH), index, np.float32), name=f"w{index}")}
+        for index in range((megabytes << 20) // (4 * WIDTH * WIDTH))
+    ]
+    state = {item["name"]: item["data"].asnumpy() for item in parameters}
+    found = {step: defaultdict(list) for step in (LONG_STEP, SHORT_STEP)}
+    for _ in range(repeats):
+        peers = {name: time_mindspore(parameters, is_async=name == "async") for name in ("plain", "async")}
+        for step, samples in found.items():
+            for name, seconds in (time_muster(state, step) | peers).items():
+                samples[name].append(seconds)
     return found
 
 
+def add_result(report: Report, size: str, step: float, samples: dict[str, list[float]]) -> None:
+    """Report one state size at one step time."""
+    mid = {key: 1000 * median(values) for key, values in samples.items()}
+    blocked, slower, steps = mid["Muster"], mid["beside"] / mid["quiet"], f", {1000 * step:.0f} ms steps"
+    times = blocked, 1000 * p95(samples["Muster"]), mid["whole"], mid["plain"], mid["async"]
+    report.row(size, 1000 * step, *times, f"× {slower:.2f}")
+    report.figures[size + steps] = mid | {"slow_down": slower}
+    peers = {"MindSpore, synchronous": mid["plain"], "MindSpore, asynchronous": mid["async"]}
+    report.compare(f"Training blocked by a {size} checkpoint{steps}", "ms", blocked, peers)
+    for key, mode, ratio in (("plain", "synchronous", 1), ("async", "asynchronous", MAX_BLOCKED_RATIO)):
+        goal = f"{size}{steps}: blocks at most {ratio} × as long as MindSpore's {mode} save ({mid[key]:.0f} ms)"
+        report.goal(goal, blocked, blocked <= ratio * mid[key])
+
+
 def main() -> int:
-    """Measure both sizes."""
-    chosen = options(__doc__)
-    columns = (
-        "state",
-        "Muster blocked ms",
-        "p95",
-        "until durable ms",
-        "save_checkpoint ms",
-        "async ms",
-        "step time during a write",
-    )
-    report = Report("checkpoint", columns)
-    for name, megabytes in SIZES.items():
-        found = run(megabytes, 10 if chosen.full else 4)
-        mid = {key: 1000 * median(values) for key, values in found.items() if values}
-        slower = mid.get("beside", mid["quiet"]) / mid["quiet"]
-        report.row(
-            name,
-            mid["Muster"],
-            1000 * p95(found["Muster"]),
-            mid["whole"],
-            mid["plain"],
-            mid["async"],
-            f"× {slower:.2f}",
-        )
-        report.figures[name] = mid | {"slow_down": slower}
-        for key, mode in (("plain", "synchronous"), ("async", "asynchronous")):
-            goal = f"{name}: blocks no longer than MindSpore's {mode} save ({mid[key]:.0f} ms)"
-            report.goal(goal, mid["Muster"], mid["Muster"] <= mid[key])
+    """Measure each size in a fresh process."""
+    chosen, report = options(__doc__), Report("checkpoint", COLUMNS)
+    for megabytes in SIZES_MB:
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+            found = pool.submit(measure, megabytes, 10 if chosen.full else 4).result()
+        for step, samples in found.items():
+            add_result(report, f"{megabytes} MB", step, samples)
     return report.end(chosen.check)
 
 

@@ -18,7 +18,8 @@ OWN_PAGE = ("operators",)
 HEADLINES = {
     "MLP step, 2 ranks on one node": "MLP 单步耗时，单节点 2 个 rank",
     "GPT micro-batch, one rank": "GPT 单个 micro-batch 耗时，1 个 rank",
-    "Training blocked by a 500 MB checkpoint": "保存 500 MB 检查点时的训练阻塞时间",
+    "Training blocked by a 500 MB checkpoint, 1000 ms steps": "保存 500 MB 检查点时的训练阻塞时间（每步 1000 ms）",
+    "Training blocked by a 500 MB checkpoint, 20 ms steps": "保存 500 MB 检查点时的训练阻塞时间（每步 20 ms）",
     "Script restart after a rank is killed": "rank 被终止后的脚本重启耗时",
 }
 """The comparisons that the READMEs show, with their Chinese names."""

@@ -60,6 +60,10 @@ class StorageError(WorkerError):
     """The storage cannot be read or written."""
 
 
+class CorruptFile(StorageError):
+    """A checkpoint file is missing, or does not match its manifest."""
+
+
 class UnfitNode(WorkerError):
     """This node computes wrong results, or cannot reach what a rank needs."""
 

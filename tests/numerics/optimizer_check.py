@@ -23,7 +23,7 @@ from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.errors import ProgramError
 from workers.local_spec import checked, read_spec, work_of
 from workers.messages.reason import Reason, kinds_in
-from workers.numerics.optimizer_state import migrate_optimizer_state
+from workers.numerics.optimizer_state import map_stored_tensors
 from workers.profiling.cost_profile import survey
 from workers.rank.session import prepare
 from workers.wire.activity import ActivityPage
@@ -112,7 +112,10 @@ def resume_released(optimizer):
     released = float(stored.pop("loss"))
     with tempfile.TemporaryDirectory() as storage:
         prepared = prepare(make_work({"optimizer": optimizer, "network": "sliced"}, storage))
-        prepared.state.write(migrate_optimizer_state(stored, prepared.state))
+        targets, ignored = map_stored_tensors({name: value.shape for name, value in stored.items()}, prepared.state)
+        assert targets.keys() == stored.keys() - ignored
+        for name, target in targets.items():
+            target[...] = stored[name]
         if (joined := prepared.state.arrays.get("optimizer/moment.2.weight")) is not None:
             assert np.array_equal(joined[:, :9], stored["optimizer/moment.2.weight.0"][:, :9])
         page = ActivityPage(Path(storage) / "phase")

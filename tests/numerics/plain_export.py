@@ -11,7 +11,6 @@ import mindspore as ms
 from mindspore import nn
 
 from tests.programs.exported import program
-from workers.tools.convert_ckpt import convert
 
 
 class Sum(nn.Cell):
@@ -27,8 +26,6 @@ class Sum(nn.Cell):
 
 
 def load_strictly(cell, path):
-    if path.suffix == ".ckpt":
-        convert(path.with_suffix(".safetensors"), path)
     weights = ms.load_checkpoint(str(path), format=path.suffix[1:])
     missing, unexpected = ms.load_param_into_net(cell, weights, strict_load=True)
     assert (missing, unexpected) == ([], []), f"missing {missing}, unexpected {unexpected}"

@@ -37,7 +37,8 @@ def check_export():
 
         def check(kind, scratch, tolerance=1e-6):
             storage, checkpoint = open_checkpoint(scratch)
-            read_weights(storage, checkpoint).save(scratch)
+            for ckpt in (False, True):
+                read_weights(storage, checkpoint).save(scratch, ckpt=ckpt)
             print(json.dumps([kind, str(scratch)]), file=plain.stdin, flush=True)
             expected = checkpoint.manifest["head"]["evaluation"]["eval_squares"]
             assert json.loads(plain.stdout.readline()) == pytest.approx([expected] * 2, rel=tolerance)
@@ -58,8 +59,9 @@ def open_checkpoint(scratch):
     return storage, find(storage, "local", None)
 
 
-def hash_raw_export(scratch):
-    return sha256_of(unpack(dict(read_weights(*open_checkpoint(scratch), raw=True).serialize_all())["weights"]))
+def export(scratch, raw=False):
+    read_weights(*open_checkpoint(scratch), raw=raw).save(scratch / "export")
+    return unpack((scratch / "export" / "weights.safetensors").read_bytes())
 
 
 def resume(scratch, layout, params, steps):
@@ -98,7 +100,7 @@ def test_export_reproduces_the_evaluation(kind, ranks, fields, tmp_path, check_e
     ended = train(PROGRAM, ranks, tmp_path, params={"kind": kind, "loss_weights": True}, **fields)
     check_export(kind, tmp_path, 1e-3 if "precision" in fields else 1e-6)
     assert (tmp_path / "loss.safetensors").exists()
-    assert hash_raw_export(tmp_path) == ended.result.weights_sha256
+    assert sha256_of(export(tmp_path, raw=True)) == ended.result.weights_sha256
     assert_stored_once(tmp_path)
 
 
@@ -116,7 +118,7 @@ def test_on_gradients_acts_on_whole_gradients(hook, tmp_path):
     exports = []
     for parts in (0, 3):
         train(PROGRAM, 1, tmp_path / str(parts), params={"kind": "mlp", "parts": parts, "hook": hook})
-        exports.append(unpack(dict(read_weights(*open_checkpoint(tmp_path / str(parts))).serialize_all())["weights"]))
+        exports.append(export(tmp_path / str(parts)))
     whole, sliced = exports
     assert sliced == {name: pytest.approx(value, abs=1e-5) for name, value in whole.items()}
 

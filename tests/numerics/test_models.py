@@ -19,8 +19,8 @@ from workers.errors import ProgramError
 from workers.local import run_local
 from workers.local_spec import read_spec
 from workers.program import Program
-from workers.storage.checkpoint import load_newest
 from workers.storage.folder import open_storage
+from workers.storage.loading import load_newest
 
 TINY = ROOT / "tests" / "programs" / "tiny"
 pytestmark = [pytest.mark.mindspore, pytest.mark.slow]

@@ -9,8 +9,8 @@ import pytest
 
 from tests.resume.harness import ROOT, Job, fork_servers
 from workers.numerics.state import sha256_of
-from workers.storage.checkpoint import load_newest
 from workers.storage.lineage import branch, read_lineage
+from workers.storage.loading import load_newest
 from workers.storage.verifying import find
 
 pytestmark = pytest.mark.mindspore

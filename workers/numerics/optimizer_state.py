@@ -2,41 +2,38 @@
 
 from collections.abc import Mapping
 
-import numpy as np
-
 from workers.numerics.state import Array, State
 
 GROUP_RATE = "optimizer/learning_rate_group_"
+Shapes = Mapping[str, tuple[int, ...]]
 
 
-def migrate_optimizer_state(stored: Mapping[str, Array], state: State) -> dict[str, Array]:
-    """Return a checkpoint's tensors under the names that `state` uses. Other mismatches are left to State.write."""
-    tensors = dict(stored)
-    _replace_group_rates(tensors, state)
-    for name in state.names:
-        if name.startswith("optimizer/") and name not in tensors:
-            _join_slices(tensors, name, state.arrays[name].shape)
-    return tensors
+def map_stored_tensors(stored: Shapes, state: State) -> tuple[dict[str, Array], set[str]]:
+    """Return the views of the state to fill, by their names in a checkpoint, and the stored names to ignore."""
+    ignored = _find_renumbered_rates(stored, state)
+    targets: dict[str, Array] = {}
+    for name in sorted(set(state.names) - ignored):
+        array = state.arrays[name]
+        may_be_sliced = name.startswith("optimizer/") and name not in stored
+        targets |= _split_into_slices(stored, name, array) if may_be_sliced else {name: array}
+    return targets, ignored
 
 
-def _replace_group_rates(tensors: dict[str, Array], state: State) -> None:
-    """Keep the program's learning rates if the stored groups were numbered per rank or per slice."""
-    stored = {name for name in tensors if name.startswith(GROUP_RATE)}
+def _find_renumbered_rates(stored: Shapes, state: State) -> set[str]:
+    """Return all group learning rates if the stored ones were numbered per rank or per slice: the program's apply."""
+    found = {name for name in stored if name.startswith(GROUP_RATE)}
     expected = {name for name in state.unsharded_optimizer if name.startswith(GROUP_RATE)}
-    if stored and expected and stored != expected:
-        for name in stored:
-            del tensors[name]
-        tensors.update({name: state.arrays[name] for name in expected.intersection(state.names)})
+    return found | expected if found and expected and found != expected else set()
 
 
-def _join_slices(tensors: dict[str, Array], name: str, shape: tuple[int, ...]) -> None:
-    """Concatenate `NAME.OFFSET` tensors, for an optimizer that updates whole tensors under `ctx.slice`."""
-    first = tensors.get(f"{name}.0")
-    if first is None or not shape or first.ndim != len(shape):
-        return
-    axis = next((axis for axis, size in enumerate(shape) if size != first.shape[axis]), 0)
-    slices, offset = list[Array](), 0
-    while (key := f"{name}.{offset}") in tensors:
-        slices.append(tensors.pop(key))
-        offset += slices[-1].shape[axis]
-    tensors[name] = np.concatenate(slices, axis)
+def _split_into_slices(stored: Shapes, name: str, array: Array) -> dict[str, Array]:
+    """Return views for `NAME.OFFSET` tensors, for an optimizer that updates whole tensors under `ctx.slice`."""
+    first = stored.get(f"{name}.0")
+    if not first or len(first) != array.ndim:
+        return {name: array}
+    axis = next((axis for axis, size in enumerate(array.shape) if size != first[axis]), 0)
+    views, offset = dict[str, Array](), 0
+    while (key := f"{name}.{offset}") in stored and key not in views:
+        end = offset + stored[key][axis]
+        views[key], offset = array.swapaxes(0, axis)[offset:end].swapaxes(0, axis), end
+    return views if offset == array.shape[axis] else {name: array}

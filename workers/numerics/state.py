@@ -4,7 +4,7 @@ Tensors are always updated in place, because compiled graphs keep using the orig
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -95,15 +95,13 @@ def ids_digest(ids: NDArray[np.int64]) -> bytes:
 
 def sha256_of(tensors: Mapping[str, Array]) -> str:
     """Return the SHA-256 over tensors in name order: name, dtype, shape, bytes, each text ended by a zero byte."""
-    return sha256_in_order((name, tensors[name]) for name in sorted(tensors))
-
-
-def sha256_in_order(tensors: Iterable[tuple[str, Array]]) -> str:
-    """Compute `sha256_of` incrementally from tensors already sorted by name."""
     total = hashlib.sha256()
-    for name, given in tensors:
-        array = np.ascontiguousarray(given)
-        shape = ",".join(str(length) for length in given.shape)
-        total.update(f"{name}\0{array.dtype.name}\0{shape}\0".encode())
-        total.update(array.tobytes())
+    for name, array in sorted(tensors.items()):
+        total.update(encode_hash_prefix(name, array.dtype.name, array.shape))
+        total.update(array.ravel().view(np.uint8).data)
     return total.hexdigest()
+
+
+def encode_hash_prefix(name: str, dtype: str, shape: tuple[int, ...]) -> bytes:
+    """Return what precedes a tensor's bytes in `sha256_of`."""
+    return f"{name}\0{dtype}\0{','.join(map(str, shape))}\0".encode()

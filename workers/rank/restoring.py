@@ -1,17 +1,20 @@
-"""Checkpoint restore: a rank selects its own tensors by name, whichever layout wrote them."""
+"""Checkpoint restore: a rank reads only its own tensors, straight into its state, whichever layout wrote them."""
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Never
 
 import msgspec
 
 from workers.errors import DivergenceError, StorageError
 from workers.messages.reason import Reason
-from workers.numerics.optimizer_state import migrate_optimizer_state
+from workers.numerics.optimizer_state import map_stored_tensors
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
-from workers.storage.checkpoint import Loaded, load_newest
 from workers.storage.folder import Storage
+from workers.storage.index import TensorSpec, read_specs
+from workers.storage.lineage import Checkpoint
+from workers.storage.loading import Loaded, load_newest
 from workers.weights.index import Origins
 from workers.wire.protocol import Plan
 from workers.wire.reports import Restored
@@ -20,29 +23,46 @@ MACHINE = "mindspore", "numpy", "device", "instructions", "cores", "cann"
 """The entries of a numeric class that depend on the machine rather than the program."""
 
 
-def restore(state: State, storage: Storage, plan: Plan, below: int, sampling: Sampling, origins: Origins) -> Loaded:
-    """Write the newest valid checkpoint below number `below` into the state, if there is one, and return it.
+def restore(
+    state: State, storage: Storage, plan: Plan, sampling: Sampling, origins: Origins, *, verify_all: bool
+) -> Loaded:
+    """Read the plan's newest valid checkpoint into the state, if there is one, and return it.
 
-    Raise DivergenceError if it was made with another sampling.
+    With `verify_all`, the tensors of other ranks must be intact too, so that all ranks select the same checkpoint.
+    Raises DivergenceError if the checkpoint does not match the program.
     """
-    loaded = load_newest(storage, plan.job, below)
+    assert plan.restore is not None, "only a restart restores"
+    select = partial(_select_targets, state, sampling, origins, is_whole=plan.layout.ranks == 1)
+    loaded = load_newest(storage, plan.job, plan.restore.below, select, verify_all=verify_all)
     if loaded.number:
-        theirs = msgspec.convert(loaded.head["sampling"], Sampling)
-        if theirs != sampling:
-            raise DivergenceError(Reason.of("refused_versions", theirs=theirs, mine=sampling))
-        tensors = migrate_optimizer_state(loaded.tensors, state)
-        _check_slicing(state, tensors, origins)
-        if plan.layout.ranks > 1:
-            tensors = {name: tensor for name, tensor in tensors.items() if name in state.arrays}
-        state.write(tensors)
         state.step = loaded.step
         state.ledger = bytes.fromhex(loaded.head["ledger"])
         state.epoch_ledger = bytes.fromhex(loaded.head["epoch_ledger"])
     return loaded
 
 
-def _check_slicing(state: State, stored: Mapping[str, Array], origins: Origins) -> None:
-    """Report a mismatch that involves slices by the user's parameter name. State.write reports all others."""
+def _select_targets(
+    state: State, sampling: Sampling, origins: Origins, checkpoint: Checkpoint, *, is_whole: bool
+) -> dict[str, Array]:
+    """Check a checkpoint's index against the program, and return the arrays to fill."""
+    theirs = msgspec.convert(checkpoint.manifest["head"]["sampling"], Sampling)
+    if theirs != sampling:
+        raise DivergenceError(Reason.of("refused_versions", theirs=theirs, mine=sampling))
+    stored = read_specs(checkpoint)
+    _check_slicing(state, stored, origins)
+    targets, ignored = map_stored_tensors({name: spec.shape for name, spec in stored.items()}, state)
+    unexpected = stored.keys() - targets.keys() - ignored if is_whole else set()
+    if odd := sorted(unexpected | (targets.keys() - stored.keys())):
+        raise DivergenceError(Reason.of("refused_tensors", names=", ".join(odd[:3])))
+    for name, array in targets.items():
+        found, expected = f"{stored[name].dtype}{stored[name].shape}", f"{array.dtype.name}{array.shape}"
+        if found != expected:
+            raise DivergenceError(Reason.of("refused_tensor", name=name, stored=found, mine=expected))
+    return targets
+
+
+def _check_slicing(state: State, stored: Mapping[str, TensorSpec], origins: Origins) -> None:
+    """Report a mismatch that involves slices by the user's parameter name."""
     for key, origin in origins.items():
         if key in stored and stored[key].shape == state.arrays[key].shape:
             continue

@@ -36,6 +36,14 @@ class StartedSave:
     hosts: tuple[int, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class TensorRoles:
+    """When the tensors of a state change. See the fields of `Save` with the same names."""
+
+    stable: frozenset[str] = frozenset()
+    frozen: frozenset[str] = frozenset()
+
+
 class WishedSave:
     """Tracks whether a requested checkpoint is still outstanding."""
 
@@ -89,6 +97,10 @@ class SaveScheduler:
         self._agreed = max(self._agreed, published)
         if self._begun is not None and self._begun.step <= published:
             self._in_save = ()
+
+    def note_restored(self, step: int) -> None:
+        """Record the step of the restored checkpoint. A fallback to an earlier checkpoint lowers it."""
+        self.published = self._agreed = step
 
     def enter(self, plan: Plan, start: int) -> None:
         """Enter a generation that starts after step `start`. Abandon and reschedule a save that cannot complete.
@@ -165,12 +177,37 @@ class Checkpointing:
         self.origins: Origins = {}
         self.duplicates: frozenset[str] = frozenset()
         """Replicated tensors that other ranks write in this generation."""
-        self.saving = SaveScheduler(work.checkpoint, Saver(storage, self._published, channel.tell_trouble), page)
+        self._is_legacy = work.legacy_numerics
+        """Whether the publisher may run an earlier release, which knows neither frozen files nor abandoned saves."""
+        self._saver = Saver(storage, self._published, channel.tell_trouble)
+        self.saving = SaveScheduler(work.checkpoint, self._saver, page)
+        self.blocked_seconds = 0.0
+        """The total time spent in `begin` and `fence`."""
+        self.count = 0
+        """The number of saves begun."""
 
-    def begin(self, state: State, evaluation: dict[str, float], plan: Plan, group: Group) -> None:
+    @property
+    def needs_new_save(self) -> bool:
+        """Whether this rank must request a checkpoint, because the latest one failed."""
+        return self._saver.needs_new_save
+
+    def fence(self, poll: Poll) -> None:
+        """Wait until the current save no longer reads the state. Call this before modifying anything but buffers."""
+        if not self._saver.needs_fence:
+            return
+        began = time.perf_counter()
+        try:
+            with self._page.within(Activity.SAVE):
+                self._saver.fence(poll)
+        finally:
+            self.blocked_seconds += time.perf_counter() - began
+
+    def begin(self, state: State, roles: TensorRoles, evaluation: dict[str, float], plan: Plan, group: Group) -> None:
         """Begin a save of the state, with the metrics of its last evaluation, unless it was begun before."""
         if self.saving.has(state.step):
             return
+        began = time.perf_counter()
+        roles = TensorRoles() if self._is_legacy else roles
         head = {
             "samples": self._sampling.samples_before(state.step),
             "ledger": state.ledger.hex(),
@@ -194,11 +231,15 @@ class Checkpointing:
             share,
             self.duplicates,
             origins,
+            roles.stable,
+            roles.frozen,
         )
         others = state.arrays if plan.is_smaller(group.rank) else state.others  # full replicas write these
         mine = {name: array for name, array in state.arrays.items() if name not in others}
         self.saving.begin(save, mine, plan, group.poll)
         self._page.enter(Activity.IDLE, state.step)
+        self.blocked_seconds += time.perf_counter() - began
+        self.count += 1
 
     def _published(self, save: Save, number: int) -> None:
         """Report a published checkpoint. Called by the saver's thread."""

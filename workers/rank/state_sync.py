@@ -19,6 +19,7 @@ from workers.numerics.grid import peers_of
 from workers.numerics.mesh import find_groups
 from workers.numerics.state import Array, State
 from workers.rank.regroup import plan_copy_rounds, start_of
+from workers.rank.undo_log import rollback_on_error
 from workers.wire.headers import Header
 from workers.wire.protocol import Plan, decode, encode
 from workers.wire.reports import Record
@@ -79,19 +80,17 @@ def _send_state(state: State, group: Group, takers: Mapping[int, tuple[int, ...]
 
 
 def _receive_state(state: State, group: Group, sources: tuple[int, ...], *, has_state: bool) -> StateExtras:
-    # Receive into a copy, so that the old state survives if a sender dies midway.
-    target = state.copy() if has_state else state.arrays
-    arrays = [target[name] for name in state.names]
+    arrays = [state.arrays[name] for name in state.names]
     incoming = {
         source: _pieces(arrays, *share) for source, share in zip(sources, _shares(arrays, sources), strict=True)
     }
-    received = group.exchange({}, incoming)
-    for source, arrival in received.items():
-        copy_received(arrival, incoming[source])
-    group.confirm()
-    extras = decode(StateExtras, received[sources[0]].header)
-    if has_state:
-        state.write(target)
+    # If the senders die midway, this rank's old state may be the only one left.
+    with rollback_on_error(arrays if has_state else []):
+        received = group.exchange({}, incoming)
+        for source, arrival in received.items():
+            copy_received(arrival, incoming[source])
+        group.confirm()
+        extras = decode(StateExtras, received[sources[0]].header)
     state.step, state.ledger, state.epoch_ledger = extras.step, extras.ledger, extras.epoch_ledger
     return extras
 

@@ -12,6 +12,7 @@ import msgspec
 from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce, create_all_reduce
 from workers.collectives.tree import TreeReduce
+from workers.compute.device.transfer import CopyTransfer
 from workers.compute.engine.evaluation import evaluate
 from workers.compute.engine.step import Step
 from workers.numerics.flat_buffer import aligned_zeros
@@ -35,7 +36,7 @@ from workers.rank.regroup import (
 )
 from workers.rank.reporting import Reporting
 from workers.rank.restoring import notes_of_class, refuse_other_start, restore
-from workers.rank.saving import Checkpointing
+from workers.rank.saving import Checkpointing, TensorRoles
 from workers.rank.state_sync import StateExtras, synchronize_state
 from workers.rank.step_commit import StepCommit
 from workers.rank.step_times import StepWatch
@@ -73,17 +74,21 @@ class Trainer:
 
     def restore(self, plan: Plan) -> None:
         """Load the plan's checkpoint, if it names one and this rank does not hold a trained state yet."""
-        if plan.restore is None or self._holds_state:
-            return
+        if plan.restore is not None and not self._holds_state:
+            # Ranks of earlier releases verify the whole checkpoint, and do not repeat the restore if ranks disagree.
+            self._load(plan, verify_all=self.work.legacy_numerics)
+
+    def _load(self, plan: Plan, *, verify_all: bool) -> None:
         began = time.monotonic()
         origins = self.checkpointing.origins
-        loaded = restore(self.state, self.storage, plan, plan.restore.below, self.step.sampling, origins)
+        loaded = restore(self.state, self.storage, plan, self.step.sampling, origins, verify_all=verify_all)
         if loaded.number:
-            self._saving.take_published(loaded.step)
+            self._saving.note_restored(loaded.step)
         self._holds_state = True
         seconds = self.channel.report.seconds | {"load": time.monotonic() - began}
         restored = Restored(loaded.number, loaded.step, loaded.skipped)
-        notes = self.channel.report.notes + notes_of_class(loaded, self.checkpointing.numeric_class)
+        notes = self.channel.report.notes
+        notes += tuple(note for note in notes_of_class(loaded, self.checkpointing.numeric_class) if note not in notes)
         self.channel.say(restored=restored, applied=loaded.step, step=loaded.step, seconds=seconds, notes=notes)
 
     def run(self, plan: Plan, group: Group, before_step: Callable[[], None]) -> Outcome:
@@ -123,6 +128,8 @@ class Trainer:
         """Take part in a state transfer (handover.py). A receiver fills `target`, which may be its current state."""
         applied = self.state.step if self._holds_state else -1
         is_sender = group.rank in transfer.senders
+        if not is_sender or target is not self.state:
+            self.checkpointing.fence(group.poll)
         local = self._prepare_to_send(transfer, group) if is_sender else self._prepare_to_receive(transfer, group)
         if target is not self.state:
             self.step.free_buffers()
@@ -175,8 +182,14 @@ class Trainer:
             msgspec.structs.replace(self._opening(plan, has_state_peers=has_state_peers), tensor_keys=keys)
         )
         self.checkpointing.duplicates = find_duplicates(self.state.names, headers, plan.layout, group.rank)
+        if plan.restore is not None and not self.work.legacy_numerics and len({item.applied for item in headers}) > 1:
+            # A rank skipped a checkpoint for damage in tensors that the others did not read.
+            self._load(plan, verify_all=True)
+            headers = tree.gather_headers(self._opening(plan, has_state_peers=has_state_peers))
         headers = self._complete_partial_step(plan, tree, headers, has_state_peers=has_state_peers)
         applied = headers[group.rank].applied
+        if any(header.applied > applied for header in headers):
+            self.checkpointing.fence(group.poll)
         received = synchronize_state(self.state, group, tree, headers, self._extras(), plan)
         self.step.share(group, groups, self.page)
         if received is not None and plan.restore is not None:
@@ -223,7 +236,15 @@ class Trainer:
             self._evaluate(plan, tree, groups)
         # The last step's state is saved by _finish, together with its evaluation.
         if self.state.step < self.steps_total and (is_called or self._saving.is_due_after(self.state.step)):
-            self.checkpointing.begin(self.state, self._evaluation, plan, group)
+            self._save(plan, group)
+
+    def _save(self, plan: Plan, group: Group) -> None:
+        model = self.step.model
+        stable = frozenset(self.state.names).difference(model.buffers)
+        frozen = stable.intersection(self.state.weights).difference(item.name for item in model.weights)
+        # An accelerator's state does not compete for host memory, so a snapshot is cheaper than waiting for storage.
+        roles = TensorRoles(frozenset() if isinstance(model.transfer, CopyTransfer) else stable, frozen)
+        self.checkpointing.begin(self.state, roles, self._evaluation, plan, group)
 
     def _one_step(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> Verdict:
         index, watch = self.state.step, StepWatch(self.step.clock, tree, group)
@@ -231,6 +252,8 @@ class Trainer:
         mine = dict(computed.sums)
         try:
             occupied = self.step.sampling.occupied(index)
+            # The fence may raise, so it precedes the exchange after which a peer may apply the step.
+            self.checkpointing.fence(group.poll)
             header = self._header(plan, computed.records if groups.reports_loss else ())
             self.page.enter(Activity.SEND, index)
             totals = tree.collect(header, occupied, mine)
@@ -289,6 +312,7 @@ class Trainer:
         generation = plan.generation
         is_due = bool(records) and records[0].shard == 0 and self._saving.is_due()
         save = is_due or (bool(records) and self._saving.lacks(self.channel.wanted_save, self.state.step + 1))
+        save |= self.checkpointing.needs_new_save
         step, newest = self.state.step, max(generation, self.channel.newest_plan())
         return Header(step, step, newest, save, b"", records, self._saving.published, profile=self.profiling.told)
 
@@ -296,7 +320,7 @@ class Trainer:
         """Save the state that all members hold, and end once it is published."""
         self._commit(self._gather_headers(plan, tree), plan)
         self.channel.say(state="saving")
-        self.checkpointing.begin(self.state, self._evaluation, plan, group)
+        self._save(plan, group)
         self._wait_saved(tree, plan, group)
         return Stopped(self.state.step)
 
@@ -323,10 +347,15 @@ class Trainer:
         self._commit(self._gather_headers(plan, tree), plan)
         self._evaluate(plan, tree, groups)
         self.channel.say(state="saving")
-        self.checkpointing.begin(self.state, self._evaluation, plan, group)
+        began, saves = time.perf_counter(), self.checkpointing
+        self.channel.book(checkpoint_blocked=saves.blocked_seconds, checkpoint_count=float(saves.count))
+        self._save(plan, group)
         self._wait_saved(tree, plan, group)
-        self.channel.book(**self._reporting.times.summary(self.step.clock))
-        digest = weights_sha256(self.state, group, tree, self._header(plan), plan.layout.network)
+        self.channel.book(
+            checkpoint_final=time.perf_counter() - began, **self._reporting.times.summary(self.step.clock)
+        )
+        header, is_legacy = self._header(plan), self.work.legacy_numerics
+        digest = weights_sha256(self.state, group, tree, header, plan.layout.network, is_legacy=is_legacy)
         result = Result(
             self.state.step, self.step.sampling.samples_before(self.state.step), self._evaluation,
             digest, self.state.ledger.hex(),

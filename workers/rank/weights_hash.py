@@ -1,10 +1,13 @@
 """SHA-256 of weights that are partitioned across ranks.
 
-Rank 0 streams the tensors through one hash in name order, holding one remote tensor at a time, and broadcasts the
+Rank 0 streams the tensors through one hash in name order, holding one remote chunk at a time, and broadcasts the
 digest.
 """
 
+import hashlib
+import sys
 from collections.abc import Iterator
+from math import prod
 
 import msgspec
 import numpy as np
@@ -12,7 +15,8 @@ import numpy as np
 from workers.collectives.buffers import as_bytes, copy_received
 from workers.collectives.group import Group, Outgoing
 from workers.collectives.reduce import Reduce
-from workers.numerics.state import Array, State, sha256_in_order
+from workers.numerics.state import State, encode_hash_prefix
+from workers.storage.folder import CHUNK_BYTES, Chunk
 from workers.wire.headers import Header
 from workers.wire.protocol import decode, encode
 
@@ -20,30 +24,38 @@ Named = tuple[str, str, tuple[int, ...]]
 """A weight's name, type and shape."""
 
 
-def weights_sha256(state: State, group: Group, tree: Reduce, header: Header, ranks: int) -> str:
-    """Return to every member of the group the hash of the weights, which the first `ranks` members hold together."""
+def weights_sha256(state: State, group: Group, tree: Reduce, header: Header, ranks: int, *, is_legacy: bool) -> str:
+    """Return to every member of the group the hash of the weights, which the first `ranks` members hold together.
+
+    `is_legacy`: some members may run an earlier release, which expects one message per tensor.
+    """
     if ranks == 1:
         return state.weights_sha256()
-    digest = ""
+    total, limit = hashlib.sha256(), sys.maxsize if is_legacy else CHUNK_BYTES
     if group.rank == 0:
-        digest = sha256_in_order(_stream_weights(state, group, _holders(state, group, ranks)))
+        for chunk in _stream_weights(state, group, _holders(state, group, ranks), limit):
+            total.update(chunk)
     elif group.rank < ranks:
         group.exchange({0: Outgoing(encode(_named(state)))}, {})
         for name in decode(list[str], group.exchange({}, {0: ()})[0].header):
-            group.exchange({0: Outgoing(b"", [as_bytes(state.arrays[name])])}, {})
-    return tree.gather_headers(msgspec.structs.replace(header, state=digest.encode()))[0].state.decode()
+            data = as_bytes(state.arrays[name])
+            for begin in range(0, max(len(data), 1), limit):
+                group.exchange({0: Outgoing(b"", [data[begin : begin + limit]])}, {})
+    return tree.gather_headers(msgspec.structs.replace(header, state=total.hexdigest().encode()))[0].state.decode()
 
 
-def _stream_weights(state: State, group: Group, holders: list[tuple[int, Named]]) -> Iterator[tuple[str, Array]]:
-    """Yield the weights in name order, receiving remote ones on demand."""
-    for rank, (name, kind, shape) in holders:
+def _stream_weights(state: State, group: Group, holders: list[tuple[int, Named]], limit: int) -> Iterator[Chunk]:
+    """Yield the input of the hash, receiving remote weights in messages of at most `limit` bytes."""
+    for rank, (name, dtype, shape) in holders:
+        yield encode_hash_prefix(name, dtype, shape)
         if rank == group.rank:
-            yield name, state.arrays[name]
+            yield as_bytes(state.arrays[name].ravel())
             continue
-        taken: Array = np.empty(shape, kind)
-        place = [as_bytes(taken)]
-        copy_received(group.exchange({}, {rank: place})[rank], place)
-        yield name, taken
+        size = prod(shape) * np.dtype(dtype).itemsize
+        for begin in range(0, max(size, 1), limit):
+            buffers = [memoryview(bytearray(min(limit, size - begin)))]
+            copy_received(group.exchange({}, {rank: buffers})[rank], buffers)
+            yield buffers[0]
 
 
 def _holders(state: State, group: Group, ranks: int) -> list[tuple[int, Named]]:

@@ -12,8 +12,8 @@ import msgspec
 from workers.rank.host_channel import HostChannel
 from workers.rank.saving import MAX_CARRIED_RECORDS
 from workers.snapshot.reasons import expand
-from workers.storage.checkpoint import Loaded
 from workers.storage.folder import Storage
+from workers.storage.loading import Loaded
 from workers.wire.activity import ActivityPage
 from workers.wire.protocol import Plan, Work
 from workers.wire.reports import Record, Restored

@@ -29,8 +29,8 @@ from workers.script.seeding import seed_generators
 from workers.script.snapshots import resume_folder
 from workers.script.training import Stopped, Training
 from workers.snapshot.files import FileTracker
-from workers.storage.checkpoint import load_newest
 from workers.storage.folder import open_storage
+from workers.storage.loading import load_newest
 from workers.wire.activity import ActivityPage
 from workers.wire.protocol import Plan, Work
 from workers.wire.reports import Failure

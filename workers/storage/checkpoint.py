@@ -1,32 +1,31 @@
-"""Asynchronous sharded checkpoint saving and loading.
+"""Asynchronous sharded checkpoint saving.
 
-Training blocks only while the state is copied in memory. Each rank writes one checkpoint shard (a "piece" in the
-manifest) as a safetensors file, followed by a completion marker. Publishing the manifest commits the checkpoint.
+Each rank streams one checkpoint shard (a "piece" in the manifest) into a safetensors file, followed by a completion
+marker. Publishing the manifest commits the checkpoint. See docs/decisions/checkpoints.md.
 """
 
-import hashlib
 import json
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
 
 import numpy as np
-from numpy.typing import NDArray
 
-from workers.errors import LossNotFinite, RestoreError, StorageError
+from workers.errors import LossNotFinite, StorageError
 from workers.messages.reason import Reason
 from workers.storage.folder import Storage
-from workers.storage.lineage import Broken, Checkpoint, Seal, counting, publish, read_lineage, save_folder
-from workers.storage.tensors import is_float, pack, unpack
-from workers.storage.verifying import read_pieces
+from workers.storage.lineage import Json, publish, save_folder
+from workers.storage.shards import FrozenStore, read_sha256, write_file
+from workers.storage.staging import LazySnapshot
+from workers.storage.tensors import Array, is_float
 
-Array = NDArray[Any]
-Json = dict[str, Any]
 RETRY_SECONDS = 2.0
 """Delay before retrying a failed write."""
 POLL_SECONDS = 0.02
+ABANDONED: Json = {"abandoned": True}
+"""The marker of a writer whose write failed after training had modified the state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,24 +48,14 @@ class Save:
     """Replicated tensors that ranks at another position in the layout write."""
     origins: Mapping[str, Json] | None = None
     """The user's parameter behind each weight tensor (workers/weights/index.py)."""
+    stable: frozenset[str] = frozenset()
+    """The tensors that do not change before `Saver.fence` returns. The others are copied when the save begins."""
+    frozen: frozenset[str] = frozenset()
+    """The weights that are expected to be equal in all checkpoints of the job."""
 
-    @property
-    def folder(self) -> str:
-        """The key prefix of this checkpoint's shards."""
-        return save_folder(self.job, self.step, self.generation)
-
-
-@dataclass(frozen=True, slots=True)
-class Loaded:
-    """A verified checkpoint, or the initial state."""
-
-    number: int
-    """The lineage number. 0 is the initial state, which has no tensors."""
-    step: int
-    head: Json
-    tensors: dict[str, Array]
-    skipped: tuple[str, ...]
-    """The reasons why newer checkpoints were skipped."""
+    def get_key(self, writer: int, suffix: str) -> str:
+        """Return the key of a writer's shard or completion marker."""
+        return f"{save_folder(self.job, self.step, self.generation)}/piece-{writer}-of-{self.writers}.{suffix}"
 
 
 def assign(sizes: Mapping[str, int], writers: int) -> list[list[str]]:
@@ -80,23 +69,29 @@ def assign(sizes: Mapping[str, int], writers: int) -> list[list[str]]:
     return dealt
 
 
-def write_piece(storage: Storage, save: Save, tensors: Mapping[str, Array]) -> None:
-    """Durably write this writer's checkpoint shard, then its completion marker."""
-    data = pack(tensors)
-    name = f"{save.folder}/piece-{save.writer}-of-{save.writers}"
-    storage.put(f"{name}.safetensors", data)
-    index = {key: {"dtype": value.dtype.name, "shape": list(value.shape)} for key, value in tensors.items()}
-    done = {"key": f"{name}.safetensors", "size": len(data), "sha256": _sha(data), "tensors": index}
+def write_piece(storage: Storage, save: Save, snapshot: LazySnapshot, frozen: FrozenStore) -> Json:
+    """Durably write this writer's files, and return its completion marker."""
+    check = partial(_refuse_not_finite, save)
+    shared = frozen.store(save.job, snapshot, save.frozen.intersection(snapshot.specs), check)
+    names = snapshot.specs.keys() - {name for piece in shared for name in piece["tensors"]}
+    key = save.get_key(save.writer, "safetensors")
+    if storage.size(key) is not None and storage.size(save.get_key(save.writer, "done.json")) is None:
+        storage.delete(key)  # left by a failed attempt, which may have included other frozen weights
+    shard = write_file(storage, key, snapshot, names, check)
+    shard["sha256"] = read_sha256(storage, key)
+    for piece in shared:
+        piece["sha256"] = frozen.verify(piece)
     if save.origins is not None:
-        done["origins"] = {key: origin for key, origin in save.origins.items() if key in tensors}
-    storage.put(f"{name}.done.json", json.dumps(done, sort_keys=True).encode())
+        for piece in (shard, *shared):
+            piece["origins"] = {name: save.origins[name] for name in piece["tensors"] if name in save.origins}
+    return shard | {"frozen": shared} if shared else shard
 
 
 def wait_for_pieces(storage: Storage, save: Save, is_lost: Callable[[int], bool]) -> list[Json] | None:
-    """Wait for all completion markers and return them, or None if a writer was lost before finishing."""
+    """Wait for all completion markers and return the files they list, or None if a writer was lost."""
     pieces: list[Json] = []
     for writer in range(save.writers):
-        name = f"{save.folder}/piece-{writer}-of-{save.writers}.done.json"
+        name = save.get_key(writer, "done.json")
         was_lost = False
         while (data := storage.read(name)) is None:
             if was_lost:
@@ -104,7 +99,8 @@ def wait_for_pieces(storage: Storage, save: Save, is_lost: Callable[[int], bool]
             was_lost = is_lost(writer)  # read once more: it may have finished just before exiting
             if not was_lost:
                 time.sleep(POLL_SECONDS)
-        pieces.append(json.loads(data))
+        marker = json.loads(data)
+        pieces += [marker, *marker.pop("frozen", ())]
     return pieces
 
 
@@ -126,19 +122,39 @@ class Saver:
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
         self._lost: set[int] = set()
+        self._snapshot: LazySnapshot | None = None
+        self._marker: Json | None = None
+        self._frozen = FrozenStore(storage)
+        self.needs_new_save = False
+        """Whether the latest save failed and cannot be retried, because training has modified the state."""
         self.waits = False
         """Whether the current save is only waiting for other writers."""
 
     def begin(self, save: Save, state: Mapping[str, Array], poll: Callable[[], None] = lambda: None) -> None:
-        """Wait for the previous save, copy this writer's tensors, and write them in the background."""
+        """Wait for the previous save, and write this writer's tensors in the background."""
         self.wait(poll)
         self._lost = set()
         place, among = save.share or (save.writer, save.writers)
         mine = assign({name: array.nbytes for name, array in state.items()}, among)[place]
         # Duplicates are dropped after the assignment, which must match that of ranks running an earlier release.
-        copies = {name: np.array(state[name], copy=True, order="C") for name in mine if name not in save.duplicates}
-        self._thread = threading.Thread(target=self._run, args=(save, copies), name="saver", daemon=True)
+        arrays = {name: state[name] for name in mine if name not in save.duplicates}
+        # After a failed save, training waits until this one is durable. Otherwise it might never get a checkpoint.
+        self._snapshot = LazySnapshot(arrays, save.stable, must_stay_whole=self.needs_new_save)
+        self._marker, self.needs_new_save = None, False
+        self._thread = threading.Thread(target=self._run, args=(save, self._snapshot), name="saver", daemon=True)
         self._thread.start()
+
+    def fence(self, poll: Callable[[], None] = lambda: None) -> None:
+        """Wait until the state may be modified. `poll` is polled and may raise."""
+        while self._snapshot is not None and not self._snapshot.try_detach():
+            poll()
+            time.sleep(POLL_SECONDS)
+        self._snapshot = None
+
+    @property
+    def needs_fence(self) -> bool:
+        """Whether a save has begun since the last fence."""
+        return self._snapshot is not None
 
     def wait(self, poll: Callable[[], None] = lambda: None) -> None:
         """Wait for the current save and re-raise its error, such as LossNotFinite for non-finite weights.
@@ -159,17 +175,18 @@ class Saver:
         """Mark writers as lost. The current save is abandoned unless their shards are complete."""
         self._lost |= set(writers)
 
-    def _run(self, save: Save, copies: Mapping[str, Array]) -> None:
+    def _run(self, save: Save, snapshot: LazySnapshot) -> None:
         """Run a save in its thread; `wait` raises its errors to the trainer."""
         try:
-            _refuse_not_finite(save, copies)
-            self._write(save, copies)
+            self._write(save, snapshot)
         except Exception as error:  # noqa: BLE001 - a save that ended unseen would be waited for, or believed in
             self._error = error
+        finally:
+            snapshot.close()
 
-    def _write(self, save: Save, copies: Mapping[str, Array]) -> None:
+    def _write(self, save: Save, snapshot: LazySnapshot) -> None:
         lost, is_refused = self._lost, False
-        while (why := self._attempt(save, copies, lost)) is not None:
+        while (why := self._attempt(save, snapshot, lost)) is not None:
             # Retry indefinitely: the state is in memory, and a full disk or an outage may be temporary.
             if not is_refused:
                 self._warn(Reason.of("heard_unsaved", step=save.step, why=why))
@@ -180,18 +197,28 @@ class Saver:
         if is_refused:
             self._warn("")
 
-    def _attempt(self, save: Save, copies: Mapping[str, Array], lost: set[int]) -> Exception | None:
+    def _attempt(self, save: Save, snapshot: LazySnapshot, lost: set[int]) -> Exception | None:
         """Write this writer's shard and, on writer 0, publish the manifest. Return the storage error, if any."""
         try:
-            write_piece(self._storage, save, copies)
+            if self._marker is None:
+                self._marker = write_piece(self._storage, save, snapshot, self._frozen)
+                snapshot.close()
+            self._storage.put(save.get_key(save.writer, "done.json"), json.dumps(self._marker, sort_keys=True).encode())
             if save.writer == 0:
-                pieces = self._wait_for_pieces(save, lost)
-                number = None if pieces is None else publish_manifest(self._storage, save, pieces)
-                if number is not None:
-                    self._notify(save, number)
+                self._publish(save, lost)
         except (OSError, StorageError, MemoryError) as error:
+            if self._marker is None and not snapshot.rewind():
+                self._marker, self.needs_new_save = ABANDONED, True
             return error
         return None
+
+    def _publish(self, save: Save, lost: set[int]) -> None:
+        if (pieces := self._wait_for_pieces(save, lost)) is None:
+            return
+        if ABANDONED in pieces:
+            self.needs_new_save = True  # the writer may have left, and could not request the save itself
+        elif (number := publish_manifest(self._storage, save, pieces)) is not None:
+            self._notify(save, number)
 
     def _wait_for_pieces(self, save: Save, lost: set[int]) -> list[Json] | None:
         self.waits = True
@@ -201,45 +228,7 @@ class Saver:
             self.waits = False
 
 
-def _refuse_not_finite(save: Save, tensors: Mapping[str, Array]) -> None:
-    for name in sorted(save.weights & set(tensors)):
-        if is_float(tensors[name]) and not np.isfinite(tensors[name]).all():
-            parameter = save.origins[name]["name"] if save.origins else name
-            raise LossNotFinite(Reason.of("refused_parameter", name=parameter, step=save.step))
-
-
-def load_newest(storage: Storage, job: str, below: int) -> Loaded:
-    """Load the latest valid checkpoint numbered below `below`, or the initial state if there is none.
-
-    Raises RestoreError if checkpoints exist but all fail verification.
-    """
-    skipped: list[str] = []
-    if below <= 1:
-        return Loaded(0, 0, {}, {}, ())
-    for entry in reversed(counting(read_lineage(storage, job, below))):
-        match entry:
-            case Checkpoint():
-                tensors = _verified(storage, entry, skipped)
-                if tensors is not None:
-                    return Loaded(entry.number, entry.step, entry.manifest["head"], tensors, tuple(skipped))
-            case Broken():
-                skipped.append(entry.why)
-            case Seal():
-                pass
-    if skipped:
-        raise RestoreError(Reason.of("refused_checkpoints", why=skipped))
-    return Loaded(0, 0, {}, {}, ())
-
-
-def _verified(storage: Storage, entry: Checkpoint, skipped: list[str]) -> dict[str, Array] | None:
-    tensors: dict[str, Array] = {}
-    for piece in read_pieces(storage, entry):
-        if isinstance(piece, Broken):
-            skipped.append(piece.why)
-            return None
-        tensors |= unpack(piece)
-    return tensors
-
-
-def _sha(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()
+def _refuse_not_finite(save: Save, name: str, values: Array) -> None:
+    if name in save.weights and is_float(values) and not np.isfinite(values).all():
+        parameter = save.origins[name]["name"] if save.origins else name
+        raise LossNotFinite(Reason.of("refused_parameter", name=parameter, step=save.step))

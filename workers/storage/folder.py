@@ -9,8 +9,9 @@ import errno
 import hashlib
 import os
 import secrets
+from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from workers.errors import StorageError
 from workers.messages.reason import Reason
@@ -18,6 +19,10 @@ from workers.messages.reason import Reason
 NO_LINKS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS, errno.EMLINK})
 """Errors of link(2) on file systems without hard links, or at their limit."""
 AT_FDCWD, RENAME_NOREPLACE = -100, 1
+CHUNK_BYTES = 4 << 20
+"""The buffer size of streaming reads and writes."""
+Chunk = bytes | memoryview
+Found = TypeVar("Found")
 
 
 class Storage(Protocol):
@@ -27,12 +32,24 @@ class Storage(Protocol):
         """Store an object atomically and durably. Return False and change nothing if the key exists."""
         ...
 
+    def put_stream(self, key: str, chunks: Iterable[Chunk]) -> bool:
+        """Like `put`, but consume all of `chunks`, each before requesting the next. Store nothing if they raise."""
+        ...
+
     def copy(self, source: str, target: str) -> None:
         """Copy an object unless `target` exists. The copies can be deleted independently."""
         ...
 
     def read(self, key: str) -> bytes | None:
         """Return the object, or None."""
+        ...
+
+    def read_into(self, key: str, offset: int, buffer: memoryview) -> None:
+        """Fill a buffer from a byte range of the object. Raise StorageError if the range does not exist."""
+        ...
+
+    def size(self, key: str) -> int | None:
+        """Return the object's size in bytes, or None."""
         ...
 
     def digest(self, key: str) -> tuple[int, str] | None:
@@ -85,25 +102,28 @@ class FolderStorage:
 
     def put(self, key: str, data: bytes) -> bool:
         """See Storage.put."""
+        return self.put_stream(key, [data])
+
+    def put_stream(self, key: str, chunks: Iterable[Chunk]) -> bool:
+        """See Storage.put_stream."""
         target = self._path(key)
         staging = target.with_name(f".{target.name}.{secrets.token_hex(6)}.staging")
         try:
             target.parent.mkdir(parents=True, exist_ok=True)
             with staging.open("xb") as file:
-                file.write(data)
+                file.writelines(chunks)
                 file.flush()
                 os.fsync(file.fileno())
             try:
                 _publish(staging, target)
             except FileExistsError:
                 return False
-            finally:
-                staging.unlink(missing_ok=True)
             self._sync(target.parent)
         except OSError as error:
+            raise StorageError(Reason.of("refused_write", key=key, why=error)) from error
+        finally:
             with contextlib.suppress(OSError):
                 staging.unlink()
-            raise StorageError(Reason.of("refused_write", key=key, why=error)) from error
         return True
 
     def copy(self, source: str, target: str) -> None:
@@ -116,18 +136,37 @@ class FolderStorage:
             self._sync(path.parent)
         except OSError as error:
             if error.errno in NO_LINKS:
-                self.put(target, self._path(source).read_bytes())
+                with self._path(source).open("rb") as file:
+                    self.put_stream(target, iter(lambda: file.read(CHUNK_BYTES), b""))
                 return
             raise StorageError(Reason.of("refused_copying", source=source, target=target, why=error)) from error
 
     def read(self, key: str) -> bytes | None:
         """See Storage.read."""
+        return self._look_up(key, Path.read_bytes)
+
+    def size(self, key: str) -> int | None:
+        """See Storage.size."""
+        return self._look_up(key, os.path.getsize)
+
+    def read_into(self, key: str, offset: int, buffer: memoryview) -> None:
+        """See Storage.read_into. The file is not mapped, because mapped pages count as the process's memory."""
+        try:
+            with self._path(key).open("rb") as file:
+                file.seek(offset)
+                if file.readinto(buffer) != len(buffer):
+                    raise OSError(errno.ENODATA, os.strerror(errno.ENODATA))
+        except OSError as error:
+            raise StorageError(Reason.of("refused_read", key=key, why=error)) from error
+
+    def _look_up(self, key: str, access: Callable[[Path], Found]) -> Found | None:
+        """Access a file that another node may just have created. Return None if it does not exist."""
         path = self._path(key)
         try:
             with contextlib.suppress(FileNotFoundError):
-                return path.read_bytes()
+                return access(path)
             self._refresh_nfs_cache(path.parent)
-            return path.read_bytes()
+            return access(path)
         except FileNotFoundError:
             return None
         except OSError as error:

@@ -67,6 +67,11 @@ def save_folder(job: str, step: int, generation: int) -> str:
     return f"{folder(job)}/saves/{step:010d}-g{generation}"
 
 
+def frozen_folder(job: str) -> str:
+    """Return the key prefix of the frozen weights, which a job's checkpoints share."""
+    return f"{folder(job)}/frozen"
+
+
 def files_folder(job: str) -> str:
     """Return the prefix of a script's mutable working directory."""
     return f"{folder(job)}/files"
@@ -209,7 +214,9 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
     """Begin a new job's lineage with a copy of another job's checkpoint, which may be deleted later."""
     pieces = []
     for piece in start.manifest["pieces"]:
-        name = f"{save_folder(job, start.step, 0)}/{piece['key'].rpartition('/')[2]}"
+        source, _, file = piece["key"].rpartition("/")
+        is_frozen = source == frozen_folder(start.manifest["job"])
+        name = f"{frozen_folder(job) if is_frozen else save_folder(job, start.step, 0)}/{file}"
         storage.copy(piece["key"], name)
         pieces.append(piece | {"key": name})
     # The records in it belong to the other job.
@@ -225,7 +232,7 @@ def abandon(storage: Storage, job: str) -> None:
 
 
 def retire(storage: Storage, job: str, number: int) -> None:
-    """Delete a checkpoint: write its tombstone, then remove the manifest, then the shards."""
+    """Delete a checkpoint: write its tombstone, then remove the manifest, then the shards. Frozen weights stay."""
     entry = _entry(storage, job, number)
     storage.put(retired_key(job, number), b"{}")
     storage.delete(key(job, number))
@@ -235,7 +242,7 @@ def retire(storage: Storage, job: str, number: int) -> None:
 
 
 def sweep_debris(storage: Storage, job: str) -> None:
-    """Remove the shards of unpublished checkpoints. Call only after all of the job's hosts have exited."""
+    """Remove the files that no published checkpoint uses. Call only after all of the job's hosts have exited."""
     storage.sweep_staging(folder(job))
     entries = read_lineage(storage, job)
     if any(isinstance(entry, Broken) for entry in entries):
@@ -244,6 +251,9 @@ def sweep_debris(storage: Storage, job: str) -> None:
     for name in storage.list(f"{folder(job)}/saves"):
         if name.rsplit("/", 1)[0] not in owned:
             storage.delete(name)
+    used = {piece["key"] for entry in entries if isinstance(entry, Checkpoint) for piece in entry.manifest["pieces"]}
+    for name in set(storage.list(frozen_folder(job))) - used:
+        storage.delete(name)
 
 
 def put_result(storage: Storage, job: str, result: Json) -> None:

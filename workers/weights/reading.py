@@ -1,92 +1,82 @@
-"""Consolidation of checkpoint shards into one safetensors file per cell, without loading MindSpore."""
+"""Streaming consolidation of checkpoint shards into one weight file per cell, without loading MindSpore."""
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 
-from workers.errors import ExportError, StorageError
+from workers.errors import ExportError
 from workers.messages.reason import Reason
-from workers.storage.folder import Storage
-from workers.storage.lineage import Broken, Checkpoint, Json
-from workers.storage.tensors import RawTensor, concatenate, pack_raw, unpack_raw
-from workers.storage.verifying import read_pieces
+from workers.storage.folder import Chunk, Storage
+from workers.storage.index import StoredTensor, locate_tensors
+from workers.storage.lineage import Checkpoint, Json
+from workers.weights.formats import LazyTensor, encode_ckpt, encode_safetensors
 from workers.weights.index import Origin, Origins, WeightIndex
 from workers.weights.legacy import infer_program_index, infer_script_index
+from workers.weights.merging import check_equal, concatenate, open_tensor
 
 
 @dataclass(frozen=True, slots=True)
 class Weights:
-    """The weights of one checkpoint."""
+    """The weights of one checkpoint, read on demand."""
 
+    storage: Storage
     index: WeightIndex
-    tensors: Mapping[str, RawTensor]
+    tensors: Mapping[str, StoredTensor]
     metadata: Mapping[str, str]
 
-    def serialize(self, origins: Origins) -> bytes:
-        """Return one cell of the index as safetensors."""
+    def list_files(self) -> dict[str, Origins]:
+        """Return the cell behind each file of an export, by file name without suffix."""
+        index = self.index
+        files = {"weights": index.networks[index.main]} | ({"loss": index.loss} if index.loss else {})
+        return files | {f"networks/{at}": network for at, network in enumerate(index.networks) if at != index.main}
+
+    def encode(self, origins: Origins, *, ckpt: bool = False) -> Iterator[Chunk]:
+        """Return the chunks of one cell's safetensors or .ckpt file. Each is valid until the next is requested."""
         parameters = defaultdict[str, dict[str, Origin]](dict)
         for key, origin in origins.items():
             parameters[origin.name][key] = origin
-        return pack_raw({name: self._merge(name, parts) for name, parts in parameters.items()}, self.metadata)
+        tensors = {name: self._merge(name, parts) for name, parts in parameters.items()}
+        return encode_ckpt(tensors) if ckpt else encode_safetensors(tensors, self.metadata)
 
-    def serialize_all(self) -> Iterator[tuple[str, bytes]]:
-        """Yield the name, without suffix, and the content of each file of an export."""
-        yield "weights", self.serialize(self.index.networks[self.index.main])
-        if self.index.loss:
-            yield "loss", self.serialize(self.index.loss)
-        for number, network in enumerate(self.index.networks):
-            if number != self.index.main:
-                yield f"networks/{number}", self.serialize(network)
-
-    def save(self, folder: Path) -> None:
-        """Write the files of an export to a folder, as safetensors."""
-        for name, data in self.serialize_all():
-            path = folder / f"{name}.safetensors"
+    def save(self, folder: Path, *, ckpt: bool = False) -> None:
+        """Write the files of an export to a folder."""
+        for name, origins in self.list_files().items():
+            chunks = self.encode(origins, ckpt=ckpt)
+            path = folder / f"{name}.{'ckpt' if ckpt else 'safetensors'}"
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(data)
+            with path.open("wb") as file:
+                file.writelines(chunks)
 
-    def _merge(self, name: str, parts: Origins) -> RawTensor:
+    def _merge(self, name: str, parts: Origins) -> LazyTensor:
         """Return a whole parameter. A tied one may be stored both whole and in slices."""
-        copies = [self.tensors[key] for key, origin in parts.items() if origin.slice is None]
+        copies = [open_tensor(self.storage, self.tensors[key]) for key, origin in parts.items() if origin.slice is None]
         if slices := {key: origin.slice for key, origin in parts.items() if origin.slice is not None}:
             keys = sorted(slices, key=lambda key: slices[key].offset)
-            copies.append(concatenate([self.tensors[key] for key in keys], slices[keys[0]].axis))
-            if copies[-1].shape != slices[keys[0]].shape:
+            copies.append(concatenate(self.storage, [self.tensors[key] for key in keys], slices[keys[0]].axis))
+            if copies[-1].spec.shape != slices[keys[0]].shape:
                 raise ExportError(Reason.of("export_missing_slices", name=name))
-        for copy in copies[1:]:
-            _check_equal(name, copies[0], copy)
+        check_equal(name, copies)
         return copies[0]
 
 
 def read_weights(storage: Storage, checkpoint: Checkpoint, *, raw: bool = False) -> Weights:
-    """Read a checkpoint's weights; with `raw`, under their keys in the checkpoint and without merging slices.
+    """Open the weights of a verified checkpoint; with `raw`, under their stored keys and without merging slices.
 
     Raises StorageError if a shard is unreadable, and ExportError if the user's parameters cannot be reconstructed.
     """
     manifest = checkpoint.manifest
     index = _read_raw_index(manifest) if raw else _read_index(manifest)
     wanted = {key for origins in (*index.networks, index.loss) for key in origins}
-    tensors: dict[str, RawTensor] = {}
-    for key, tensor in _read_tensors(storage, checkpoint, wanted):
-        # Earlier releases stored a replicated tensor once per rank.
-        if tensors.setdefault(key, tensor) is not tensor and not raw:
-            _check_equal(key, tensors[key], tensor)
-    return Weights(index, tensors, {"job": manifest["job"], "step": str(checkpoint.step)})
-
-
-def _read_tensors(storage: Storage, checkpoint: Checkpoint, keys: Collection[str]) -> Iterator[tuple[str, RawTensor]]:
-    for shard in read_pieces(storage, checkpoint):
-        if isinstance(shard, Broken):
-            raise StorageError(Reason.of("heard_unreadable_weights", why=shard.why))
-        yield from ((key, tensor) for key, tensor in unpack_raw(shard).items() if key in keys)
-
-
-def _check_equal(name: str, first: RawTensor, second: RawTensor) -> None:
-    if first != second:
-        raise ExportError(Reason.of("export_diverged_copies", name=name))
+    tensors: dict[str, StoredTensor] = {}
+    for piece in manifest["pieces"]:
+        for key, tensor in locate_tensors(storage, piece).items():
+            # Earlier releases stored a replicated tensor once per rank.
+            if key in wanted and tensors.setdefault(key, tensor) is not tensor and not raw:
+                check_equal(key, [open_tensor(storage, tensors[key]), open_tensor(storage, tensor)])
+    return Weights(storage, index, tensors, {"job": manifest["job"], "step": str(checkpoint.step)})
 
 
 def _read_index(manifest: Json) -> WeightIndex:

@@ -31,7 +31,7 @@ class Activity(IntEnum):
     EVALUATE = 6
     """Running an evaluation."""
     SAVE = 7
-    """Copying the state for a checkpoint, or waiting for the previous checkpoint."""
+    """Beginning a checkpoint, or waiting until one is written."""
     COMPILE = 8
     """Computing a micro-batch with new shapes, which triggers graph compilation."""
 

@@ -1,14 +1,15 @@
 """Job export: an archive of the spec, events, metrics and newest weights, or the weights alone.
 
-Weights are safetensors files. A subprocess converts them to MindSpore checkpoints on request.
+Each export is streamed into a temporary file and sent from there, so that retention may delete the checkpoint during
+a slow download.
 """
 
 import csv
+import errno
 import io
 import json
-import subprocess
-import sys
 import tempfile
+import time
 import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -27,13 +28,14 @@ from api.rest.request_limits import known_parameters
 from service.store.metrics import Series
 from workers.errors import ExportError, StorageError
 from workers.jobfolder import bundle
+from workers.messages.reason import Reason
+from workers.storage.folder import Chunk
 from workers.storage.lineage import files_folder
 from workers.storage.verifying import find
 from workers.weights.reading import Weights, read_weights
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
 PAGE = 50_000
-CONVERT_TIMEOUT_SECONDS = 600.0
 BINARY = "application/octet-stream"
 DESCRIBED = describe_response("application/zip", "A zip archive")
 WEIGHTS = describe_response(BINARY, "safetensors, or a MindSpore checkpoint")
@@ -48,9 +50,9 @@ def export(
 ) -> FileResponse:
     """Download a zip with the job's spec, generations, events, epochs, metrics, weights and script output files."""
     shown = jsonable_encoder(back.queries.job(job))
-    with _export_lock(back):
-        made = _write_archive(back, job, shown, has_ckpt=ckpt, raw=raw)
-    return Archive(made, media_type="application/zip", filename=f"{shown['name']}-{job}.zip")
+    with _export_lock(back), _create_temporary(job) as made:
+        _write_archive(made, back, job, shown, has_ckpt=ckpt, raw=raw)
+    return TemporaryResponse(made, media_type="application/zip", filename=f"{shown['name']}-{job}.zip")
 
 
 @router.get("/v1/jobs/{job}/weights", response_class=Response, responses=WEIGHTS)
@@ -62,33 +64,52 @@ def weights(
 ) -> Response:
     """Download the weights of the job's latest checkpoint, as safetensors by default."""
     shown = back.queries.job(job)
-    with _export_lock(back):
+    with _export_lock(back), _create_temporary(job) as made:
         found = _read_newest(back, job)
         if found is None:
             raise Problem(404, f"job {job} has saved no weights yet; `muster checkpoint {job}` requests a checkpoint")
         count = len(found.index.networks)
         if network is not None and network >= count:
             raise Problem(404, f"network is {network}, but the networks of job {job} are numbered 0 to {count - 1}")
-        data = found.serialize(found.index.networks[found.index.main if network is None else network])
-        content = _convert_to_ckpt(data) if ckpt else data
+        origins = found.index.networks[found.index.main if network is None else network]
+        with made.open("wb") as file:
+            file.writelines(found.encode(origins, ckpt=ckpt))
     name = quote(f"{shown['name']}-{job}.{'ckpt' if ckpt else 'safetensors'}")
-    return Response(content, 200, {"Content-Disposition": f"attachment; filename*=utf-8''{name}"}, BINARY)
+    return TemporaryResponse(made, 200, {"Content-Disposition": f"attachment; filename*=utf-8''{name}"}, BINARY)
 
 
 @contextmanager
 def _export_lock(back: Backend) -> Iterator[None]:
-    """Let one request at a time hold a job's weights in memory, and report why they cannot be exported."""
+    """Build one export at a time, and report why weights cannot be exported."""
     if not back.exporting.acquire(blocking=False):
         raise Problem(503, "another export is in progress; try again later")
     try:
         yield
     except ExportError as error:
         raise Problem(409, str(error)) from error
+    except StorageError as error:  # for example, retention has replaced the checkpoint with a newer one
+        raise Problem(503, f"{Reason.of('heard_unreadable_weights', why=error)}; try again") from error
     finally:
         back.exporting.release()
 
 
-class Archive(FileResponse):
+@contextmanager
+def _create_temporary(job: str) -> Iterator[Path]:
+    """Yield the path of a new temporary file, and delete the file if it cannot be completed."""
+    with tempfile.NamedTemporaryFile(prefix=f"muster-{job}-", delete=False) as file:
+        path = Path(file.name)
+    try:
+        yield path
+    except BaseException as error:
+        path.unlink()
+        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise Problem(
+                503, f"the export does not fit in {path.parent}; free space or set the API's TMPDIR"
+            ) from error
+        raise
+
+
+class TemporaryResponse(FileResponse):
     """A temporary file, deleted after sending. Range headers are ignored because each request builds a new file."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -100,24 +121,23 @@ class Archive(FileResponse):
             Path(self.path).unlink()
 
 
-def _write_archive(back: Backend, job: str, shown: Any, *, has_ckpt: bool, raw: bool) -> Path:
-    """Write the archive into a temporary file."""
-    with tempfile.NamedTemporaryFile(prefix=f"muster-{job}-", suffix=".zip", delete=False) as file:
-        made = Path(file.name)
-    try:
-        with zipfile.ZipFile(made, "w", zipfile.ZIP_DEFLATED) as archive:
-            archive.writestr("job.json", json.dumps(shown, indent=2))
-            for part in ("generations", "events", "epochs", "checkpoints"):
-                archive.writestr(f"{part}.json", json.dumps(jsonable_encoder(_rows(back, job, part)), indent=2))
-            archive.writestr("metrics.csv", "".join(_csv(back, job)))
-            if (found := _read_newest(back, job, raw=raw)) is not None:
-                _add_weights(archive, found, has_ckpt=has_ckpt)
-            for name, path in _find_output_files(back, job, shown["spec"]):
-                archive.write(path, f"files/{name}")
-    except BaseException:
-        made.unlink()
-        raise
-    return made
+def _write_archive(target: Path, back: Backend, job: str, shown: Any, *, has_ckpt: bool, raw: bool) -> None:
+    with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("job.json", json.dumps(shown, indent=2))
+        for part in ("generations", "events", "epochs", "checkpoints"):
+            archive.writestr(f"{part}.json", json.dumps(jsonable_encoder(_rows(back, job, part)), indent=2))
+        _add_stream(archive, "metrics.csv", map(str.encode, _csv(back, job)), zipfile.ZIP_DEFLATED)
+        if (found := _read_newest(back, job, raw=raw)) is not None:
+            _add_weights(archive, found, has_ckpt=has_ckpt)
+        for name, path in _find_output_files(back, job, shown["spec"]):
+            archive.write(path, f"files/{name}")
+
+
+def _add_stream(archive: zipfile.ZipFile, name: str, chunks: Iterator[Chunk], compression: int) -> None:
+    entry = zipfile.ZipInfo(name, time.localtime()[:6])
+    entry.compress_type = compression
+    with archive.open(entry, "w", force_zip64=True) as file:
+        file.writelines(chunks)
 
 
 def _find_output_files(back: Backend, job: str, spec: dict[str, Any]) -> Iterator[tuple[str, Path]]:
@@ -128,7 +148,7 @@ def _find_output_files(back: Backend, job: str, spec: dict[str, Any]) -> Iterato
     came = bundle.files(back.storage.read(bundle.key(spec["bundle"])) or b"")
     for path in sorted(item for item in place.rglob("*") if item.is_file() and item.parent.name != "__pycache__"):
         name = path.relative_to(place).as_posix()
-        if name not in came or path.read_bytes() != came[name]:
+        if name not in came or path.stat().st_size != len(came[name]) or path.read_bytes() != came[name]:
             yield name, path
 
 
@@ -161,27 +181,13 @@ def _csv(back: Backend, job: str) -> Iterator[str]:
 
 def _add_weights(archive: zipfile.ZipFile, found: Weights, *, has_ckpt: bool) -> None:
     # Floating-point weights barely compress.
-    for name, data in found.serialize_all():
-        archive.writestr(f"{name}.safetensors", data, zipfile.ZIP_STORED)
+    for name, origins in found.list_files().items():
+        _add_stream(archive, f"{name}.safetensors", found.encode(origins), zipfile.ZIP_STORED)
         if has_ckpt:
-            archive.writestr(f"{name}.ckpt", _convert_to_ckpt(data), zipfile.ZIP_STORED)
+            _add_stream(archive, f"{name}.ckpt", found.encode(origins, ckpt=True), zipfile.ZIP_STORED)
 
 
 def _read_newest(back: Backend, job: str, *, raw: bool = False) -> Weights | None:
     """Return the weights of the newest checkpoint, or None if there is no checkpoint."""
     entry = find(back.storage, job, None)
-    try:
-        return None if entry is None else read_weights(back.storage, entry, raw=raw)
-    except StorageError as error:  # retention has replaced the checkpoint with a newer one
-        raise Problem(503, f"{error}; try again") from error
-
-
-def _convert_to_ckpt(data: bytes) -> bytes:
-    with tempfile.TemporaryDirectory(prefix="muster-export-") as folder:
-        source, target = Path(folder, "weights.safetensors"), Path(folder, "weights.ckpt")
-        source.write_bytes(data)
-        command = [sys.executable, "-m", "workers.tools.convert_ckpt", str(source), str(target)]
-        ended = subprocess.run(command, capture_output=True, text=True, timeout=CONVERT_TIMEOUT_SECONDS, check=False)
-        if ended.returncode != 0:
-            raise Problem(503, f"the weights could not be converted to .ckpt: {ended.stderr.strip()[-500:]}")
-        return target.read_bytes()
+    return None if entry is None else read_weights(back.storage, entry, raw=raw)

@@ -64,10 +64,10 @@ def stick(rank, step):
 
     write = workers.storage.checkpoint.write_piece
 
-    def stuck(storage, save, tensors):
+    def stuck(storage, save, *rest):
         if save.step == step:
             time.sleep(600)
-        write(storage, save, tensors)
+        return write(storage, save, *rest)
 
     if os.path.basename(os.getcwd()) == rank:
         workers.storage.checkpoint.write_piece = stuck

@@ -60,3 +60,23 @@ def test_a_database_s_address_may_be_as_its_provider_writes_it(
     monkeypatch.setenv("MUSTER_HOME", str(tmp_path))
     done = CliRunner().invoke(app, ["configure", "--ray", "[::1]:6379", "--database", f"{scheme}://u:p@h/d"])
     assert (done.exit_code, load_settings(tmp_path).database) == (0, "postgresql+psycopg://u:p@h/d")
+
+
+def test_a_download_streams_and_replaces_the_target_only_when_complete(tmp_path):
+    target, sizes = tmp_path / "weights", []
+    target.write_bytes(b"old")
+
+    def send():
+        yield bytes(100_000)
+        sizes.extend(path.stat().st_size for path in tmp_path.iterdir())
+        raise httpx.ReadError("reset")
+
+    answers = iter([httpx.Response(200, content=send()), httpx.Response(200, content=iter([b"n", b"ew"]))])
+    with Client("http://muster", "t") as client:
+        client._http = httpx.Client(base_url="http://muster", transport=httpx.MockTransport(lambda _: next(answers)))
+        with pytest.raises(NotReachable):
+            client.weights("j", target)
+        assert sorted(sizes) == [3, 100_000]
+        assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"old"]
+        client.export("j", target)
+    assert target.read_bytes() == b"new"

@@ -18,9 +18,9 @@ from service.store.wishes import WishStore
 from tests.builders import NOW
 from tests.databases import Databases
 from tests.migrations.kept import RELEASES, bring
-from workers.storage.checkpoint import load_newest
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import read_lineage
+from workers.storage.loading import load_newest
 
 SCHEMAS: dict[str, Schema] = {"muster.db": "truth", "metrics.db": "bulk"}
 

@@ -24,7 +24,6 @@ from workers.host.forking import Forked, ForkServers
 from workers.host.process import can_restore_priority, spawn
 from workers.rank.rank_main import _failure
 from workers.storage.folder import FolderStorage
-from workers.storage.tensors import RawTensor, concatenate, pack_raw, unpack_raw
 from workers.wire.forks import Fork
 from workers.wire.reports import RankReport
 
@@ -193,11 +192,3 @@ print(state.digest() == before, back["half"].dtype == half.dtype, is_float(half)
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, cwd=ROOT)
     assert done.stdout.split() == ["True", "True", "True", "1.6640625"], done.stderr
-
-
-@pytest.mark.parametrize(("dtype", "tag"), [("bfloat16", b"BF16"), ("float16", b"F16"), ("int16", b"I16")])
-def test_export_preserves_the_dtype_without_mindspore(dtype: str, tag: bytes) -> None:
-    partitions = [RawTensor(dtype, (2, 1), b"aabb"), RawTensor(dtype, (2, 2), b"ccddeeff")]
-    data = pack_raw({"weight": concatenate(partitions, 1)}, {"job": "j1"})
-    assert b'"dtype":"%s"' % tag in data
-    assert unpack_raw(data) == {"weight": RawTensor(dtype, (2, 3), b"aaccddbbeeff")}

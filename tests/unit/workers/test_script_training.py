@@ -19,9 +19,9 @@ from workers.script.attempt import Attempt
 from workers.script.training import Stopped, Training
 from workers.snapshot.calls import Call
 from workers.snapshot.files import FileTracker
-from workers.storage.checkpoint import load_newest
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import Checkpoint, counting, read_lineage
+from workers.storage.loading import load_newest
 from workers.wire.activity import ActivityPage
 from workers.wire.protocol import Cadence, Member, Plan, Work
 from workers.wire.reports import RankReport

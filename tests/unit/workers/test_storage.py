@@ -8,13 +8,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from safetensors import SafetensorError
 
 from tests.eventually import eventually
 from tests.messages import pattern
-from workers.errors import RestoreError, StorageError
+from workers.errors import ProgramError, RestoreError, StorageError
 from workers.messages.reason import Reason
-from workers.storage.checkpoint import Save, Saver, assign, load_newest
+from workers.storage.checkpoint import Save, Saver, assign
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import (
     Broken,
@@ -31,6 +30,7 @@ from workers.storage.lineage import (
     seal,
     sweep_debris,
 )
+from workers.storage.loading import load_newest
 from workers.storage.verifying import find, why_broken
 
 JOB = "j1"
@@ -351,7 +351,7 @@ def test_a_save_that_cannot_be_made_at_all_is_no_finished_one(storage: FolderSto
     """Or a job would end without a checkpoint, and nobody would know."""
     saver = Saver(storage, lambda save, number: None)
     saver.begin(Save(JOB, 1, 1, 0, 1, {}), {"w": np.zeros(2, np.complex128)})
-    with pytest.raises(SafetensorError):
+    with pytest.raises(ProgramError, match=pattern("checkpoint_dtype")):
         saver.wait()
 
 
@@ -379,14 +379,14 @@ def test_a_checkpoint_on_a_bad_sector_is_skipped_unless_the_whole_storage_is_awa
 ) -> None:
     save(storage, 4)
     border = save(storage, 8) + 1
-    read, bad = FolderStorage.read, ["0000000008"]
+    opened, bad = Path.open, ["0000000008"]
 
-    def refuse(self: FolderStorage, key: str) -> bytes | None:
-        if any(part in key for part in bad):
-            raise StorageError(f"cannot read {key}: Input/output error")
-        return read(self, key)
+    def refuse(path: Path, mode: str) -> Any:
+        if any(part in str(path) for part in bad):
+            raise OSError(5, "Input/output error")
+        return opened(path, mode)
 
-    monkeypatch.setattr(FolderStorage, "read", refuse)
+    monkeypatch.setattr(Path, "open", refuse)
     loaded = load_newest(storage, JOB, border)
     assert loaded.step == 4
     assert "cannot be read" in loaded.skipped[0]

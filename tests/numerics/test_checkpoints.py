@@ -1,0 +1,87 @@
+"""Checkpoints that real ranks write from live memory restore bitwise, in another layout and after corruption."""
+
+import subprocess
+import sys
+
+import pytest
+
+from service.settings import ROOT
+from tests.fork_servers import SERVERS
+from tests.messages import has_code
+from tests.numerics.runs import train
+from workers.local import LocalRun
+from workers.local_spec import read_spec
+from workers.storage.folder import FolderStorage
+from workers.storage.index import locate_tensors
+from workers.storage.lineage import read_lineage, seal
+from workers.storage.verifying import find
+
+pytestmark = [pytest.mark.mindspore]
+PROGRAM = ROOT / "tests" / "programs" / "slow_saves"
+
+
+def corrupt(storage, step, name):
+    (piece,) = [piece for piece in find(storage, "local", step).manifest["pieces"] if name in piece["tensors"]]
+    with storage.place(piece["key"]).open("r+b") as file:
+        file.seek(locate_tensors(storage, piece)[name].offset)
+        file.write(b"junk")
+
+
+@pytest.mark.parametrize(
+    ("ranks", "fields"),
+    [
+        (1, {}),
+        pytest.param(2, {"layout": {"optimizer": 2}}, marks=pytest.mark.endurance),
+        pytest.param(1, {"environment": {"MUSTER_ROAD": "copied"}}, marks=pytest.mark.endurance),
+    ],
+)
+def test_all_stages_fall_back_past_tensors_that_only_one_reads(ranks, fields, tmp_path):
+    first, storage = train(PROGRAM, ranks, tmp_path, **fields), FolderStorage(tmp_path / "storage")
+    assert first.reports[0].seconds["checkpoint_count"] == 3
+    assert first.reports[0].seconds["checkpoint_blocked"] > 0
+    (frozen,) = storage.list("jobs/local/frozen")
+    written = storage.place(frozen).stat().st_mtime_ns
+    corrupt(storage, 4, "4.weight")
+    corrupt(storage, 3, "0.weight")
+    run = LocalRun(read_spec(PROGRAM) | fields | {"layout": {"stages": 2}}, PROGRAM, 2, tmp_path, SERVERS)
+    run.below = seal(storage, "local", 1, 4).number
+    try:
+        run.wait_all(("ready",))
+        run.send_plan(1)
+        run.wait_all(("finished",), 1)
+    finally:
+        run.end()
+    for rank in run.ranks:
+        assert rank.report.restored.step == 2
+        assert [has_code(why, "other_checksum") for why in rank.report.restored.skipped] == [True, True]
+        assert rank.report.result.weights_sha256 == first.result.weights_sha256
+    assert [storage.place(key).stat().st_mtime_ns for key in storage.list("jobs/local/frozen")] == [written]
+
+
+@pytest.mark.endurance
+def test_ranks_replace_a_save_that_failed_after_the_fence(tmp_path):
+    params = {"failing": "0030-g1/piece-1"}
+    train(PROGRAM, 2, tmp_path, steps=59, pace_ms=50, checkpoint={"every_steps": 30}, params=params)
+    replacement, final = (entry.step for entry in read_lineage(FolderStorage(tmp_path / "storage"), "local"))
+    assert 30 < replacement < final
+
+
+def test_mindspore_loads_every_dtype_from_a_chunked_ckpt_file(tmp_path):
+    code = """
+import sys, mindspore as ms, numpy as np
+from workers.storage.index import DTYPES, TensorSpec
+from workers.weights.formats import LazyTensor, encode_ckpt
+ms.Tensor([1], ms.bfloat16).asnumpy()
+arrays = {name: np.arange(393, dtype="f4").reshape(3, 131).astype(name) for name in DTYPES if name != "complex64"}
+arrays["scalar"] = np.array(2.5)
+def split(data):
+    return lambda: iter([data[:5], data[5:]])
+tensors = {name: LazyTensor(TensorSpec(a.dtype.name, a.shape), split(a.tobytes())) for name, a in arrays.items()}
+with open(sys.argv[1], "wb") as file:
+    file.writelines(encode_ckpt(tensors))
+loaded = ms.load_checkpoint(sys.argv[1])
+for name, array in arrays.items():
+    found = loaded[name].asnumpy()
+    assert (found.dtype, found.shape, found.tobytes()) == (array.dtype, array.shape, array.tobytes()), name
+"""
+    subprocess.run([sys.executable, "-c", code, tmp_path / "weights.ckpt"], cwd=ROOT, check=True)

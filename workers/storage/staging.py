@@ -1,0 +1,76 @@
+"""Lazy snapshots: a checkpoint is written from live memory, with a bounded staging buffer.
+
+The trainer detaches the snapshot before it modifies the state. See docs/decisions/checkpoints.md.
+"""
+
+import threading
+from collections.abc import Container, Iterator, Mapping
+
+import numpy as np
+
+from workers.storage.folder import CHUNK_BYTES
+from workers.storage.index import TensorSpec
+from workers.storage.tensors import Array
+
+STAGING_BYTES = 64 << 20
+"""The most that `LazySnapshot.try_detach` copies."""
+
+
+class LazySnapshot:
+    """The tensors of one save, shared by the trainer and the writer thread.
+
+    Tensors in `stable` do not change before `try_detach` succeeds; the others are copied immediately. With
+    `must_stay_whole`, the snapshot drops no tensor before it is closed, so a failed write can always be retried.
+    """
+
+    def __init__(self, arrays: Mapping[str, Array], stable: Container[str], *, must_stay_whole: bool) -> None:
+        self.specs = {name: TensorSpec(array.dtype.name, array.shape) for name, array in arrays.items()}
+        self._live = {name for name, array in arrays.items() if name in stable and array.flags.c_contiguous}
+        self._flat = {name: array.ravel() if name in self._live else array.flatten() for name, array in arrays.items()}
+        self._written: set[str] = set()
+        self._must_stay_whole = must_stay_whole
+        self._lock = threading.Lock()
+        self._chunk: Array = np.empty(CHUNK_BYTES, np.uint8)
+
+    def read_chunks(self, name: str) -> Iterator[Array]:
+        """Yield a tensor's values. Each chunk is valid until the next is requested."""
+        size = self.specs[name].nbytes
+        for begin in range(0, size, CHUNK_BYTES):
+            chunk = self._chunk[: size - begin]
+            # Storage gets a copy, so that a blocked write holds neither the lock nor live memory.
+            with self._lock:
+                chunk[:] = self._flat[name].view(np.uint8)[begin : begin + CHUNK_BYTES]
+                dtype = self._flat[name].dtype
+            yield chunk.view(dtype)
+
+    def mark_written(self, name: str) -> None:
+        """Record that only a retry would read a tensor again."""
+        with self._lock:
+            self._written.add(name)
+
+    def rewind(self) -> bool:
+        """Prepare a retry. Return False if that is impossible, because tensors were dropped."""
+        with self._lock:
+            self._written.clear()
+            return len(self._flat) == len(self.specs)
+
+    def try_detach(self) -> bool:
+        """Stop referring to live memory, if the tensors that are still needed fit the staging buffer."""
+        with self._lock:
+            needed = self._live if self._must_stay_whole or self._fits(self._live) else self._live - self._written
+            if not self._fits(needed):
+                return False
+            for name in self._live - needed:
+                del self._flat[name]
+            for name in needed:
+                self._flat[name] = self._flat[name].copy()
+            self._live = set()
+            return True
+
+    def close(self) -> None:
+        """Release all memory."""
+        with self._lock:
+            self._flat, self._live, self._chunk = {}, set(), np.empty(0, np.uint8)
+
+    def _fits(self, names: set[str]) -> bool:
+        return sum(self._flat[name].nbytes for name in names) <= STAGING_BYTES
