@@ -4,9 +4,9 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from service.control.spec.model import JobSpec
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase
 from service.control.state.observation import Capacity, Node, Reporting
+from workers.spec.model import JobSpec
 from workers.wire.reports import Exit, Failure, HostReport, RankReport, Restored
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)

@@ -30,9 +30,10 @@ from workers.host.interpreters import check_imports, interpreter
 from workers.host.output import Output
 from workers.host.packages.cache import depends_on_code
 from workers.host.process import RankProcess, spawn, sweep
-from workers.local_spec import LocalFailed, LocalRefused, LocalSpec, checked, layout_of, npu_of, read_spec, work_of
+from workers.local_spec import LocalFailed, LocalRefused, checked, npu_of, read_spec, validate, work_of
 from workers.numerics.grid import needs_grid
 from workers.numerics.sampling import split_evenly
+from workers.spec.model import JobFields
 from workers.storage.folder import FolderStorage
 from workers.storage.verifying import find
 from workers.weights.reading import read_weights
@@ -70,7 +71,7 @@ class LocalResult:
     generations: int
 
 
-def local_python(spec: LocalSpec, folder: Path, scratch: Path) -> str:
+def local_python(spec: JobFields, folder: Path, scratch: Path) -> str:
     """Return the interpreter for the spec's `python`, and build its environment if necessary. Raises LocalRefused."""
     asked, cache = spec.python or "", Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "muster"
     if asked and not (asked.startswith("/") or (asked.endswith(".txt") and (folder / asked).is_file())):
@@ -114,7 +115,7 @@ class LocalRun:
 
     def add(self, layout: Layout | None = None) -> int:
         """Start one more rank process, by default in the spec's layout, and return its host's number."""
-        host, layout = len(self.ranks), layout or layout_of(self.spec)
+        host, layout = len(self.ranks), layout or self.spec.layout.told
         seat = sum(rank.layout == layout for rank in self.ranks) % layout.ranks
         self.ranks.append(LocalRank(self._start(host, layout, seat), layout))
         self._readers.append(threading.Thread(target=self._read, args=(self.ranks[host],), daemon=True))
@@ -301,6 +302,7 @@ def train(path: Path, ranks: int, changes: Sequence[str] = (), scratch: Path | N
     """
     began, fields = time.monotonic(), read_spec(path, changes)
     folder = path if path.is_dir() else path.parent
+    validate(fields, lambda text: print(f"warning: {text}", file=sys.stderr))
     if fields.get("python"):
         print(f"preparing the environment: {fields['python']}", file=sys.stderr)
     if scratch is not None:

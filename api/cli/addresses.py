@@ -4,7 +4,7 @@ import re
 
 import typer
 
-from service.control.spec.coercion import to_seconds
+from workers.spec.coercion import to_seconds
 
 
 def duration(text: str) -> float:

@@ -14,11 +14,11 @@ from api.cli.render import drill_text, job_text
 from api.cli.shell import JOB_FAILED, AsJson, Changes, Job, command, connect, err, out
 from api.client import Client, changed, read_spec
 from service.clock import utc_now
-from service.control.spec.model import Layout
 from workers.jobfolder.aliases import LAYOUT_ALIASES, resolve_aliases
 from workers.jobfolder.jobfile import find_unbundled_paths, spec_from_command
 from workers.jobfolder.names import did_you_mean
 from workers.local_spec import LocalFailed
+from workers.spec.model import Layout
 
 Follow = Annotated[bool, typer.Option("--follow", "-f", help="show progress until the job ends; Ctrl-C detaches")]
 LEFT_BEHIND = (

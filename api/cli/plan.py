@@ -14,7 +14,6 @@ import typer
 from api.cli.on_devices import describe_model, load_cluster, plan_on_devices, read_model, usable_memory
 from api.cli.plan_table import show_plan
 from api.cli.shell import AsJson, command, connect
-from service.control.spec.coercion import normalize_speeds, parse_memory_limit
 from service.planning.devices import devices
 from service.planning.layouts import choices, listed
 from service.planning.plan import SEARCHES
@@ -22,6 +21,7 @@ from service.planning.spread import RECOMPUTE
 from service.settings import ROOT
 from workers.jobfolder.aliases import LAYOUT_ALIASES
 from workers.profiling.process import measure
+from workers.spec.coercion import normalize_speeds, parse_memory_limit
 from workers.wire.costs import Survey
 
 Json = dict[str, Any]

@@ -9,10 +9,10 @@ from typing import Any
 from rich.table import Table
 from rich.text import Text
 
-from api.rest.mistakes import format_errors
 from service.control.lifecycle.goodput import JOINING, STALL
 from service.control.state.job import TERMINAL
 from workers.messages.reason import Reason, error_code
+from workers.spec.errors import format_errors
 
 Json = Any
 """An API response, or a table row derived from one."""

@@ -21,11 +21,11 @@ from rich.measure import Measurement
 from api import VERSION
 from api.cli.render import format_api_error, list_jobs, node_row, table
 from api.client import Client, MusterError, NotReachable
-from service.control.spec.coercion import MAX_NAME_CHARACTERS
 from service.control.state.job import Phase
 from service.errors import ServiceError
 from service.settings import Settings, load_settings
 from workers.jobfolder.bundle import BundleError
+from workers.spec.coercion import MAX_NAME_CHARACTERS
 
 app = typer.Typer(no_args_is_help=True, help="Muster: elastic training for MindSpore on Ray.")
 node_app = typer.Typer(no_args_is_help=True, help="Drain, cordon or uncordon a node.")

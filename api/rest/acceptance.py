@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from typing import Any
 
 from api.rest.backend import Backend
-from api.rest.draft import Draft
 from api.rest.hints import check_npu_script
-from api.rest.mistakes import field_error
-from service.control.spec.model import StartFrom
 from service.errors import NotFound
 from workers.errors import ProgramError
 from workers.jobfolder import bundle
 from workers.numerics.sampling import Sampling
+from workers.spec.errors import field_error
+from workers.spec.model import StartFrom
+from workers.spec.validation import Draft, check_resources
 from workers.storage.lineage import Checkpoint
 from workers.storage.verifying import find
 
@@ -23,16 +23,16 @@ Json = dict[str, Any]
 
 def check_submission(draft: Draft, back: Backend) -> tuple[Checkpoint | None, list[Json]]:
     """Return the checkpoint to resume from, if any, and all validation errors."""
-    mistakes = [*draft.errors, *_check_bundle(draft, back), *_check_devices(draft)]
+    errors = [*draft.errors, *_check_bundle(draft, back), *_check_devices(draft)]
     if "mlflow" in draft.fields.track and not back.has_mlflow:
         text = "no MLflow server is configured; set one with `muster up --mlflow URL`"
-        mistakes.append(field_error("track", draft.fields.track, text))
+        errors.append(field_error("track", draft.fields.track, text))
     if draft.fields.start_from is None:
-        return None, mistakes
+        return None, errors
     found = _find_source_checkpoint(draft.fields.start_from, back)
     if not isinstance(found, Checkpoint):
-        return None, [*mistakes, found]
-    return found, [*mistakes, *_check_sampling_matches(draft, found), *_check_steps_remain(draft, found)]
+        return None, [*errors, found]
+    return found, [*errors, *_check_sampling_matches(draft, found), *_check_steps_remain(draft, found)]
 
 
 def _check_bundle(draft: Draft, back: Backend) -> Iterator[Json]:
@@ -65,11 +65,7 @@ def _check_bundle_files(draft: Draft, data: bytes) -> Iterator[Json]:
 
 def _check_devices(draft: Draft) -> Iterator[Json]:
     asked, layout = draft.fields.resources, draft.fields.layout
-    if asked.gpu:
-        text = "only CPUs and NPUs are supported; remove it"
-        yield field_error("resources.gpu", asked.gpu, text)
-    if asked.npu > 1:
-        yield field_error("resources.npu", asked.npu, "each rank uses at most one NPU; set 1 and add ranks")
+    yield from check_resources(asked)
     for field, ranks in (("ranks.initial", draft.fields.ranks.initial), ("ranks.max", draft.fields.ranks.max or 1)):
         if problem := check_npu_script(draft.fields, ranks):
             yield field_error(field, ranks, problem)

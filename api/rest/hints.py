@@ -1,31 +1,8 @@
 """Checks of scale and layout requests against a job's spec, with a suggested command for each error."""
 
-from collections.abc import Iterator
-from typing import Any, get_args
-
 from pydantic import ValidationError
 
-from service.control.spec.model import JobFields, JobSpec, Layout, Section, check_replica_multiple
-
-
-def _find_sections(of: type[Section]) -> Iterator[tuple[str, type[Section]]]:
-    """Yield the name and model of each nested section."""
-    for name, field in of.model_fields.items():
-        for kind in _walk_types(field.annotation):
-            if isinstance(kind, type) and issubclass(kind, Section):
-                yield name, kind
-
-
-def _walk_types(annotation: Any) -> Iterator[Any]:
-    yield annotation
-    for inner in get_args(annotation):
-        yield from _walk_types(inner)
-
-
-FIELDS = dict.fromkeys(JobSpec.model_fields, ()) | {
-    name: tuple(part.model_fields) for name, part in _find_sections(JobSpec)
-}
-"""Each top-level spec field, with the names of its nested fields."""
+from workers.spec.model import JobFields, JobSpec, Layout, check_replica_multiple
 
 
 def check_npu_script(spec: JobFields, ranks: int) -> str | None:

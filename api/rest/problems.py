@@ -1,23 +1,21 @@
 """Error responses as RFC 9457 problem details, with the field, value and remedy of each validation error."""
 
 from collections.abc import Collection, Sequence
-from math import isfinite
 from typing import Any
 
 import structlog
 from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 from starlette.exceptions import HTTPException
 
-from api.rest.hints import FIELDS
-from api.rest.mistakes import CROSS_FIELD, field_error, format_errors
 from service.errors import Conflict, NotFound, ServiceError, StoreAway
 from workers.errors import StorageError
 from workers.jobfolder.aliases import AliasError
 from workers.jobfolder.bundle import BundleError
-from workers.jobfolder.names import describe_unknown_field, did_you_mean
+from workers.spec.errors import field_error, format_errors, to_json_scalar
+from workers.spec.validation import convert_error
 
 log = structlog.get_logger()
 MEDIA = "application/problem+json"
@@ -66,9 +64,9 @@ class Problem(Exception):
         self.status, self.detail, self.errors = status, detail, list(errors)
 
 
-def validation_problem(*mistakes: dict[str, Any]) -> Problem:
+def validation_problem(*errors: dict[str, Any]) -> Problem:
     """Build a 422 error from field errors."""
-    return Problem(422, format_errors(mistakes), mistakes)
+    return Problem(422, format_errors(errors), errors)
 
 
 def problem_response(status: int, detail: str, errors: Sequence[dict[str, Any]] = ()) -> JSONResponse:
@@ -85,52 +83,11 @@ def problem_response(status: int, detail: str, errors: Sequence[dict[str, Any]] 
     return JSONResponse(body, status, headers, MEDIA)
 
 
-def field_errors(
-    error: ValidationError | RequestValidationError, known: Collection[str] | None = None
-) -> list[dict[str, Any]]:
-    """Return one {field, value, problem} per invalid field. `known` defaults to the fields of a job spec."""
-    found = []
-    # Request error locations start with "body", "query" or "path". Only that first element is not a field name.
-    begin = 1 if isinstance(error, RequestValidationError) else 0
-    for item in error.errors():
-        if isinstance(cause := item.get("ctx", {}).get("error"), AliasError):
-            found.append(field_error(cause.field, _to_json_scalar(cause.value), cause.problem))
-            continue
-        place = [str(part) for part in item["loc"][begin:]]
-        text = item["msg"].removeprefix("Value error, ")
-        if item["type"] == "json_invalid":
-            text = f"the body is not JSON: {item['ctx']['error']}, at character {place.pop()}"
-        if item["type"] == "extra_forbidden":
-            text = _describe_unknown_field(place, known)
-        found.append(field_error(".".join(place) or CROSS_FIELD, _to_json_scalar(item.get("input")), text))
-    return found
-
-
-def _describe_unknown_field(place: Sequence[str], known: Collection[str] | None) -> str:
-    if known is not None:
-        return f"unknown field; {did_you_mean(place[-1], known)}valid fields: {', '.join(known)}"
-    text = describe_unknown_field(place, FIELDS)
-    return f"{text} See /v1/schema/job for all fields" if text.endswith("?") else text
-
-
 def _body_fields(request: Request) -> Collection[str] | None:
     """Return the field names of the route's request body, or None for a job spec."""
     body = getattr(request.scope.get("route"), "body_field", None)
     taken = None if body is None else body.field_info.annotation
     return taken.model_fields if isinstance(taken, type) and issubclass(taken, BaseModel) else None
-
-
-def _to_json_scalar(value: Any) -> str | int | float | None:
-    """Make a value safe for UTF-8 JSON, which has no NaN, infinity or lone surrogates."""
-    match value:
-        case float() if not isfinite(value):
-            return str(value)
-        case str():
-            return value.encode("utf-8", "backslashreplace").decode()
-        case bool() | int() | float() | None:
-            return value
-        case _:
-            return None
 
 
 def install_error_handlers(app: FastAPI) -> None:
@@ -144,13 +101,14 @@ async def _handle_error(request: Request, error: Exception) -> JSONResponse:
         case Problem():
             return problem_response(error.status, error.detail, error.errors)
         case RequestValidationError():
-            errors = field_errors(error, _body_fields(request))
+            # The first element of a location is "body", "query" or "path", and not a field name.
+            errors = [convert_error(item | {"loc": item["loc"][1:]}, _body_fields(request)) for item in error.errors()]
             is_json = not any(item["type"] == "json_invalid" for item in error.errors())
             return problem_response(422 if is_json else 400, format_errors(errors), errors)
         case HTTPException():
             return problem_response(error.status_code, str(error.detail))
         case AliasError():
-            errors = [field_error(error.field, _to_json_scalar(error.value), error.problem)]
+            errors = [field_error(error.field, to_json_scalar(error.value), error.problem)]
             return problem_response(422, format_errors(errors), errors)
         case BundleError():
             return problem_response(422, str(error), [field_error("bundle", None, str(error))])

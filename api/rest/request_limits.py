@@ -3,9 +3,9 @@
 from fastapi import Request
 from fastapi.routing import APIRoute
 
-from api.rest.mistakes import field_error
 from api.rest.problems import validation_problem
 from workers.jobfolder.names import did_you_mean
+from workers.spec.errors import field_error
 
 MAX_JSON_BYTES = 4 << 20
 """Maximum size of a JSON body. A spec's params and labels account for at most 2 MiB."""

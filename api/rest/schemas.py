@@ -1,4 +1,4 @@
-"""Request and response models of the REST API. The job spec is defined in service.control.spec.model."""
+"""Request and response models of the REST API. The job spec is defined in workers.spec.model."""
 
 import math
 from datetime import datetime
@@ -17,8 +17,8 @@ from pydantic import (
 
 from service.control.health.drill import Fault
 from service.control.profile import MAX_STEPS
-from service.control.spec.coercion import check_storable
-from service.control.spec.model import JobSpec
+from workers.spec.coercion import check_storable
+from workers.spec.model import JobSpec
 
 
 class ResponseModel(BaseModel):

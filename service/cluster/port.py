@@ -11,8 +11,8 @@ from datetime import timedelta
 from typing import Protocol
 
 from service.cluster.names import HostName
-from service.control.spec.model import Resources
 from service.control.state.observation import Capacity, HostSeen
+from workers.spec.model import Resources
 from workers.wire.protocol import Command, Work
 from workers.wire.reports import Batch
 

@@ -6,19 +6,17 @@ The same inputs always yield the same effects, and applying an effect twice is h
 from dataclasses import dataclass
 
 from service.control.policies.measuring import plan_measurements
-from service.control.spec.model import JobSpec
 from service.control.state.job import Generation, Host, HostState, Job, Phase, Snapshot
 from service.control.state.membership import get_host_report
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from service.control.state.replicas import group_replicas, needs_handover
+from workers.spec.work import build_work
 from workers.wire.protocol import (
     THREAD_POOL,
-    Cadence,
     Command,
     Layout,
     Member,
     Plan,
-    Precision,
     Prepare,
     Restore,
     SaveCommand,
@@ -193,17 +191,9 @@ def work_of(
     job: Job, number: int, storage: str, is_newcomer: bool = False, seat: int = 0, layout: Layout | None = None
 ) -> Work:
     """Build the rank configuration for host `number`. The cluster adds the listen address."""
-    spec = job.spec
-    cadence = Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds)
-    return Work(
-        job=job.id, host=number, code=spec.bundle, entry=spec.program, params=spec.params,
-        script=tuple(spec.script), resume=spec.resume, seed=spec.seed,
-        shards=spec.shard_count, shard_batch=spec.shard_batch, steps=spec.steps, epochs=spec.epochs,
-        threads=spec.threads, checkpoint=cadence, evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000,
-        storage=storage, listen="", environment=spec.environment, patience=spec.limits.step, is_newcomer=is_newcomer,
-        layout=layout or spec.layout.told, seat=seat, precision=_precision_of(spec), recompute=spec.recompute,
-        goal=spec.goal, python=spec.python or "", npu=_npu_of(job), legacy_numerics=_has_legacy_numerics(job),
-        execution=spec.execution,
+    return build_work(
+        job.spec, job.id, number, storage, is_newcomer=is_newcomer, layout=layout or job.spec.layout.told, seat=seat,
+        npu=_npu_of(job), legacy_numerics=_has_legacy_numerics(job),
     )  # fmt: skip
 
 
@@ -216,12 +206,6 @@ def _npu_of(job: Job) -> float:
     """Return the NPU fraction per rank. Jobs started by a release that accepted but ignored the field stay on CPUs."""
     began_on_cpu = str(job.numeric_class.get("device", "")).startswith("CPU ")
     return 0.0 if began_on_cpu else job.spec.resources.npu
-
-
-def _precision_of(spec: JobSpec) -> Precision:
-    asked = spec.precision
-    assert asked.compute != "bf16", "the spec refuses it"
-    return Precision(asked.compute, asked.loss_scale, spec.compress.activations, spec.compress.gradients)
 
 
 def _send_plan(job: str, generation: Generation, seen: Seen, plan: Plan) -> list[Effect]:

@@ -13,7 +13,6 @@ from sqlalchemy import Connection, Engine
 
 from service.control.lifecycle.draft import Decision
 from service.control.lifecycle.goodput import measure_generations
-from service.control.spec.model import FAILURES, Resources
 from service.control.state.job import Event, Generation, GenerationState, Host, HostState, PastFailure, Phase, Snapshot
 from service.control.state.observation import Node
 from service.errors import Fenced
@@ -30,6 +29,7 @@ from service.store.rows import (
     row_of_job,
 )
 from workers.messages.reason import parts_of
+from workers.spec.model import FAILURES, Resources
 
 PLANNED = GenerationState.PLANNED
 Usage = Mapping[str, tuple[float, int]]

@@ -10,7 +10,6 @@ from sqlalchemy import Connection, Engine
 
 from service.control.lifecycle.goodput import measure_throughput, summarize_goodput
 from service.control.scheduling.holders import held_by, waits_for_capacity
-from service.control.spec.model import Layout
 from service.control.state.job import TRAINS, Generation, GenerationState, Phase
 from service.control.state.replicas import locate_partition
 from service.errors import NotFound
@@ -22,6 +21,7 @@ from service.store.logs import Wanted, find_lines
 from service.store.metrics import Series, find_points
 from service.store.rows import columns_of, generation_from, layout_from, message_from, spec_in_layout
 from service.store.summary import Summary, summarize
+from workers.spec.model import Layout
 
 Rows = list[dict[str, Any]]
 SHOWN = (

@@ -8,9 +8,9 @@ from dataclasses import fields, replace
 from functools import lru_cache
 from typing import Any
 
-from service.control.spec.model import JobSpec, Layout
 from service.control.state.job import Generation, GenerationState, Host, HostState, Job, Phase
 from workers.messages.reason import Reason, parts_of
+from workers.spec.model import JobSpec, Layout
 
 Row = dict[str, Any]
 LAYOUT_FIELDS = tuple(Layout.model_fields)

@@ -13,13 +13,13 @@ import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import IntegrityError
 
-from service.control.spec.model import JobSpec, Layout
 from service.control.state.job import SUBMITTED, TRAINS, Phase
 from service.errors import Conflict, NotFound
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.rows import columns_of
 from workers.messages.reason import Reason, in_ranks
+from workers.spec.model import JobSpec, Layout
 
 LINKS_FOR = timedelta(hours=1)
 """How long used links are remembered: longer than any link is valid."""

@@ -7,9 +7,9 @@ import msgspec
 
 from service.cluster.names import HostName
 from service.cluster.port import Cluster, Order
-from service.control.spec.model import Resources
 from service.control.state.observation import Dead, HostSeen, Reporting
 from tests.eventually import eventually
+from workers.spec.model import Resources
 from workers.wire.protocol import Cadence, Member, Plan, Restore, Work
 from workers.wire.reports import HostReport
 

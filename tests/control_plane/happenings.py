@@ -5,12 +5,12 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
-from service.control.spec.model import Layout
 from service.errors import Conflict, NotFound
 from service.store.profiles import ProfileStore
 from service.store.wishes import WishStore
 from tests.builders import spec
 from tests.control_plane.run import Run
+from workers.spec.model import Layout
 
 
 def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa: C901 - one small act after another

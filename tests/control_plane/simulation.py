@@ -16,7 +16,6 @@ from datetime import timedelta
 from pathlib import Path
 from random import Random
 
-from service.control.spec.model import Layout
 from service.control.state.job import TERMINAL
 from service.control.state.observation import Node
 from service.store.wishes import WishStore
@@ -24,6 +23,7 @@ from tests.builders import spec
 from tests.control_plane.happenings import happenings
 from tests.control_plane.run import SETTLE, Broken, Run
 from tests.databases import put_files
+from workers.spec.model import Layout
 
 MAX_TURNS = 20
 

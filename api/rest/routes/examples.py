@@ -5,7 +5,6 @@ from typing import Literal
 from fastapi import APIRouter, Depends, Response
 
 from api.rest.backend import Back
-from api.rest.draft import Draft
 from api.rest.problems import PROBLEMS, Problem
 from api.rest.request_limits import known_parameters
 from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, submit
@@ -13,6 +12,7 @@ from api.rest.schemas import Submitted
 from service.settings import ROOT
 from workers.jobfolder import bundle, packing
 from workers.jobfolder.jobfile import parse_job_file
+from workers.spec.validation import Draft
 
 EXAMPLES = ROOT / "examples"
 

@@ -16,15 +16,16 @@ from pydantic import ValidationError
 from api.rest.auth import operators_only
 from api.rest.backend import Back
 from api.rest.hints import check_layout_request, check_scale_request
-from api.rest.mistakes import field_error, format_errors
-from api.rest.problems import PROBLEMS, Problem, field_errors, validation_problem
+from api.rest.problems import PROBLEMS, Problem, validation_problem
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import JobList, JobView, Scale, Status, finite
-from service.control.spec.model import JobSpec, Layout
 from service.control.state.job import Phase
 from service.store.listing import Listing, Sort
 from workers.messages.legacy import LEGACY_TEMPLATES
 from workers.messages.reason import SENTENCES
+from workers.spec.errors import field_error, format_errors
+from workers.spec.model import JobSpec, Layout
+from workers.spec.validation import convert_error
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=6)
 JOB_POLL_SECONDS = 0.05
@@ -198,5 +199,5 @@ def _effective_spec(shown: JobView) -> JobSpec:
     try:
         return JobSpec.model_validate(shown.spec | wished)
     except ValidationError as error:
-        text = format_errors(field_errors(error))
+        text = format_errors(map(convert_error, error.errors()))
         raise Problem(409, f"the job's spec was stored by another release and is no longer valid: {text}") from error

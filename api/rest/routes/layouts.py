@@ -9,14 +9,14 @@ import msgspec
 from fastapi import APIRouter, Depends, Query
 
 from api.rest.backend import Back, Backend
-from api.rest.mistakes import field_error
 from api.rest.problems import PROBLEMS, Problem, validation_problem
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import Rows
 from service.control.scheduling.placement import total_capacity
-from service.control.spec.coercion import parse_memory_limit
-from service.control.spec.model import Resources
 from service.planning.layouts import choices, listed
+from workers.spec.coercion import parse_memory_limit
+from workers.spec.errors import field_error
+from workers.spec.model import Resources
 from workers.storage.lineage import survey_key
 from workers.wire.costs import Survey
 

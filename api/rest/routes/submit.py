@@ -9,17 +9,17 @@ from fastapi.concurrency import run_in_threadpool
 
 from api.rest.acceptance import check_submission
 from api.rest.backend import Back, Backend
-from api.rest.draft import Draft
 from api.rest.problems import PROBLEMS, Problem, validation_problem
 from api.rest.request_limits import known_parameters
 from api.rest.schemas import Bundle, Submitted, Written
 from service.control.scheduling.placement import count_fitting_ranks
-from service.control.spec.coercion import MIN_MEMORY_BYTES, check_storable, find_param_warnings
-from service.control.spec.model import DIGEST, JobSpec
 from service.errors import StoreAway
 from workers.jobfolder import bundle
 from workers.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
 from workers.jobfolder.jobfile import parse_job_file
+from workers.spec.coercion import MIN_MEMORY_BYTES, check_storable, find_param_warnings
+from workers.spec.model import DIGEST, JobSpec
+from workers.spec.validation import Draft
 from workers.storage.lineage import Checkpoint, abandon, branch
 
 router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)

@@ -9,10 +9,10 @@ from datetime import timedelta
 from typing import assert_never
 
 from service.control.health.hang import describe_hang, find_hung_ranks
-from service.control.spec.model import Backoff, JobSpec
 from service.control.state.job import Generation, PastFailure, Snapshot
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from workers.messages.reason import Reason, map_arguments, walk
+from workers.spec.model import Backoff, JobSpec
 from workers.wire.reports import Exit, RankReport
 
 DONE = ("finished", "stopped")

@@ -6,11 +6,11 @@ from datetime import datetime
 from typing import Any
 
 from service.control.health.failure import Cause
-from service.control.spec.model import Layout
 from service.control.state.job import MOVES, Event, Generation, GenerationState, Host, HostState, Job, Phase, Snapshot
 from service.control.state.observation import Dead, Notice, Reporting, Seen, Starting, Unknown
 from service.errors import ForbiddenMove
 from workers.messages.reason import Reason, kinds_in
+from workers.spec.model import Layout
 from workers.wire.reports import RankReport
 
 ROOM = "free"

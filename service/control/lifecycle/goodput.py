@@ -6,9 +6,9 @@ from datetime import datetime
 from itertools import pairwise
 
 from service.control.lifecycle.ending import PAUSED
-from service.control.spec.model import FAILURES
 from service.control.state.job import Generation, GenerationSpeed
 from workers.messages.reason import kinds_in
+from workers.spec.model import FAILURES
 
 STALL = ("detect", "decide", "form", "copy")
 """The regroup phases during which training stalls, in order, as measured by the surviving ranks."""

@@ -13,10 +13,10 @@ from service.control.lifecycle.draft import Draft
 from service.control.policies.gate import MIN_STEPS_MEASURED, Proposal, can_reshard, has_stabilized, is_accepted
 from service.control.policies.measuring import find_unmeasured_link, get_cost_profile
 from service.control.ranks.standby import hosts_with_standby
-from service.control.spec.model import Layout
 from service.control.state.job import Job
 from service.planning.layouts import Choice, choices
 from workers.messages.reason import Reason, in_ranks
+from workers.spec.model import Layout
 from workers.wire.costs import Survey
 
 SAFE = 0.9

@@ -20,9 +20,9 @@ from service.control.ranks.standby import (
 )
 from service.control.scheduling.allocate import Offer
 from service.control.scheduling.degraded_layout import find_degraded_layout
-from service.control.spec.model import Layout
 from service.control.state.job import Generation, Host, HostState, Phase
 from workers.messages.reason import Reason, in_ranks
+from workers.spec.model import Layout
 
 Seats = dict[int, tuple[Layout, int]]
 """Layout and seat of the standby rank to prepare, by host."""

@@ -8,11 +8,11 @@ trains.
 from dataclasses import replace
 
 from service.control.lifecycle.draft import Draft
-from service.control.spec.model import Layout
 from service.control.state.job import Generation, Host, HostState
 from service.control.state.membership import why_ended, why_gone
 from service.control.state.observation import Reporting
 from workers.messages.reason import Reason
+from workers.spec.model import Layout
 from workers.wire.reports import RankReport, Standby
 
 

@@ -25,12 +25,12 @@ from service.control.ranks.standby import (
 )
 from service.control.scheduling.allocate import Offer
 from service.control.scheduling.degraded_layout import degrade_job
-from service.control.spec.model import Layout
 from service.control.state.job import Generation, GenerationState, Host, HostState, Job
 from service.control.state.membership import find_numeric_mismatch, forms_grid
 from service.control.state.observation import Reporting
 from service.control.state.replicas import assign_seats, group_replicas
 from workers.messages.reason import Reason, in_ranks, kind_of
+from workers.spec.model import Layout
 from workers.wire.reports import RankReport
 
 UNDER_WAY = ("layout_prepared", "layout_waits")

@@ -8,11 +8,11 @@ from service.control.policies.balance import assign_by_speed
 from service.control.ranks.degraded_replica import get_available_seats, select_degraded_replica
 from service.control.ranks.joining import waiting_for_partners
 from service.control.ranks.standby import get_ready_standby
-from service.control.spec.model import Layout
 from service.control.state.job import Generation, GenerationState, Phase
 from service.control.state.membership import forms_grid, get_rank_report
 from service.control.state.replicas import Bounds, select_replicas
 from workers.messages.reason import Reason, in_ranks
+from workers.spec.model import Layout
 
 
 def plan_generation(

@@ -11,10 +11,10 @@ from datetime import datetime
 
 from service.control.scheduling.degraded_layout import min_ranks
 from service.control.scheduling.placement import FreeCapacity, count_fitting_ranks, total_capacity
-from service.control.spec.model import UNIT, Resources
 from service.control.state.job import TRAINS, Host, HostState, Phase, Snapshot
 from service.control.state.observation import Capacity
 from workers.messages.reason import NOTHING, Reason
+from workers.spec.model import UNIT, Resources
 
 GIB = 1 << 30
 Needs = tuple[tuple[str, float], ...]

@@ -3,8 +3,8 @@
 `layout.min` is the minimum replica size. Each rank of a degraded replica holds a larger partition.
 """
 
-from service.control.spec.model import Layout
 from service.control.state.job import Job
+from workers.spec.model import Layout
 
 
 def shrink_layout(layout: Layout, ranks: int) -> Layout:

@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 
-from service.control.spec.model import UNIT, Resources
 from service.control.state.observation import Capacity
+from workers.spec.model import UNIT, Resources
 
 
 @dataclass(slots=True)

@@ -10,9 +10,9 @@ from enum import StrEnum
 from itertools import accumulate, pairwise
 from typing import Any
 
-from service.control.spec.model import Backoff, JobSpec, Layout, Ranks
 from workers.messages.reason import NOTHING, Reason
 from workers.numerics.sampling import split_evenly
+from workers.spec.model import Backoff, JobSpec, Layout, Ranks
 
 Json = dict[str, Any]
 SUBMITTED = Reason.of("submitted")

@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from service.control.spec.model import Layout
 from service.control.state.job import Generation, Host, Job
+from workers.spec.model import Layout
 
 Place = tuple[str, int]
 """A host's node and seat."""

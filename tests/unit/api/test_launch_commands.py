@@ -5,11 +5,11 @@ import subprocess
 
 import pytest
 
-from api.rest.draft import Draft
-from service.control.spec.model import JobSpec
 from workers.jobfolder.command import parse_command
 from workers.jobfolder.jobfile import spec_from_command
 from workers.jobfolder.shell_launcher import explain_launcher
+from workers.spec.model import JobSpec
+from workers.spec.validation import Draft
 
 BASE = {"name": "s", "bundle": "0" * 64}
 

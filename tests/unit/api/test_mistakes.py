@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from api.cli.render import format_api_error
-from api.rest.draft import Draft
-from service.control.spec.model import JobSpec, Section
 from tests.unit.api.bench import SPEC, Bench, Json
+from workers.spec.model import JobSpec, Section
+from workers.spec.validation import Draft
 
 
 def problems(bench: Bench, **changes: Any) -> list[tuple[str, str]]:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from service.control.spec.model import JobSpec
 from service.store.wishes import WishStore
+from workers.spec.model import JobSpec
 
 SCRIPT = {"script": "program.py", "program": None, "shard_batch": None, "steps": None, "shards": None}
 

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from api.rest.routes.pages import WEB
-from service.control.spec.model import JobSpec
 from service.control.state.observation import Node
 from tests.builders import write
 from tests.unit.api.bench import Bench
 from tests.unit.api.test_profiles import running
 from workers.jobfolder import packing
+from workers.spec.model import JobSpec
 
 HIDDEN = {"bundle", "determinism", "resources.gpu", "pace_ms"}
 

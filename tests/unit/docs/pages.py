@@ -9,10 +9,10 @@ import typer
 
 from api.cli.__main__ import app
 from service.control.health.failure import MEMORY_BACKOFF
-from service.control.spec.model import Backoff, JobSpec, default_budgets
 from service.settings import ROOT
 from tests.unit.docs.errors_page import errors_page
 from tests.unit.docs.sdk_page import sdk_page
+from workers.spec.model import Backoff, JobSpec, default_budgets
 
 Json = dict[str, Any]
 SPEC_HEAD = """# Job spec

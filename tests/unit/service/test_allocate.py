@@ -4,11 +4,11 @@ import time
 from dataclasses import replace
 
 from service.control.scheduling.allocate import Claim, allocate, claim_of
-from service.control.spec.model import Resources
 from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import Capacity, Node
 from tests.builders import at, capacity, host, job, live, spec
 from tests.messages import has_code
+from workers.spec.model import Resources
 
 
 def claim(job: str, most: int, held: tuple[str, ...] = (), **resources: float) -> Claim:

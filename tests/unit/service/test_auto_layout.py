@@ -9,7 +9,6 @@ import pytest
 from service.control.effects import SendCommand, required_effects
 from service.control.lifecycle.draft import Draft
 from service.control.policies.auto_layout import propose_layout
-from service.control.spec.model import JobSpec, Layout
 from service.control.state.job import GenerationSpeed, Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.store.rows import spec_in_layout
@@ -17,6 +16,7 @@ from tests.builders import at, host, live, report, spec
 from tests.fakes.world import LINK, SURVEY
 from tests.unit.service.test_regroup import again, running, turn
 from workers.messages.reason import Reason
+from workers.spec.model import JobSpec, Layout
 from workers.wire import protocol
 from workers.wire.costs import Survey
 from workers.wire.protocol import Measure, Plan

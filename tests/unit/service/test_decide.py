@@ -11,12 +11,12 @@ from service.control.health.failure import delay
 from service.control.health.nodes import UNREACHABLE
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
-from service.control.spec.model import Resources
 from service.control.state.job import Generation, GenerationState, Host, HostState, Job, PastFailure, Phase, Snapshot
 from service.control.state.observation import Dead, HostSeen, SealSeen, Seen, Starting
 from tests.builders import at, capacity, failed, generation, host, job, killed, live, report, spec
 from tests.messages import has_code, pattern
 from workers.messages.reason import Reason
+from workers.spec.model import Resources
 from workers.wire.reports import Lost, Restored
 
 ROOM = Offer(("a", "b", "a", "b"), "{cpu 1}; free: node-a cpu 2, node-b cpu 2")

@@ -9,8 +9,6 @@ import msgspec
 from service.control.effects import SendCommand, required_effects
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer
-from service.control.spec import model as spec_model
-from service.control.spec.model import JobSpec
 from service.control.state.job import Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.store.rows import spec_in_layout
@@ -18,6 +16,8 @@ from tests.builders import at, host, job, killed, live, report, spec
 from tests.messages import has_code
 from tests.unit.service.test_regroup import again, parked, running, states, trains, turn
 from workers.messages.reason import Reason
+from workers.spec import model as spec_model
+from workers.spec.model import JobSpec
 from workers.wire.protocol import Layout, Plan, Prepare
 from workers.wire.reports import Failure, RankReport, Standby
 

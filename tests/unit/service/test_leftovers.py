@@ -11,13 +11,13 @@ from service.control.effects import plan_of
 from service.control.lifecycle.draft import Decision
 from service.control.policies.balance import assign_micro_batches
 from service.control.scheduling.allocate import Offer
-from service.control.spec.model import Layout, Resources
 from service.control.state.job import Generation, Host, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.control.state.replicas import locate_partition
 from tests.builders import at, job, killed, live, report, spec
 from tests.messages import has_code
 from tests.unit.service.test_layout_change import of_new
+from workers.spec.model import Layout, Resources
 from workers.wire import protocol
 from workers.wire.reports import Failure, RankReport, Standby
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from string import Formatter
 
 from service.control.health.drill import FAULTS
-from service.control.spec.model import FAILURES
 from service.control.state.job import Phase
 from service.settings import ROOT
 from workers.messages.legacy import LEGACY_TEMPLATES
 from workers.messages.reason import CATALOGS, SENTENCES, Reason, in_ranks, parts_of
+from workers.spec.model import FAILURES
 
 SOURCES = [
     path for path in (*ROOT.glob("service/**/*.py"), *ROOT.glob("workers/**/*.py")) if "migrations" not in path.parts

@@ -11,10 +11,10 @@ from service.control.effects import plan_of
 from service.control.policies.balance import assign_evenly, assign_micro_batches
 from service.control.policies.scaling import Timings, predict_step_time
 from service.control.scheduling.allocate import Offer, allocate, claim_of
-from service.control.spec.model import JobSpec
 from service.control.state.job import Host, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
 from tests.builders import at, capacity, job, killed, live, report, spec
+from workers.spec.model import JobSpec
 
 PAIRS: dict[str, Any] = {"redundancy": 1, "layout": {"tensor": 2}, "ranks": {"initial": 4, "min": 2}}
 FOUR = tuple(Host(number, 1, node, seat=(number - 1) % 2) for number, node in enumerate("aabb", 1))

@@ -11,7 +11,6 @@ from service.control.decide import decide
 from service.control.effects import plan_of
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer
-from service.control.spec.model import JobSpec
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase, Snapshot
 from service.control.state.membership import find_numeric_mismatch
 from service.control.state.observation import HostSeen, Seen
@@ -19,6 +18,7 @@ from service.control.state.replicas import Place, assign_seats, group_replicas
 from tests.builders import at, job, killed, live, report, spec
 from tests.messages import has_code
 from workers.messages.reason import Reason, kind_of
+from workers.spec.model import JobSpec
 from workers.wire.reports import Lost
 
 PAIRS = {"layout": {"tensor": 2}, "ranks": {"initial": 4, "min": 2, "max": 4}}

@@ -10,11 +10,11 @@ from service.control.lifecycle.draft import Decision, Draft
 from service.control.policies.balance import propose_rebalance
 from service.control.policies.scaling import Timings, predict_step_time, propose_scale_up
 from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
-from service.control.spec.model import Resources
 from service.control.state.job import Generation, GenerationSpeed, Host, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
 from tests.builders import at, capacity, host, job, live, report, spec
 from workers.messages.reason import Reason
+from workers.spec.model import Resources
 
 PACE = {"step_seconds": 0.4, "shard_seconds": 0.1}
 PROBE: dict[str, Any] = {"probe": {"result": "p"}, "numeric_class": {"device": "CPU"}}

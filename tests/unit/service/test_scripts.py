@@ -12,13 +12,13 @@ from service.control.decide import decide
 from service.control.effects import SendCommand, required_effects, work_of
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
-from service.control.spec.model import JobSpec, Resources
 from service.control.state.job import Generation, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from tests.builders import DIGEST, at, capacity, failed, host, job, killed, live, report
 from tests.messages import has_code
 from workers.messages.reason import Reason, kind_of
 from workers.snapshot import reasons
+from workers.spec.model import JobSpec, Resources
 from workers.wire.protocol import Plan
 from workers.wire.reports import Stuck
 

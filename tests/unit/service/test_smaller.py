@@ -9,12 +9,12 @@ from service.control.decide import decide
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Offer, claim_of
 from service.control.scheduling.degraded_layout import find_degraded_layout, shrink_layout
-from service.control.spec.model import Layout
 from service.control.state.job import GenerationState, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
 from tests.builders import at, failed, job, spec
 from tests.messages import has_code
 from tests.unit.service.test_layout_change import new
+from workers.spec.model import Layout
 
 BOTH: dict[str, Any] = {"tensor": 2, "stages": 2}
 

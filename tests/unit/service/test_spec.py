@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from service.control.spec.model import CheckpointPolicy, JobSpec, Layout, Ranks
 from tests.builders import spec
+from workers.spec.model import CheckpointPolicy, JobSpec, Layout, Ranks
 
 
 def nested(depth: int) -> list[Any]:

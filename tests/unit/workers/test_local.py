@@ -4,30 +4,39 @@ import json
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
-from api.rest import hints
-from service.control.spec.model import JobSpec
+from service.control import effects
+from tests.builders import job
 from tests.messages import pattern
 from workers.host.forking import ForkServers
 from workers.local import main, run_local, train
-from workers.local_spec import NAMES, LocalFailed, checked, ranks_of, read_spec
+from workers.local_spec import LocalFailed, checked, ranks_of, read_spec, validate, work_of
+from workers.spec.model import JobSpec
 
 FIELDS: dict[str, Any] = {"program": "p:build", "shards": 4, "shard_batch": 8, "steps": 3}
 
 
-def test_a_local_run_knows_the_fields_of_a_submitted_job() -> None:
-    assert {name: set(inner) for name, inner in NAMES.items()} == {
-        name: set(inner) for name, inner in hints.FIELDS.items()
-    }
+def test_local_ranks_get_the_same_work_as_in_the_service():
+    fields = FIELDS | {"execution": "eager", "precision": {"compute": "fp16"}, "layout": {"stages": 2}, "seed": "7"}
+    service = effects.work_of(job(spec=JobSpec.model_validate(fields | {"name": "a", "bundle": "0" * 64})), 0, "/s")
+    local = work_of(checked(fields, 2), Path("code"), 0, "/s")
+    different = {name for name in local.__struct_fields__ if getattr(service, name) != getattr(local, name)}
+    assert different == {"job", "code", "listen", "checkpoint"}
+    assert (local.execution, local.seed, local.checkpoint.every_seconds) == ("eager", 7, 0)
 
 
-def test_defaults_that_affect_training_match_the_service() -> None:
-    service = JobSpec.model_validate(FIELDS | {"name": "a", "bundle": "0" * 64}).model_dump()
-    local = msgspec.to_builtins(checked(FIELDS, 1))
-    different = {name for name in service if service[name] != local[name]}
-    assert different == {"name", "bundle", "resources", "checkpoint", "limits", "scaling"}
+def test_errors_that_affect_only_the_service_are_warnings():
+    """Release 6bc8056 ran all of these locally."""
+    ignored = {"balance": "nonsense", "limits": {"step": "soon"}, "name": "a/b", "ranks": {"min": 4, "max": 2}}
+    kept = {"seed": 1 << 31, "environment": {"OMP_NUM_THREADS": "2", "A": "b"}, "program": "my-model:build"}
+    nested = {"precision": {"loss_scale": 2.0**32}, "resources": {"npu": 1 / 3, "cpu": "all"}}
+    warnings = []
+    spec = validate(FIELDS | ignored | kept | nested, warnings.append)
+    assert [name for name in ignored | kept | nested if name not in warnings[0]] == []
+    assert {name: getattr(spec, name) for name in kept} == kept
+    assert (spec.precision.loss_scale, spec.resources.npu) == (2.0**32, 1 / 3)
+    assert validate(FIELDS | {"goal": "plan", "layout": {"stages": 2}}, pytest.fail).layout.stages == 2
 
 
 def test_shards_follow_ranks_as_in_the_service() -> None:
@@ -48,18 +57,19 @@ def test_they_follow_the_ranks_that_would_compute_there(changes: dict[str, Any],
 @pytest.mark.parametrize(
     ("changes", "ranks", "words"),
     [
-        ({"shrads": 3}, 1, r"shrads: unknown field; did you mean shards\?"),
+        ({"shrads": 3}, 1, r"shrads is 3: unknown field; did you mean shards\?"),
         ({"memory": "1GB"}, 1, r"did you mean resources.memory\?"),
         ({"colour": "red"}, 1, r"is it a program parameter, params.colour\?"),
-        ({"limits": {"strat": 3}}, 1, r"limits.strat: .* did you mean limits.start\?"),
-        ({"backoff": {"HANG": {"inital": 3}}}, 1, r"did you mean backoff.initial\?"),
-        ({"shard_batch": "x"}, 1, r"got `str` - at `\$.shard_batch`"),
-        ({"shard_batch": 0}, 1, r"`\$.shard_batch`"),
-        ({"checkpoint": {"every": 3}}, 1, r"checkpoint.every: .* did you mean checkpoint.every_steps\?"),
+        ({"limits": {"strat": 3}}, 1, r"limits.strat is 3: .* did you mean limits.start\?"),
+        ({"backoff": {"HANG": {"inital": 3}}}, 1, r"did you mean backoff.HANG.initial\?"),
+        ({"shard_batch": "x"}, 1, "shard_batch is 'x'"),
+        ({"shard_batch": 0}, 1, "shard_batch is 0"),
+        ({"execution": "blocks", "resources": {"npu": 1}}, 1, "only on CPUs"),
+        ({"checkpoint": {"every": 3}}, 1, r"checkpoint.every is 3: .* did you mean checkpoint.every_steps\?"),
         ({"checkpoint": {"colour": 3}}, 1, "checkpoint accepts every_steps, every_seconds, keep"),
         ({"epochs": 1}, 1, "exactly one of epochs and steps"),
         ({"resources": {"gpu": 1}}, 1, "only CPUs and NPUs are supported"),
-        ({"resources": {"npu": 2}}, 1, r"`float` <= 1.0 - at `\$.resources.npu`"),
+        ({"resources": {"npu": 2}}, 1, "at most one NPU"),
         ({}, 5, r"ranks is 5, outside \[1, 4\]"),
         ({}, 0, r"ranks is 0, outside \[1, 4\]"),
     ],
@@ -71,7 +81,7 @@ def test_a_spec_that_cannot_be_is_refused_by_name(changes: dict[str, Any], ranks
 
 def test_a_misspelt_layout_is_refused_by_name_before_it_is_measured() -> None:
     """By `muster plan`, which leaves the layout itself aside."""
-    with pytest.raises(LocalFailed, match=r"layout.tensr: unknown field; did you mean layout.tensor\?"):
+    with pytest.raises(LocalFailed, match=r"layout.tensr is 2: unknown field; did you mean layout.tensor\?"):
         ranks_of({"layout": {"tensr": 2}})
 
 

@@ -9,7 +9,9 @@ from typing import Annotated, Any, Literal, Self, get_args
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
-from service.control.spec.coercion import (
+from workers.jobfolder.aliases import rename_layout_aliases
+from workers.numerics.mesh import count_active_ranks
+from workers.spec.coercion import (
     HIDDEN,
     MAX_NUMBER,
     Bytes,
@@ -30,8 +32,6 @@ from service.control.spec.coercion import (
     to_float,
     to_int,
 )
-from workers.jobfolder.aliases import rename_layout_aliases
-from workers.numerics.mesh import count_active_ranks
 from workers.wire import protocol
 
 UNIT = 10_000

@@ -3,25 +3,70 @@
 Invalid fields are dropped until the rest validates. Checks that depend on a dropped field are skipped.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import reduce
-from typing import Any, Self
+from typing import Any, Self, get_args
 
 from pydantic import GetCoreSchemaHandler, ValidationError
 from pydantic_core import CoreSchema, ErrorDetails, core_schema
 
-from api.rest.hints import FIELDS
-from api.rest.mistakes import CROSS_FIELD, field_error
-from api.rest.problems import field_errors
-from service.control.spec.coercion import expand_command
-from service.control.spec.model import PROGRAM_FIELDS, JobFields, JobSpec, find_conflicts
-from workers.jobfolder.aliases import resolve_aliases
-from workers.jobfolder.names import suggest_field
+from workers.jobfolder.aliases import AliasError, resolve_aliases
+from workers.jobfolder.names import describe_unknown_field, did_you_mean, suggest_field
+from workers.spec.coercion import expand_command
+from workers.spec.errors import CROSS_FIELD, field_error, to_json_scalar
+from workers.spec.model import PROGRAM_FIELDS, JobFields, JobSpec, Resources, Section, find_conflicts
 
 Json = dict[str, Any]
 PLACEHOLDERS = {"name": "unread", "program": "unread:unread", "bundle": "0" * 64, "shard_batch": 1}
 """Substitutes for required fields that are missing or invalid."""
+
+
+def _find_sections(of: type[Section]) -> Iterator[tuple[str, type[Section]]]:
+    """Yield the name and model of each nested section."""
+    for name, field in of.model_fields.items():
+        for kind in _walk_types(field.annotation):
+            if isinstance(kind, type) and issubclass(kind, Section):
+                yield name, kind
+
+
+def _walk_types(annotation: Any) -> Iterator[Any]:
+    yield annotation
+    for inner in get_args(annotation):
+        yield from _walk_types(inner)
+
+
+FIELDS = dict.fromkeys(JobSpec.model_fields, ()) | {
+    name: tuple(part.model_fields) for name, part in _find_sections(JobSpec)
+}
+"""Each top-level spec field, with the names of its nested fields."""
+
+
+def convert_error(item: ErrorDetails, known: Collection[str] | None = None) -> Json:
+    """Convert a pydantic error to {field, value, problem}. `known` defaults to the fields of a job spec."""
+    if isinstance(cause := item.get("ctx", {}).get("error"), AliasError):
+        return field_error(cause.field, to_json_scalar(cause.value), cause.problem)
+    place, text = _error_path(item), item["msg"].removeprefix("Value error, ")
+    if item["type"] == "json_invalid":
+        place, text = place[:-1], f"the body is not JSON: {item['ctx']['error']}, at character {place[-1]}"
+    if item["type"] == "extra_forbidden":
+        text = _describe_unknown_field(place, known)
+    return field_error(".".join(place) or CROSS_FIELD, to_json_scalar(item.get("input")), text)
+
+
+def _describe_unknown_field(place: Sequence[str], known: Collection[str] | None) -> str:
+    if known is not None:
+        return f"unknown field; {did_you_mean(place[-1], known)}valid fields: {', '.join(known)}"
+    text = describe_unknown_field(place, FIELDS)
+    return f"{text} See /v1/schema/job for all fields" if text.endswith("?") else text
+
+
+def check_resources(resources: Resources) -> Iterator[Json]:
+    """Yield errors for unsupported devices. The model accepts them so that stored specs still load."""
+    if resources.gpu:
+        yield field_error("resources.gpu", resources.gpu, "only CPUs and NPUs are supported; remove it")
+    if resources.npu > 1:
+        yield field_error("resources.npu", resources.npu, "each rank uses at most one NPU; set 1 and add ranks")
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,12 +98,12 @@ class Draft:
         wrong = {_error_path(item): item["type"] for item in error.errors() if item["loc"]}
         unknown = [place for place, kind in wrong.items() if kind == "extra_forbidden"]
         meant = {path for place in unknown if (path := suggest_field(place, FIELDS))}
-        fields = _keep_valid_fields(sent, error)
+        fields = keep_valid_fields(sent, error)
         draft = cls(fields, frozenset(meant.union(".".join(place[:2]) for place in wrong)))
         # Do not report a misspelled field a second time as missing.
         traces = {path for path in meant if wrong.get(tuple(path.split("."))) == "missing"}
-        pairs = zip(error.errors(), field_errors(error), strict=True)
-        alone = [each for item, each in pairs if item["loc"] and each["field"] not in traces]
+        converted = [convert_error(item) for item in error.errors() if item["loc"]]
+        alone = [each for each in converted if each["field"] not in traces]
         together = [
             field_error(CROSS_FIELD, None, text) for rests_on, text in find_conflicts(fields) if draft.knows(*rests_on)
         ]
@@ -78,13 +123,13 @@ def _error_path(item: ErrorDetails) -> tuple[str, ...]:
     return tuple(str(name) for name in item["loc"])
 
 
-def _keep_valid_fields(sent: Json, error: ValidationError) -> JobFields:
+def keep_valid_fields(sent: Json, error: ValidationError) -> JobFields:
     """Drop invalid fields until the rest validates. A section that loses a required field is dropped too."""
     rest = reduce(_drop_field, dict.fromkeys(_error_path(item)[:2] for item in error.errors()), sent)
     try:
         return JobFields.model_validate(PLACEHOLDERS | (PROGRAM_FIELDS if rest.get("script") else {}) | rest)
     except ValidationError as left:
-        return _keep_valid_fields(rest, left)
+        return keep_valid_fields(rest, left)
 
 
 def _drop_field(fields: Json, place: Sequence[str]) -> Json:

@@ -1,1 +1,0 @@
-"""The job spec: its model, coercion and validation."""

@@ -1,0 +1,25 @@
+"""Conversion of a job spec to the startup message of a rank."""
+
+from typing import Any
+
+import msgspec
+
+from workers.spec.model import JobFields
+from workers.wire.protocol import Cadence, Precision, Work
+
+
+def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: Any) -> Work:
+    """Build a rank's configuration. `overrides` are the fields of Work that the launcher determines."""
+    compute, compress = spec.precision.compute, spec.compress
+    assert compute != "bf16", "the spec rejects it"
+    work = Work(
+        job=job, host=host, storage=storage, listen="", code=spec.bundle, entry=spec.program, params=spec.params,
+        script=tuple(spec.script), resume=spec.resume, goal=spec.goal, python=spec.python or "",
+        seed=spec.seed, shards=spec.shard_count, shard_batch=spec.shard_batch, steps=spec.steps, epochs=spec.epochs,
+        checkpoint=Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds),
+        evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000, patience=spec.limits.step,
+        threads=spec.threads, npu=spec.resources.npu, environment=spec.environment, legacy_numerics=False,
+        layout=spec.layout.told, execution=spec.execution, recompute=spec.recompute,
+        precision=Precision(compute, spec.precision.loss_scale, compress.activations, compress.gradients),
+    )  # fmt: skip
+    return msgspec.structs.replace(work, **overrides)
