@@ -1,11 +1,10 @@
 """Typed dictionaries for SDK responses.
 
-Responses are the plain dicts that the API sent, and tests check them against these types. Timestamps are ISO 8601
-strings in UTC. This module imports nothing from Muster, because editors cannot resolve such imports in the installed
-package.
+Responses are the plain dicts that the API sent, and api/rest/schemas.py derives its models from these types. This
+module imports nothing from Muster, because editors cannot resolve such imports in the installed package.
 """
 
-from typing import Any, Literal, TypedDict
+from typing import Annotated, Any, Literal, TypedDict
 
 Phase = Literal["WAITING", "LAUNCHING", "RUNNING", "REGROUPING", "DRAINING", "SUCCEEDED", "FAILED", "CANCELLED"]
 Part = Literal[
@@ -15,6 +14,7 @@ Part = Literal[
 JobWish = Literal["pause", "resume", "checkpoint", "cancel"]
 NodeWish = Literal["drain", "cordon", "uncordon"]
 Fault = Literal["kill", "stop", "drain", "node", "partition", "controller"]
+Timestamp = Annotated[str, "ISO 8601, in UTC"]
 OrNone = Any
 """None, typed as Any so that reading the result of a succeeded job needs no None check."""
 SentenceParts = dict[str, Any]
@@ -65,7 +65,9 @@ class Job(TypedDict):
     steps_redone: int
     faults: int
     rescales: int
+    """Number of rank count changes not caused by a fault."""
     steps_per_second: float | None
+    """Recent throughput, including evaluation and checkpoint time. None unless the job is training."""
     seconds_left: float | None
     desired_run: str
     desired_ranks: int | None
@@ -79,9 +81,9 @@ class Job(TypedDict):
     """None unless the job succeeded."""
     failure: Failure | OrNone
     """None unless the job failed."""
-    created: str
-    changed: str
-    as_of: str
+    created: Timestamp
+    changed: Timestamp
+    as_of: Timestamp
     """Time of the controller's last update."""
     spec: dict[str, Any]
     etag: str
@@ -110,7 +112,7 @@ class Strike(TypedDict):
 
     fault: Fault
     host: int
-    at: str
+    at: Timestamp
     found: float | None
     back: float | None
     redone: int
@@ -124,7 +126,7 @@ class Drill(TypedDict):
     faults: list[Fault]
     seed: int
     twin: str | None
-    ended: str | None
+    ended: Timestamp | None
     strikes: list[Strike]
     steps_redone: int
     each_sample_once: bool | None
@@ -137,8 +139,8 @@ class Profile(TypedDict):
 
     id: int
     steps: int
-    created: str
-    ended: str | None
+    created: Timestamp
+    ended: Timestamp | None
     said: str
     said_parts: SentenceParts | None
 
@@ -163,8 +165,8 @@ class Node(TypedDict):
     is_alive: bool
     closed: str
     closed_parts: SentenceParts | None
-    leaves_by: str | None
-    seen: str
+    leaves_by: Timestamp | None
+    seen: Timestamp
     ranks: int
     jobs: list[JobOnNode]
 
@@ -179,11 +181,11 @@ class Generation(TypedDict):
     """The node of each entry in `hosts`."""
     why: str
     why_parts: SentenceParts | None
-    planned_at: str
-    live_at: str | None
-    ended_at: str | None
-    parked_at: str | None
-    symptom_at: str | None
+    planned_at: Timestamp
+    live_at: Timestamp | None
+    ended_at: Timestamp | None
+    parked_at: Timestamp | None
+    symptom_at: Timestamp | None
     from_step: int | None
     ended_step: int | None
     outcome: str
@@ -286,7 +288,7 @@ class Event(TypedDict):
     id: int
     job: str
     generation: int
-    at: str
+    at: Timestamp
     kind: str
     text: str
     text_parts: SentenceParts | None
@@ -299,7 +301,7 @@ class Point(TypedDict):
     step: int
     value: float | None
     generation: int
-    at: str | None
+    at: Timestamp | None
 
 
 class Stretch(TypedDict):
@@ -318,7 +320,7 @@ class Line(TypedDict):
     """A log line of a rank."""
 
     id: int
-    at: str
+    at: Timestamp
     host: int
     rank: int | None
     generation: int
@@ -332,7 +334,7 @@ class Checkpoint(TypedDict):
     number: int
     step: int
     generation: int
-    at: str
+    at: Timestamp
     is_deleted: bool
 
 

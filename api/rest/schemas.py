@@ -2,7 +2,7 @@
 
 import math
 from datetime import datetime
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args, get_origin, is_typeddict
 
 from pydantic import (
     AfterValidator,
@@ -12,19 +12,33 @@ from pydantic import (
     PositiveInt,
     ValidationError,
     ValidatorFunctionWrapHandler,
+    create_model,
     field_validator,
 )
 
+from api import responses
 from service.control.health.drill import Fault
 from service.control.profile import MAX_STEPS
 from workers.spec.coercion import check_storable
 from workers.spec.model import JobSpec
 
 
-class ResponseModel(BaseModel):
-    """Base of response bodies."""
+def derive_model(response: type) -> Any:
+    """Build a response model with the fields of one of the SDK's typed dictionaries."""
+    fields: dict[str, Any] = {name: _convert_type(hint) for name, hint in response.__annotations__.items()}
+    return create_model(response.__name__, **fields)
 
-    model_config = ConfigDict(extra="ignore")
+
+def _convert_type(hint: Any) -> Any:
+    """Return the server's type for an SDK type. Nested objects are not validated: any release may have stored them."""
+    origin, arguments = get_origin(hint), get_args(hint)
+    if is_typeddict(hint) or origin is dict:
+        return dict[str, Any]
+    if origin is list:
+        return origin[_convert_type(arguments[0])]
+    if arguments[1:] in ((type(None),), (responses.OrNone,)):
+        return _convert_type(arguments[0]) | None
+    return datetime if hint == responses.Timestamp else str if origin is Literal else hint
 
 
 def finite(value: float | None) -> float | None:
@@ -32,70 +46,27 @@ def finite(value: float | None) -> float | None:
     return value if value is not None and math.isfinite(value) else None
 
 
-class Status(ResponseModel):
+class Status(BaseModel):
     """Health status. `term` is the leader election term of the active controller."""
 
     status: str
     term: int | None = None
 
 
-class JobView(ResponseModel):
+class JobView(derive_model(responses.Job)):  # type: ignore[misc]
     """A job's status, progress and result. A paused job has phase WAITING and `desired_paused` set."""
 
-    id: str
-    name: str
-    phase: str
-    reason: str
-    reason_parts: dict[str, Any] | None
-    """Message code and arguments (see GET /v1/sentences). Null in rows written by earlier releases."""
-    step: int
-    steps_total: int
-    epoch: int
-    samples: int
-    ranks: int
-    generation: int
-    replaying_from: int | None
-    goodput: float | None
-    """Fraction of the time since the first step spent on new steps, excluding stalls and repeated steps."""
-    stalled_seconds: float
-    """Total time without training progress during regroups and restarts."""
-    steps_redone: int
-    """Committed steps that were repeated. Zero as long as the training state survived on some rank."""
-    faults: int = 0
-    """Number of rank failures and preemptions that the job recovered from."""
-    rescales: int = 0
-    """Number of rank count changes not caused by a fault."""
-    steps_per_second: float | None = None
-    """Recent throughput, including evaluation and checkpoint time. Null unless the job is training."""
-    seconds_left: float | None = None
-    """Estimated time remaining at that throughput."""
-    desired_run: str
-    desired_ranks: int | None
-    desired_paused: bool
-    desired_layout: dict[str, Any] | None = None
-    """The most recently requested layout, or null if none. `spec.layout` is the current one."""
-    smaller_layout: dict[str, Any] | None = None
-    """The degraded layout in use while capacity is too low for a full replica."""
-    metrics: dict[str, float | None]
-    result: dict[str, Any] | None
-    failure: dict[str, Any] | None
-    created: datetime
-    changed: datetime
-    as_of: datetime
-    """Time of the controller's last update. An old value means that no controller is active."""
-    spec: dict[str, Any]
-    """The stored spec. A spec from another release may no longer validate."""
-    etag: str
+    metrics: dict[str, Annotated[float | None, AfterValidator(finite)]]
 
 
-class JobList(ResponseModel):
+class JobList(BaseModel):
     """A page of jobs. `next` is the cursor of the next page, or null."""
 
     jobs: list[JobView]
     next: str | None = None
 
 
-class Submitted(ResponseModel):
+class Submitted(BaseModel):
     """The result of a submission. `id` is null for a dry run.
 
     `warnings` lists likely mistakes in the spec, and reasons why the job may stay queued.
@@ -144,7 +115,7 @@ class DrillWish(BaseModel):
     twin: bool = False
 
 
-class DrillView(ResponseModel):
+class DrillView(derive_model(responses.Drill)):  # type: ignore[misc]
     """A fire drill report.
 
     `strikes` lists each fault with its host, seconds to detection (`found`) and recovery (`back`), repeated steps, and
@@ -153,19 +124,8 @@ class DrillView(ResponseModel):
     injected.
     """
 
-    id: int
-    faults: list[str]
-    seed: int
-    twin: str | None
-    ended: datetime | None
-    strikes: list[dict[str, Any]]
-    steps_redone: int
-    each_sample_once: bool | None
-    equals_twin: bool | None
-    holds: bool | None
 
-
-class DrillList(ResponseModel):
+class DrillList(BaseModel):
     """A job's fire drills, the oldest first."""
 
     items: list[DrillView]
@@ -179,18 +139,11 @@ class ProfileWish(BaseModel):
     steps: Annotated[int, Field(ge=1, le=MAX_STEPS)] = 5
 
 
-class ProfileView(ResponseModel):
+class ProfileView(derive_model(responses.Profile)):  # type: ignore[misc]
     """A profiling run. `ended` is null while it records, and `said` explains any missing steps."""
 
-    id: int
-    steps: int
-    created: datetime
-    ended: datetime | None
-    said: str
-    said_parts: dict[str, Any] | None
 
-
-class ProfileList(ResponseModel):
+class ProfileList(BaseModel):
     """A job's profiles, the oldest first."""
 
     items: list[ProfileView]
@@ -205,7 +158,7 @@ class NodeWish(BaseModel):
     deadline: Annotated[float, Field(gt=0, lt=1 << 31, allow_inf_nan=False)] | None = None
 
 
-class Link(ResponseModel):
+class Link(BaseModel):
     """A single-use login link for the web UI, and its lifetime in seconds."""
 
     path: str
@@ -221,14 +174,14 @@ class Written(BaseModel):
     spec: dict[str, Any] | None = None
 
 
-class Bundle(ResponseModel):
+class Bundle(BaseModel):
     """A stored code folder."""
 
     digest: str
     size: int
 
 
-class Rows(ResponseModel):
+class Rows(BaseModel):
     """A list of plain rows."""
 
     items: list[dict[str, Any]]

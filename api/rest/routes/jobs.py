@@ -7,7 +7,7 @@ version, which identifies a change of status.
 import asyncio
 import time
 from datetime import timedelta
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 from fastapi import APIRouter, Depends, Path, Query, Request, Response
 from fastapi.concurrency import run_in_threadpool
@@ -18,7 +18,7 @@ from api.rest.backend import Back
 from api.rest.hints import check_layout_request, check_scale_request
 from api.rest.problems import PROBLEMS, Problem, validation_problem
 from api.rest.request_limits import known_parameters
-from api.rest.schemas import JobList, JobView, Scale, Status, finite
+from api.rest.schemas import JobList, JobView, Scale, Status
 from service.control.state.job import Phase
 from service.store.listing import Listing, Sort
 from workers.messages.legacy import LEGACY_TEMPLATES
@@ -85,7 +85,7 @@ def jobs(
         raise validation_problem(field_error("cursor", cursor, str(error))) from error
     for row in rows:
         row["spec"].pop("params", None)
-    return JobList(jobs=[to_job_view(row) for row in rows], next=following)
+    return JobList(jobs=[JobView(**row) for row in rows], next=following)
 
 
 @router.get("/v1/jobs/{job}", response_model=JobView, responses={304: {"description": "Nothing changed"}})
@@ -106,7 +106,7 @@ async def job(
         etag = await run_in_threadpool(back.queries.etag, job)
         is_late = time.monotonic() >= deadline or await request.is_disconnected()
         if etag != known or (is_late and until is not None):
-            shown = to_job_view(await run_in_threadpool(back.queries.job, job))
+            shown = JobView(**await run_in_threadpool(back.queries.job, job))
             if is_late or until in (None, shown.phase) or Phase(shown.phase).is_terminal:
                 headers = {"ETag": f'"{shown.etag}"'}
                 return Response(shown.model_dump_json(), media_type="application/json", headers=headers)
@@ -121,42 +121,42 @@ def scale(job: str, wish: Scale, back: Back) -> JobView:
     """Pin the number of ranks, or return to autoscaling."""
     ranks = None if wish.ranks == "auto" else wish.ranks
     if ranks is not None:
-        spec = _effective_spec(to_job_view(back.queries.job(job)))
+        spec = _effective_spec(JobView(**back.queries.job(job)))
         if problem := check_scale_request(job, spec, ranks):
             raise validation_problem(field_error("ranks", ranks, problem))
     back.wishes.scale(job, ranks, back.now())
-    return to_job_view(back.queries.job(job))
+    return JobView(**back.queries.job(job))
 
 
 @router.post("/v1/jobs/{job}/layout", status_code=202, dependencies=[Depends(operators_only)])
 def layout(job: str, wish: Layout, back: Back) -> JobView:
     """Change a running job's parallelism. Omitted degrees are 1. The final weights are unaffected."""
-    shown = to_job_view(back.queries.job(job))
+    shown = JobView(**back.queries.job(job))
     if problem := check_layout_request(job, _effective_spec(shown), wish, shown.desired_ranks):
         raise validation_problem(field_error("layout", wish.model_dump(exclude_defaults=True), problem))
     back.wishes.spread(job, wish, back.now())
-    return to_job_view(back.queries.job(job))
+    return JobView(**back.queries.job(job))
 
 
 @router.post("/v1/jobs/{job}/ranks/{rank}/leave", status_code=202, dependencies=[Depends(operators_only)])
 def leave(job: str, rank: Annotated[int, Path(ge=0, lt=1 << 31)], back: Back) -> JobView:
     """Stop one rank gracefully and start a replacement."""
     back.wishes.leave(job, rank, back.now())
-    return to_job_view(back.queries.job(job))
+    return JobView(**back.queries.job(job))
 
 
 @router.post("/v1/jobs/{job}/pause", status_code=202)
 def pause(job: str, back: Back) -> JobView:
     """Pause a job: save a checkpoint and release its resources."""
     back.wishes.pause(job, True, back.now())
-    return to_job_view(back.queries.job(job))
+    return JobView(**back.queries.job(job))
 
 
 @router.post("/v1/jobs/{job}/resume", status_code=202)
 def resume(job: str, back: Back) -> JobView:
     """Resume a paused job as soon as capacity is available."""
     back.wishes.pause(job, False, back.now())
-    return to_job_view(back.queries.job(job))
+    return JobView(**back.queries.job(job))
 
 
 @router.post("/v1/jobs/{job}/checkpoint", status_code=202)
@@ -169,19 +169,14 @@ def checkpoint(
     if drill is not None and all(item.id != drill for item in back.drills.of(job)[0]):
         raise Problem(404, f"job {job} has no fire drill {drill}; GET /v1/jobs/{job}/drills lists them")
     back.wishes.save(job, back.now(), drill)
-    return to_job_view(back.queries.job(job))
+    return JobView(**back.queries.job(job))
 
 
 @router.post("/v1/jobs/{job}/cancel", status_code=202)
 def cancel(job: str, back: Back) -> JobView:
     """Cancel a job. The request is idempotent."""
     back.wishes.cancel(job, back.now())
-    return to_job_view(back.queries.job(job))
-
-
-def to_job_view(row: dict[str, Any]) -> JobView:
-    """Convert a job row to its response model."""
-    return JobView.model_validate(row | {"metrics": {name: finite(value) for name, value in row["metrics"].items()}})
+    return JobView(**back.queries.job(job))
 
 
 def _parse_label(text: str) -> tuple[str, str]:

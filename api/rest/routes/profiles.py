@@ -1,5 +1,6 @@
 """Endpoints that profile a running job and stream the per-rank traces as one file, without parsing them."""
 
+from dataclasses import asdict
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends, Path, Query
@@ -32,7 +33,8 @@ def profile(job: str, wish: ProfileWish, back: Back) -> ProfileView:
 def profiles(job: str, back: Back) -> ProfileList:
     """List the job's recent profiles and their status."""
     back.queries.etag(job)
-    return ProfileList(items=[_view(item) for item in back.profiles.of(job)[-MAX_KEPT:]])
+    recent = back.profiles.of(job)[-MAX_KEPT:]
+    return ProfileList(items=[ProfileView(**asdict(item), said_parts=item.said.parts) for item in recent])
 
 
 @router.get("/v1/jobs/{job}/profiles/{number}", response_class=StreamingResponse, responses=DESCRIBED)
@@ -56,9 +58,3 @@ def _why_empty(number: int, known: tuple[Profile, ...]) -> str:
         if item.id == number:
             return "its steps are being recorded" if item.ended is None else item.said or "no rank recorded a step"
     return f"it does not exist or has expired; only the latest {MAX_KEPT} are kept"
-
-
-def _view(item: Profile) -> ProfileView:
-    return ProfileView(
-        id=item.id, steps=item.steps, created=item.created, ended=item.ended, said=item.said, said_parts=item.said.parts
-    )

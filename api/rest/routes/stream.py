@@ -18,7 +18,7 @@ from fastapi.responses import StreamingResponse
 from api.rest.backend import Back, Backend
 from api.rest.problems import PROBLEMS, describe_response
 from api.rest.request_limits import known_parameters
-from api.rest.routes.jobs import to_job_view
+from api.rest.schemas import JobView
 from service.control.state.job import Phase
 from service.store.logs import Wanted
 
@@ -79,7 +79,7 @@ async def _generate_events(back: Backend, job: str, place: Cursor, *, has_lines:
             yield _message("end", {}, place)
             return
         if now != etag:
-            shown, etag = to_job_view(await run_in_threadpool(back.queries.job, job)), now
+            shown, etag = JobView(**await run_in_threadpool(back.queries.job, job)), now
             is_over = Phase(shown.phase).is_terminal
             messages.append(_message("job", shown, place))
         for text in messages:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from types import NoneType, UnionType
-from typing import Any, Literal, get_args, get_origin, get_overloads, get_type_hints, is_typeddict
+from typing import Any, Literal, Union, get_args, get_origin, get_overloads, get_type_hints, is_typeddict
 
 import msgspec
 import pytest
@@ -75,7 +75,7 @@ def misfits(value: Any, kind: Any, place: str = "answer") -> list[str]:
         if value is None or value.keys() != fields.keys():
             return [f"{place} is {value}, and should have {', '.join(fields)}"]
         return [found for name in fields for found in misfits(value[name], fields[name], f"{place}.{name}")]
-    if get_origin(kind) is UnionType:
+    if get_origin(kind) in (Union, UnionType):
         each = [misfits(value, NoneType if one is responses.OrNone else one, place) for one in of]
         return min(each, key=len)
     if get_origin(kind) in (list, dict) and isinstance(value, get_origin(kind)):
@@ -131,7 +131,7 @@ def test_a_field_may_be_none_where_the_api_may_have_nothing(kind: Any) -> None:
         may_lack = {column.name: column.nullable for column in ROWS[kind].c}
     hints = {name: hint for name, hint in get_type_hints(kind).items() if name in may_lack}
     may_be_none = {
-        name: get_origin(hint) is UnionType and not {NoneType, responses.OrNone}.isdisjoint(get_args(hint))
+        name: get_origin(hint) in (Union, UnionType) and not {NoneType, responses.OrNone}.isdisjoint(get_args(hint))
         for name, hint in hints.items()
     }
     assert may_be_none == {name: may_lack[name] for name in hints}

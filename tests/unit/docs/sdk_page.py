@@ -24,7 +24,8 @@ with Client.of_home(Path.home() / ".muster") as client:  # or Client(url, token)
 ```
 
 Run this in the root of a checkout, or install the wheel. Methods take full job IDs and return plain dicts. For `ctx`,
-see the [program API](program.md). This page is generated from the SDK's source.
+see the [program API](program.md). A `Timestamp` is an ISO 8601 string in UTC.
+This page is generated from the SDK's source.
 """
 
 
