@@ -9,9 +9,9 @@ from statistics import median
 
 import msgspec
 
+from workers.messages.compact import expand
 from workers.rank.host_channel import HostChannel
 from workers.rank.saving import MAX_CARRIED_RECORDS
-from workers.snapshot.reasons import expand
 from workers.storage.folder import Storage
 from workers.storage.loading import Loaded
 from workers.wire.activity import ActivityPage

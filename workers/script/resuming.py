@@ -13,13 +13,13 @@ import msgspec
 import numpy as np
 
 from workers.errors import StorageError
+from workers.messages.compact import compact
 from workers.messages.reason import Reason
 from workers.numerics.epochs import Place, convert_place
 from workers.numerics.state import Array
 from workers.script.agreement import Gather, agree_on_reason, are_equal
 from workers.script.attempt import Attempt
 from workers.script.snapshots import KEY, Snapshot, Stored, checkpoint_tensors, find_newest
-from workers.snapshot import reasons
 from workers.snapshot.calls import Call, PythonState, Restore, Resumption
 from workers.snapshot.files import FileTracker, Version
 from workers.storage.checkpoint import RETRY_SECONDS
@@ -74,7 +74,7 @@ class Resumer:
         self._generation = 0
         """That of the last restored snapshot. Older snapshots of later calls belong to an abandoned run."""
         self._is_restoring = attempt.work.resume != "script"
-        self.problem = "" if self._is_restoring else reasons.REQUESTED
+        self.problem = "" if self._is_restoring else compact("heard_resume_requested")
         """Why the rest of this attempt cannot be restored exactly."""
         self.is_left_alone = not self._is_restoring
         """Whether the script is rerun even if resuming is forced."""
@@ -95,9 +95,9 @@ class Resumer:
         """Take the baseline of a call, and return how it resumes. `joined`: the size of the script's process group."""
         self._files.call, self._state, self.job_step = index, None, job_step
         if call.is_sink:
-            self.problem, self.is_left_alone = reasons.SINK, True
+            self.problem, self.is_left_alone = compact("heard_resume_sink"), True
         elif joined < self._ranks:
-            self.problem = self.problem or reasons.INDEPENDENT_RANKS
+            self.problem = self.problem or compact("heard_resume_independent_ranks")
         if self.wants_state:
             self._inspect(call)
         self.problem = agree_on_reason(self.problem, self._gather)
@@ -125,7 +125,7 @@ class Resumer:
             saved = self._attempt.saved_resume
             if self._attempt.is_forced and not self.is_left_alone and not saved.reruns:
                 return self._resume_weights(call, self._earlier[index])
-            self._report_rerun(self.problem or saved.problem or reasons.NO_SNAPSHOT)
+            self._report_rerun(self.problem or saved.problem or compact("heard_resume_no_snapshot"))
         return None
 
     def _find(self, index: int) -> Stored | None:
@@ -140,12 +140,13 @@ class Resumer:
     def _detect_own_resume(self, call: Call, stored: Stored | None) -> str:
         is_overridden = self._attempt.work.resume == "muster"
         if self._files.stale_read and not is_overridden:
-            return reasons.READS_OWN_OUTPUT.format(path=self._files.stale_read)
+            return compact("heard_resume_reads_own_output", self._files.stale_read)
         if stored is None:
             return ""
         before = stored.snapshot
         has_moved = (before.start.epoch, before.start.step) != (call.start.epoch, call.start.step)
-        return reasons.OTHER_REQUEST if before.epochs != call.epochs or (has_moved and not is_overridden) else ""
+        differs = before.epochs != call.epochs or (has_moved and not is_overridden)
+        return compact("heard_resume_other_request") if differs else ""
 
     def _resume_snapshot(self, call: Call, stored: Stored) -> Resumption | None:
         snapshot, is_forced = stored.snapshot, self._attempt.is_forced
@@ -153,7 +154,7 @@ class Resumer:
         failure = agree_on_reason(failure, self._gather)
         why = agree_on_reason(snapshot.problem or self._find_mismatch(call, snapshot) or failure, self._gather)
         if why and not is_forced:
-            if why.startswith((reasons.OTHER_INPUTS, reasons.OTHER_OUTPUT.format(path=""))):
+            if why.startswith((compact("heard_resume_other_inputs"), compact("heard_resume_other_output"))):
                 self.problem = why  # the next restart would differ in the same way
             self._report_rerun(why)
             return None
@@ -163,7 +164,9 @@ class Resumer:
         if place is None:
             return None
         if why or snapshot.ranks != self._ranks:
-            self._attempt.announce(reasons.INEXACT.format(why=why or reasons.RESCALED), reruns=False)
+            self._attempt.announce(
+                compact("heard_resume_inexact", why or compact("heard_resume_rescaled")), reruns=False
+            )
         self._generation, self.job_step = snapshot.generation, snapshot.job_step
 
         def restore(skipped_rngs: Collection[str]) -> None:
@@ -193,22 +196,22 @@ class Resumer:
     def _find_mismatch(self, call: Call, snapshot: Snapshot) -> str:
         """Return how the restarted script differs from the one that took the snapshot, or ""."""
         if lost := self._files.find_lost(self._own_files(snapshot)):
-            return reasons.FILE_LOST.format(path=lost)
+            return compact("heard_resume_file_lost", lost)
         if snapshot.ranks != self._ranks or self._state is None:
             return ""
         if (snapshot.inputs, snapshot.start) != (self._inputs, call.start):
-            return reasons.OTHER_INPUTS
+            return compact("heard_resume_other_inputs")
         missing = set(snapshot.path_parts) - self._state.strings
-        return reasons.OTHER_OUTPUT.format(path=max(missing, key=len)) if missing else ""
+        return compact("heard_resume_other_output", max(missing, key=len)) if missing else ""
 
     def _resume_weights(self, call: Call, saved: Place) -> Resumption | None:
         """Resume from a checkpoint that has no usable snapshot."""
         place = convert_place(saved, call.epochs, call.start, has_state=False)
         if place is None:
             return None
-        why = reasons.WEIGHTS_ONLY if self._attempt.is_inherited else reasons.NO_SNAPSHOT
+        why = compact("heard_resume_weights_only" if self._attempt.is_inherited else "heard_resume_no_snapshot")
         self.problem, self.job_step = self.problem or why, self._attempt.start.step
-        self._attempt.announce(reasons.INEXACT.format(why=why), reruns=False)
+        self._attempt.announce(compact("heard_resume_inexact", why), reruns=False)
         return Resumption(place, place.steps - call.start.steps, lambda _: self.restore_checkpoint(place))
 
     def release(self) -> None:
@@ -239,7 +242,7 @@ class Resumer:
         self._cells.write(tensors)
 
     def _report_rerun(self, why: str) -> None:
-        self._attempt.announce(reasons.RERUNNING.format(why=why), reruns=True)
+        self._attempt.announce(compact("heard_resume_rerunning", why), reruns=True)
 
     def capture(self, call: Call, place: Place, steps: int, *, is_apart: bool) -> Snapshot:
         """Take a snapshot of the current call. All ranks must call this at the same step."""
@@ -251,7 +254,7 @@ class Resumer:
             try:
                 python, problem = state.capture()
                 if self._files.untracked:
-                    problem = reasons.MOVED_DIRECTORY.format(path=self._files.untracked)
+                    problem = compact("heard_resume_moved_directory", self._files.untracked)
                 if attempt.is_forced or not problem:
                     files = self.retry(lambda: self._files.capture(state.streams(), is_permanent=place.is_over))
                 names = "\0".join(version.path for version in files)
@@ -297,4 +300,4 @@ class Resumer:
 
 
 def _describe_error(error: Exception) -> str:
-    return reasons.INSPECTION_FAILED.format(error=repr(error))
+    return compact("heard_resume_inspection_failed", repr(error))

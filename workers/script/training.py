@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from workers.messages.compact import compact
 from workers.numerics.epochs import Place
 from workers.numerics.state import Array, sha256_of
 from workers.rank.saving import WishedSave
@@ -17,7 +18,6 @@ from workers.script.agreement import Agreement, Gather, Wish, agree_on_reason, a
 from workers.script.attempt import Attempt, ResumeStatus
 from workers.script.resuming import Cells, Resumer
 from workers.script.snapshots import write_completed
-from workers.snapshot import reasons
 from workers.snapshot.calls import Call, Resumption
 from workers.snapshot.files import FileTracker
 from workers.storage.checkpoint import Save, Saver, assign
@@ -149,7 +149,7 @@ class Training:
         """End the current call, and store the state that the code after it depends on."""
         call, self._call = self._call, None
         if not is_complete:
-            self._resumer.problem = self._resumer.problem or reasons.NO_SNAPSHOT
+            self._resumer.problem = self._resumer.problem or compact("heard_resume_no_snapshot")
         elif call is not None:
             self._places[-1] = msgspec.structs.replace(self._places[-1], is_over=True)
             if self.wants_state and self._writes:
@@ -165,7 +165,7 @@ class Training:
         if self._is_skipped:
             return
         if len(self._places) > 1 and self._completed_bytes > MAX_COMPLETED_GIB << 30 and not attempt.is_forced:
-            resumer.problem = reasons.TOO_MANY_CALLS.format(limit=MAX_COMPLETED_GIB)
+            resumer.problem = compact("heard_resume_too_many_calls", MAX_COMPLETED_GIB)
         shared = self._find_shared(arrays)
         attempt.page.enter(Activity.SAVE, attempt.step)
         snapshot = resumer.capture(call, self._places[-1], self._call_steps, is_apart=self._is_apart(arrays, shared))
@@ -257,13 +257,13 @@ class Training:
         """Tell the user what a restart from the state just saved would do."""
         is_seekable = self._resumer.is_seekable
         if self._reruns(problem):
-            text = (reasons.LEFT_ALONE if self._resumer.is_left_alone else reasons.RERUNS).format(why=problem)
+            text = compact("heard_resume_left_alone" if self._resumer.is_left_alone else "heard_resume_reruns", problem)
         elif problem or (self._attempt.is_forced and not is_seekable):
-            text = reasons.INEXACT.format(why=problem or reasons.SEEKS)
+            text = compact("heard_resume_inexact", problem or compact("heard_resume_seeks"))
         elif not self._places:
-            text = reasons.CUSTOM_LOOP
+            text = compact("heard_resume_custom_loop")
         else:
-            text = reasons.RESUMES if is_seekable else reasons.REPLAYS
+            text = compact("heard_resume_resumes") if is_seekable else compact("heard_resume_replays")
         self._attempt.announce(text, reruns=self._reruns(problem))
 
     def _wait_for_checkpoint(self) -> int:

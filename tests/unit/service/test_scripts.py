@@ -1,5 +1,6 @@
 """Controller decisions for script jobs, whose membership is fixed within a generation."""
 
+import re
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -14,10 +15,10 @@ from service.control.lifecycle.draft import Decision
 from service.control.scheduling.allocate import Claim, Offer, allocate, claim_of
 from service.control.state.job import Generation, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
+from service.settings import ROOT
 from tests.builders import DIGEST, at, capacity, failed, host, job, killed, live, report
 from tests.messages import has_code
-from workers.messages.reason import Reason, kind_of
-from workers.snapshot import reasons
+from workers.messages.reason import SENTENCES, Reason
 from workers.spec.model import JobSpec, Resources
 from workers.wire.protocol import Plan
 from workers.wire.reports import Stuck
@@ -191,6 +192,7 @@ def test_resume_policy_must_fit_the_job():
         script(resume="muster", script=[], program="a:b", shard_batch=1, steps=1)
 
 
-@pytest.mark.parametrize("name", [name for name in vars(reasons) if name.isupper() and name != "SENTENCES"])
-def test_resume_messages_have_translations(name):
-    assert kind_of(reasons.expand(getattr(reasons, name))) == f"heard_resume_{name.lower()}"
+def test_resume_messages_match_the_catalog():
+    source = "".join(path.read_text() for path in ROOT.glob("workers/**/script/*.py"))
+    used = set(re.findall(r"heard_resume_\w+", source))
+    assert used == {code for code in SENTENCES if code.startswith("heard_resume_")}

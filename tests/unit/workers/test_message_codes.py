@@ -11,11 +11,11 @@ from service.control.state.job import PastFailure
 from service.settings import ROOT
 from workers.compute.loading.error_hints import Given, of_build, of_graph
 from workers.errors import PeerLost, ProgramError
+from workers.messages.compact import compact, expand
 from workers.messages.reason import SENTENCES, Reason, error_code, kind_of, kinds_in, parts_of
 from workers.program import Program
 from workers.rank.rank_main import _failure
 from workers.script.running import summary_of
-from workers.snapshot import reasons
 from workers.wire.protocol import decode, encode
 from workers.wire.reports import HostReport, Lost, RankReport
 
@@ -83,7 +83,7 @@ def test_hints_have_codes():
 def test_script_messages_have_codes():
     assert kinds_in(summary_of(ModuleNotFoundError("no module", name="mindcv"))) == {"caused", "refused_module"}
     assert summary_of(ValueError("no such model")) == "ValueError: no such model"
-    reason = reasons.expand(reasons.RERUNNING.format(why=reasons.FILE_LOST.format(path="lost:{1}")))
+    reason = expand(compact("heard_resume_rerunning", compact("heard_resume_file_lost", "lost:{1}")))
     assert reason.parts["values"]["why"] == {"kind": "heard_resume_file_lost", "values": {"path": "lost:{1}"}}
 
 

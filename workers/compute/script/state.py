@@ -24,7 +24,8 @@ from mindspore.train import Model
 from workers.compute.script.objects import GLOBAL_RNGS, describe, reduce
 from workers.compute.script.pipeline import Pipeline
 from workers.compute.script.rng import RandomOperators
-from workers.snapshot import nodes, reasons
+from workers.messages.compact import compact
+from workers.snapshot import nodes
 from workers.snapshot.graph import ObjectGraph
 
 
@@ -93,14 +94,14 @@ class CallState:
                 thread.join()
         delta = self._graph.capture(self._pipeline.graph.paths, reduce)
         shared = [*delta.excluded, *(sorted(changed_rngs(self._rngs)) if self._shares_rngs else ())]
-        problems = [reasons.UNRESTORABLE.format(path=path) for path in delta.unrestorable]
-        problems += [reasons.SHARED_WITH_DATASET.format(path=path) for path in shared]
+        problems = [compact("heard_resume_unrestorable", path) for path in delta.unrestorable]
+        problems += [compact("heard_resume_shared_with_dataset", path) for path in shared]
         if self._seeds != _read_seeds():
-            problems.append(reasons.UNRESTORABLE.format(path="mindspore.set_seed"))
+            problems.append(compact("heard_resume_unrestorable", "mindspore.set_seed"))
         if name := self._operators.find_seeded(self._graph.objects.values()):
-            problems.insert(0, reasons.RANDOM_OPERATOR.format(name=name))
+            problems.insert(0, compact("heard_resume_random_operator", name))
         if self._pipeline.is_synchronized:
-            problems.insert(0, reasons.SYNCHRONIZED_DATASET)
+            problems.insert(0, compact("heard_resume_synchronized_dataset"))
         modes = {
             path: bool(item.training if isinstance(item, nn.Cell) else item._backbone_is_train)
             for path, item in self._graph.objects.items()

@@ -1,0 +1,22 @@
+"""Message codes of resume decisions, in the compact form `code:argument`.
+
+Ranks exchange these plain strings through collectives and store them in snapshots, where truncation must not lose the
+code. The argument may be another such string. The templates are in `workers/messages/catalogs`.
+"""
+
+import re
+
+from workers.messages.reason import SENTENCES, Reason
+
+
+def compact(code: str, argument: object = "") -> str:
+    """Return the compact form of a catalog message that has at most one argument."""
+    return f"{code}:{argument}"
+
+
+def expand(text: str) -> Reason:
+    """Return the message for a compact string. Any other text is returned unchanged."""
+    code, _, argument = text.partition(":")
+    if not code.startswith("heard_resume_") or code not in SENTENCES:
+        return Reason(text)
+    return Reason.of(code, **dict.fromkeys(re.findall(r"\{(\w+)\}", SENTENCES[code][0]), expand(argument)))
