@@ -6,6 +6,7 @@ checks prevent DNS rebinding and cross-site requests.
 """
 
 import hmac
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -14,6 +15,7 @@ from urllib.parse import urlencode
 
 from fastapi import Request
 from fastapi.responses import RedirectResponse, Response
+from itsdangerous import Signer, base64_encode
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from api.rest.problems import Problem, problem_response
@@ -31,6 +33,12 @@ class Role(StrEnum):
     READER = "reader"
     USER = "user"
     OPERATOR = "operator"
+
+
+CREDENTIAL = re.compile(
+    rf"(?a)(?P<body>(?P<role>{'|'.join(Role)})\.(?P<expiry>\d+)\.(?P<nonce>\w*))"
+    r"\.((?P<base64>[\w-]{43})|(?P<hex>[0-9a-f]{64}))"  # version 0.1.0 wrote the same signature in hex
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,20 +63,18 @@ class AuthConfig:
     def sign(self, purpose: str, role: Role, lifetime: timedelta, nonce: str = "") -> str:
         """Return an expiring credential for one role and purpose. Rotating the role's token revokes it."""
         body = f"{role}.{int((self.now() + lifetime).timestamp())}.{nonce}"
-        return f"{body}.{self._signature(purpose, role, body)}"
+        return self._signer(role).sign(f"{purpose}|{body}").decode().removeprefix(f"{purpose}|")
 
     def verify(self, purpose: str, text: str) -> tuple[Role, str] | None:
         """Return a credential's role and nonce, or None if it is invalid or expired."""
-        body, _, signature = text.rpartition(".")
-        parts = body.split(".")
-        if len(parts) != 3 or parts[0] not in tuple(Role) or not parts[1].isdecimal():
+        if (parts := CREDENTIAL.fullmatch(text)) is None:
             return None
-        role = Role(parts[0])
-        is_authentic = hmac.compare_digest(signature.encode(), self._signature(purpose, role, body).encode())
-        return (role, parts[2]) if is_authentic and int(parts[1]) > self.now().timestamp() else None
+        role, signature = Role(parts["role"]), parts["base64"] or base64_encode(bytes.fromhex(parts["hex"]))
+        is_authentic = self._signer(role).verify_signature(f"{purpose}|{parts['body']}", signature)
+        return (role, parts["nonce"]) if is_authentic and int(parts["expiry"]) > self.now().timestamp() else None
 
-    def _signature(self, purpose: str, role: Role, body: str) -> str:
-        return hmac.new(self.tokens[role].encode(), f"{purpose}|{body}".encode(), "sha256").hexdigest()
+    def _signer(self, role: Role) -> Signer:
+        return Signer(self.tokens[role], key_derivation="none", digest_method="sha256")
 
 
 class AuthMiddleware:

@@ -43,10 +43,18 @@ def test_a_false_cookie_is_nobodys(bench: Bench) -> None:
     browser = bench.client(None)
     browser.post("/login", data={"token": "u" * 64}, follow_redirects=False)
     true = browser.cookies[COOKIE]
-    for false in (true.replace("user", "operator"), true[:-1] + ("0" if true[-1] != "0" else "1"), "..", "", "a.b.c.d"):
+    for false in (true.replace("user", "operator"), true[:-1] + ("A" if true[-1] != "A" else "Q"), "..", "", "a.b.c.d"):
         other = bench.client(None)
         other.cookies.set(COOKIE, false)
         assert other.get("/v1/jobs").status_code == 401
+
+
+def test_a_session_of_release_6bc8056_stays_valid(bench):
+    signature = "ef23bf054a033025dd9d4697ef4fb6590caf728a358cc07c67ca7f070be3ab2d"
+    for expiry, status in ((4102444800, 200), (4102444801, 401)):
+        browser = bench.client(None)
+        browser.cookies.set(COOKIE, f"user.{expiry}..{signature}")
+        assert browser.get("/v1/jobs").status_code == status
 
 
 def test_who_is_not_in_is_sent_to_the_login(bench: Bench) -> None:
