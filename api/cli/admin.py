@@ -263,13 +263,12 @@ def doctor(
         raise ValueError(f"--device {device}: must be cpu or npu")
     ended = subprocess.run([sys.executable, "-P", "-m", *words], env=env, capture_output=True, text=True, check=False)
     found = [json.loads(line) for line in ended.stdout.splitlines()]
-    if ended.returncode != 0 and all(item["is_well"] is not False for item in found):
-        found.append(
-            {"name": "doctor", "is_well": False, "text": f"ended with {ended.returncode}: {ended.stderr[-300:]}"}
-        )
-    rows = [{"state": STATES[item["is_well"]], "what": item["name"], "text": item["text"]} for item in found]
-    show(rows, "state what text", False)
-    if any(item["is_well"] is False for item in found):
+    has_failed = any(passed is False for _, passed, _ in found)
+    if ended.returncode and not has_failed:
+        found.append(("doctor", False, f"exited with code {ended.returncode}: {ended.stderr[-300:]}"))
+    rows = [{"state": STATES[passed], "check": name, "text": text} for name, passed, text in found]
+    show(rows, "state check text", False)
+    if has_failed or ended.returncode:
         raise typer.Exit(JOB_FAILED)
 
 

@@ -9,6 +9,7 @@ from api.cli.shell import out, show
 Json = dict[str, Any]
 DEFAULTS = {"tensor": 1, "stages": 1, "schedule": "1f1b", "optimizer": 1, "runs": 1}
 """Layout values that the table omits."""
+COLUMNS = "layout copies step_seconds memory_MiB fits"
 MAX_SHOWN = 20
 
 
@@ -17,7 +18,7 @@ def show_plan(found: list[Json], limit: int, note: str, as_json: bool) -> None:
     if as_json:
         show(found, "", as_json)
         return
-    show([_layout_row(choice, limit) for choice in found[:MAX_SHOWN]], "layout copies seconds MiB fits", as_json)
+    show([_layout_row(choice, limit) for choice in found[:MAX_SHOWN]], COLUMNS, as_json)
     needs = ", ".join(f"{name} {size >> 20:,}" for name, size in found[0]["needs"].items())
     lines = [note, f"Memory of the first layout (MiB): {needs}"]
     if len(found) > MAX_SHOWN:
@@ -32,8 +33,8 @@ def _layout_row(choice: Json, limit: int) -> Json:
         layout |= {"layers": _format_stages(choice["layers"])} if len(set(choice["layers"])) > 1 else {}
     written = ",".join(f"{name}={value}" for name, value in layout.items())
     lacks = -(-(choice["memory"] - limit) >> 20)
-    return {"layout": written or None, "copies": choice["copies"], "seconds": choice["seconds"],
-            "MiB": choice["memory"] >> 20, "fits": "yes" if choice["fits"] else f"{lacks} MiB over"}  # fmt: skip
+    return {"layout": written or None, "copies": choice["copies"], "step_seconds": choice["seconds"],
+            "memory_MiB": choice["memory"] >> 20, "fits": "yes" if choice["fits"] else f"{lacks} MiB over"}  # fmt: skip
 
 
 def _format_stages(values: Sequence[object]) -> str:

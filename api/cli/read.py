@@ -76,15 +76,11 @@ def status(job: Job, as_json: AsJson = False) -> None:
             return
         out.print(job_text(found), soft_wrap=True)
         lived = [generation_row(row) for row in parts["generations"]]
-        show(lived, "number state hosts from_step ended_step outcome began_because", False)
+        show(lived, "number state hosts from_step ended_step outcome why", False)
         coming = [row | {"rank": "joining"} for row in parts["newcomers"]]
         is_partitioned = any(row["stage"] or row["part"] for row in ranks)
-        held = " stage part reduces waits" if is_partitioned else ""
-        show(
-            [rank_row(row) for row in (*ranks, *coming)],
-            f"rank{held} first_shard end_shard memory pid node state",
-            False,
-        )
+        held = " stage part reduce_share bubble_share" if is_partitioned else ""
+        show([rank_row(row) for row in (*ranks, *coming)], f"rank{held} micro_batches memory pid node state", False)
         for advice in advised:
             out.print(f"performance hint: {advice['text']}", soft_wrap=True)
 
@@ -95,7 +91,7 @@ def generations(job: Job, as_json: AsJson = False) -> None:
     with connect() as client:
         rows = client.rows(job, "generations")
         shown = rows if as_json else [generation_row(row) for row in rows]
-        show(shown, "number from_step ended_step seconds began_because", as_json)
+        show(shown, "number from_step ended_step seconds why", as_json)
 
 
 @command
@@ -213,7 +209,7 @@ def checkpoints(job: Job, as_json: AsJson = False) -> None:
 
 @command
 def nodes(as_json: AsJson = False) -> None:
-    """List cluster nodes. The `closed` column shows why a node accepts no new ranks."""
+    """List cluster nodes. The `cordon_reason` column shows why a node accepts no new ranks."""
     with connect() as client:
         show_nodes(client.nodes(), as_json)
 

@@ -22,7 +22,15 @@ PAUSED = "PAUSED"
 MAX_JOBS_NAMED = 5
 UNTRUNCATED_WIDTH, MIN_WRAP_WIDTH = 24, 12
 """Width up to which a cell is never truncated, and minimum width of a wrapped column, in characters."""
-WRAPPED_COLUMNS = frozenset({"closed", "reason", "text", "began_because", "total", "seconds"})
+WRAPPED_COLUMNS = frozenset({"closed", "reason", "text", "why", "total", "seconds"})
+HEADERS = {
+    "why": "start_reason", "from_step": "start_step", "ended_step": "end_step", "at": "time", "text": "message",
+    "part": "tp_rank", "reduce_share": "all_reduce", "bubble_share": "bubble", "left": "eta",
+    "is_alive": "alive", "closed": "cordon_reason", "total": "capacity", "copies": "data_parallel",
+    "whole": "step_total", "fetch": "data", "graph": "fwd_bwd", "sum": "accumulate", "exchange": "all_reduce",
+    "add": "peer_sum", "apply": "optimizer",
+}  # fmt: skip
+"""Column headers for API fields. --json keeps the field names."""
 REGROUP_PHASES = (*STALL, *JOINING)
 CAPACITY_CODES = frozenset({"needs", "missing", "held"})
 """Message codes of a job that is waiting for capacity."""
@@ -41,9 +49,10 @@ def table(rows: list[Json], columns: list[str]) -> Table:
     shown = Table(box=None, header_style="bold", pad_edge=False)
     cells = [[format_cell(row.get(column)) for column in columns] for row in rows]
     for place, column in enumerate(columns):
-        widest = max([len(column), *(len(each[place]) for each in cells)])
+        header = HEADERS.get(column, column)
+        widest = max([len(header), *(len(each[place]) for each in cells)])
         least = min(widest, MIN_WRAP_WIDTH if column in WRAPPED_COLUMNS else UNTRUNCATED_WIDTH)
-        shown.add_column(column, overflow="fold", no_wrap=column not in WRAPPED_COLUMNS, min_width=least)
+        shown.add_column(header, overflow="fold", no_wrap=column not in WRAPPED_COLUMNS, min_width=least)
     for each in cells:
         shown.add_row(*map(Text, each))
     return shown
@@ -60,17 +69,15 @@ def node_row(node: Json) -> Json:
 def rank_row(rank: Json) -> Json:
     """Format a rank as a table row, with all-reduce and pipeline bubble time as percentages of a step."""
     memory = f"{rank['memory'] / (1 << 30):.2g}GiB" if rank["memory"] else None
-    is_idle = rank["first_shard"] is not None and rank["first_shard"] == rank["end_shard"]
-    shards = {"first_shard": "standby", "end_shard": None} if is_idle else {}
-    shares = {"reduces": rank["reduce_share"], "waits": rank["bubble_share"]}
-    named = {"memory": memory, "node": rank["node_name"] or rank["node"]}
-    return rank | named | shards | {name: f"{100 * share:.0f}%" for name, share in shares.items()}
+    count = None if rank["first_shard"] is None else rank["end_shard"] - rank["first_shard"] or "standby"
+    shares = {name: f"{rank[name]:.0%}" for name in ("reduce_share", "bubble_share")}
+    return rank | shares | {"memory": memory, "node": rank["node_name"] or rank["node"], "micro_batches": count}
 
 
 def generation_row(generation: Json) -> Json:
-    """Format a generation as a table row. `why` is relabeled so that it is not read as the reason for ending."""
+    """Format a generation as a table row."""
     seconds = {name: generation["seconds"][name] for name in REGROUP_PHASES if generation["seconds"].get(name)}
-    return generation | {"began_because": generation["why"], "seconds": seconds}
+    return generation | {"seconds": seconds}
 
 
 def with_code(text: str, parts: Json) -> str:
@@ -83,7 +90,7 @@ def event_lines(rows: list[Json]) -> Iterator[str]:
     """Format an event history. Continuation lines are indented and not wrapped."""
     kinds = max([len(row["kind"]) for row in rows], default=0)
     columns = f"{{:>5}}  {{:<19}}  {{:>10}}  {{:<{kinds}}}  {{}}"
-    yield columns.format("id", "at", "generation", "kind", "text")
+    yield columns.format("id", "time", "generation", "kind", "message")
     for row in rows:
         first, *rest = sanitize(row["text"]).splitlines() or [""]
         yield columns.format(

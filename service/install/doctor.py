@@ -1,13 +1,10 @@
 """Installation diagnostics for `muster doctor`. Each check reports its result and a remedy."""
 
-import json
 import secrets
 import shutil
 import socket
 import stat
-import sys
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from importlib.metadata import version
 
@@ -21,6 +18,7 @@ from service.store.lease import clock
 from service.store.queries import Queries
 from workers.errors import StorageError
 from workers.storage.folder import open_storage
+from workers.wire.findings import Finding, write_finding
 
 LEAST_FREE = 5 << 30
 BEAT = 10.0
@@ -28,97 +26,88 @@ MAX_CLOCK_DIFFERENCE_SECONDS = 2.0
 """Tolerated clock skew. It affects only the timestamps in logs and the web UI."""
 
 
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """The result of one check."""
-
-    name: str
-    is_well: bool
-    text: str
-
-
 def run_doctor(settings: Settings) -> int:
     """Print the findings as JSON Lines."""
     for finding in examine(settings):
-        sys.stdout.write(json.dumps(asdict(finding)) + "\n")
+        write_finding(*finding)
     return 0
 
 
 def examine(settings: Settings) -> Iterator[Finding]:
     """Yield the findings, the most fundamental first."""
-    yield Finding("versions", True, ", ".join(f"{name} {version(name)}" for name in ("ray", "mindspore", "numpy")))
-    yield _tokens(settings)
+    yield "versions", True, ", ".join(f"{name} {version(name)}" for name in ("ray", "mindspore", "numpy"))
+    yield _check_tokens(settings)
     free = shutil.disk_usage(settings.home).free
-    yield Finding("disk", free >= LEAST_FREE, f"{free >> 30} GiB free in {settings.home}")
-    yield from _database(settings)
-    ray = _port("ray", *settings.ray_place)
-    yield ray
+    yield "disk", free >= LEAST_FREE, f"{free >> 30} GiB free in {settings.home}"
+    yield from _check_database(settings)
+    name, is_listening, text = _check_port("ray", *settings.ray_place)
+    yield name, is_listening, text
     if settings.is_one_machine:
-        yield _port("api", settings.near, settings.api_port)
-    yield from _storage(settings, sees_nodes=ray.is_well)
+        yield _check_port("api", settings.near, settings.api_port)
+    yield from _check_storage(settings, sees_nodes=bool(is_listening))
 
 
-def _tokens(settings: Settings) -> Finding:
+def _check_tokens(settings: Settings) -> Finding:
     paths = [settings.home / f"{role}.token" for role in (*ROLES, "ray")]
     missing = [path.name for path in paths if not path.exists()]
     if missing:
-        return Finding("tokens", False, f"{', '.join(missing)} missing; run `muster up` to create them")
+        return "tokens", False, f"{', '.join(missing)} missing; run `muster up` to create them"
     open_ones = [path.name for path in paths if stat.S_IMODE(path.stat().st_mode) & 0o077]
     text = (
         f"{', '.join(open_ones)} accessible to other users; run chmod 600"
         if open_ones
         else "accessible only to the owner"
     )
-    return Finding("tokens", not open_ones, text)
+    return "tokens", not open_ones, text
 
 
-def _port(name: str, host: str, port: int | str) -> Finding:
+def _check_port(name: str, host: str, port: int | str) -> Finding:
     try:
         socket.create_connection((host, port), timeout=3).close()
     except OSError as error:
-        return Finding(name, False, f"cannot connect to {host}:{port} ({error}); start it with `muster up`")
-    return Finding(name, True, f"listening on {host}:{port}")
+        return name, False, f"cannot connect to {host}:{port} ({error}); start it with `muster up`"
+    return name, True, f"listening on {host}:{port}"
 
 
-def _storage(settings: Settings, *, sees_nodes: bool) -> Iterator[Finding]:
+def _check_storage(settings: Settings, *, sees_nodes: bool) -> Iterator[Finding]:
     """Write a test object to storage, and read it from every node."""
     storage, key, nonce = open_storage(str(settings.storage)), f"doctor/{secrets.token_hex(8)}", secrets.token_bytes(8)
     try:
         storage.put(key, nonce)
         is_well = storage.read(key) == nonce
-        yield Finding("storage", is_well, f"write and read test in {settings.storage}")
+        yield "storage", is_well, f"write and read test in {settings.storage}"
         if sees_nodes and not any(process.name() == "raylet" for process in psutil.process_iter()):
             text = "Ray is not running on this machine; run `muster doctor` on a machine that serves `ray` or `node`"
-            yield Finding("nodes", False, text)
+            yield "nodes", False, text
         elif sees_nodes:
             for node in inspect(settings.ray_address, str(settings.storage), key):
-                yield from _node(node, nonce, settings)
+                yield from _check_node(node, nonce, settings)
     except StorageError as error:
-        yield Finding("storage", False, str(error))
+        yield "storage", False, str(error)
     except ClusterAway as error:
-        yield Finding("nodes", False, str(error))
+        yield "nodes", False, str(error)
     finally:
         storage.delete(key)
 
 
-def _node(node: NodeSeen, nonce: bytes, settings: Settings) -> Iterator[Finding]:
+def _check_node(node: NodeSeen, nonce: bytes, settings: Settings) -> Iterator[Finding]:
     name = f"node {node.name}"
     if node.missing:
-        yield Finding(name, False, f"cannot run a Ray task: {node.missing}")
+        yield name, False, f"cannot run a Ray task: {node.missing}"
         return
     is_shared = node.found == nonce
     text = "storage is readable" if is_shared else f"storage is not shared; mount it at {settings.storage}"
-    yield Finding(name, is_shared, text)
+    yield name, is_shared, text
     if abs(node.ahead) > MAX_CLOCK_DIFFERENCE_SECONDS:
-        yield Finding(name, False, f"clock skew is {node.ahead:+.1f} s; synchronize the clocks (chrony, ntpd)")
+        yield name, False, f"clock skew is {node.ahead:+.1f} s; synchronize the clocks (chrony, ntpd)"
     for kind, counted in (node.counted or {}).items():
         there = (node.devices or {}).get(kind, 0)
         if counted != there:
             text = f"Ray reports {counted} {kind}, but /dev has {there}; restart Ray with the devices visible"
-            yield Finding(name, False, text)
+            yield name, False, text
 
 
-def _database(settings: Settings) -> Iterator[Finding]:
+def _check_database(settings: Settings) -> Iterator[Finding]:
     engine = open_engine(settings.database_url)
     try:
         with reading(engine) as connection:
@@ -126,14 +115,14 @@ def _database(settings: Settings) -> Iterator[Finding]:
             ahead = 0.0
             if engine.dialect.name == "postgresql":
                 ahead = (clock(connection) - datetime.now(UTC)).total_seconds()
-        yield Finding("database", True, engine.url.render_as_string())
+        yield "database", True, engine.url.render_as_string()
         if abs(ahead) > MAX_CLOCK_DIFFERENCE_SECONDS:
-            yield Finding("database", False, f"clock skew is {ahead:+.1f} s; synchronize the clocks (chrony, ntpd)")
+            yield "database", False, f"clock skew is {ahead:+.1f} s; synchronize the clocks (chrony, ntpd)"
         beat = Queries(engine, engine).heartbeat()
         age = None if beat is None else (datetime.now(UTC) - beat).total_seconds()
         text = "no heartbeat yet" if age is None else f"last heartbeat {age:.0f} s ago"
-        yield Finding("controller", age is not None and age < BEAT, text)
+        yield "controller", age is not None and age < BEAT, text
     except ServiceError as error:
-        yield Finding("database", False, str(error))
+        yield "database", False, str(error)
     finally:
         engine.dispose()

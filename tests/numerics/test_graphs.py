@@ -39,5 +39,5 @@ def test_the_graphs_of_one_rank_are_kept_whatever_the_layout(tmp_path: Path) -> 
 def test_a_program_that_does_not_build_is_named_with_its_line(tmp_path: Path) -> None:
     code = write(tmp_path / "code", program=BROKEN)
     fields = {"program": "program:build", "shards": 2, "shard_batch": 8, "steps": 3}
-    with pytest.raises(LocalFailed, match=r"^it does not build: program.py, line \d+: "):
+    with pytest.raises(LocalFailed, match=r"^the build failed: program.py, line \d+: "):
         keep_graphs(fields, code, tmp_path / "graphs")

@@ -26,10 +26,10 @@ def test_it_tries_operators_copies_and_a_job() -> None:
     rows = [line.strip().split(maxsplit=2) for line in ended.stdout.splitlines()[1:]]
     lines = {name: text for _, name, text in rows}
     assert lines["device"].startswith("CPU ")
-    assert "GB/s, and come back at" in lines["copies"]
-    assert lines["matmul"] == lines["Adam"] == "the same bits twice"
-    assert "two ranks have the weights of one" in lines["job"]
-    assert lines["Lamb"].startswith("not on this device")
+    assert "GB/s, device to host" in lines["transfer"]
+    assert lines["matmul"] == lines["Adam"] == "deterministic"
+    assert "identical weights" in lines["job"]
+    assert lines["Lamb"].startswith("skipped")
     assert {state: name for state, name, _ in rows if state != "ok"} == {"-": "Lamb"}
 
 
@@ -38,7 +38,7 @@ def test_a_fault_is_no_missing_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
         raise RuntimeError("Launch kernel failed: MatMul")
 
     monkeypatch.setattr(repeating, "run_operator", fails)
-    assert list(repeating.check_determinism(["matmul"])) == [("matmul", False, "fails: Launch kernel failed: MatMul")]
+    assert list(repeating.check_determinism(["matmul"])) == [("matmul", False, "failed: Launch kernel failed: MatMul")]
 
 
 def test_a_python_that_no_job_could_have_is_named() -> None:
@@ -53,5 +53,5 @@ def test_a_device_that_is_not_there_is_named_with_a_remedy() -> None:
     assert ended.returncode == 1
     said = " ".join(ended.stdout.split())
     assert has_code(said, "refused_no_npu")
-    assert "lacks for NPUs: Load dynamic library: libmindspore_ascend.so" in said
+    assert "cannot load the Ascend backend: Load dynamic library: libmindspore_ascend.so" in said
     assert "must be cpu or npu" in asked("gpu").stderr

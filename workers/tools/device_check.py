@@ -4,7 +4,6 @@
 subprocesses need exclusive use of the device.
 """
 
-import json
 import os
 import subprocess
 import sys
@@ -19,14 +18,15 @@ from workers.host.forking import ForkServers
 from workers.host.interpreters import interpreter
 from workers.local import run_local
 from workers.local_spec import LocalFailed, npu_of, read_spec
+from workers.wire.findings import write_finding
 from workers.wire.forks import VISIBLE
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "digits"
 STEPS = 12
 
 
-def _job(device: str, python: str, scratch: Path) -> tuple[bool, str]:
-    """Train an example with one rank and with two; say whether their weights are equal."""
+def _compare_rank_counts(device: str, python: str, scratch: Path) -> tuple[bool, str]:
+    """Train an example with one rank and with two; return whether their weights are equal."""
     there = count(NPUS, os.environ.get(VISIBLE) or None)
     resources = {"npu": 1.0 if there > 1 else 0.5} if device == "npu" else {}
     fields = read_spec(EXAMPLE) | {"epochs": None, "steps": STEPS, "resources": resources}
@@ -36,13 +36,8 @@ def _job(device: str, python: str, scratch: Path) -> tuple[bool, str]:
     except LocalFailed as error:
         return False, str(error).partition("\n")[0]
     if one.weights_sha256 != two.weights_sha256:
-        return False, f"after {STEPS} steps two ranks have other weights than one"
-    return True, f"after {STEPS} steps two ranks have the weights of one, {one.weights_sha256[:12]}…"
-
-
-def _say(name: str, is_well: bool, text: str) -> int:
-    sys.stdout.write(json.dumps({"name": name, "is_well": is_well, "text": text}) + "\n")
-    return 0
+        return False, f"weights differ between 1 and 2 ranks after {STEPS} steps"
+    return True, f"1 and 2 ranks produce identical weights after {STEPS} steps: {one.weights_sha256[:12]}…"
 
 
 def main() -> int:
@@ -52,13 +47,15 @@ def main() -> int:
         try:
             python = interpreter(asked, Path.cwd(), Path(scratch))
         except WorkerError as error:
-            return _say("python", False, str(error))
+            write_finding("python", False, str(error))
+            return 0
         words = [python, "-m", "workers.compute.checks.determinism", device, *operators]
         first = {VISIBLE: npu_of(0, 1, os.environ.get(VISIBLE, ""))} if device == "npu" else {}
         env = environment(os.environ | first, {}, f"device-{os.getpid()}")
         if code := subprocess.run(words, cwd=scratch, env=env, check=False).returncode:
             return code
-        return _say("job", *_job(device, python, Path(scratch)))
+        write_finding("job", *_compare_rank_counts(device, python, Path(scratch)))
+    return 0
 
 
 if __name__ == "__main__":

@@ -27,8 +27,8 @@ def keep_graphs(fields: dict[str, Any], folder: Path, target: Path) -> int:
             run.wait_all(("ready",))
         except LocalFailed as error:
             failure = run.ranks[0].report.failure
-            told = f"it does not build: {own_line(failure, folder)}{failure.summary}" if failure else str(error)
-            raise LocalFailed(told) from error
+            message = f"the build failed: {own_line(failure, folder)}{failure.summary}" if failure else str(error)
+            raise LocalFailed(message) from error
         finally:
             run.end()
             for file in run.ranks[0].process.folder.rglob("*.ir"):  # MindSpore dumps a failing graph here

@@ -152,7 +152,7 @@ def test_why_a_generation_began_does_not_read_as_why_it_ended(command: str, monk
     monkeypatch.setattr("api.cli.read.connect", lambda: nullcontext(Told()))
     lines = [line.split() for line in CliRunner().invoke(app, [command, "j1"]).output.splitlines()]
     head, told = next(pair for pair in pairwise(lines) if pair[0][:1] == ["number"])
-    assert (head[-1], told[-3:]) == ("began_because", ["1", "rank", "more"])
+    assert (head[-1], told[-3:]) == ("start_reason", ["1", "rank", "more"])
 
 
 def test_waiting_for_a_job_ends_after_its_limit_though_nothing_changes() -> None:
@@ -238,7 +238,7 @@ def test_a_dry_run_with_graphs_says_where_they_are_or_why_there_are_none(
             return {"id": None, "warnings": []}
 
     def fail(*_: Any) -> int:
-        raise LocalFailed("it does not build: program.py, line 3: no such layer")
+        raise LocalFailed("the build failed: program.py, line 3: no such layer")
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("api.cli.jobs.connect", lambda: nullcontext(Checking()))
@@ -250,4 +250,4 @@ def test_a_dry_run_with_graphs_says_where_they_are_or_why_there_are_none(
     assert (kept.exit_code, f"12 IR files written to {tmp_path}/graphs-" in kept.output) == (0, True)
     monkeypatch.setattr("workers.tools.dump_graphs.keep_graphs", fail)
     failed = CliRunner().invoke(app, ["submit", ".", "--dry-run", "--graphs"])
-    assert (failed.exit_code, "error: it does not build: program.py, line 3" in failed.output) == (3, True)
+    assert (failed.exit_code, "error: the build failed: program.py, line 3" in failed.output) == (3, True)

@@ -4,7 +4,6 @@
 """
 
 import hashlib
-import json
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -23,6 +22,7 @@ from workers.compute.device.runtime import choose_device
 from workers.compute.device.transfer import write
 from workers.compute.rng.dropout import HashUniform
 from workers.errors import ProgramError
+from workers.wire.findings import Finding, write_finding
 
 UPDATES = 20
 COPIED = 64 << 20
@@ -32,10 +32,8 @@ DRAWN = "fb6e1617bfd7b843b9c4857af7aedcd2224807793f2a55a45fd0abdccd8a81d2"
 """The hash of the first dropout RNG values on any device whose integer multiplication matches the CPU's."""
 ABSENT = "Unsupported op [", "operator needs to be supplemented with an adapter"
 """MindSpore's messages for a missing kernel on CPU and NPU."""
-NOT_HERE = "not on this device: MindSpore has no kernel for it here"
+NO_KERNEL = "skipped: MindSpore has no kernel for this device"
 Digests = tuple[str, str]
-Finding = tuple[str, bool | None, str]
-"""A check's name, whether it passed (None: not applicable), and details."""
 
 
 def digest(outputs: Any) -> str:
@@ -117,25 +115,25 @@ def first_line(error: BaseException) -> str:
 def check_determinism(names: Sequence[str]) -> Iterator[Finding]:
     """Compute each operator and optimizer, or the named ones, twice; yield what was found."""
     runs: dict[str, Callable[[], Sequence[Any]]] = {case.name: partial(run_operator, case, 2) for case in cases()}
-    runs |= {name: partial(_updated_twice, make) for name, make in OPTIMIZERS.items()}
+    runs |= {name: partial(_update_twice, make) for name, make in OPTIMIZERS.items()}
     for name in names or runs:
         if name not in runs:
-            yield name, False, f"is not among those that are tried: {', '.join(runs)}"
+            yield name, False, f"unknown operator; choose from {', '.join(runs)}"
             continue
         try:
             first, second = runs[name]()
         except Exception as error:  # noqa: BLE001 - an operator without a kernel is a finding
             is_absent = any(text in str(error) for text in ABSENT)
-            yield name, None if is_absent else False, NOT_HERE if is_absent else f"fails: {first_line(error)}"
+            yield name, None if is_absent else False, NO_KERNEL if is_absent else f"failed: {first_line(error)}"
         else:
-            yield name, first == second, "the same bits twice" if first == second else "other bits the second time"
+            yield name, first == second, "deterministic" if first == second else "nondeterministic: two runs differ"
 
 
-def _updated_twice(make: Callable[[list[Parameter]], nn.Optimizer]) -> list[str]:
+def _update_twice(make: Callable[[list[Parameter]], nn.Optimizer]) -> list[str]:
     return [run_optimizer(make), run_optimizer(make)]
 
 
-def _copied() -> str:
+def _measure_bandwidth() -> str:
     """Measure how fast a parameter is written and read."""
     parameter, values = Parameter(Tensor(np.zeros(COPIED, np.uint8)), name="copied"), np.ones(COPIED, np.uint8)
     seconds = []
@@ -148,30 +146,25 @@ def _copied() -> str:
         seconds.append((written - began, time.perf_counter() - written))
     both, back = (min(each) for each in zip(*seconds, strict=True))
     there = max(both - back, 1e-9)
-    return f"{COPIED >> 20} MiB go there at {COPIED / there / 1e9:.1f} GB/s, and come back at {COPIED / back / 1e9:.1f}"
+    return f"host to device {COPIED / there / 1e9:.1f} GB/s, device to host {COPIED / back / 1e9:.1f} GB/s"
 
 
-def _arithmetic() -> Iterator[Finding]:
+def _check_arithmetic() -> Iterator[Finding]:
     """Check that integer wraparound and float overflow match the CPU. A mismatch would otherwise be silent."""
     if digest(HashUniform(0)((4096,))) == DRAWN:
-        yield "dropout", True, "drops what it drops on CPUs"
+        yield "dropout", True, "masks match the CPU reference"
     else:
-        yield "dropout", False, "drops others than on CPUs, and maybe far too many or few: train without"
+        yield "dropout", False, "masks differ from the CPU reference, so the drop rate may be wrong; disable dropout"
     if np.isinf((Tensor(np.full(1, 3e38, np.float32)) * 10).asnumpy()).all():
-        yield "overflow", True, "gives infinity, so that a diverged loss is seen"
+        yield "overflow", True, "overflow yields infinity, so divergence is detected"
     else:
-        yield "overflow", False, "gives a large number: a diverged loss goes unseen, and no loss scale adapts"
+        yield "overflow", False, "overflow saturates, which breaks divergence detection and dynamic loss scaling"
 
 
-def _compiler() -> Finding:
+def _check_compiler() -> Finding:
     if fault := compiler_fault():
-        return "compiler", False, f"CANN's cannot be loaded, see its list of Python packages: {fault}"
-    return "compiler", True, "CANN's can be loaded"
-
-
-def _say(name: str, is_well: bool | None, text: str) -> None:
-    sys.stdout.write(json.dumps({"name": name, "is_well": is_well, "text": text}) + "\n")
-    sys.stdout.flush()
+        return "compiler", False, f"cannot load the CANN operator compiler; install its Python dependencies: {fault}"
+    return "compiler", True, "the CANN operator compiler loads"
 
 
 def main() -> int:
@@ -180,16 +173,16 @@ def main() -> int:
     try:
         found = choose_device(1, is_npu=device == "npu")
     except ProgramError as error:
-        _say("device", False, str(error))
+        write_finding("device", False, str(error))
         if device == "npu" and (fault := loading_fault()):
-            _say("mindspore", False, f"lacks for NPUs: {fault}")
+            write_finding("mindspore", False, f"cannot load the Ascend backend: {fault}")
         return 1
-    _say("device", True, ", ".join({**numeric_cpu(), **found}.values()))
+    write_finding("device", True, ", ".join({**numeric_cpu(), **found}.values()))
     if device == "npu":
-        _say(*_compiler())
-    _say("copies", True, _copied())
-    for finding in chain(_arithmetic(), check_determinism(names)):
-        _say(*finding)
+        write_finding(*_check_compiler())
+    write_finding("transfer", True, _measure_bandwidth())
+    for finding in chain(_check_arithmetic(), check_determinism(names)):
+        write_finding(*finding)
     return 0
 
 

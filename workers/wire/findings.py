@@ -1,0 +1,13 @@
+"""Results of `muster doctor` checks, which subprocesses write as JSON Lines."""
+
+import json
+import sys
+
+Finding = tuple[str, bool | None, str]
+"""A check's name, whether it passed (None: not applicable), and details."""
+
+
+def write_finding(name: str, passed: bool | None, text: str) -> None:
+    """Write a finding immediately, because the next check may crash the process."""
+    sys.stdout.write(json.dumps([name, passed, text]) + "\n")
+    sys.stdout.flush()
