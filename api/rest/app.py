@@ -1,12 +1,13 @@
 """ASGI application factory: middleware, error handlers and routes."""
 
-from fastapi import FastAPI
+from fastapi import Depends, FastAPI
 
 from api import VERSION
 from api.rest.auth import AuthConfig, AuthMiddleware
 from api.rest.backend import Backend
 from api.rest.not_modified import NotModifiedMiddleware
-from api.rest.problems import install_error_handlers
+from api.rest.problems import PROBLEMS, install_error_handlers
+from api.rest.request_limits import known_parameters
 from api.rest.routes import (
     drills,
     examples,
@@ -34,6 +35,6 @@ def create_app(backend: Backend, auth: AuthConfig) -> FastAPI:
     for part in (
         submit, examples, jobs, job_parts, layouts, nodes, drills, profiles, stream, export, prometheus, pages,
     ):  # fmt: skip
-        app.include_router(part.router)
-    app.include_router(pages.files)
+        app.include_router(part.router, dependencies=[Depends(known_parameters)], responses=PROBLEMS)
+    app.include_router(pages.files, dependencies=[Depends(known_parameters)])
     return app

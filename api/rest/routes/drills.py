@@ -10,8 +10,7 @@ from fastapi import APIRouter, Depends, Response
 
 from api.rest.auth import operators_only
 from api.rest.backend import Back, Backend
-from api.rest.problems import PROBLEMS, Problem
-from api.rest.request_limits import known_parameters
+from api.rest.problems import Problem
 from api.rest.routes.submit import clone
 from api.rest.schemas import DrillList, DrillView, DrillWish
 from service.control.health.drill import NODE_FAULTS, Drill, FaultOutcome, has_passed, outcomes
@@ -22,7 +21,7 @@ from workers.numerics.sampling import Sampling
 from workers.storage.lineage import Checkpoint, counting, read_lineage
 
 Json = dict[str, Any]
-router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
+router = APIRouter()
 
 
 @router.post("/v1/jobs/{job}/drill", status_code=202, dependencies=[Depends(operators_only)])

@@ -2,21 +2,20 @@
 
 from typing import Literal
 
-from fastapi import APIRouter, Depends, Response
+from fastapi import APIRouter, Response
 
 from api.rest.backend import Back
-from api.rest.problems import PROBLEMS, Problem
-from api.rest.request_limits import known_parameters
-from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, submit
+from api.rest.problems import Problem
+from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, store_bundle, submit
 from api.rest.schemas import Submitted
 from service.settings import ROOT
-from workers.jobfolder import bundle, packing
+from workers.jobfolder import packing
 from workers.jobfolder.jobfile import parse_job_file
 from workers.spec.validation import Draft
 
 EXAMPLES = ROOT / "examples"
 
-router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
+router = APIRouter()
 
 
 @router.post("/v1/examples/{name}", status_code=201, responses=NO_NEW_JOB)
@@ -27,7 +26,6 @@ def train(name: Literal["digits"], back: Back, response: Response, idempotency_k
         remedy = "copy it there from Muster's repository, or submit a folder of your own"
         raise Problem(404, f"the example is not on this machine, at {folder}; {remedy}")
     digest, data = packing.pack(folder)
-    back.storage.put(bundle.key(digest), data)
-    back.wishes.add_bundle(digest, len(data), back.now())
+    store_bundle(back, digest, data)
     fields = parse_job_file((folder / "job.yaml").read_text(encoding="utf-8"))
     return submit(Draft.of(fields | {"bundle": digest}), back, response, idempotency_key=idempotency_key)

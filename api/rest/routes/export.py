@@ -17,14 +17,13 @@ from pathlib import Path
 from typing import Annotated, Any
 from urllib.parse import quote
 
-from fastapi import APIRouter, Depends, Query, Response
+from fastapi import APIRouter, Query, Response
 from fastapi.encoders import jsonable_encoder
 from fastapi.responses import FileResponse
 from starlette.types import Receive, Scope, Send
 
 from api.rest.backend import Back, Backend
-from api.rest.problems import PROBLEMS, Problem, describe_response
-from api.rest.request_limits import known_parameters
+from api.rest.problems import Problem, describe_response
 from service.store.metrics import Series
 from workers.errors import ExportError, StorageError
 from workers.jobfolder import bundle
@@ -34,7 +33,7 @@ from workers.storage.lineage import files_folder
 from workers.storage.verifying import find
 from workers.weights.reading import Weights, read_weights
 
-router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
+router = APIRouter()
 PAGE = 50_000
 BINARY = "application/octet-stream"
 DESCRIBED = describe_response("application/zip", "A zip archive")

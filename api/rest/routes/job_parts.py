@@ -2,18 +2,16 @@
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Query
+from fastapi import APIRouter, Query
 
 from api.rest.backend import Back
-from api.rest.problems import PROBLEMS
-from api.rest.request_limits import known_parameters
 from api.rest.schemas import Rows, finite
 from service.planning.advice import advice as advise
 from service.store.logs import Wanted
 from service.store.metrics import Series
 from workers.spec.coercion import MAX_NUMBER
 
-router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
+router = APIRouter()
 After = Annotated[int, Query(ge=0, lt=1 << 53, description="return rows after this id")]
 Step = Annotated[int | None, Query(ge=0, lt=MAX_NUMBER)]
 Number = Annotated[int | None, Query(ge=0, lt=MAX_NUMBER)]

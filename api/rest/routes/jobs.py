@@ -16,8 +16,7 @@ from pydantic import ValidationError
 from api.rest.auth import operators_only
 from api.rest.backend import Back
 from api.rest.hints import check_layout_request, check_scale_request
-from api.rest.problems import PROBLEMS, Problem, validation_problem
-from api.rest.request_limits import known_parameters
+from api.rest.problems import Problem, validation_problem
 from api.rest.schemas import JobList, JobView, Scale, Status
 from service.control.state.job import Phase
 from service.store.listing import Listing, Sort
@@ -31,7 +30,7 @@ HEARTBEAT_TIMEOUT = timedelta(seconds=6)
 JOB_POLL_SECONDS = 0.05
 """Interval between database reads during a long poll."""
 
-router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
+router = APIRouter()
 
 
 @router.get("/healthz")

@@ -6,11 +6,10 @@ It needs a cost profile, which only jobs with `goal: plan` or `layout: auto` hav
 from typing import Annotated, Any
 
 import msgspec
-from fastapi import APIRouter, Depends, Query
+from fastapi import APIRouter, Query
 
 from api.rest.backend import Back, Backend
-from api.rest.problems import PROBLEMS, Problem, validation_problem
-from api.rest.request_limits import known_parameters
+from api.rest.problems import Problem, validation_problem
 from api.rest.schemas import Rows
 from service.control.scheduling.placement import total_capacity
 from service.planning.layouts import choices, listed
@@ -20,7 +19,7 @@ from workers.spec.model import Resources
 from workers.storage.lineage import survey_key
 from workers.wire.costs import Survey
 
-router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
+router = APIRouter()
 MAX_RANKS = 1024
 
 

@@ -7,11 +7,9 @@ from fastapi import APIRouter, Depends, Path
 
 from api.rest.auth import operators_only
 from api.rest.backend import Back
-from api.rest.problems import PROBLEMS
-from api.rest.request_limits import known_parameters
 from api.rest.schemas import NodeWish, Rows
 
-router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
+router = APIRouter()
 operators = [Depends(operators_only)]
 Node = Annotated[str, Path(max_length=200, description="node id, name or id prefix")]
 

@@ -20,8 +20,7 @@ from starlette.exceptions import HTTPException
 
 from api.rest.auth import LINK_LIFETIME, SESSION_LIFETIME, AuthConfig, Role, session_cookie_name
 from api.rest.backend import Back
-from api.rest.problems import PROBLEMS, Problem, problem_response
-from api.rest.request_limits import known_parameters
+from api.rest.problems import Problem, problem_response
 from api.rest.schemas import Link
 
 WEB = Path(__file__).parents[2] / "web"
@@ -35,8 +34,8 @@ POLICY = ("default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' 
 HEADERS = {"Content-Security-Policy": POLICY, "Referrer-Policy": "same-origin", "X-Content-Type-Options": "nosniff"}
 
 templates = Jinja2Templates(WEB / "templates")
-router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
-files = APIRouter(dependencies=[Depends(known_parameters)], include_in_schema=False)
+router = APIRouter()
+files = APIRouter(include_in_schema=False)
 """Browser-only routes, excluded from OpenAPI."""
 
 

@@ -3,17 +3,16 @@
 from dataclasses import asdict
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Depends, Path, Query
+from fastapi import APIRouter, Path, Query
 from fastapi.responses import StreamingResponse
 
 from api.rest.backend import Back
-from api.rest.problems import PROBLEMS, Problem
-from api.rest.request_limits import known_parameters
+from api.rest.problems import Problem
 from api.rest.schemas import ProfileList, ProfileView, ProfileWish
 from service.control.profile import Profile
 from workers.storage.profiles import MAX_KEPT, drop_old, parts_of, timeline
 
-router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
+router = APIRouter()
 JSON = "application/json"
 DESCRIBED: dict[int | str, dict[str, Any]] = {
     200: {"description": "Chrome's trace format", "content": {JSON: {"schema": {"type": "object"}}}}

@@ -5,18 +5,17 @@ The only label is the job phase, so cardinality does not grow with the number of
 
 from collections.abc import Iterator
 
-from fastapi import APIRouter, Depends, Response
+from fastapi import APIRouter, Response
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric, SummaryMetricFamily
 from prometheus_client.openmetrics.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.registry import CollectorRegistry
 
 from api.rest.backend import Back
-from api.rest.problems import PROBLEMS, describe_response
-from api.rest.request_limits import known_parameters
+from api.rest.problems import describe_response
 from service.control.state.job import Phase
 from service.store.summary import Summary
 
-router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
+router = APIRouter()
 DESCRIBED = describe_response("application/openmetrics-text", "Metrics in OpenMetrics format")
 
 

@@ -10,19 +10,18 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Depends, Header, Query
+from fastapi import APIRouter, Header, Query
 from fastapi.concurrency import run_in_threadpool
 from fastapi.encoders import jsonable_encoder
 from fastapi.responses import StreamingResponse
 
 from api.rest.backend import Back, Backend
-from api.rest.problems import PROBLEMS, describe_response
-from api.rest.request_limits import known_parameters
+from api.rest.problems import describe_response
 from api.rest.schemas import JobView
 from service.control.state.job import Phase
 from service.store.logs import Wanted
 
-router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
+router = APIRouter()
 MAX_ROW_ID = 2**53
 STREAM_POLL_SECONDS = 0.25
 KEEPALIVE_SECONDS = 15.0

@@ -4,13 +4,12 @@ from contextlib import suppress
 from typing import Annotated, Any
 
 import yaml
-from fastapi import APIRouter, Depends, Header, Request, Response
+from fastapi import APIRouter, Header, Request, Response
 from fastapi.concurrency import run_in_threadpool
 
 from api.rest.acceptance import check_submission
 from api.rest.backend import Back, Backend
-from api.rest.problems import PROBLEMS, Problem, validation_problem
-from api.rest.request_limits import known_parameters
+from api.rest.problems import Problem, validation_problem
 from api.rest.schemas import Bundle, Submitted, Written
 from service.control.scheduling.placement import count_fitting_ranks
 from service.errors import StoreAway
@@ -22,7 +21,7 @@ from workers.spec.model import DIGEST, JobSpec
 from workers.spec.validation import Draft
 from workers.storage.lineage import Checkpoint, abandon, branch
 
-router = APIRouter(dependencies=[Depends(known_parameters)], responses=PROBLEMS)
+router = APIRouter()
 IdempotencyKey = Annotated[str | None, Header(min_length=1, max_length=255)]
 """A client-chosen string. Retrying a submission with the same key creates no second job."""
 NO_NEW_JOB: dict[int | str, dict[str, Any]] = {
@@ -66,19 +65,29 @@ async def put_bundle(digest: str, request: Request, back: Back) -> Bundle:
         body += piece
         if len(body) > bundle.MAX_ARCHIVE:
             raise Problem(413, f"the bundle exceeds {bundle.MAX_ARCHIVE} bytes; leave data out of the code folder")
-    await run_in_threadpool(_store_bundle, back, digest, bytes(body))
+    await run_in_threadpool(store_bundle, back, digest, bytes(body))
     return Bundle(digest=digest, size=len(body))
 
 
 @router.post("/v1/jobs", status_code=201, responses=NO_NEW_JOB)
 def submit(
-    spec: Draft, back: Back, response: Response, dry_run: bool = False, idempotency_key: IdempotencyKey = None
+    draft: Draft, back: Back, response: Response, dry_run: bool = False, idempotency_key: IdempotencyKey = None
 ) -> Submitted:
     """Validate a spec and create a job. With `dry_run`, only validate it.
 
     The aliases `tensor_parallel`, `pipeline_parallel`, `micro_batch_size` and `global_batch_size` are accepted.
     """
-    return _submit(spec, back, response, dry_run, idempotency_key)
+    spec, key = draft.fields, idempotency_key
+    if isinstance(spec, JobSpec) and not dry_run and key is not None and back.wishes.submitted_with(key) is not None:
+        # A retry of an accepted submission skips the admission checks.
+        return _create_job(spec, back, response, key, None)
+    start, errors = check_submission(draft, back)
+    if errors or not isinstance(spec, JobSpec):
+        raise validation_problem(*errors)
+    if dry_run:
+        response.status_code = 200
+        return Submitted(id=None, spec=spec, warnings=_collect_warnings(spec, back))
+    return _create_job(spec, back, response, key, start)
 
 
 @router.post("/v1/jobs/{job}/clone", status_code=201, responses=NO_NEW_JOB)
@@ -90,21 +99,7 @@ def clone(
     stored = {name: value for name, value in back.queries.job(job)["spec"].items() if name != "start_from"}
     merged = drop_derived_batch_field(override_fields(stored, changes), changes)
     wanted = {name: value for name, value in merged.items() if value is not None}
-    return _submit(Draft.of(wanted), back, response, dry_run, idempotency_key)
-
-
-def _submit(draft: Draft, back: Backend, response: Response, is_dry: bool, key: str | None) -> Submitted:
-    spec = draft.fields
-    if isinstance(spec, JobSpec) and not is_dry and key is not None and back.wishes.submitted_with(key) is not None:
-        # A retry of an accepted submission skips the admission checks.
-        return _create_job(spec, back, response, key, None)
-    start, mistakes = check_submission(draft, back)
-    if mistakes or not isinstance(spec, JobSpec):
-        raise validation_problem(*mistakes)
-    if is_dry:
-        response.status_code = 200
-        return Submitted(id=None, spec=spec, warnings=_collect_warnings(spec, back))
-    return _create_job(spec, back, response, key, start)
+    return submit(Draft.of(wanted), back, response, dry_run, idempotency_key)
 
 
 def _create_job(
@@ -129,7 +124,7 @@ def _create_job(
 
 
 def _collect_warnings(spec: JobSpec, back: Backend) -> list[str]:
-    """Return likely mistakes in the spec, and reasons why the job may stay queued."""
+    """Return likely errors in the spec, and reasons why the job may stay queued."""
     asked = spec.resources.memory
     small = (
         [f"resources.memory is {asked} bytes; write {asked}MiB if you meant MiB"]
@@ -156,7 +151,8 @@ def _capacity_warnings(spec: JobSpec, back: Backend) -> list[str]:
     ]
 
 
-def _store_bundle(back: Backend, digest: str, data: bytes) -> None:
+def store_bundle(back: Backend, digest: str, data: bytes) -> None:
+    """Verify and store a zipped code folder."""
     if bundle.digest_of(data) != digest:
         raise Problem(422, f"the body's SHA-256 is {bundle.digest_of(data)}, not {digest}; upload it again")
     bundle.files(data)  # rejects archives that ranks could not unpack
