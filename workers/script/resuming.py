@@ -7,7 +7,7 @@ fallback is always what a manual restart would do.
 import errno
 import time
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 import numpy as np
@@ -24,48 +24,19 @@ from workers.snapshot.calls import Call, PythonState, Restore, Resumption
 from workers.snapshot.files import FileTracker, Version
 from workers.storage.checkpoint import RETRY_SECONDS
 
+if TYPE_CHECKING:  # the module loads MindSpore
+    from workers.compute.script.cells import Cells
+
 Result = TypeVar("Result")
 MIN_PATH_PART_LENGTH = 3
 GLOBAL_STEP = "global_step"
 """The parameter in which MindSpore's optimizers count steps."""
 
 
-class Cells(Protocol):
-    """The cells that a script trains; see workers/compute/script/cells.py."""
-
-    def add(self, *cells: Any, are_networks: bool = False) -> None:
-        """Register cells, the main network first."""
-        ...
-
-    def read(self, *, initialize: bool = False) -> dict[str, Array]:
-        """Return the parameters by checkpoint key."""
-        ...
-
-    def write(self, tensors: Mapping[str, Array]) -> None:
-        """Set the parameters."""
-        ...
-
-    def trained(self) -> frozenset[str]:
-        """Return the keys of the trainable parameters."""
-        ...
-
-    def identities(self) -> set[int]:
-        """Return the ids of the parameters."""
-        ...
-
-    def digest(self) -> str:
-        """Return a digest of the parameters."""
-        ...
-
-    def networks(self) -> tuple[list[dict[str, str]], int]:
-        """Return each network's checkpoint keys by parameter name, and the index of the main network."""
-        ...
-
-
 class Resumer:
     """Takes and restores the snapshots of one rank's training calls."""
 
-    def __init__(self, attempt: Attempt, cells: Cells, files: FileTracker, gather: Gather) -> None:
+    def __init__(self, attempt: Attempt, cells: "Cells", files: FileTracker, gather: Gather) -> None:
         self._attempt, self._cells, self._files, self._gather = attempt, cells, files, gather
         self._ranks = len(attempt.plan.members)
         self._earlier = msgspec.convert(attempt.start.head.get("trainings", ()), tuple[Place, ...])

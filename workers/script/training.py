@@ -6,7 +6,7 @@ All ranks save after the same step. Each writes the tensors that differ between 
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -16,13 +16,16 @@ from workers.numerics.state import Array, sha256_of
 from workers.rank.saving import WishedSave
 from workers.script.agreement import Agreement, Gather, Wish, agree_on_reason, alike
 from workers.script.attempt import Attempt, ResumeStatus
-from workers.script.resuming import Cells, Resumer
+from workers.script.resuming import Resumer
 from workers.script.snapshots import write_completed
 from workers.snapshot.calls import Call, Resumption
 from workers.snapshot.files import FileTracker
 from workers.storage.checkpoint import Save, Saver, assign
 from workers.storage.lineage import Checkpoint, read_lineage
 from workers.wire.activity import Activity
+
+if TYPE_CHECKING:  # the module loads MindSpore
+    from workers.compute.script.cells import Cells
 
 POLL_SECONDS = 0.05
 MAX_COMPLETED_GIB = 16
@@ -37,7 +40,7 @@ class Training:
     """The training calls of one attempt, in order."""
 
     def __init__(
-        self, attempt: Attempt, cells: Cells, files: FileTracker, gather: Gather, joined: Callable[[], int]
+        self, attempt: Attempt, cells: "Cells", files: FileTracker, gather: Gather, joined: Callable[[], int]
     ) -> None:
         self._attempt, self._cells = attempt, cells
         self._gather, self._joined = gather, joined

@@ -15,29 +15,14 @@ from workers.jobfolder.aliases import AliasError, resolve_aliases
 from workers.jobfolder.names import describe_unknown_field, did_you_mean, suggest_field
 from workers.spec.coercion import expand_command
 from workers.spec.errors import CROSS_FIELD, field_error, to_json_scalar
-from workers.spec.model import PROGRAM_FIELDS, JobFields, JobSpec, Resources, Section, find_conflicts
+from workers.spec.model import PROGRAM_FIELDS, JobFields, JobSpec, Resources, find_conflicts
 
 Json = dict[str, Any]
 PLACEHOLDERS = {"name": "unread", "program": "unread:unread", "bundle": "0" * 64, "shard_batch": 1}
 """Substitutes for required fields that are missing or invalid."""
-
-
-def _find_sections(of: type[Section]) -> Iterator[tuple[str, type[Section]]]:
-    """Yield the name and model of each nested section."""
-    for name, field in of.model_fields.items():
-        for kind in _walk_types(field.annotation):
-            if isinstance(kind, type) and issubclass(kind, Section):
-                yield name, kind
-
-
-def _walk_types(annotation: Any) -> Iterator[Any]:
-    yield annotation
-    for inner in get_args(annotation):
-        yield from _walk_types(inner)
-
-
-FIELDS = dict.fromkeys(JobSpec.model_fields, ()) | {
-    name: tuple(part.model_fields) for name, part in _find_sections(JobSpec)
+FIELDS = {
+    name: [inner for kind in (hint, *get_args(hint)) for inner in getattr(kind, "model_fields", ())]
+    for name, hint in JobFields.__annotations__.items()
 }
 """Each top-level spec field, with the names of its nested fields."""
 
