@@ -44,7 +44,7 @@ from service.control.state.membership import (
 )
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from service.control.state.replicas import assign_seats
-from workers.messages.reason import Reason, in_ranks, kind_of
+from workers.messages.reason import Reason, in_ranks, is_repeat, kind_of
 from workers.numerics.grid import needs_grid
 from workers.wire.reports import RankReport
 
@@ -268,9 +268,11 @@ def _report_blockage(draft: Draft, reports: list[RankReport]) -> None:
     """Emit an event when the ranks become blocked, and when they recover."""
     refused = next((report.trouble for report in reports if report.trouble), "")
     said = Reason.recognize(refused) if refused else describe_stall(draft.live, draft.seen)
-    if said and draft.job.trouble != said:
+    if is_repeat(said, draft.job.trouble):
+        return
+    if said:
         draft.emit("TROUBLE", said)
-    elif draft.job.trouble and not said:
+    else:
         draft.emit("TROUBLE_OVER", Reason.of("trouble_over"))
         if draft.live.is_closing:  # restart the save timeout
             draft.generation = replace(draft.live, symptom_at=draft.now)

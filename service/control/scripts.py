@@ -20,7 +20,7 @@ from service.control.scheduling.allocate import Offer
 from service.control.state.job import Phase
 from service.control.state.membership import get_last_report
 from service.control.state.observation import Reporting
-from workers.messages.reason import Reason, in_ranks
+from workers.messages.reason import Reason, in_ranks, is_repeat
 
 
 def reconcile_script(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
@@ -33,7 +33,7 @@ def reconcile_script(draft: Draft, offer: Offer, secret: Callable[[], str]) -> N
     if causes:
         draft.record_faults(causes)
         cause = gravest(causes.values(), draft.snapshot.past)
-        emit_evidence(draft, [other for other in causes.values() if other.text != cause.text])
+        emit_evidence(draft, [other for other in causes.values() if not is_repeat(other.text, cause.text)])
         fail(draft, cause)
     elif draft.next is not None:
         _enforce_stop_timeout(draft)

@@ -19,6 +19,7 @@ from service.errors import Fenced
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.lease import check_term
+from service.store.queries import TROUBLE_PARTS
 from service.store.rows import (
     columns_of,
     generation_from,
@@ -40,7 +41,7 @@ OF: sa.BindParameter[str] = sa.bindparam("of")
 VERSIONS = sa.select(t.jobs.c.id, t.jobs.c.version, t.jobs.c.desired_version).where(
     t.jobs.c.phase.in_([phase.value for phase in Phase if not phase.is_terminal])  # so that the index is used
 ).order_by(t.jobs.c.created)  # fmt: skip
-JOB = sa.select(t.jobs).where(t.jobs.c.id == OF)
+JOB = sa.select(t.jobs, TROUBLE_PARTS).where(t.jobs.c.id == OF)
 GENERATIONS = sa.select(t.generations).where(
     t.generations.c.job == OF, t.generations.c.number >= sa.bindparam("first")
 ).order_by(t.generations.c.number)  # fmt: skip

@@ -36,7 +36,7 @@ TROUBLE_EVENT = (
     .limit(1)
 )
 TROUBLE_PARTS = sa.case((t.jobs.c.trouble != "", TROUBLE_EVENT.scalar_subquery())).label("trouble_parts")
-"""The message arguments of what blocks a job, for translation. Only its event stores them."""
+"""The code and arguments of what blocks a job. Only its event stores them."""
 
 VERSIONS = sa.select(t.jobs.c.id, t.jobs.c.version, t.jobs.c.desired_version).where(
     t.jobs.c.id.in_(sa.bindparam("jobs", expanding=True))

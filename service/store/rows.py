@@ -53,7 +53,7 @@ def job_from(row: Any) -> Job:
     """Return the job of a row of `jobs`."""
     values = {field.name: row[field.name] for field in fields(Job) if field.name != "whole"}
     values |= {"spec": JobSpec.model_validate(spec_in_layout(row)), "phase": Phase(row["phase"])}
-    values["reason"] = message_from(row, "reason")
+    values |= {name: message_from(row, name) for name in ("reason", "trouble")}
     values["desired_leaving"] = tuple(row["desired_leaving"])
     values["ending"] = Phase(row["ending"]) if row["ending"] else None
     for name in ("desired_layout", "refused_layout"):

@@ -106,6 +106,17 @@ def map_arguments(value: Any, convert: Callable[[Any], Any]) -> Any:
     return None if value is None else convert(value)
 
 
+def identify(text: str, **overrides: object) -> object:
+    """Return a message's code and arguments, comparable across releases and rewordings. Free text identifies itself."""
+    parts = map_arguments(Reason.recognize(text).parts, lambda value: Reason.recognize(str(value)).parts or str(value))
+    return (parts["kind"], parts["values"] | overrides) if parts else text
+
+
+def is_repeat(text: str, earlier: str) -> bool:
+    """Return whether two messages have the same code and arguments, or the same text: old rows have no code."""
+    return text == earlier or identify(text) == identify(earlier)
+
+
 def _serialize(value: object) -> Any:
     if isinstance(value, BaseException):
         value = Reason.from_error(value)

@@ -11,7 +11,7 @@ from typing import assert_never
 from service.control.health.hang import describe_hang, find_hung_ranks
 from service.control.state.job import Generation, PastFailure, Snapshot
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
-from workers.messages.reason import Reason, map_arguments, walk
+from workers.messages.reason import Reason, identify, walk
 from workers.spec.model import Backoff, JobSpec
 from workers.wire.reports import Exit, RankReport
 
@@ -111,7 +111,7 @@ def _of_rank(rank: int, report: RankReport, end: Exit | None) -> Cause | None:
 def _classify_repeat(cause: Cause, past: tuple[PastFailure, ...]) -> Cause:
     """Reclassify a failure that repeats at the same step as a user error."""
     again = [item for item in past if item.step == cause.step and cause.step >= 0]
-    is_same = any(_signature(item.cause) == _signature(cause.text) for item in again)
+    is_same = any(identify(item.cause, rank=None) == identify(cause.text, rank=None) for item in again)
     if cause.kind == "STEP":
         return Cause("USER", cause.text, cause.step, cause.traceback, is_final=is_same)
     if cause.kind in ("MUSTER", "STORAGE"):
@@ -120,12 +120,6 @@ def _classify_repeat(cause: Cause, past: tuple[PastFailure, ...]) -> Cause:
         text = Reason.of("second_time", why=cause.text, step=cause.step)
         return Cause("USER", text, cause.step, cause.traceback, True)
     return cause
-
-
-def _signature(text: str) -> object:
-    """Return a failure's code and arguments without the rank, comparable across releases."""
-    parts = map_arguments(Reason.recognize(text).parts, lambda value: Reason.recognize(str(value)).parts or str(value))
-    return (parts["kind"], parts["values"] | {"rank": None}) if parts else text
 
 
 def _may_be_external(text: Reason) -> bool:

@@ -9,7 +9,7 @@ from service.control.health.failure import Cause
 from service.control.state.job import MOVES, Event, Generation, GenerationState, Host, HostState, Job, Phase, Snapshot
 from service.control.state.observation import Dead, Notice, Reporting, Seen, Starting, Unknown
 from service.errors import ForbiddenMove
-from workers.messages.reason import Reason, kinds_in
+from workers.messages.reason import Reason, is_repeat, kinds_in
 from workers.spec.model import Layout
 from workers.wire.reports import RankReport
 
@@ -65,7 +65,7 @@ class Draft:
 
         A change in free capacity alone emits no event, because a job may be queued for days.
         """
-        is_news = reason != self.job.reason
+        is_news = not is_repeat(reason, self.job.reason)
         if is_news and ROOM in (kinds := kinds_in(reason)):
             is_news = kinds != kinds_in(self.job.reason)
         self.job = replace(self.job, reason=reason)  # even if equal: earlier releases stored no message arguments
