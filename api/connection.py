@@ -9,7 +9,7 @@ from typing import Any, Self
 
 import httpx
 
-from service.proxies import is_here
+from service.proxies import is_local_url
 
 LONG_POLL_SECONDS = 20.0
 """Maximum time that one request waits for a job to change."""
@@ -39,7 +39,7 @@ class Connection:
     def __init__(self, url: str, token: str) -> None:
         headers = {"Authorization": f"Bearer {token}"}
         # An explicit transport makes httpx ignore the proxy environment variables.
-        direct = httpx.HTTPTransport() if is_here(url) else None
+        direct = httpx.HTTPTransport() if is_local_url(url) else None
         try:
             self._http = httpx.Client(base_url=url, headers=headers, timeout=LONG_POLL_SECONDS + 20, transport=direct)
         except ImportError as error:

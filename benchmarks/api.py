@@ -32,7 +32,7 @@ from service.store import tables as t
 from service.store.bulk import BulkStore
 from service.store.engine import migrate, open_engine, writing
 from service.store.lease import new_term
-from service.store.metrics import sum_up
+from service.store.metrics import update_aggregates
 from tests.postgres import running
 from workers.wire.reports import Record
 
@@ -93,7 +93,7 @@ def fill(settings: Settings) -> None:
         for name in names:
             count = LONG if name == names[0] else each
             connection.execute(SERIES, {"job": name, "count": count})
-            sum_up(connection, name, ["loss"], (1, count))
+            update_aggregates(connection, name, ["loss"], (1, count))
     if settings.database:  # otherwise autovacuum would run during the measurement
         with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
             connection.exec_driver_sql("VACUUM ANALYZE")

@@ -32,7 +32,7 @@ from service.store.engine import migrate, open_engine, reading
 from service.store.jobs import JobStore, Versioned
 from service.store.lease import new_term
 from service.store.profiles import ProfileStore
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from tests.builders import spec
 from tests.fakes.world import FakeCluster, World
 from workers.storage.folder import FolderStorage
@@ -82,7 +82,7 @@ class Plane:
         )
         self.reconciler = Reconciler(stores, self.cluster, utc_now, lambda: "ab" * 32, ThreadPoolExecutor(1))
         self.names = [f"job{index:04d}" for index in range(jobs)]
-        wishes = WishStore(self.engine)
+        wishes = RequestStore(self.engine)
         # Disable checkpoints: the fake cluster would write them from the controller's process.
         never = {"every_steps": 1_000_000, "every_seconds": 0}
         counts = {"initial": ranks, "min": 1, "max": ranks}

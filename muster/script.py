@@ -1,4 +1,4 @@
 """Progress and resume hooks for scripts with a custom training loop: `from muster import script`."""
 
-from workers.script.told import resume as resume
-from workers.script.told import step as step
+from workers.script.hooks import resume as resume
+from workers.script.hooks import step as step

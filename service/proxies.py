@@ -13,7 +13,7 @@ import psutil
 DIRECT = ("localhost", "127.0.0.1", "::1")
 
 
-def is_here(url: str) -> bool:
+def is_local_url(url: str) -> bool:
     """Return whether a URL's host is a loopback name or an address of this machine."""
     host = urlsplit(url).hostname or ""
     try:
@@ -24,7 +24,7 @@ def is_here(url: str) -> bool:
     return address.is_loopback or str(address) in own
 
 
-def past_proxies(outer: Mapping[str, str]) -> dict[str, str]:
+def bypass_proxies(outer: Mapping[str, str]) -> dict[str, str]:
     """Return the NO_PROXY variables of the environment `outer`, extended with the loopback addresses."""
     known = outer.get("no_proxy") or outer.get("NO_PROXY") or ""
     names = [name.strip() for name in known.split(",") if name.strip()]

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from service.proxies import past_proxies
+from service.proxies import bypass_proxies
 from tests.postgres import Postgres, running
 
 # The tests themselves ask servers on loopback, also where people sit behind a proxy.
-os.environ.update(past_proxies(os.environ))
+os.environ.update(bypass_proxies(os.environ))
 
 LONGEST = (
     "service",

@@ -12,7 +12,7 @@ from typing import Annotated, Any, get_args
 
 import typer
 
-from api.cli import addresses
+from api.cli import parsers
 from api.cli.render import describe_interrupted_jobs
 from api.cli.shell import (
     ACTIVE_PHASES,
@@ -48,7 +48,7 @@ Cpus = Annotated[float | None, typer.Option(help="CPU cores available to ranks (
 Port = Annotated[int | None, typer.Option(min=0, max=65535, help="API port (default: a free port)")]
 Database = Annotated[
     str | None,
-    typer.Option(parser=addresses.database, help="postgresql://... URL (default: SQLite; '' switches back to SQLite)"),
+    typer.Option(parser=parsers.database, help="postgresql://... URL (default: SQLite; '' switches back to SQLite)"),
 ]
 Listen = Annotated[str | None, typer.Option(help="the address the API listens on (default: 127.0.0.1)")]
 Names = Annotated[
@@ -83,7 +83,7 @@ def up(
     said = log.stat().st_size if log.exists() else 0
     if foreground:
         lifetime.note(folder, os.getpid())
-        lifetime.become(folder)
+        lifetime.exec_supervisor(folder)
     lifetime.start_detached(folder)
     wait_until_ready(settings, said)
     text = f"Muster is up: {settings.url}  (home {folder}, tokens in *.token, logs in logs/)"
@@ -123,8 +123,8 @@ def _fetch_active_jobs(folder: Path) -> list[Job] | None:
 
 @command
 def configure(
-    ray: Annotated[str, typer.Option(parser=addresses.ray, help="address of the Ray head, HOST:PORT")],
-    database: Annotated[str, typer.Option(parser=addresses.database, help="database URL, postgresql://...")],
+    ray: Annotated[str, typer.Option(parser=parsers.ray, help="address of the Ray head, HOST:PORT")],
+    database: Annotated[str, typer.Option(parser=parsers.database, help="database URL, postgresql://...")],
     port: Port = None,
     listen: Listen = None,
     name: Names = None,
@@ -168,7 +168,7 @@ def serve(
     _check_cpus(cpus)
     if not (home() / "settings.json").exists():
         raise ValueError(f"{home()} has no settings.json; `muster configure` writes it")
-    lifetime.become(home(), "--parts", *parts, *([] if cpus is None else ["--cpus", f"{cpus:g}"]))
+    lifetime.exec_supervisor(home(), "--parts", *parts, *([] if cpus is None else ["--cpus", f"{cpus:g}"]))
 
 
 Node = Annotated[str, typer.Argument(help="node name, id or id prefix from `muster nodes`")]
@@ -181,7 +181,7 @@ def drain(
     deadline: Annotated[
         float | None,
         typer.Option(
-            parser=addresses.duration,
+            parser=parsers.duration,
             metavar="DURATION",
             help="time until the node is removed, in seconds or as 10m, 2h (default: no deadline)",
         ),

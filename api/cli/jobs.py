@@ -57,11 +57,11 @@ def submit(
 
 def _dump_graphs(fields: dict[str, Any], folder: Path) -> None:
     """Compile a job's graphs locally and print the location of the IR files."""
-    from workers.tools.dump_graphs import keep_graphs  # deferred to keep CLI startup fast
+    from workers.tools.dump_graphs import dump_graphs  # deferred to keep CLI startup fast
 
     target = Path(f"graphs-{utc_now():%Y%m%d-%H%M%S}").resolve()
     try:
-        count = keep_graphs(fields, folder, target)
+        count = dump_graphs(fields, folder, target)
     except LocalFailed as error:
         raise ValueError(f"{error}\npartial IR files are in {target}") from error
     err.print(f"{count} IR files written to {target}", soft_wrap=True)

@@ -10,7 +10,7 @@ from rich.console import Console
 from api.cli.shell import UNREACHABLE, err
 from api.client import Client
 from service.install import lifetime
-from service.install.last_words import last_words, trouble
+from service.install.crash_logs import describe_crash_loop, read_last_error
 from service.settings import Settings
 
 MAX_START_SECONDS = 90.0
@@ -30,7 +30,9 @@ def wait_until_ready(settings: Settings, since: int) -> None:
         # Also wait for the node list, because `muster nodes` is often the next command.
         if client.is_ready() and client.nodes():
             return True
-        why = trouble(log, since) or ("" if lifetime.pid_of(settings.home) else f"startup failed: {last_words(log)}")
+        why = describe_crash_loop(log, since)
+        if not why and not lifetime.pid_of(settings.home):
+            why = f"startup failed: {read_last_error(log)}"
         return bool(why)
 
     with Client.of_home(settings.home) as client, progress(settings, err) as show:

@@ -39,7 +39,7 @@ def _check_bundle(draft: Draft, back: Backend) -> Iterator[Json]:
     if not draft.knows("bundle"):
         return
     digest = draft.fields.bundle
-    data = back.storage.read(bundle.key(digest)) if back.wishes.has_bundle(digest) else None
+    data = back.storage.read(bundle.key(digest)) if back.requests.has_bundle(digest) else None
     if data is None:
         yield field_error("bundle", digest, f"was not uploaded; PUT it to /v1/bundles/{digest} first")
     else:

@@ -13,7 +13,7 @@ from service.store.cordons import CordonStore
 from service.store.drills import DrillStore
 from service.store.profiles import ProfileStore
 from service.store.queries import Queries
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from workers.storage.folder import Storage
 
 
@@ -25,7 +25,7 @@ class Backend:
     """
 
     queries: Queries
-    wishes: WishStore
+    requests: RequestStore
     cordons: CordonStore
     drills: DrillStore
     profiles: ProfileStore

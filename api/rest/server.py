@@ -14,7 +14,7 @@ from service.store.drills import DrillStore
 from service.store.engine import open_databases
 from service.store.profiles import ProfileStore
 from service.store.queries import Queries
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from workers.storage.folder import open_storage
 
 ID_LETTERS = "abcdefghjkmnpqrstuvwxyz23456789"
@@ -29,7 +29,7 @@ def run_api(settings: Settings) -> int:
     """Serve requests until the process is terminated."""
     engine, bulk = open_databases(settings.database_url, settings.metrics_url)
     storage = open_storage(str(settings.storage))
-    stores = Queries(engine, bulk), WishStore(engine), CordonStore(engine), DrillStore(engine), ProfileStore(engine)
+    stores = Queries(engine, bulk), RequestStore(engine), CordonStore(engine), DrillStore(engine), ProfileStore(engine)
     backend = Backend(*stores, storage, utc_now, new_job_id, bool(settings.mlflow))
     tokens = {role: read_token(settings.home, role.value) for role in Role}
     app = create_app(backend, AuthConfig(tokens, settings.hosts, utc_now))

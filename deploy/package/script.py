@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 from muster import bring
 
 if TYPE_CHECKING:  # editors cannot follow the dynamic import
-    from muster.workers.script.told import resume as resume
-    from muster.workers.script.told import step as step
+    from muster.workers.script.hooks import resume as resume
+    from muster.workers.script.hooks import step as step
 else:
-    _found = bring("workers.script.told")
+    _found = bring("workers.script.hooks")
     resume, step = _found.resume, _found.step

@@ -26,12 +26,12 @@ from ray.exceptions import (
 )
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from service.cluster.actor_errors import summarize_actor_error
 from service.cluster.actors import RankHostActor, clear_host, has_processes
-from service.cluster.deaths import why_dead
 from service.cluster.names import NAMESPACE, HostName
 from service.cluster.observations import Observations
 from service.cluster.port import Order
-from service.cluster.ray_queries import found_actor, is_alive, listed, seen_nodes
+from service.cluster.ray_queries import find_actor, is_alive, list_nodes, listed
 from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, Starting
 from service.errors import ClusterAway
 from workers.host.process import folder_of, mark_of
@@ -183,9 +183,9 @@ class RayCluster:
 
     def _watch_once(self) -> None:
         """Refresh the nodes and adopt unknown hosts. This can block for a long time while the head node is down."""
-        self._nodes, self._addresses = seen_nodes()
+        self._nodes, self._addresses = list_nodes()
         for name in listed():
-            if name not in self._handles and (handle := found_actor(name)) is not None:
+            if name not in self._handles and (handle := find_actor(name)) is not None:
                 self._adopt(name, handle)
         self._heard = time.monotonic()
 
@@ -230,7 +230,7 @@ class RayCluster:
             sight = self._observations.get(name)
             node = sight.report.node if isinstance(sight, Reporting) else None
             has_lost_node = node is not None and not is_alive(node)
-            self._observations.see(name, Dead(why_dead(why), has_lost_node, False, is_full))
+            self._observations.see(name, Dead(summarize_actor_error(why), has_lost_node, False, is_full))
 
     def _is_swept(self, name: HostName) -> bool:
         sight = self._observations.get(name)
@@ -266,7 +266,7 @@ class RayCluster:
 
     def _ended(self, name: HostName, node: str) -> Dead:
         """Terminate a host: ask it to stop its process tree, kill the actor, then kill any orphaned processes."""
-        handle, is_swept = self._handles.get(name) or found_actor(name), False
+        handle, is_swept = self._handles.get(name) or find_actor(name), False
         if handle is not None:
             if isinstance(self._observations.get(name), Reporting):
                 with contextlib.suppress(RayError):

@@ -11,7 +11,7 @@ from service.control.state.observation import Node, Notice
 from workers.messages.reason import Reason
 
 
-def seen_nodes() -> tuple[tuple[Node, ...], dict[str, str]]:
+def list_nodes() -> tuple[tuple[Node, ...], dict[str, str]]:
     """Return the nodes, and the address of each by its id."""
     found, leaving = ray.nodes(), draining()
     nodes = tuple(
@@ -39,7 +39,7 @@ def listed() -> tuple[HostName, ...]:
     return tuple(sorted(name for name in names if name is not None))
 
 
-def found_actor(name: HostName) -> Any:
+def find_actor(name: HostName) -> Any:
     """Return the handle of a host's actor, or None."""
     try:
         return ray.get_actor(str(name), namespace=NAMESPACE)

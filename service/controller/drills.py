@@ -30,9 +30,9 @@ class FireDrills:
     def refresh(self, now: datetime) -> None:
         """Reload the active drills periodically."""
         if self._reading.begin_if_due(now):
-            self._drills = self._store.going_on()
+            self._drills = self._store.list_active()
 
-    def attend(self, snapshot: Snapshot, now: datetime) -> bool:
+    def advance(self, snapshot: Snapshot, now: datetime) -> bool:
         """Advance the job's drill, if any. Return whether a fault was scheduled."""
         drill = self._drills.get(snapshot.job.id)
         if drill is None or not self._settle(drill, snapshot, now):

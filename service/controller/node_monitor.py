@@ -40,7 +40,7 @@ class NodeMonitor:
         if self._judging.begin_if_due(now):
             self._judge(capacity, now)
         if self._reading.begin_if_due(now):
-            self._cordons = self._store.holding()
+            self._cordons = self._store.list_active()
         return Capacity(apply_cordons(capacity.nodes, self._cordons, now))
 
     def learn(self, job: str, seen: Seen) -> None:
@@ -66,10 +66,10 @@ class NodeMonitor:
 
     def _judge(self, capacity: Capacity, now: datetime) -> None:
         """Quarantine unhealthy nodes, unless none would remain, which suggests that the nodes are not the cause."""
-        nodes = apply_cordons(capacity.nodes, self._store.holding(), now)
+        nodes = apply_cordons(capacity.nodes, self._store.list_active(), now)
         there = {node.id: node for node in nodes if node.is_alive}
         self._healths = {node: health for node, health in self._healths.items() if node in there}
-        found = find_failing_nodes(self._store.fates(now)) | find_unhealthy_nodes(self._healths)
+        found = find_failing_nodes(self._store.list_host_outcomes(now)) | find_unhealthy_nodes(self._healths)
         new = [there[node] for node in found if node in there and not there[node].closed]
         if new and len(new) < sum(_takes_ranks(node) for node in there.values()):
             cordons = [Cordon(node.id, node.name, QUARANTINE, found[node.id], now + QUARANTINE_FOR) for node in new]

@@ -24,9 +24,9 @@ class Profiles:
     def refresh(self, now: datetime) -> None:
         """Reload the active profiling requests periodically."""
         if self._reading.begin_if_due(now):
-            self._profiles = self._store.going_on()
+            self._profiles = self._store.list_active()
 
-    def attend(self, snapshot: Snapshot, seen: Seen, now: datetime) -> None:
+    def advance(self, snapshot: Snapshot, seen: Seen, now: datetime) -> None:
         """Advance the job's profiling request, if any."""
         job = snapshot.job.id
         profile = self._profiles.get(job)

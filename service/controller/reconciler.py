@@ -77,7 +77,7 @@ class Reconciler:
     def _turn(self, woken: frozenset[str]) -> None:
         now = self._now()
         if self._last_turn is not None and now < self._last_turn:
-            self._queue.begin_anew(self._cache.known)
+            self._queue.reset(self._cache.known)
         self._last_turn = now
         capacity = self._nodes.look(self._cluster.capacity(), now)
         self._drills.refresh(now)
@@ -204,9 +204,9 @@ class Reconciler:
         for effect in required_effects(after.snapshot, seen, self._stores.jobs.term):
             self._perform(effect, after.snapshot, now)
         self._records.take_due(after.snapshot, seen, now)
-        self._profiles.attend(after.snapshot, seen, now)
+        self._profiles.advance(after.snapshot, seen, now)
         self._queue.add_at(job, decision.look_again, _next_resync(after.snapshot.job.phase, now))
-        if self._drills.attend(after.snapshot, now):
+        if self._drills.advance(after.snapshot, now):
             # Reload, so that the next decision knows of the injected fault and spends no retry budget on it.
             cache.known[job] = self._stores.jobs.load(job)
 

@@ -79,7 +79,7 @@ class WorkQueue:
         rounds = [max(least_round, when - now) for when in self._rounds.values()]
         return max(timedelta(0), min([most, *moments, *rounds]))
 
-    def begin_anew(self, jobs: Collection[str]) -> None:
+    def reset(self, jobs: Collection[str]) -> None:
         """Enqueue all jobs after a backward clock jump, which invalidates the timers."""
         self._now, self._moments, self._troubles = set(jobs), {}, {}
 

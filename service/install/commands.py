@@ -6,7 +6,7 @@ import sys
 from typing import Literal
 
 from service.install.home import own_address
-from service.proxies import past_proxies
+from service.proxies import bypass_proxies
 from service.settings import LOOPBACK, ROOT, Settings, service_mark
 
 SERVICE = "MUSTER_SERVICE"
@@ -60,7 +60,7 @@ def service_environment(settings: Settings) -> dict[str, str]:
     return (
         {"RAY_min_memory_free_bytes": str(KEPT_FREE)}  # the operator may override this
         | {name: value for name, value in os.environ.items() if name not in FOREIGN}
-        | past_proxies(os.environ)
+        | bypass_proxies(os.environ)
         | (_on_loopback() if settings.is_one_machine else _between_machines())
         | {
             SERVICE: service_mark(settings.home),

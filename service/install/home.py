@@ -7,7 +7,7 @@ import secrets
 import socket
 
 from service.errors import Unsupported
-from service.install.mounts import refuse_network
+from service.install.mounts import require_local_filesystem
 from service.settings import LOOPBACK, ROLES, Settings, write_private
 
 
@@ -17,7 +17,7 @@ def prepare(settings: Settings) -> Settings:
     Raises Unsupported if the database location is unusable.
     """
     if not settings.database:
-        refuse_network(settings.home / "muster.db")
+        require_local_filesystem(settings.home / "muster.db")
     elif "@" in settings.database.partition("@")[2].partition("?")[0]:
         raise Unsupported("the database URL has more than one @; encode it as %40 in the user name or password")
     settings.home.mkdir(parents=True, exist_ok=True, mode=0o700)

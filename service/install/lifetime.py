@@ -55,7 +55,7 @@ def note(home: Path, pid: int) -> None:
     (home / "supervisor.pid").write_text(str(pid))
 
 
-def become(home: Path, *words: str) -> NoReturn:
+def exec_supervisor(home: Path, *words: str) -> NoReturn:
     """Replace this process with a supervisor. `words` are additional command-line arguments."""
     os.chdir(home)
     command, environment = _supervisor(home)

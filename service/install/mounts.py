@@ -17,7 +17,7 @@ MOUNTS = Path("/proc/self/mounts")
 ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
-def refuse_network(file: Path) -> None:
+def require_local_filesystem(file: Path) -> None:
     """Raise Unsupported if an SQLite file, existing or not, is on a network file system."""
     file = file.resolve()
     file.exists()  # trigger any automount

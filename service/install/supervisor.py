@@ -18,7 +18,7 @@ import psutil
 import structlog
 
 from service.install.commands import SERVICE, Part, command_of, service_environment
-from service.install.last_words import last_words
+from service.install.crash_logs import read_last_error
 from service.install.lifetime import answers, wait_until
 from service.settings import Settings, service_mark
 from workers.host.process import marked, marks_below, sweep
@@ -99,7 +99,7 @@ class Supervisor:
             if service.popen.poll() is None:
                 self._kill_hung_controller(service)
                 return
-            why = last_words(self.settings.logs / f"{service.name}.log")
+            why = read_last_error(self.settings.logs / f"{service.name}.log")
             log.warning("service exited", service=service.name, code=service.popen.returncode, why=why)
             _end_session(service.popen.pid)
             service.failures = 0 if now - service.started > 30 else service.failures + 1

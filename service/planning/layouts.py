@@ -13,7 +13,7 @@ from typing import Any, Final
 from service.planning.cores import Slowed
 from service.planning.needs import Needs
 from service.planning.pipeline import StageCost, pipeline_seconds
-from service.planning.ways import Topology, build_topology
+from service.planning.topology import Topology, build_topology
 from workers.numerics.sampling import split_by_cost, split_evenly
 from workers.numerics.schedules import Schedule, count_virtual_stages
 from workers.numerics.stage_partition import StageRanges, partition_stages

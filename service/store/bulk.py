@@ -19,7 +19,7 @@ from service.store.bulk_tables import points
 from service.store.engine import insert_many, reading, writing
 from service.store.lease import check_term
 from service.store.logs import drop_lines, put_lines
-from service.store.metrics import sum_up
+from service.store.metrics import update_aggregates
 from workers.messages.reason import Reason
 from workers.wire.reports import Record
 
@@ -100,7 +100,7 @@ class BulkStore:
                     events.append(Event("DIVERGENCE", text))
             if fresh:
                 insert_many(connection, points, fresh)
-                sum_up(connection, job, {row["name"] for row in fresh}, [row["step"] for row in fresh])
+                update_aggregates(connection, job, {row["name"] for row in fresh}, [row["step"] for row in fresh])
         return events
 
     def checkpoints(self, job: str) -> list[tuple[int, int]]:

@@ -26,7 +26,7 @@ class CordonStore:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def holding(self) -> tuple[Cordon, ...]:
+    def list_active(self) -> tuple[Cordon, ...]:
         """Return the cordons that have not been lifted, the oldest first."""
         with reading(self._engine) as connection:
             rows = connection.execute(HOLDING).mappings()
@@ -55,7 +55,7 @@ class CordonStore:
             for cordon in cordons:
                 _add(connection, cordon, now)
 
-    def fates(self, now: datetime) -> tuple[HostOutcome, ...]:
+    def list_host_outcomes(self, now: datetime) -> tuple[HostOutcome, ...]:
         """Return the hosts of all jobs that lost one within the last hour.
 
         Losses before a node's last cordon was lifted do not count, nor do jobs that had a fire drill.

@@ -12,11 +12,11 @@ from service.errors import Conflict
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.lease import check_term
+from service.store.requests import add_event
 from service.store.rows import generation_from
-from service.store.wishes import add_event
 from workers.messages.reason import Reason
 
-GOING_ON = t.drills.c.ended.is_(None) & t.drills.c.job.in_(sa.select(t.jobs.c.id).where(t.jobs.c.phase.not_in(OVER)))
+IS_ACTIVE = t.drills.c.ended.is_(None) & t.drills.c.job.in_(sa.select(t.jobs.c.id).where(t.jobs.c.phase.not_in(OVER)))
 
 
 class DrillStore:
@@ -37,10 +37,10 @@ class DrillStore:
             add_event(connection, job, now, "DRILL", Reason.of("drill_begins", faults=list(faults)))
             return int(made)
 
-    def going_on(self) -> dict[str, Drill]:
+    def list_active(self) -> dict[str, Drill]:
         """Return the open drill of each job that has not ended."""
         with reading(self._engine) as connection:
-            found = _drills(connection, GOING_ON)
+            found = _drills(connection, IS_ACTIVE)
         return {drill.job: drill for drill in found}
 
     def of(self, job: str) -> tuple[tuple[Drill, ...], tuple[Generation, ...]]:

@@ -24,7 +24,7 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import OperationalError
 
 from service.errors import StoreAway
-from service.install.mounts import refuse_network
+from service.install.mounts import require_local_filesystem
 
 Durability = Literal["FULL", "NORMAL", "OFF"]
 Schema = Literal["truth", "bulk"]
@@ -61,7 +61,7 @@ def open_engine(url: str, durability: Durability = "FULL") -> Engine:
         json_deserializer=from_json,
     )
     if engine.dialect.name == "sqlite":
-        refuse_network(Path(engine.url.database or "."))
+        require_local_filesystem(Path(engine.url.database or "."))
         _prepare_sqlite(engine, durability)
     return engine
 

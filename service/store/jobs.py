@@ -1,7 +1,7 @@
 """The controller's job repository, with lease fencing and optimistic concurrency.
 
 Each decision is one transaction that checks the lease term and the row version, then writes rows and events. The API
-reads through queries.py and writes through wishes.py.
+reads through queries.py and writes through requests.py.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -72,7 +72,7 @@ def last_step(connection: Connection, job: str) -> int:
     return -1 if span is None else span[1]
 
 
-def sum_up(connection: Connection, job: str, names: Collection[str], steps: Sequence[int]) -> None:
+def update_aggregates(connection: Connection, job: str, names: Collection[str], steps: Sequence[int]) -> None:
     """Recompute the block aggregates for these steps, in the transaction that writes the points."""
     low, high = min(steps) // STEPS_PER_BLOCK, max(steps) // STEPS_PER_BLOCK
     where = (blocks.c.job == job, blocks.c.name.in_(names), blocks.c.number.between(low, high))

@@ -14,8 +14,8 @@ from service.errors import Conflict
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.lease import check_term
+from service.store.requests import add_event
 from service.store.rows import columns_of, message_from
-from service.store.wishes import add_event
 from workers.messages.reason import Reason
 
 
@@ -37,7 +37,7 @@ class ProfileStore:
             if script:
                 raise Conflict(f"job {job} runs a script, whose training loop Muster cannot profile; "
                                "use MindSpore's Profiler in the script")  # fmt: skip
-            _refuse_still(job, Phase(phase))
+            _require_training(job, Phase(phase))
             if any(profile.ended is None for profile in _profiles(connection, t.profiles.c.job == job)):
                 raise Conflict(f"job {job} is already being profiled; wait for that profile to finish")
             values = {"job": job, "steps": steps, "created": now}
@@ -45,7 +45,7 @@ class ProfileStore:
             add_event(connection, job, now, "PROFILE", Reason.of("asks_profile", steps=steps))
             return int(made)
 
-    def going_on(self) -> dict[str, Profile]:
+    def list_active(self) -> dict[str, Profile]:
         """Return the open profile of each job that has not ended."""
         with reading(self._engine) as connection:
             found = _profiles(connection, t.profiles.c.ended.is_(None) & t.jobs.c.phase.not_in(OVER))
@@ -64,7 +64,7 @@ class ProfileStore:
             connection.execute(sa.update(t.profiles).where(where).values(ended=now, **columns_of("said", said)))
 
 
-def _refuse_still(job: str, phase: Phase) -> None:
+def _require_training(job: str, phase: Phase) -> None:
     if phase in TERMINAL:
         raise Conflict(f"job {job} has ended ({phase.value}), so there are no steps to record; `muster clone {job}` "
                        "trains it again")  # fmt: skip

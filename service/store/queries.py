@@ -14,8 +14,8 @@ from service.control.state.job import TRAINS, Generation, GenerationState, Phase
 from service.control.state.replicas import locate_partition
 from service.errors import NotFound
 from service.store import tables as t
+from service.store.allocations import holders, jobs_by_node
 from service.store.engine import asking, reading
-from service.store.holding import holders, jobs_by_node
 from service.store.listing import Listing, cursor_of, select_page
 from service.store.logs import Wanted, find_lines
 from service.store.metrics import Series, find_points

@@ -13,7 +13,7 @@ from service.store import tables as t
 from service.store.bulk_tables import points
 from service.store.engine import reading, writing
 from service.store.metrics import Series, find_points, last_step
-from service.store.wishes import add_event
+from service.store.requests import add_event
 from workers.messages.reason import Reason
 
 

@@ -133,7 +133,7 @@ def run_tracker(settings: Settings) -> int:
 
     def begin(place: str, job: Tracked) -> MetricWriter:
         # Imported here since the libraries are large, and few jobs need them.
-        from service.tracking.curves import EventFiles, MlflowRun
+        from service.tracking.writers import EventFiles, MlflowRun
 
         return EventFiles(settings.tensorboard, job) if place == "tensorboard" else MlflowRun(settings.mlflow, job)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from service.errors import Conflict, NotFound
 from service.store.profiles import ProfileStore
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from workers.spec.model import Layout
@@ -15,7 +15,7 @@ from workers.spec.model import Layout
 
 def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa: C901 - one small act after another
     """What may happen between two turns, with weights."""
-    random, world, wishes, pairs = run.random, run.world, WishStore(run.engine), set[str]()
+    random, world, wishes, pairs = run.random, run.world, RequestStore(run.engine), set[str]()
 
     def submit() -> None:
         job = f"j{len(run.jobs)}"
@@ -56,7 +56,7 @@ def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa
                     wishes.pause(job, random.random() < 0.5, run.now)
                 case "layout":
                     schedule, copies = random.choice(("1f1b", "gpipe")), random.randint(1, 2) if job in pairs else 1
-                    wishes.spread(job, Layout(schedule=schedule, optimizer=copies), run.now)
+                    wishes.set_layout(job, Layout(schedule=schedule, optimizer=copies), run.now)
                 case "save":
                     wishes.save(job, run.now)
                 case _:

@@ -33,7 +33,7 @@ from service.store.engine import open_engine, reading
 from service.store.jobs import JobStore
 from service.store.lease import new_term
 from service.store.profiles import ProfileStore
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from service.telemetry import log_to_stderr
 from tests.builders import NOW
 from tests.fakes.world import FakeCluster, World
@@ -296,7 +296,7 @@ class Run:
         self.world.is_away = False
         for job in self.jobs:
             with suppress(Conflict):
-                WishStore(self.engine).pause(job, False, self.now)
+                RequestStore(self.engine).pause(job, False, self.now)
         for _ in range(SETTLE):
             if all(self.phases.get(job) in TERMINAL for job in self.jobs) and self.jobs:
                 break

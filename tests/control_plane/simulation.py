@@ -18,7 +18,7 @@ from random import Random
 
 from service.control.state.job import TERMINAL
 from service.control.state.observation import Node
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.happenings import happenings
 from tests.control_plane.run import SETTLE, Broken, Run
@@ -67,7 +67,7 @@ def lone_losses(run: Run) -> None:
     }
     run.jobs.append("j0")
     run.world.redundant.add("j0")
-    WishStore(run.engine).submit("j0", spec(redundancy=1, layout=layout, ranks=ranks), run.now)
+    RequestStore(run.engine).submit("j0", spec(redundancy=1, layout=layout, ranks=ranks), run.now)
     for _ in range(SETTLE):
         if run.phases.get("j0") in TERMINAL:
             break
@@ -90,7 +90,7 @@ def leftovers(run: Run) -> None:
     run.world.nodes = {name: Node(name, f"node-{name}", {"CPU": 1}) for name in "abcdefgh"[:ranks]}
     run.jobs.append("j0")
     changes = {"layout": layout | {"min": 1}, "ranks": {"initial": ranks, "max": ranks}, "steps": 60}
-    WishStore(run.engine).submit("j0", spec(**changes), run.now)
+    RequestStore(run.engine).submit("j0", spec(**changes), run.now)
     for _ in range(SETTLE):
         if run.phases.get("j0") in TERMINAL:
             break
@@ -112,7 +112,7 @@ def choosing(run: Run) -> None:
     run.world.nodes = {name: Node(name, f"node-{name}", {"CPU": 1}) for name in "abcdef"}
     run.jobs.append("j0")
     changes = {"layout": "auto", "shards": 6, "ranks": {"initial": 4, "max": 6}, "steps": 120}
-    wishes = WishStore(run.engine)
+    wishes = RequestStore(run.engine)
     wishes.submit("j0", spec(**changes, scaling={"patience": run.random.choice((0, 60))}), run.now)
     for _ in range(SETTLE):
         if run.phases.get("j0") in TERMINAL:
@@ -130,7 +130,7 @@ def choosing(run: Run) -> None:
                 case "scale":
                     wishes.scale("j0", run.random.choice((1, 2, 3, 4, 5, 6, None)), run.now)
                 case _:
-                    wishes.spread("j0", run.random.choice((Layout(), Layout(choice="auto"))), run.now)
+                    wishes.set_layout("j0", run.random.choice((Layout(), Layout(choice="auto"))), run.now)
         _pass(run)
 
 

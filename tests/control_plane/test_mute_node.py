@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from service.cluster.names import HostName
 from service.store import tables as t
 from service.store.engine import reading
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
@@ -27,7 +27,7 @@ def go_on(run: Run, seconds: float) -> None:
 def test_it_waits_for_a_while_and_starts_on_another_node() -> None:
     with databases() as folder:
         run = Run(folder, Random(1))
-        WishStore(run.engine).submit("mine", spec(**SLOW), run.now)
+        RequestStore(run.engine).submit("mine", spec(**SLOW), run.now)
         go_on(run, 10)
         first = HostName("mine", 1)
         assert run.world.hosts[first].rank.state == "training"

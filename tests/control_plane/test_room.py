@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from service.control.state.observation import HostSeen
 from service.store import tables as t
 from service.store.engine import reading, writing
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
@@ -36,7 +36,7 @@ def full() -> Iterator[Run]:
 
 def submit(run: Run, job: str, initial: int, least: int) -> None:
     ranks, never = {"initial": initial, "min": least, "max": initial}, {"every_steps": 0, "every_seconds": 0}
-    WishStore(run.engine).submit(job, spec(ranks=ranks, steps=1_000_000, checkpoint=never), run.now)
+    RequestStore(run.engine).submit(job, spec(ranks=ranks, steps=1_000_000, checkpoint=never), run.now)
     for _ in range(10):
         run.world.advance()
         run.now += timedelta(seconds=0.6)

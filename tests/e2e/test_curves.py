@@ -7,7 +7,7 @@ import pytest
 
 from service.control.state.job import Phase
 from service.store.tracking import Point, Tracked
-from service.tracking.curves import MlflowRun
+from service.tracking.writers import MlflowRun
 from tests.builders import NOW
 
 pytestmark = pytest.mark.slow

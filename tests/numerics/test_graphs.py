@@ -7,7 +7,7 @@ import pytest
 from tests.builders import write
 from tests.numerics.runs import SPREAD
 from workers.local_spec import LocalFailed, read_spec
-from workers.tools.dump_graphs import keep_graphs
+from workers.tools.dump_graphs import dump_graphs
 
 pytestmark = [pytest.mark.mindspore]
 BROKEN = """
@@ -29,7 +29,7 @@ def build(ctx):
 
 
 def test_the_graphs_of_one_rank_are_kept_whatever_the_layout(tmp_path: Path) -> None:
-    count = keep_graphs(read_spec(SPREAD, ["layout.tensor=2"]), SPREAD, tmp_path / "graphs")
+    count = dump_graphs(read_spec(SPREAD, ["layout.tensor=2"]), SPREAD, tmp_path / "graphs")
     names = [path.name for path in (tmp_path / "graphs").rglob("*") if path.is_file()]
     assert len(names) == count
     assert [name for name in names if "end_mindrt" in name and "Gradient" in name] != []
@@ -40,4 +40,4 @@ def test_a_program_that_does_not_build_is_named_with_its_line(tmp_path: Path) ->
     code = write(tmp_path / "code", program=BROKEN)
     fields = {"program": "program:build", "shards": 2, "shard_batch": 8, "steps": 3}
     with pytest.raises(LocalFailed, match=r"^the build failed: program.py, line \d+: "):
-        keep_graphs(fields, code, tmp_path / "graphs")
+        dump_graphs(fields, code, tmp_path / "graphs")

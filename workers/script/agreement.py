@@ -22,14 +22,14 @@ WHOLE = 24
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class Request:
     """A rank's request that all ranks save or stop."""
 
     save: bool = False
     stop: bool = False
 
 
-NOTHING = Wish()
+NOTHING = Request()
 
 
 class Agreement:
@@ -39,26 +39,26 @@ class Agreement:
         self._gather, self._next = gather, 1
         self._asked_at, self._asked_in = now, 0
 
-    def hear(self, step: int, wish: Wish, now: float) -> Wish:
+    def exchange(self, step: int, request: Request, now: float) -> Request:
         """Return all ranks' combined requests after `step` (from 1), or NOTHING if no exchange is due."""
         if step < self._next:
             return NOTHING
         seconds = (now - self._asked_at) / (step - self._asked_in)
-        save, stop, slowest = self._gather(np.array([wish.save, wish.stop, seconds], np.float32)).max(axis=0)
+        save, stop, slowest = self._gather(np.array([request.save, request.stop, seconds], np.float32)).max(axis=0)
         # All ranks derive the next exchange from the same gathered time. The interval grows gradually, because early
         # steps may be faster than later ones.
         between = min(int(ASK_EVERY_SECONDS / max(float(slowest), 1e-6)), 2 * (step - self._asked_in))
         self._next, self._asked_at, self._asked_in = step + max(1, between), now, step
-        return Wish(bool(save), bool(stop))
+        return Request(bool(save), bool(stop))
 
 
-def alike(arrays: Mapping[str, Array], gather: Gather) -> frozenset[str]:
+def find_replicated(arrays: Mapping[str, Array], gather: Gather) -> frozenset[str]:
     """Return the names of the arrays that are bitwise equal on all ranks. Empty if names, shapes or dtypes differ."""
     names = sorted(arrays)
     if not are_equal([(name, arrays[name].shape, arrays[name].dtype.name) for name in names], gather):
         return frozenset()
-    told = [_parts(xxhash.xxh3_64_digest(np.ascontiguousarray(arrays[name]).tobytes())) for name in names]
-    return frozenset(name for name, is_same in zip(names, _are_same(told, gather), strict=True) if is_same)
+    digests = [_parts(xxhash.xxh3_64_digest(np.ascontiguousarray(arrays[name]).tobytes())) for name in names]
+    return frozenset(name for name, is_same in zip(names, _are_same(digests, gather), strict=True) if is_same)
 
 
 def are_equal(value: object, gather: Gather) -> bool:
@@ -79,8 +79,8 @@ def _parts(digest: bytes) -> list[int]:
     return [bits >> WHOLE, bits & ((1 << WHOLE) - 1)]
 
 
-def _are_same(told: Sequence[Sequence[int]], gather: Gather) -> NDArray[np.bool_]:
+def _are_same(digests: Sequence[Sequence[int]], gather: Gather) -> NDArray[np.bool_]:
     """Return whether each row is equal on all ranks."""
-    found = gather(np.array(told, np.float32))
+    found = gather(np.array(digests, np.float32))
     same: NDArray[np.bool_] = (found == found[0]).all(axis=(0, 2))
     return same

@@ -50,7 +50,7 @@ class Attempt:
     """The steps made so far, over all attempts."""
     entered: int = field(init=False)
     """The step from which this attempt started."""
-    is_told: bool = False
+    has_hooks: bool = False
     """Whether progress comes from training hooks rather than from parsed output."""
     _times: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_TIMES))
     _since: float | None = None

@@ -3,7 +3,7 @@
 import re
 from dataclasses import replace
 
-from workers.script.losses import ELSE, EPOCH, LOSS, Told, told_by
+from workers.script.log_parsing import ELSE, EPOCH, LOSS, Progress, parse_progress
 
 BAR = re.compile(r"\d{1,3}%\|[^|]*\|\s*(?:(?P<done>\d+)/(?P<total>\d+)(?![\w.]))?")
 EVALUATION = re.compile(r"\b(?:validating|evaluating|evaluation|testing)\b", re.IGNORECASE)
@@ -21,12 +21,12 @@ class ProgressReader:
         self._total = 0
         self._position = 0
         self._restarts = 0
-        self._last: Told | None = None
+        self._last: Progress | None = None
 
-    def read(self, text: str) -> Told | None:
+    def read(self, text: str) -> Progress | None:
         """Return the new progress in a line or frame, or None."""
         bar, label = BAR.search(text), BAR.sub("bar", text)  # In "Epoch: 30%|", 30 is not an epoch.
-        progress = told_by(label)
+        progress = parse_progress(label)
         if progress is not None and progress.step is not None:
             self._has_named_steps = True
         elif bar is not None and bar["done"]:
@@ -38,10 +38,10 @@ class ProgressReader:
         self._last = progress
         return progress
 
-    def _is_redrawn(self, progress: Told) -> bool:
+    def _is_redrawn(self, progress: Progress) -> bool:
         return self._last is not None and replace(self._last, loss=0.0) == replace(progress, loss=0.0)
 
-    def _read_bar(self, done: int, total: int, label: str) -> Told | None:
+    def _read_bar(self, done: int, total: int, label: str) -> Progress | None:
         loss, epoch = LOSS.search(label), EPOCH.search(label)
         prefix = label if loss is None else label[: loss.start()]
         if self._total not in (0, total) or ELSE.search(prefix) or EVALUATION.search(prefix):
@@ -52,4 +52,6 @@ class ProgressReader:
             return None
         self._total, self._position = total, done
         # Only a restart shows that the bar spans one epoch, and not the whole run.
-        return Told(float(loss[1]), int(epoch[1]) if epoch else self._restarts, done, total if self._restarts else 0)
+        return Progress(
+            float(loss[1]), int(epoch[1]) if epoch else self._restarts, done, total if self._restarts else 0
+        )

@@ -19,12 +19,20 @@ from workers.errors import ProgramError, StorageError, WorkerError
 from workers.messages.reason import Reason
 from workers.rank import rank_main
 from workers.rank.host_channel import HostChannel
-from workers.script import told
+from workers.script import hooks
 from workers.script.attempt import Attempt
-from workers.script.ending import end_together
+from workers.script.completion import await_completion
+from workers.script.output_capture import OutputParser, capture_stream
 from workers.script.preemption import Preemption
-from workers.script.printed import Printed, hear
-from workers.script.running import entry_name, own_traceback, run, set_up_environment, summary_of, variables, wind_up
+from workers.script.running import (
+    entry_name,
+    format_user_traceback,
+    run,
+    run_exit_handlers,
+    set_up_environment,
+    summarize_error,
+    variables,
+)
 from workers.script.seeding import seed_generators
 from workers.script.snapshots import resume_folder
 from workers.script.training import Stopped, Training
@@ -38,9 +46,9 @@ from workers.wire.reports import Failure
 
 def main(channel_number: int) -> int:
     """Run a rank on the given host socket descriptor and return its exit code."""
-    printed = Printed()
+    output = OutputParser()
     for name in ("stdout", "stderr"):
-        setattr(sys, name, hear(getattr(sys, name), printed))
+        setattr(sys, name, capture_stream(getattr(sys, name), output))
         setattr(sys, f"__{name}__", getattr(sys, name))
     channel = HostChannel(socket.socket(fileno=channel_number), host_gone=lambda: os._exit(4))
     work = channel.take_work()
@@ -50,7 +58,7 @@ def main(channel_number: int) -> int:
         channel.say(state="ready", pid=os.getpid(), address=f"{host}:{port}")
         plan = channel.wait_plan(0)
         try:
-            return _take_part(work, plan, channel, printed, preemption)
+            return _join_generation(work, plan, channel, output, preemption)
         except WorkerError as error:
             traceback.print_exc()
             kind = "storage" if isinstance(error, StorageError) else "muster"
@@ -67,7 +75,7 @@ def _reserved(host: str) -> socket.socket:
     return made
 
 
-def _take_part(work: Work, plan: Plan, channel: HostChannel, printed: Printed, preemption: Preemption) -> int:
+def _join_generation(work: Work, plan: Plan, channel: HostChannel, output: OutputParser, preemption: Preemption) -> int:
     """Run the script in its generation, and report its end."""
     member = plan.member(work.host)
     if member is None or plan.restore is None:
@@ -81,26 +89,26 @@ def _take_part(work: Work, plan: Plan, channel: HostChannel, printed: Printed, p
     files = FileTracker(folder, storage.place(resume_folder(work.job)), member.rank)
     training = Training(attempt, Cells(), files, gather, joined)
     watch(training)
-    told.listen(training)
+    hooks.listen(training)
     mine = variables(plan, member.rank)
     meet(mine["MS_SCHED_HOST"], int(mine["MS_SCHED_PORT"]), member.rank, len(plan.members))
     if member.rank == 0:
-        printed.listen(attempt)
+        output.listen(attempt)
     _set_up(folder, mine, has_path="PATH" in work.environment)
     attempt.begin()
     channel.interrupt_by(lambda newer: _end_if_idle(newer, attempt, training))
     seed_generators(work.job, member.rank, is_resumable=training.wants_state)
     if training.wants_state:
         sys.addaudithook(files.audit)
-    return _run(attempt, training, printed, preemption)
+    return _run(attempt, training, output, preemption)
 
 
 def _set_up(folder: Path, mine: dict[str, str], *, has_path: bool) -> None:
     """Bind `muster.script` to this rank, and set up the script's environment."""
     import muster
 
-    muster.script = told  # type: ignore[attr-defined]
-    sys.modules["muster.script"] = told
+    muster.script = hooks  # type: ignore[attr-defined]
+    sys.modules["muster.script"] = hooks
     set_up_environment(folder, mine, has_path=has_path)
 
 
@@ -112,9 +120,9 @@ def _end_if_idle(newer: Plan, attempt: Attempt, training: Training) -> None:
     os._exit(0)
 
 
-def _run(attempt: Attempt, training: Training, printed: Printed, preemption: Preemption) -> int:
+def _run(attempt: Attempt, training: Training, output: OutputParser, preemption: Preemption) -> int:
     try:
-        failure = _run_script(attempt, printed)
+        failure = _run_script(attempt, output)
     except Stopped:
         return 0
     if preemption.is_noticed():  # whatever its exit code, the script may have left its work unfinished
@@ -125,12 +133,12 @@ def _run(attempt: Attempt, training: Training, printed: Printed, preemption: Pre
         return _fail(attempt.channel, failure)
     weights, checkpoint = training.finish()
     _finalize_script()
-    result = end_together(attempt, weights, checkpoint)
+    result = await_completion(attempt, weights, checkpoint)
     attempt.channel.say(state="finished", result=result)
     return 0
 
 
-def _run_script(attempt: Attempt, printed: Printed) -> Failure | None:
+def _run_script(attempt: Attempt, output: OutputParser) -> Failure | None:
     """Run the script to its end; return why it failed, if it did."""
     words, folder = attempt.work.script, Path(attempt.work.code)
     try:
@@ -141,20 +149,20 @@ def _run_script(attempt: Attempt, printed: Printed) -> Failure | None:
                 sys.stderr.write(f"{error.code}\n")
             code = error.code if isinstance(error.code, int) else 1
             return _failure(
-                attempt, Reason.of("script_exit", script=entry_name(words), code=code), "\n".join(printed.last)
+                attempt, Reason.of("script_exit", script=entry_name(words), code=code), "\n".join(output.last)
             )
     except (Stopped, WorkerError):  # raised by Muster, not by the script
         raise
     except BaseException as error:
-        text = own_traceback(error, folder)
+        text = format_user_traceback(error, folder)
         sys.stderr.write(text)
-        return _failure(attempt, summary_of(error), text)
+        return _failure(attempt, summarize_error(error), text)
     return None
 
 
 def _finalize_script() -> None:
     """Run the script's exit handlers and flush the files that it left open: a rank ends with os._exit."""
-    wind_up()
+    run_exit_handlers()
     for item in gc.get_objects():
         if type(item) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
             with contextlib.suppress(OSError, ValueError):  # closed or broken, which the interpreter ignores too

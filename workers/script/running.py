@@ -90,13 +90,13 @@ def entry_name(words: Sequence[str]) -> str:
     return words[1] if words[0] == "-m" else words[0]
 
 
-def wind_up() -> None:
+def run_exit_handlers() -> None:
     """Join threads and run exit handlers as the interpreter would, but stay alive to report the outcome."""
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
 
 
-def summary_of(error: BaseException) -> str:
+def summarize_error(error: BaseException) -> str:
     """Summarize an error in one line, with a remedy for a missing module."""
     text = f"{type(error).__name__}: {error}"
     if not isinstance(error, ModuleNotFoundError) or not error.name:
@@ -104,7 +104,7 @@ def summary_of(error: BaseException) -> str:
     return Reason.of("caused", what=Reason.of("refused_module", name=error.name), cause=f" ({text})")
 
 
-def own_traceback(error: BaseException, code: Path) -> str:
+def format_user_traceback(error: BaseException, code: Path) -> str:
     """Format a traceback, starting at the first frame under `code`."""
     found: TracebackType | None = error.__traceback__
     while found is not None and not Path(found.tb_frame.f_code.co_filename).is_relative_to(code):

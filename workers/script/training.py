@@ -14,7 +14,7 @@ from workers.messages.compact import compact
 from workers.numerics.epochs import Place
 from workers.numerics.state import Array, sha256_of
 from workers.rank.saving import WishedSave
-from workers.script.agreement import Agreement, Gather, Wish, agree_on_reason, alike
+from workers.script.agreement import Agreement, Gather, Request, agree_on_reason, find_replicated
 from workers.script.attempt import Attempt, ResumeStatus
 from workers.script.resuming import Resumer
 from workers.script.snapshots import write_completed
@@ -67,7 +67,7 @@ class Training:
     def enter(self, call: Call) -> Resumption | None:
         """Start a call; return where it resumes, or None to run it as the script asked."""
         self._cells.add(*call.cells)
-        self._attempt.is_told, self._call, self._is_compiled = True, call, False
+        self._attempt.has_hooks, self._call, self._is_compiled = True, call, False
         resumption = self._resumer.enter(len(self._places), call, self._job_step, self._joined())
         self._job_step, self._call_steps = self._resumer.job_step, resumption.steps if resumption else 0
         self._places.append(resumption.place if resumption else call.start)
@@ -97,7 +97,7 @@ class Training:
     def resume(self, *cells: Any) -> int:
         """Start a custom loop: restore the cells, and return the number of steps made so far."""
         self._cells.add(*cells, are_networks=True)
-        self._attempt.is_told = True
+        self._attempt.has_hooks = True
         if not self._reports and self._resumer.resumes_custom_loop(len(self._places)):
             self._resumer.restore_checkpoint(Place(0))
             self._job_step = self._attempt.start.step
@@ -132,7 +132,7 @@ class Training:
 
     def _advance(self, count: int, epoch: int, metrics: Mapping[str, float]) -> None:
         attempt, now = self._attempt, time.monotonic()
-        attempt.is_told, self._reports, self._job_step = True, self._reports + 1, self._job_step + count
+        attempt.has_hooks, self._reports, self._job_step = True, self._reports + 1, self._job_step + count
         attempt.tell(self._job_step, epoch, metrics)
         if not self.is_under_way:
             return
@@ -140,7 +140,7 @@ class Training:
         is_late = 0 < cadence.every_seconds <= now - self._saved_at
         is_late |= self._wished.lacks(attempt.channel.wanted_save, attempt.step, self._saved)
         is_closing = attempt.channel.newest_plan() > attempt.plan.generation
-        agreed = self._agreement.hear(self._reports, Wish(is_late, is_closing), now)
+        agreed = self._agreement.exchange(self._reports, Request(is_late, is_closing), now)
         is_due = agreed.save or agreed.stop or (cadence.every_steps and attempt.step % cadence.every_steps < count)
         if is_due and self._save() and agreed.stop:
             self._wait_for_checkpoint()
@@ -196,7 +196,7 @@ class Training:
         return self._attempt.rank == 0 or self._joined() > 1
 
     def _find_shared(self, arrays: Mapping[str, Array]) -> frozenset[str]:
-        return alike(arrays, self._gather) if self._joined() > 1 else frozenset(arrays)
+        return find_replicated(arrays, self._gather) if self._joined() > 1 else frozenset(arrays)
 
     def _is_apart(self, arrays: Mapping[str, Array], shared: frozenset[str]) -> bool:
         return bool(self._cells.trained().intersection(arrays) - shared)

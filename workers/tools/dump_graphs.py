@@ -12,7 +12,7 @@ PASSES = {"MS_DEV_DUMP_IR_PASSES": "type_inference,validate,end_mindrt"}
 """The compiler passes to dump: the parsed, optimized and executable graphs."""
 
 
-def keep_graphs(fields: dict[str, Any], folder: Path, target: Path) -> int:
+def dump_graphs(fields: dict[str, Any], folder: Path, target: Path) -> int:
     """Compile the first rank's graphs, dump them to `target`, and return the number of files.
 
     Raises LocalFailed if the build fails. `target` then holds the partial dump.

@@ -25,7 +25,7 @@ router = APIRouter()
 
 
 @router.post("/v1/jobs/{job}/drill", status_code=202, dependencies=[Depends(operators_only)])
-def drill(job: str, wish: DrillWish, back: Back) -> DrillView:
+def drill(job: str, body: DrillWish, back: Back) -> DrillView:
     """Inject faults into a running job, waiting for recovery after each one."""
     row = back.queries.job(job)
     if row["phase"] not in (Phase.RUNNING, Phase.REGROUPING):
@@ -33,12 +33,12 @@ def drill(job: str, wish: DrillWish, back: Back) -> DrillView:
     if row["spec"].get("script"):
         text = "which repeats the steps since its latest checkpoint; drills apply only to programs"
         raise Conflict(f"job {job} runs a script, {text}. To test recovery, kill a rank by its PID")
-    _require_second_node(wish.faults, back)
-    seed = wish.seed if wish.seed is not None else secrets.randbelow(1 << 31)
-    faults = sample_faults(wish.faults, wish.count or len(wish.faults), seed)
+    _require_second_node(body.faults, back)
+    seed = body.seed if body.seed is not None else secrets.randbelow(1 << 31)
+    faults = sample_faults(body.faults, body.count or len(body.faults), seed)
     if any(item.ended is None for item in back.drills.of(job)[0]):  # checked before a baseline is submitted
         raise Conflict(f"job {job} already has a drill in progress; wait for it to finish")
-    twin = _submit_baseline(row, back) if wish.twin else None
+    twin = _submit_baseline(row, back) if body.twin else None
     back.drills.begin(job, faults, seed, twin, back.now())
     return drills(job, back).items[-1]
 

@@ -116,45 +116,45 @@ async def job(
 
 
 @router.post("/v1/jobs/{job}/scale", status_code=202, dependencies=[Depends(operators_only)])
-def scale(job: str, wish: Scale, back: Back) -> JobView:
+def scale(job: str, body: Scale, back: Back) -> JobView:
     """Pin the number of ranks, or return to autoscaling."""
-    ranks = None if wish.ranks == "auto" else wish.ranks
+    ranks = None if body.ranks == "auto" else body.ranks
     if ranks is not None:
         spec = _effective_spec(JobView(**back.queries.job(job)))
         if problem := check_scale_request(job, spec, ranks):
             raise validation_problem(field_error("ranks", ranks, problem))
-    back.wishes.scale(job, ranks, back.now())
+    back.requests.scale(job, ranks, back.now())
     return JobView(**back.queries.job(job))
 
 
 @router.post("/v1/jobs/{job}/layout", status_code=202, dependencies=[Depends(operators_only)])
-def layout(job: str, wish: Layout, back: Back) -> JobView:
+def layout(job: str, body: Layout, back: Back) -> JobView:
     """Change a running job's parallelism. Omitted degrees are 1. The final weights are unaffected."""
     shown = JobView(**back.queries.job(job))
-    if problem := check_layout_request(job, _effective_spec(shown), wish, shown.desired_ranks):
-        raise validation_problem(field_error("layout", wish.model_dump(exclude_defaults=True), problem))
-    back.wishes.spread(job, wish, back.now())
+    if problem := check_layout_request(job, _effective_spec(shown), body, shown.desired_ranks):
+        raise validation_problem(field_error("layout", body.model_dump(exclude_defaults=True), problem))
+    back.requests.set_layout(job, body, back.now())
     return JobView(**back.queries.job(job))
 
 
 @router.post("/v1/jobs/{job}/ranks/{rank}/leave", status_code=202, dependencies=[Depends(operators_only)])
 def leave(job: str, rank: Annotated[int, Path(ge=0, lt=1 << 31)], back: Back) -> JobView:
     """Stop one rank gracefully and start a replacement."""
-    back.wishes.leave(job, rank, back.now())
+    back.requests.leave(job, rank, back.now())
     return JobView(**back.queries.job(job))
 
 
 @router.post("/v1/jobs/{job}/pause", status_code=202)
 def pause(job: str, back: Back) -> JobView:
     """Pause a job: save a checkpoint and release its resources."""
-    back.wishes.pause(job, True, back.now())
+    back.requests.pause(job, True, back.now())
     return JobView(**back.queries.job(job))
 
 
 @router.post("/v1/jobs/{job}/resume", status_code=202)
 def resume(job: str, back: Back) -> JobView:
     """Resume a paused job as soon as capacity is available."""
-    back.wishes.pause(job, False, back.now())
+    back.requests.pause(job, False, back.now())
     return JobView(**back.queries.job(job))
 
 
@@ -167,14 +167,14 @@ def checkpoint(
     """Request a checkpoint at the current or a later step. GET .../checkpoints lists it once it is saved."""
     if drill is not None and all(item.id != drill for item in back.drills.of(job)[0]):
         raise Problem(404, f"job {job} has no fire drill {drill}; GET /v1/jobs/{job}/drills lists them")
-    back.wishes.save(job, back.now(), drill)
+    back.requests.save(job, back.now(), drill)
     return JobView(**back.queries.job(job))
 
 
 @router.post("/v1/jobs/{job}/cancel", status_code=202)
 def cancel(job: str, back: Back) -> JobView:
     """Cancel a job. The request is idempotent."""
-    back.wishes.cancel(job, back.now())
+    back.requests.cancel(job, back.now())
     return JobView(**back.queries.job(job))
 
 

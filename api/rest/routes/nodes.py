@@ -21,18 +21,18 @@ def nodes(back: Back) -> Rows:
 
 
 @router.post("/v1/nodes/{node}/drain", status_code=202, dependencies=operators)
-def drain(node: Node, wish: NodeWish, back: Back) -> Rows:
+def drain(node: Node, body: NodeWish, back: Back) -> Rows:
     """Move all ranks off a node and cordon it. A job with no capacity elsewhere saves a checkpoint and waits."""
     now = back.now()
-    by = None if wish.deadline is None else now + timedelta(seconds=wish.deadline)
-    back.cordons.close(node, wish.reason, now, by, is_left=True)
+    by = None if body.deadline is None else now + timedelta(seconds=body.deadline)
+    back.cordons.close(node, body.reason, now, by, is_left=True)
     return nodes(back)
 
 
 @router.post("/v1/nodes/{node}/cordon", status_code=202, dependencies=operators)
-def cordon(node: Node, wish: NodeWish, back: Back) -> Rows:
+def cordon(node: Node, body: NodeWish, back: Back) -> Rows:
     """Stop scheduling new ranks on a node. Running ranks stay."""
-    back.cordons.close(node, wish.reason, back.now())
+    back.cordons.close(node, body.reason, back.now())
     return nodes(back)
 
 

@@ -139,7 +139,7 @@ def login_page(
     if code is None:
         return _render_page(request, "login", 200, is_refused=False, to=to)
     verified = auth.verify("link", code)
-    if verified is None or not back.wishes.use_link(verified[1], back.now()):
+    if verified is None or not back.requests.use_link(verified[1], back.now()):
         return _render_page(request, "login", 403, is_refused=True, to="/")
     # Not a redirect: after cross-site navigation, the browser would withhold the SameSite=Strict cookie.
     return _start_session(request, auth, verified[0], _render_page(request, "entered"))

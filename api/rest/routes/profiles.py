@@ -20,10 +20,10 @@ DESCRIBED: dict[int | str, dict[str, Any]] = {
 
 
 @router.post("/v1/jobs/{job}/profile", status_code=202)
-def profile(job: str, wish: ProfileWish, back: Back) -> ProfileView:
+def profile(job: str, body: ProfileWish, back: Back) -> ProfileView:
     """Profile the next steps of a running job on all ranks. The training result is unaffected."""
     back.queries.etag(job)
-    made = back.profiles.begin(job, wish.steps, back.now())
+    made = back.profiles.begin(job, body.steps, back.now())
     drop_old(back.storage, job)
     return next(item for item in profiles(job, back).items if item.id == made)
 

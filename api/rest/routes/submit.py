@@ -78,7 +78,7 @@ def submit(
     The aliases `tensor_parallel`, `pipeline_parallel`, `micro_batch_size` and `global_batch_size` are accepted.
     """
     spec, key = draft.fields, idempotency_key
-    if isinstance(spec, JobSpec) and not dry_run and key is not None and back.wishes.submitted_with(key) is not None:
+    if isinstance(spec, JobSpec) and not dry_run and key is not None and back.requests.submitted_with(key) is not None:
         # A retry of an accepted submission skips the admission checks.
         return _create_job(spec, back, response, key, None)
     start, errors = check_submission(draft, back)
@@ -111,7 +111,7 @@ def _create_job(
         if start is not None:
             # Branch before inserting the row, or the controller could start the job from step 0.
             branch(back.storage, start, job)
-        made = back.wishes.submit(job, spec, back.now(), key)
+        made = back.requests.submit(job, spec, back.now(), key)
     except StoreAway:
         made = job  # the insert may have committed, so keep the checkpoint
         raise
@@ -157,4 +157,4 @@ def store_bundle(back: Backend, digest: str, data: bytes) -> None:
         raise Problem(422, f"the body's SHA-256 is {bundle.digest_of(data)}, not {digest}; upload it again")
     bundle.files(data)  # rejects archives that ranks could not unpack
     back.storage.put(bundle.key(digest), data)
-    back.wishes.add_bundle(digest, len(data), back.now())
+    back.requests.add_bundle(digest, len(data), back.now())

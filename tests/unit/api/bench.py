@@ -15,7 +15,7 @@ from service.store.drills import DrillStore
 from service.store.lease import new_term
 from service.store.profiles import ProfileStore
 from service.store.queries import Queries
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from tests.builders import NOW, write
 from tests.databases import Databases
 from workers.jobfolder import bundle, packing
@@ -38,7 +38,7 @@ class Bench(Databases):
         self.storage = FolderStorage(folder / "storage")
         backend = Backend(
             Queries(self.engine, self.bulk_engine),
-            WishStore(self.engine),
+            RequestStore(self.engine),
             CordonStore(self.engine),
             DrillStore(self.engine),
             ProfileStore(self.engine),

@@ -49,7 +49,7 @@ def bench(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bench]:
         stores.jobs.commit(runs, ends, at(1))
     drills = DrillStore(made.engine)
     drills.begin("j1", ["kill"], 1, None, NOW)
-    drills.strike(drills.going_on()["j1"], Strike(0, "kill", 1, 1, stores.jobs.term, NOW), NOW)
+    drills.strike(drills.list_active()["j1"], Strike(0, "kill", 1, 1, stores.jobs.term, NOW), NOW)
     shown = [RankRow(1, 0, 1, 0, 2, "a", 7, "training", 0.1), RankRow(2, 1, 1, 2, 4, "a", 9, "training", 0.4),
              RankRow(3, None, 1, None, None, "a", 8, "compiling")]  # fmt: skip
     stores.jobs.show_ranks("j1", shown)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from workers.spec.model import JobSpec
 
 SCRIPT = {"script": "program.py", "program": None, "shard_batch": None, "steps": None, "shards": None}
@@ -18,7 +18,7 @@ def test_submitting_or_cloning_with_several_ranks_is_refused(bench, ranks, field
 
 def test_a_stored_job_loads_but_scales_to_one_rank_only(bench):
     spec = bench.submit(**SCRIPT, ranks={"initial": 1}, resources={"npu": 1}).json()["spec"]
-    job = WishStore(bench.engine).submit("old", JobSpec.model_validate(spec | {"ranks": {"max": 2}}), bench.now)
+    job = RequestStore(bench.engine).submit("old", JobSpec.model_validate(spec | {"ranks": {"max": 2}}), bench.now)
     refused = bench.operator.post(f"/v1/jobs/{job}/scale", json={"ranks": 2})
     assert (refused.status_code, "one rank" in refused.json()["detail"]) == (422, True)
     assert bench.operator.post(f"/v1/jobs/{job}/scale", json={"ranks": 1}).status_code == 202

@@ -25,7 +25,7 @@ def running(bench: Bench) -> str:
 def end(bench: Bench, job: str, said: Reason = NOTHING) -> None:
     """End the job's profile as the controller does."""
     stores = bench.lead()
-    stores.profiles.end(stores.profiles.going_on()[job], said, stores.jobs.term, at(1))
+    stores.profiles.end(stores.profiles.list_active()[job], said, stores.jobs.term, at(1))
 
 
 def test_a_job_that_does_not_train_is_refused_with_what_to_do(bench: Bench) -> None:

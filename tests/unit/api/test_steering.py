@@ -12,11 +12,11 @@ def test_a_drained_node_says_so_and_only_operators_may(bench: Bench) -> None:
     assert bench.user.post("/v1/nodes/a1/drain", json={}).status_code == 403
     answer = bench.operator.post("/v1/nodes/node-a/drain", json={"deadline": 60, "reason": "new disks"})
     assert answer.status_code == 202
-    holding = bench.app.state.backend.cordons.holding()
+    holding = bench.app.state.backend.cordons.list_active()
     assert [(item.node, item.kind, item.by) for item in holding] == [("a1", "drain", at(60))]
     assert bench.operator.post("/v1/nodes/b/cordon", json={}).status_code == 404
     assert bench.operator.post("/v1/nodes/a/uncordon").status_code == 202
-    assert bench.app.state.backend.cordons.holding() == ()
+    assert bench.app.state.backend.cordons.list_active() == ()
     wrong = bench.operator.post("/v1/nodes/a/drain", json={"deadline": -1})
     assert (wrong.status_code, wrong.json()["errors"][0]["field"]) == (422, "deadline")
 

@@ -13,7 +13,7 @@ from service.settings import Settings
 from service.store.backup import back_up, restore
 from service.store.engine import writing
 from service.store.queries import Queries
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from tests.builders import NOW, spec
 from tests.databases import Databases
 from tests.postgres import Postgres
@@ -31,7 +31,7 @@ def test_what_came_after_the_backup_is_gone_and_the_rest_is_there(
 ) -> None:
     settings = Settings(home=tmp_path, database=database or "")
     settings.save()
-    wishes = WishStore(bench.engine)
+    wishes = RequestStore(bench.engine)
     wishes.submit("before", spec(), NOW)
     with writing(bench.engine) as connection:  # as it was before a newer release
         connection.exec_driver_sql("DROP TABLE cordons")
@@ -55,7 +55,7 @@ def test_what_came_after_the_backup_is_gone_and_the_rest_is_there(
 def test_an_archive_that_was_unpacked_and_packed_again_is_taken_too(tmp_path: Path) -> None:
     databases, settings = Databases(tmp_path), Settings(home=tmp_path)
     settings.save()
-    WishStore(databases.engine).submit("before", spec(), NOW)
+    RequestStore(databases.engine).submit("before", spec(), NOW)
     back_up(settings, tmp_path / "archive")
     databases.close()
     with tarfile.open(tmp_path / "archive") as archive:
@@ -81,7 +81,7 @@ def test_nothing_is_restored_over_the_tables_of_a_newer_release(tmp_path: Path, 
 
 def test_an_archive_that_is_none_changes_nothing(bench: Databases, tmp_path: Path) -> None:
     settings = Settings(home=tmp_path)
-    WishStore(bench.engine).submit("mine", spec(), NOW)
+    RequestStore(bench.engine).submit("mine", spec(), NOW)
     bench.close()
     with tarfile.open(tmp_path / "other", "x:gz") as archive:
         archive.add(__file__, "something")

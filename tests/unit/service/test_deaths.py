@@ -9,7 +9,7 @@ import pytest
 from ray.exceptions import GetTimeoutError
 
 from service.cluster import ray_cluster
-from service.cluster.deaths import why_dead
+from service.cluster.actor_errors import summarize_actor_error
 from service.cluster.names import HostName
 from service.control.state.observation import Dead, Node, Reporting
 from tests.builders import report
@@ -38,7 +38,7 @@ FULL = """OOM kill reason: Memory usage 7441809408B exceeded threshold of 740109
     ids=["died", "memory full", "one line"],
 )
 def test_the_reason_is_found(text: str, wanted: str) -> None:
-    assert why_dead(text) == wanted
+    assert summarize_actor_error(text) == wanted
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_a_node_is_away_that_cannot_end_a_host(
             raise answer
         return answer
 
-    for name, value in {"seen_nodes": ((), {}), "listed": (), "found_actor": None, "is_alive": True}.items():
+    for name, value in {"list_nodes": ((), {}), "listed": (), "find_actor": None, "is_alive": True}.items():
         monkeypatch.setattr(ray_cluster, name, lambda *_, value=value: value)
     monkeypatch.setattr(ray_cluster, "clear_host", MagicMock())
     monkeypatch.setattr(ray_cluster.ray, "get", get)
@@ -81,7 +81,7 @@ def test_hosts_that_cannot_be_ended_hold_up_no_command(monkeypatch: pytest.Monke
         answers.wait(30)
         return Dead("ended", False, True)
 
-    for name, value in {"seen_nodes": ((), {}), "listed": (well,), "found_actor": MagicMock()}.items():
+    for name, value in {"list_nodes": ((), {}), "listed": (well,), "find_actor": MagicMock()}.items():
         monkeypatch.setattr(ray_cluster, name, lambda *_, value=value: value)
     monkeypatch.setattr(ray_cluster.RayCluster, "_listen", lambda *_: None)
     monkeypatch.setattr(ray_cluster.RayCluster, "_ended", end)
@@ -109,9 +109,9 @@ def test_the_cluster_is_watched_on_whatever_ray_raises(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(ray_cluster, "NODES_POLL_SECONDS", 0.01)
     monkeypatch.setattr(ray_cluster, "REPORT_WAIT_SECONDS", 0.01)
-    monkeypatch.setattr(ray_cluster, "seen_nodes", lambda: answer(looks, ((node,), {})))
+    monkeypatch.setattr(ray_cluster, "list_nodes", lambda: answer(looks, ((node,), {})))
     monkeypatch.setattr(ray_cluster, "listed", lambda: (well,))
-    monkeypatch.setattr(ray_cluster, "found_actor", MagicMock())
+    monkeypatch.setattr(ray_cluster, "find_actor", MagicMock())
     monkeypatch.setattr(ray_cluster.ray, "get", lambda ref, timeout: answer(reports, encode(report(1).report)))
     cluster = ray_cluster.RayCluster(tmp_path)
     eventually(lambda: cluster.capacity().nodes == (node,), 5)

@@ -92,10 +92,10 @@ def test_one_drill_at_a_time_and_its_faults_cost_no_node(bench: Bench) -> None:
     store.begin(made, ["kill"], 1, None, NOW)
     with pytest.raises(Conflict, match="drill in progress"):
         store.begin(made, ["kill"], 1, None, NOW)
-    drill = store.going_on()[made]
+    drill = store.list_active()[made]
     store.strike(drill, replace(STRIKE, term=stores.jobs.term), NOW)
-    assert store.going_on()[made].strikes[0].fault == "kill"
-    assert CordonStore(bench.engine).fates(NOW) == ()
+    assert store.list_active()[made].strikes[0].fault == "kill"
+    assert CordonStore(bench.engine).list_host_outcomes(NOW) == ()
     store.end(drill, stores.jobs.term, NOW)
-    assert store.going_on() == {}
+    assert store.list_active() == {}
     store.begin(made, ["stop"], 1, None, NOW)

@@ -9,23 +9,23 @@ from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import Seen
 from service.store.jobs import JobStore
 from service.store.lease import new_term
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from tests.builders import NOW, host, job, live, report, spec
 from tests.databases import Databases
 from workers.messages.reason import Reason
 
 
 def test_a_reworded_status_emits_no_event():
-    reason = Reason.of("parked", count=1, least="2 ranks")
-    snapshot = Snapshot(job(reason=Reason("earlier wording", reason.parts)), None, ())
-    for why, count in ((reason, 0), (Reason.of("parked", count=1, least="3 ranks"), 1)):
-        decision = decide(snapshot, Offer((), why), Seen({}), NOW, str)
-        assert (len(decision.events), decision.job.reason) == (count, why)
+    paused = decide(Snapshot(job(desired_paused=True), None, ()), Offer((), ""), Seen({}), NOW, str)
+    assert len(paused.events) == 1
+    reworded = replace(paused.job, reason=Reason("earlier wording", paused.job.reason.parts))
+    again = decide(Snapshot(reworded, None, ()), Offer((), ""), Seen({}), NOW, str)
+    assert (len(again.events), again.job.reason) == (0, paused.job.reason)
 
 
 def test_a_reworded_blockage_emits_no_event(tmp_path, database):
     databases = Databases(tmp_path, database)
-    WishStore(databases.engine).submit("j1", spec(), NOW)
+    RequestStore(databases.engine).submit("j1", spec(), NOW)
     store = JobStore(databases.engine, new_term(databases.engine, "test", NOW))
     waiting = store.load("j1")
     running = replace(waiting.snapshot.job, phase=Phase.RUNNING, generation=1, next_host=3)

@@ -14,14 +14,14 @@ from service.control.scheduling.holders import Holder, held_by, waits_for_capaci
 from service.control.state.job import Phase
 from service.control.state.observation import Capacity, Node, Reporting, Seen
 from service.controller.status import StatusWriter
+from service.store.allocations import holders
 from service.store.engine import reading, writing
-from service.store.holding import holders
 from service.store.jobs import JobStore, Versioned
 from service.store.lease import new_term
 from service.store.listing import Listing
 from service.store.queries import Queries
+from service.store.requests import RequestStore
 from service.store.tables import jobs
-from service.store.wishes import WishStore
 from tests.builders import NOW, generation, host, report, spec
 from tests.databases import Databases
 from workers.messages.reason import Reason
@@ -72,7 +72,7 @@ def using(number: int, usage: Usage) -> Reporting:
 
 def test_the_api_names_them_to_a_job_that_waits(tmp_path: Path, database: str | None) -> None:
     databases = Databases(tmp_path, database)
-    wishes, queries = WishStore(databases.engine), Queries(databases.engine, databases.bulk_engine)
+    wishes, queries = RequestStore(databases.engine), Queries(databases.engine, databases.bulk_engine)
     store = JobStore(databases.engine, new_term(databases.engine, "test", NOW))
     for job in ("busy", "waits"):
         wishes.submit(job, spec(name=job), NOW)
@@ -103,7 +103,7 @@ def test_the_api_names_them_to_a_job_that_waits(tmp_path: Path, database: str | 
 def test_a_job_is_told_to_give_back_no_part_of_a_replica(tmp_path: Path, database: str | None) -> None:
     databases = Databases(tmp_path, database)
     store = JobStore(databases.engine, new_term(databases.engine, "test", NOW))
-    WishStore(databases.engine).submit("busy", spec(ranks={"initial": 4, "min": 1}, layout={"stages": 2}), NOW)
+    RequestStore(databases.engine).submit("busy", spec(ranks={"initial": 4, "min": 1}, layout={"stages": 2}), NOW)
     before = store.load("busy")
     started = replace(before.snapshot.job, phase=Phase.LAUNCHING, generation=1, next_host=5)
     store.commit(before, Decision(started, generation(), tuple(map(host, range(1, 5)))), NOW)
@@ -115,7 +115,7 @@ def test_a_job_is_told_to_give_back_no_part_of_a_replica(tmp_path: Path, databas
 
 def test_a_job_that_waited_through_an_upgrade_is_told_too_and_only_once(tmp_path: Path, database: str | None) -> None:
     databases = Databases(tmp_path, database)
-    WishStore(databases.engine).submit("waits", spec(), NOW)
+    RequestStore(databases.engine).submit("waits", spec(), NOW)
     store = JobStore(databases.engine, new_term(databases.engine, "test", NOW))
 
     def turn() -> Versioned:

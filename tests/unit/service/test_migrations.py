@@ -14,7 +14,7 @@ from service.store.jobs import JobStore
 from service.store.listing import Listing
 from service.store.metrics import Series
 from service.store.queries import Queries
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from tests.builders import NOW
 from tests.databases import Databases
 from tests.migrations.kept import RELEASES, bring
@@ -131,7 +131,7 @@ def test_checkpoints_are_read_whole(kept: Databases, files: Path) -> None:
 
 
 def test_a_migrated_database_takes_new_events(kept: Databases) -> None:
-    queries, wishes = Queries(kept.engine, kept.bulk_engine), WishStore(kept.engine)
+    queries, wishes = Queries(kept.engine, kept.bulk_engine), RequestStore(kept.engine)
     job = named(queries, "running")
     wishes.cancel(job, NOW)
     assert queries.events(job, 0, 1000)[-1]["kind"] == "CANCEL"

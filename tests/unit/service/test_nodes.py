@@ -145,9 +145,9 @@ def test_wishes_about_nodes_replace_each_other(database: str | None, tmp_path: o
     JobStore(databases.engine, new_term(databases.engine, "test", NOW)).show_nodes(same, NOW)
     store.close("ax", "first", NOW)
     store.close("ax", "second", NOW, at(60), is_left=True)
-    assert [(item.kind, item.why, item.by) for item in store.holding()] == [(DRAIN, "second", at(60))]
+    assert [(item.kind, item.why, item.by) for item in store.list_active()] == [(DRAIN, "second", at(60))]
     store.open("ax", NOW)
-    assert store.holding() == ()
+    assert store.list_active() == ()
     with pytest.raises(NotFound):
         store.close("c", "", NOW)
     for several in ("node-a", "a"):

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 import api.cli.__main__  # noqa: F401 - its commands belong to the app
 from api.cli.shell import app
 from api.client import Client, NotReachable
-from service.proxies import is_here, past_proxies
+from service.proxies import bypass_proxies, is_local_url
 from service.settings import Settings
 
 VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY")
@@ -83,7 +83,7 @@ def test_a_proxy_that_cannot_be_used_is_named(proxied: list[str], monkeypatch: p
 
 def test_libraries_of_the_services_reach_loopback_too(proxied: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     """MLflow's client asks by `requests`."""
-    for name, value in past_proxies(os.environ).items():
+    for name, value in bypass_proxies(os.environ).items():
         monkeypatch.setenv(name, value)
     with answering(b"{}") as (place, heard):
         assert requests.get(f"http://{place}/api", timeout=10).json() == {}
@@ -92,8 +92,8 @@ def test_libraries_of_the_services_reach_loopback_too(proxied: list[str], monkey
 
 
 def test_what_the_environment_already_sends_past_proxies_stays_so() -> None:
-    assert past_proxies({"NO_PROXY": "*"})["no_proxy"] == "*"
-    assert past_proxies({"no_proxy": "db.lan, localhost"})["NO_PROXY"] == "db.lan,localhost,127.0.0.1,::1"
+    assert bypass_proxies({"NO_PROXY": "*"})["no_proxy"] == "*"
+    assert bypass_proxies({"no_proxy": "db.lan, localhost"})["NO_PROXY"] == "db.lan,localhost,127.0.0.1,::1"
 
 
 @pytest.mark.parametrize(
@@ -105,4 +105,4 @@ def test_what_the_environment_already_sends_past_proxies_stays_so() -> None:
     ],
 )  # fmt: skip
 def test_this_machine_is_known_by_its_names(url: str, expected: bool) -> None:
-    assert is_here(url) is expected
+    assert is_local_url(url) is expected

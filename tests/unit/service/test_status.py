@@ -10,14 +10,14 @@ from service.controller.status import StatusWriter
 from service.store.jobs import JobStore
 from service.store.lease import new_term
 from service.store.queries import Queries
-from service.store.wishes import WishStore
+from service.store.requests import RequestStore
 from tests.builders import NOW, host, live, report, spec
 from tests.databases import Databases
 
 
 def test_a_newcomer_says_what_it_is_at_and_is_no_rank_yet(tmp_path: Path, database: str | None) -> None:
     databases = Databases(tmp_path, database)
-    WishStore(databases.engine).submit("j1", spec(), NOW)
+    RequestStore(databases.engine).submit("j1", spec(), NOW)
     store = JobStore(databases.engine, new_term(databases.engine, "test", NOW))
     before = store.load("j1")
     trains = replace(before.snapshot.job, phase=Phase.LAUNCHING, generation=1, next_host=6)

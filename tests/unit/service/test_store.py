@@ -28,8 +28,8 @@ from service.store.lease import FileLease, new_term
 from service.store.logs import Wanted
 from service.store.metrics import Series
 from service.store.queries import Queries
+from service.store.requests import RequestStore
 from service.store.rows import generation_from
-from service.store.wishes import WishStore
 from tests.builders import NOW, at, generation, host, live, spec
 from tests.databases import Databases
 from workers.messages.reason import Reason
@@ -41,7 +41,7 @@ class Bench(Databases):
 
     def __init__(self, folder: Path, url: str | None) -> None:
         super().__init__(folder, url)
-        self.wishes = WishStore(self.engine)
+        self.wishes = RequestStore(self.engine)
         self.queries = Queries(self.engine, self.bulk_engine)
         self.lead()
 
@@ -476,11 +476,11 @@ def test_a_node_that_cost_three_jobs_a_rank_is_found_until_somebody_opens_it_aga
         before = bench.submit(name)
         lost = replace(host(1), fault="RANK_CRASH", lost_at=at(1))
         bench.commit(before, before.snapshot.job, live(), (lost, host(2, node="b")))
-    assert list(find_failing_nodes(cordons.fates(at(2)))) == ["a"]
-    assert cordons.fates(at(4000)) == (), "an hour later nobody remembers"
+    assert list(find_failing_nodes(cordons.list_host_outcomes(at(2)))) == ["a"]
+    assert cordons.list_host_outcomes(at(4000)) == (), "an hour later nobody remembers"
     cordons.close("a", "", at(3))
     cordons.open("a", at(4))
-    assert find_failing_nodes(cordons.fates(at(5))) == {}
+    assert find_failing_nodes(cordons.list_host_outcomes(at(5))) == {}
 
 
 def test_rejected_layout_of_an_earlier_release_stays_rejected(bench):

@@ -13,8 +13,8 @@ from service.store.bulk import BulkStore
 from service.store.jobs import JobStore
 from service.store.lease import new_term
 from service.store.queries import Queries
+from service.store.requests import RequestStore
 from service.store.tracking import Point, Tracked, TrackStore
-from service.store.wishes import WishStore
 from service.tracking.tracker import RETRY_AFTER, Tracker
 from tests.builders import NOW, spec
 from tests.databases import Databases
@@ -46,8 +46,8 @@ class Bench(Databases):
 
     def __init__(self, folder: Path, url: str | None) -> None:
         super().__init__(folder, url)
-        WishStore(self.engine).submit("j1", spec(track=["tensorboard"]), NOW)
-        WishStore(self.engine).submit("j2", spec(), NOW)
+        RequestStore(self.engine).submit("j1", spec(track=["tensorboard"]), NOW)
+        RequestStore(self.engine).submit("j2", spec(), NOW)
         term = new_term(self.engine, "test", NOW)
         self.jobs, self.bulk = JobStore(self.engine, term), BulkStore(self.engine, self.bulk_engine, term)
         self.begun: list[Kept] = []

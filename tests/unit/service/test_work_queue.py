@@ -37,6 +37,6 @@ def test_a_clock_that_was_set_back_leaves_nobody_waiting() -> None:
     queue = WorkQueue()
     queue.add_at("a", at(3600), None)
     queue.back_off("b", "why", at(3600))
-    queue.begin_anew(["a", "b"])
+    queue.reset(["a", "b"])
     assert queue.take_due(NOW) == {"a", "b"}
     assert not queue.rests("b", NOW)

@@ -15,7 +15,7 @@ from workers.messages.compact import compact, expand
 from workers.messages.reason import SENTENCES, Reason, error_code, kind_of, kinds_in, parts_of
 from workers.program import Program
 from workers.rank.rank_main import _failure
-from workers.script.running import summary_of
+from workers.script.running import summarize_error
 from workers.wire.protocol import decode, encode
 from workers.wire.reports import HostReport, Lost, RankReport
 
@@ -81,8 +81,8 @@ def test_hints_have_codes():
 
 
 def test_script_messages_have_codes():
-    assert kinds_in(summary_of(ModuleNotFoundError("no module", name="mindcv"))) == {"caused", "refused_module"}
-    assert summary_of(ValueError("no such model")) == "ValueError: no such model"
+    assert kinds_in(summarize_error(ModuleNotFoundError("no module", name="mindcv"))) == {"caused", "refused_module"}
+    assert summarize_error(ValueError("no such model")) == "ValueError: no such model"
     reason = expand(compact("heard_resume_rerunning", compact("heard_resume_file_lost", "lost:{1}")))
     assert reason.parts["values"]["why"] == {"kind": "heard_resume_file_lost", "values": {"path": "lost:{1}"}}
 

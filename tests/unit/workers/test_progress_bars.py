@@ -6,23 +6,23 @@ from types import SimpleNamespace
 import pytest
 from tqdm import tqdm
 
-from workers.script.printed import Printed, hear
+from workers.script.output_capture import OutputParser, capture_stream
 from workers.storage.folder import open_storage
 
 
 def capture(folder, generation=1):
     """Return a rank's output stream, and the (step, zero-based epoch, loss) tuples that it reports."""
-    reports, printed = [], Printed()
+    reports, printed = [], OutputParser()
     attempt = SimpleNamespace(
         work=SimpleNamespace(job="j"),
         plan=SimpleNamespace(members=[0], generation=generation),
         storage=open_storage(str(folder)),
-        is_told=False,
+        has_hooks=False,
         enter=lambda step: None,
         tell=lambda step, epoch, metrics: reports.append((step, epoch, metrics["loss"])),
     )
     printed.listen(attempt)
-    return hear(io.TextIOWrapper(io.BytesIO()), printed), reports
+    return capture_stream(io.TextIOWrapper(io.BytesIO()), printed), reports
 
 
 def draw(stream, label, losses, **options):

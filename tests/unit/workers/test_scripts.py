@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from workers.numerics.epochs import Place, convert_place
-from workers.script.agreement import NOTHING, Agreement, Wish, agree_on_reason, alike
-from workers.script.losses import Counter, Epochs, Told, told_by
+from workers.script.agreement import NOTHING, Agreement, Request, agree_on_reason, find_replicated
+from workers.script.log_parsing import Counter, Epochs, Progress, parse_progress
 from workers.script.running import variables
 from workers.wire.protocol import Member, Plan
 
@@ -17,35 +17,35 @@ from workers.wire.protocol import Member, Plan
 @pytest.mark.parametrize(
     ("line", "told"),
     [
-        ("epoch: 4 step: 10, loss is 1.70", Told(1.7, 4, 10)),
-        ("epoch: 9, step: 0, loss is 1.56", Told(1.56, 9, 0)),
-        ("INFO - Epoch: [1/2], batch: [3/10], loss: 2.31, lr: 0.001", Told(2.31, 1, 3, 10)),
-        ("{ Epoch:[  3/  3], step:[   10/   10], loss:[4.534/4.531], per_step_time: 52ms", Told(4.534, 3, 10, 10)),
-        ("Epoch 3: loss=5e-2", Told(0.05, 3)),
-        ("epoch: 3, train_loss: 0.5, val_loss: 0.6", Told(0.5, 3)),
-        ("Epoch 3, Loss: 0.5, Test Acc: 0.9", Told(0.5, 3)),
+        ("epoch: 4 step: 10, loss is 1.70", Progress(1.7, 4, 10)),
+        ("epoch: 9, step: 0, loss is 1.56", Progress(1.56, 9, 0)),
+        ("INFO - Epoch: [1/2], batch: [3/10], loss: 2.31, lr: 0.001", Progress(2.31, 1, 3, 10)),
+        ("{ Epoch:[  3/  3], step:[   10/   10], loss:[4.534/4.531], per_step_time: 52ms", Progress(4.534, 3, 10, 10)),
+        ("Epoch 3: loss=5e-2", Progress(0.05, 3)),
+        ("epoch: 3, train_loss: 0.5, val_loss: 0.6", Progress(0.5, 3)),
+        ("Epoch 3, Loss: 0.5, Test Acc: 0.9", Progress(0.5, 3)),
         ("Test: epoch 3, loss 0.4", None),
         ("loss: 0.4", None),
         ("epoch 3, val loss 0.4", None),
         ("epoch 3 begins", None),
     ],
 )
-def test_the_usual_lines_are_read(line: str, told: Told | None) -> None:
-    assert told_by(line) == told
+def test_the_usual_lines_are_read(line: str, told: Progress | None) -> None:
+    assert parse_progress(line) == told
 
 
 def test_steps_count_on_over_epochs_also_in_a_later_attempt() -> None:
     first = Counter()
-    lines = [Told(1.0, epoch, step) for epoch in range(3) for step in (0, 4, 8)]
+    lines = [Progress(1.0, epoch, step) for epoch in range(3) for step in (0, 4, 8)]
     assert [first.count(line) for line in lines] == [1, 5, 9, 13, 17, 21, 25, 29, 33]
-    assert Counter(first.epochs).count(Told(1.0, 2, 0)) == 25
-    assert Counter().count(Told(1.0, 3, 2, 10)) == 22
-    assert Counter(Epochs(1, 1)).count(Told(1.0, 7)) == 7
+    assert Counter(first.epochs).count(Progress(1.0, 2, 0)) == 25
+    assert Counter().count(Progress(1.0, 3, 2, 10)) == 22
+    assert Counter(Epochs(1, 1)).count(Progress(1.0, 7)) == 7
 
 
 def test_a_step_that_counts_on_over_epochs_is_taken_as_it_is() -> None:
     first = Counter(ranks=2)
-    lines = [Told(1.0, epoch, step) for epoch, step in ((1, 100), (1, 200), (2, 300), (2, 400), (3, 500))]
+    lines = [Progress(1.0, epoch, step) for epoch, step in ((1, 100), (1, 200), (2, 300), (2, 400), (3, 500))]
     assert [first.count(line) for line in lines] == [100, 200, 300, 400, 500]
     for ranks in (2, 3):
         later = Counter(first.epochs, ranks)
@@ -55,27 +55,27 @@ def test_a_step_that_counts_on_over_epochs_is_taken_as_it_is() -> None:
 def test_steps_that_seemed_to_count_on_never_go_back() -> None:
     """As where a loop prints each thousandth step of all, by its number within epochs of 700."""
     counter = Counter()
-    found = [counter.count(Told(1.0, epoch, step)) for epoch, step in ((2, 300), (3, 600), (5, 200), (6, 500))]
+    found = [counter.count(Progress(1.0, epoch, step)) for epoch, step in ((2, 300), (3, 600), (5, 200), (6, 500))]
     assert found == sorted(set(found))
 
 
 def test_epochs_may_count_from_zero_where_lines_name_their_steps() -> None:
     counter = Counter()
-    assert [counter.count(Told(1.0, epoch, step, 10)) for epoch in (0, 1, 2) for step in (5, 10)] == [
+    assert [counter.count(Progress(1.0, epoch, step, 10)) for epoch in (0, 1, 2) for step in (5, 10)] == [
         5, 10, 15, 20, 25, 30,
     ]  # fmt: skip
 
 
 def test_no_two_steps_have_one_number_when_other_ranks_make_longer_epochs() -> None:
     two = Counter(ranks=2)
-    lines = [Told(1.0, epoch, step) for epoch in range(3) for step in (0, 4)]
+    lines = [Progress(1.0, epoch, step) for epoch in range(3) for step in (0, 4)]
     assert [two.count(line) for line in lines] == [1, 5, 9, 13, 17, 21]
     one = Counter(two.epochs, 1)
-    lines = [Told(1.0, epoch, step) for epoch in (2, 3) for step in (0, 4, 8, 12)]
+    lines = [Progress(1.0, epoch, step) for epoch in (2, 3) for step in (0, 4, 8, 12)]
     assert [one.count(line) for line in lines] == [17, 21, 25, 29, 33, 37, 41, 45]
-    assert Counter(one.epochs, 1).count(Told(1.0, 4, 0)) == 49, "an attempt with as many goes on counting"
+    assert Counter(one.epochs, 1).count(Progress(1.0, 4, 0)) == 49, "an attempt with as many goes on counting"
     four = Counter(one.epochs, 4)
-    assert [four.count(Told(1.0, epoch, 1, 4)) for epoch in (4, 5, 6)] == [49, 53, 57], "lines name the steps"
+    assert [four.count(Progress(1.0, epoch, 1, 4)) for epoch in (4, 5, 6)] == [49, 53, 57], "lines name the steps"
 
 
 def among(ranks: int, act: Callable[[int, Callable[[Any], Any]], Any]) -> list[Any]:
@@ -107,8 +107,8 @@ def test_all_ranks_hear_of_a_wish_after_the_same_step() -> None:
         agreement, now, heard = Agreement(gather, 0.0), 0.0, []
         for step in range(1, 400):
             now += 0.01 * (1 + rank)  # one is slower, and its clock another one
-            wish = Wish(save=True) if rank == 1 and step > 200 and not heard else NOTHING
-            if agreement.hear(step, wish, now).save:
+            wish = Request(save=True) if rank == 1 and step > 200 and not heard else NOTHING
+            if agreement.exchange(step, wish, now).save:
                 heard.append(step)
         return heard
 
@@ -120,14 +120,14 @@ def test_all_ranks_hear_of_a_wish_after_the_same_step() -> None:
 
 def test_tensors_that_all_hold_alike_are_found() -> None:
     def look(rank: int, gather: Callable[[Any], Any]) -> frozenset[str]:
-        return alike({"same": np.arange(5.0), "mean": np.full(3, float(rank)), "empty": np.zeros(0)}, gather)
+        return find_replicated({"same": np.arange(5.0), "mean": np.full(3, float(rank)), "empty": np.zeros(0)}, gather)
 
     assert among(3, look) == [frozenset({"same", "empty"})] * 3
 
 
 def test_ranks_with_other_tensors_hold_nothing_alike() -> None:
     def look(rank: int, gather: Callable[[Any], Any]) -> frozenset[str]:
-        return alike({f"stage{rank}": np.arange(5.0 + rank)}, gather)
+        return find_replicated({f"stage{rank}": np.arange(5.0 + rank)}, gather)
 
     assert among(2, look) == [frozenset()] * 2
 

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from service.planning.layouts import Choice, choices
-from service.planning.ways import Topology, build_topology
+from service.planning.topology import Topology, build_topology
 from tests.unit.service.test_planning import MB, by_layout, survey
 from workers.wire.costs import Link, Survey
 

@@ -16,7 +16,7 @@ from workers.wire.reports import Result
 POLL_SECONDS = 0.1
 
 
-def end_together(attempt: Attempt, weights: str, checkpoint: int) -> Result:
+def await_completion(attempt: Attempt, weights: str, checkpoint: int) -> Result:
     """Wait until all ranks' scripts have finished, and return the job's result."""
     job, storage = attempt.work.job, attempt.storage
     marks = [f"{folder(job)}/ended/{attempt.plan.generation}-{rank}" for rank in range(len(attempt.plan.members))]

@@ -13,7 +13,7 @@ from workers.errors import StorageError
 from workers.host.output import shown
 from workers.rank.rank_main import Tolerant
 from workers.script.attempt import Attempt
-from workers.script.losses import Counter, Epochs
+from workers.script.log_parsing import Counter, Epochs
 from workers.script.progress_bars import BAR, ProgressReader
 from workers.storage.lineage import folder
 
@@ -22,7 +22,7 @@ MAX_UNENDED_CHARACTERS = 2000
 """Maximum buffered tail of an unterminated line."""
 
 
-class Printed:
+class OutputParser:
     """Collects and parses the lines of a rank's output streams."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class Printed:
         self._reader = ProgressReader()
         self._first_epoch = 1
         """The number that the script prints for its first epoch: 0 or 1."""
-        self._has_heard = False
+        self._has_progress = False
 
     def listen(self, attempt: Attempt) -> None:
         """Report the losses of an attempt that are printed from now on."""
@@ -41,7 +41,7 @@ class Printed:
         self._first_epoch = min([1, *(epochs.first for epochs in earlier)])
         self._attempt = attempt
 
-    def hear(self, line: str) -> None:
+    def add_line(self, line: str) -> None:
         """Process one line."""
         self.last.append(line)
         self.report_progress(line)
@@ -49,14 +49,14 @@ class Printed:
     def report_progress(self, text: str) -> None:
         """Report the step and loss in a line, or in one frame of a progress bar."""
         attempt = self._attempt
-        if attempt is None or attempt.is_told or (told := self._reader.read(text)) is None:
+        if attempt is None or attempt.has_hooks or (progress := self._reader.read(text)) is None:
             return
-        known, step = self._counter.epochs, self._counter.count(told)
-        if not self._has_heard:
+        known, step = self._counter.epochs, self._counter.count(progress)
+        if not self._has_progress:
             attempt.enter(step - 1)
-        self._has_heard = True
-        self._first_epoch = min(self._first_epoch, 1 if told.epoch is None else told.epoch)
-        attempt.tell(step, max(0, (told.epoch or 0) - self._first_epoch), {"loss": told.loss})
+        self._has_progress = True
+        self._first_epoch = min(self._first_epoch, 1 if progress.epoch is None else progress.epoch)
+        attempt.tell(step, max(0, (progress.epoch or 0) - self._first_epoch), {"loss": progress.loss})
         if (found := self._counter.epochs) is not None and found != known:
             with contextlib.suppress(StorageError):  # affects only the step numbering of later attempts
                 key = f"{_folder(attempt)}/{attempt.plan.generation:08d}.json"
@@ -73,10 +73,10 @@ def _read_epochs(attempt: Attempt) -> list[Epochs]:
     return [Epochs(**json.loads(data)) for key in keys if (data := attempt.storage.read(key)) is not None]
 
 
-class Heard(Tolerant):
-    """A stream that also passes its lines to `printed`."""
+class CapturedStream(Tolerant):
+    """A stream that also passes its lines to `parser`."""
 
-    printed: Printed
+    parser: OutputParser
     _rest = ""
 
     def write(self, text: str) -> int:
@@ -86,7 +86,7 @@ class Heard(Tolerant):
         self._rest = rest[rest.rfind("\r", 0, -1) + 1 :][-MAX_UNENDED_CHARACTERS:]
         for line in lines:
             self._report_frames(line)
-            self.printed.hear(shown(line))
+            self.parser.add_line(shown(line))
         self._report_frames(rest)
         return super().write(text)
 
@@ -94,11 +94,11 @@ class Heard(Tolerant):
         """Report the progress-bar frames that a carriage return has overwritten."""
         for frame in line.removesuffix("\r").split("\r")[:-1]:
             if BAR.search(frame):
-                self.printed.report_progress(frame)
+                self.parser.report_progress(frame)
 
 
-def hear(stream: Any, printed: Printed) -> Heard:
+def capture_stream(stream: Any, parser: OutputParser) -> CapturedStream:
     """Replace a stream with an intercepting one."""
-    made = Heard(stream.detach(), "utf-8", "replace", write_through=True)
-    made.printed = printed
+    made = CapturedStream(stream.detach(), "utf-8", "replace", write_through=True)
+    made.parser = parser
     return made

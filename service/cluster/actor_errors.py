@@ -9,7 +9,7 @@ FIELD = re.compile(r"(class_name|actor_id|pid|name|namespace|ip): ")
 FULL = re.compile(r"Memory usage (\d+)B exceeded threshold of .* of (\d+)B limit")
 
 
-def why_dead(text: str) -> str:
+def summarize_actor_error(text: str) -> str:
     """Extract the cause from an actor death message, skipping its generic first line."""
     if isinstance(text, Reason):
         return text

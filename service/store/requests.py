@@ -25,7 +25,7 @@ LINKS_FOR = timedelta(hours=1)
 """How long used links are remembered: longer than any link is valid."""
 
 
-class WishStore:
+class RequestStore:
     """The API's writes."""
 
     def __init__(self, engine: Engine) -> None:
@@ -88,8 +88,8 @@ class WishStore:
     def cancel(self, job: str, now: datetime) -> None:
         """Request cancellation (idempotent). Raises Conflict if the job has succeeded or failed."""
         with self._writing() as connection:
-            phase, wish = _lock_job(connection, job)
-            if phase is Phase.CANCELLED or wish == "cancel":
+            phase, desired = _lock_job(connection, job)
+            if phase is Phase.CANCELLED or desired == "cancel":
                 return
             if phase.is_terminal:
                 raise Conflict(f"job {job} has already {phase.value.lower()}; there is nothing to cancel")
@@ -115,9 +115,9 @@ class WishStore:
             if phase not in TRAINS:
                 raise Conflict(f"job {job} is not training ({phase.value}); use its latest checkpoint")
             columns = t.jobs.c.step, t.jobs.c.replaying_from, t.jobs.c.desired_save
-            step, replaying_from, wished = connection.execute(sa.select(*columns).where(t.jobs.c.id == job)).one()
-            if replaying_from is not None and wished is not None:
-                step = max(step, wished + 1)  # ranks ignore duplicate requests, and `step` is constant during a replay
+            step, replaying_from, pending = connection.execute(sa.select(*columns).where(t.jobs.c.id == job)).one()
+            if replaying_from is not None and pending is not None:
+                step = max(step, pending + 1)  # ranks ignore duplicate requests, and `step` is constant during a replay
             _update_desired_state(connection, job, desired_save=step)
             text = Reason.of("asks_save", step=step or 0)
             if drill is not None:
@@ -132,13 +132,13 @@ class WishStore:
             text = Reason.of("unpinned") if ranks is None else Reason.of("pinned", ranks=in_ranks(ranks))
             add_event(connection, job, now, "SCALE", text)
 
-    def spread(self, job: str, layout: Layout, now: datetime) -> None:
+    def set_layout(self, job: str, layout: Layout, now: datetime) -> None:
         """Request a layout change (idempotent). Raises Conflict if the job has ended."""
-        wish = layout.model_dump(mode="json")
+        desired = layout.model_dump(mode="json")
         with self._writing() as connection:
             _refuse_ending(connection, job, "given a new layout")
-            if connection.scalar(sa.select(t.jobs.c.desired_layout).where(t.jobs.c.id == job)) != wish:
-                _update_desired_state(connection, job, desired_layout=wish)
+            if connection.scalar(sa.select(t.jobs.c.desired_layout).where(t.jobs.c.id == job)) != desired:
+                _update_desired_state(connection, job, desired_layout=desired)
                 said = "auto" if layout.choice == "auto" else layout.in_words
                 add_event(connection, job, now, "LAYOUT", Reason.of("asks_layout", layout=said))
 
@@ -190,8 +190,8 @@ def _lock_job(connection: Connection, job: str) -> tuple[Phase, str]:
 
 def _refuse_ending(connection: Connection, job: str, what: str) -> Phase:
     """Return a job's phase. Raises Conflict if the job is ending or has ended."""
-    phase, wish = _lock_job(connection, job)
-    if phase.is_terminal or wish == "cancel":
+    phase, desired = _lock_job(connection, job)
+    if phase.is_terminal or desired == "cancel":
         raise Conflict(f"job {job} is ending or has ended ({phase.value}); it cannot be {what}")
     return phase
 

@@ -17,7 +17,7 @@ CRASH_LOOP_EXITS = 3
 """Number of exits during startup after which a component is reported as crash-looping."""
 
 
-def trouble(supervisor_log: Path, since: int) -> str:
+def describe_crash_loop(supervisor_log: Path, since: int) -> str:
     """Describe a crash loop in the supervisor log after byte offset `since`; empty if there is none."""
     ends: Counter[str] = Counter()
     with supervisor_log.open("rb") as file:
@@ -31,7 +31,7 @@ def trouble(supervisor_log: Path, since: int) -> str:
     return ""
 
 
-def last_words(log: Path) -> str:
+def read_last_error(log: Path) -> str:
     """Return a log's last error line, or else its last line; empty if there is neither."""
     try:
         with log.open("rb") as file:

@@ -7,27 +7,27 @@ from typing import Any
 import pytest
 
 from tests.unit.workers.test_script_training import Cells, Channel, training
-from workers.script.printed import MAX_UNENDED_CHARACTERS, Heard, Printed, hear
+from workers.script.output_capture import MAX_UNENDED_CHARACTERS, CapturedStream, OutputParser, capture_stream
 
 
 @pytest.fixture
-def printed() -> Printed:
-    return Printed()
+def printed() -> OutputParser:
+    return OutputParser()
 
 
 @pytest.fixture
-def stream(printed: Printed) -> Heard:
-    return hear(io.TextIOWrapper(io.BytesIO()), printed)
+def stream(printed: OutputParser) -> CapturedStream:
+    return capture_stream(io.TextIOWrapper(io.BytesIO()), printed)
 
 
-def test_lines_are_heard_once_they_end(printed: Printed, stream: Heard) -> None:
+def test_lines_are_heard_once_they_end(printed: OutputParser, stream: CapturedStream) -> None:
     print("epoch", 1, file=stream, end="")
     assert list(printed.last) == []
     print(" loss 0.5\nand", file=stream)
     assert list(printed.last) == ["epoch 1 loss 0.5", "and"]
 
 
-def test_of_a_progress_bar_the_last_state_is_heard(printed: Printed, stream: Heard) -> None:
+def test_of_a_progress_bar_the_last_state_is_heard(printed: OutputParser, stream: CapturedStream) -> None:
     for step in range(10_000):
         stream.write(f"\repoch 1: {step}/10000 loss={1 / (1 + step):.4f}")
         assert len(stream._rest) < 100, "it does not grow"
@@ -37,13 +37,13 @@ def test_of_a_progress_bar_the_last_state_is_heard(printed: Printed, stream: Hea
     assert list(printed.last) == ["epoch 1: 9999/10000 loss=0.0001", "windows"]
 
 
-def test_a_line_that_never_ends_does_not_fill_the_memory(stream: Heard) -> None:
+def test_a_line_that_never_ends_does_not_fill_the_memory(stream: CapturedStream) -> None:
     for _ in range(2 * MAX_UNENDED_CHARACTERS):
         stream.write(".")
     assert len(stream._rest) == MAX_UNENDED_CHARACTERS
 
 
-def test_the_first_loss_is_told_at_once(tmp_path: Path, printed: Printed) -> None:
+def test_the_first_loss_is_told_at_once(tmp_path: Path, printed: OutputParser) -> None:
     """A second report within a moment would wait for the next line, which may be an epoch later."""
 
     class Counting(Channel):
@@ -52,6 +52,6 @@ def test_the_first_loss_is_told_at_once(tmp_path: Path, printed: Printed) -> Non
 
     said, channel = list[dict[str, Any]](), Counting()
     printed.listen(training(tmp_path, 0, 1, None, Cells(), channel)._attempt)
-    printed.hear("epoch 3, step 7, loss 0.5")
+    printed.add_line("epoch 3, step 7, loss 0.5")
     (once,) = said
     assert (once["entered"], once["step"], once["metrics"]) == (6, 7, {"loss": 0.5})

@@ -13,7 +13,7 @@ LOSS = re.compile(rf"\b(?:train_)?loss(?:\s+is)?[^\w+.-]{{0,4}}({NUMBER})", re.I
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class Progress:
     """The progress parsed from one line."""
 
     loss: float
@@ -40,13 +40,13 @@ class Epochs:
         return self.before + max(0, epoch - self.first) * self.steps
 
 
-def told_by(line: str) -> Told | None:
+def parse_progress(line: str) -> Progress | None:
     """Parse a log line. Return None unless it has a training loss and an epoch or step."""
     loss, epoch, step = LOSS.search(line), EPOCH.search(line), STEP.search(line)
     if loss is None or (epoch is None and step is None) or ELSE.search(line, 0, loss.start()):
         return None
     batches = int(step[2] or 0) if step is not None else 0
-    return Told(float(loss[1]), epoch and int(epoch[1]), step and int(step[1]), batches)
+    return Progress(float(loss[1]), epoch and int(epoch[1]), step and int(step[1]), batches)
 
 
 class Counter:
@@ -66,16 +66,16 @@ class Counter:
         self._stride = 1
         self._epoch: int | None = None
 
-    def count(self, told: Told) -> int:
+    def count(self, progress: Progress) -> int:
         """Return the number of steps made by the time of a line."""
-        self._is_from_zero |= told.step == 0
-        done = 1 if told.step is None else told.step + self._is_from_zero
-        epoch = told.epoch or 0
+        self._is_from_zero |= progress.step == 0
+        done = 1 if progress.step is None else progress.step + self._is_from_zero
+        epoch = progress.epoch or 0
         if self._epoch is None:
             known = self._known
             self._from = Epochs(min(epoch, 1), 0) if known is None else Epochs(epoch, 0, known.begin(epoch))
-        if told.batches and (self.epochs is None or self.epochs.steps != told.batches):
-            self._find(told.batches)
+        if progress.batches and (self.epochs is None or self.epochs.steps != progress.batches):
+            self._find(progress.batches)
         elif self._epoch is not None and epoch > self._epoch and self._is_open(done):
             if self._known is None:
                 self._from = Epochs(self._epoch, 0)

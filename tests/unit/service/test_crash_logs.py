@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from service.install.last_words import last_words, trouble
+from service.install.crash_logs import describe_crash_loop, read_last_error
 
 RAY = """Ray runtime started.
 Some Ray subprocesses exited unexpectedly:
@@ -37,7 +37,7 @@ OURS = json.dumps({"event": "ready to lead"}) + "\n" + json.dumps(
 )
 def test_the_line_that_says_most(tmp_path: Path, log: str, wanted: str) -> None:
     (tmp_path / "log").write_text(log)
-    assert last_words(tmp_path / "log") == wanted
+    assert read_last_error(tmp_path / "log") == wanted
 
 
 def test_a_part_that_ends_again_and_again_is_trouble_and_one_end_is_none(tmp_path: Path) -> None:
@@ -45,6 +45,6 @@ def test_a_part_that_ends_again_and_again_is_trouble_and_one_end_is_none(tmp_pat
     end = json.dumps({"event": "service exited", "service": "ray", "why": "no room"}) + "\n"
     log.write_text(3 * end)
     before = log.stat().st_size
-    assert trouble(log, 0) == "ray keeps exiting: no room"
+    assert describe_crash_loop(log, 0) == "ray keeps exiting: no room"
     log.write_text(5 * end)
-    assert trouble(log, before) == ""
+    assert describe_crash_loop(log, before) == ""
