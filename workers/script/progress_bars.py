@@ -52,6 +52,5 @@ class ProgressReader:
             return None
         self._total, self._position = total, done
         # Only a restart shows that the bar spans one epoch, and not the whole run.
-        return Progress(
-            float(loss[1]), int(epoch[1]) if epoch else self._restarts, done, total if self._restarts else 0
-        )
+        batches = total if self._restarts else 0
+        return Progress(float(loss[1]), int(epoch[1]) if epoch else self._restarts, done, batches)

@@ -19,20 +19,11 @@ from workers.errors import ProgramError, StorageError, WorkerError
 from workers.messages.reason import Reason
 from workers.rank import rank_main
 from workers.rank.host_channel import HostChannel
-from workers.script import hooks
+from workers.script import hooks, running
 from workers.script.attempt import Attempt
 from workers.script.completion import await_completion
 from workers.script.output_capture import OutputParser, capture_stream
 from workers.script.preemption import Preemption
-from workers.script.running import (
-    entry_name,
-    format_user_traceback,
-    run,
-    run_exit_handlers,
-    set_up_environment,
-    summarize_error,
-    variables,
-)
 from workers.script.seeding import seed_generators
 from workers.script.snapshots import resume_folder
 from workers.script.training import Stopped, Training
@@ -90,7 +81,7 @@ def _join_generation(work: Work, plan: Plan, channel: HostChannel, output: Outpu
     training = Training(attempt, Cells(), files, gather, joined)
     watch(training)
     hooks.listen(training)
-    mine = variables(plan, member.rank)
+    mine = running.variables(plan, member.rank)
     meet(mine["MS_SCHED_HOST"], int(mine["MS_SCHED_PORT"]), member.rank, len(plan.members))
     if member.rank == 0:
         output.listen(attempt)
@@ -109,7 +100,7 @@ def _set_up(folder: Path, mine: dict[str, str], *, has_path: bool) -> None:
 
     muster.script = hooks  # type: ignore[attr-defined]
     sys.modules["muster.script"] = hooks
-    set_up_environment(folder, mine, has_path=has_path)
+    running.set_up_environment(folder, mine, has_path=has_path)
 
 
 def _end_if_idle(newer: Plan, attempt: Attempt, training: Training) -> None:
@@ -142,27 +133,27 @@ def _run_script(attempt: Attempt, output: OutputParser) -> Failure | None:
     """Run the script to its end; return why it failed, if it did."""
     words, folder = attempt.work.script, Path(attempt.work.code)
     try:
-        run(words, folder)
+        running.run(words, folder)
     except SystemExit as error:
         if error.code not in (None, 0):
             if isinstance(error.code, str):
                 sys.stderr.write(f"{error.code}\n")
             code = error.code if isinstance(error.code, int) else 1
             return _failure(
-                attempt, Reason.of("script_exit", script=entry_name(words), code=code), "\n".join(output.last)
+                attempt, Reason.of("script_exit", script=running.entry_name(words), code=code), "\n".join(output.last)
             )
     except (Stopped, WorkerError):  # raised by Muster, not by the script
         raise
     except BaseException as error:
-        text = format_user_traceback(error, folder)
+        text = running.format_user_traceback(error, folder)
         sys.stderr.write(text)
-        return _failure(attempt, summarize_error(error), text)
+        return _failure(attempt, running.summarize_error(error), text)
     return None
 
 
 def _finalize_script() -> None:
     """Run the script's exit handlers and flush the files that it left open: a rank ends with os._exit."""
-    run_exit_handlers()
+    running.run_exit_handlers()
     for item in gc.get_objects():
         if type(item) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
             with contextlib.suppress(OSError, ValueError):  # closed or broken, which the interpreter ignores too

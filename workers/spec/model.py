@@ -558,8 +558,8 @@ def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
     yield from _script_conflicts(spec) if spec.script else _length_conflicts(spec)
     yield from _resume_conflicts(spec)
     if spec.execution != "graph" and spec.resources.npu and not spec.script:
-        text = f"execution is {spec.execution}, which runs only on CPUs; use graph, or remove resources.npu"
-        yield ("execution", "resources.npu"), text
+        problem = f"execution is {spec.execution}, which runs only on CPUs; use graph, or remove resources.npu"
+        yield ("execution", "resources.npu"), problem
     low, first, most = spec.ranks.min, spec.ranks.initial, spec.ranks.most
     if low > most:
         yield ("ranks",), f"ranks.min is {low}, above ranks.max {most}; lower min or raise max"
