@@ -5,6 +5,7 @@ on the step time. MindSpore's asynchronous save copies the whole state instead. 
 """
 
 import multiprocessing
+import os
 import sys
 import tempfile
 import threading
@@ -110,6 +111,7 @@ def add_result(report: Report, size: str, step: float, samples: dict[str, list[f
 def main() -> int:
     """Measure each size in a fresh process."""
     chosen, report = options(__doc__), Report("checkpoint", COLUMNS)
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # a rank computes on one thread by default
     for megabytes in SIZES_MB:
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
             found = pool.submit(measure, megabytes, 10 if chosen.full else 4).result()
