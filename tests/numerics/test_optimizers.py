@@ -24,12 +24,13 @@ def full(*values):
 
 
 def call_check(name, *arguments):
-    return getattr(importlib.import_module("tests.numerics.optimizer_check"), name)(*arguments)
+    modules = [importlib.import_module(f"tests.numerics.{prefix}optimizer_check") for prefix in ("", "eager_")]
+    return next(getattr(module, name) for module in modules if hasattr(module, name))(*arguments)
 
 
 @pytest.fixture(scope="module")
 def check(tmp_path_factory):
-    """Call a function of optimizer_check.py in one shared MindSpore process."""
+    """Call a function of optimizer_check.py or eager_optimizer_check.py in one shared MindSpore process."""
     context, scratch = multiprocessing.get_context("spawn"), tmp_path_factory.mktemp("optimizers")
     with ProcessPoolExecutor(1, context, os.chdir, (scratch,)) as pool:
         yield lambda *arguments: pool.submit(call_check, *arguments).result()
@@ -167,3 +168,62 @@ def test_training_with_frozen_layers_or_groups(check, optimizer, network, trains
     if network != "batchnorm":  # its statistics are per micro-batch
         losses = [record.value for record in alone.records if record.name == "loss"]
         assert losses == pytest.approx(check("train_plain", params, alone.result.steps), rel=1e-4)
+
+
+@pytest.mark.parametrize("optimizer", ["AdamW", "decay", "layerwise", "closure", "LearningRateSchedule of your own"])
+def test_eager_stock_optimizer_is_sharded_without_compilation(check, optimizer):
+    assert not check("compare_stages", optimizer, 3)
+
+
+@pytest.mark.endurance
+def test_eager_stock_optimizers_match_compiled_ones(check):
+    assert [name for name in check("list_stock_optimizers") if check("compare_stages", name, 2)] == []
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "stages", "reference"),
+    [
+        ("Anchored", 2, None),
+        ("TorchStyle", 2, "Base"),
+        ("Uncompilable", 1, "Base"),
+        ("Pruned", 1, None),
+        ("Clip", 1, None),
+        full("InPlace", 1, None),
+        full("mask", 2, None),
+        full("GroupsInside", 2, None),
+        full("Composite", 3, None),
+    ],
+)
+def test_eager_user_optimizer_matches_compiled_mindspore(check, optimizer, stages, reference):
+    assert check("compare_stages", optimizer, stages, reference) == (stages > 1)
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "stages", "code"),
+    [
+        ("LateClip", 2, "heard_optimizer_coupled"),
+        ("rate from weight", 2, "heard_optimizer_coupled"),
+        ("flags", 2, "heard_optimizer_positional"),
+        ("Uncompilable", 2, "heard_optimizer_untraceable"),
+        ("Pruned", 2, "optimizer_reads_values"),
+        ("Entropy", 1, "refused_update"),
+        ("replaced", 1, "optimizer_not_in_place"),
+        ("numpy", 1, "refused_update"),
+        ("operator", 1, "refused_random"),
+        *[(name, 1, "optimizer_hidden_state") for name in ("counter", "global", "listed", "tensor", "generator")],
+    ],
+)
+def test_eager_optimizer_that_is_not_reproducible_is_refused(check, optimizer, stages, code):
+    assert code in check("find_refusal", optimizer, stages)
+
+
+@pytest.mark.parametrize("optimizer", ["AdamW", "SGD, momentum, dampening", full("Anchored")])
+def test_eager_layout_change_shares_the_state_that_stays(check, optimizer):
+    check("change_layout", optimizer)
+
+
+@pytest.mark.parametrize(("optimizer", "tensors"), [("AdamW", 2), ("SGD", 2), ("Anchored", 3)])
+def test_eager_optimizer_allocates_no_remote_state(check, optimizer, tensors):
+    megabytes, state_per_byte = check("measure_memory", optimizer)
+    assert megabytes < 150
+    assert state_per_byte == {tensors}

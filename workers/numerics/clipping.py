@@ -12,10 +12,16 @@ import numpy as np
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.reduction import tree_sum
 
+CHUNK = 8 * 8192
+"""Elements squared at a time. NumPy adds the sums of 8,192 elements in sequence, so a multiple does not affect bits."""
+
 
 def square_sum(gradient: Floats) -> float:
     """Return the sum of a gradient's squares."""
-    return float(np.square(gradient.reshape(-1), dtype=np.float64).sum())
+    flat, total = gradient.reshape(-1), 0.0
+    for begin in range(0, flat.size, CHUNK):
+        total = float(np.square(flat[begin : begin + CHUNK], dtype=np.float64).sum(initial=total))
+    return total
 
 
 def compute_clip_factor(squares: Mapping[str, float], limit: float | None, scale: float) -> np.float32:

@@ -4,17 +4,16 @@ The startup probe sees one micro-batch. These checks cover the others: graphs co
 that were not taken, and parameter writes that change a value only for some inputs.
 """
 
-import random
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-import numpy as np
 import xxhash
 from mindspore import nn
 from mindspore.train.anf_ir_pb2 import ModelProto
 
 from workers.compute.device.transfer import Transfer
+from workers.compute.rng.eager_checks import read_generators
 from workers.compute.rng.graph_checks import refuse_random, serialize_subgraphs
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
@@ -77,15 +76,10 @@ def refuse_undeclared(changed: Sequence[str]) -> None:
 @contextmanager
 def refuse_constant_noise() -> Iterator[None]:
     """Raise ProgramError if the enclosed compilation draws from the global generator of Python or NumPy."""
-    before = _read_generators()
+    before = read_generators()
     yield
-    if _read_generators() != before:
+    if read_generators() != before:
         raise ProgramError(Reason.of("heard_constant_noise"))
-
-
-def _read_generators() -> tuple[object, ...]:
-    _, key, *position = np.random.get_state()
-    return random.getstate(), np.asarray(key).tobytes(), position
 
 
 def read_numeric_attributes(network: nn.Cell) -> dict[str, str]:

@@ -12,7 +12,9 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn
 from mindspore.graph.api import _cell_graph_executor
 
+from workers.compute.cells.serialization import export_mindir
 from workers.compute.optimizers.dataflow import trace_update
+from workers.compute.optimizers.eager.deferred import start_equal
 from workers.compute.optimizers.expressions import Expression, Shape, digest_of, find_variables
 from workers.compute.optimizers.mindir import UntraceableGraph
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
@@ -47,17 +49,15 @@ def compile_update(graph: nn.Cell, optimizer: nn.Optimizer, *, is_runnable: bool
 
     A runnable graph is cached for training. Otherwise only the compiler's front end runs, which allocates no state.
     """
-    gradients = [Tensor.from_numpy(np.zeros(item.shape, np.float32)) for item in optimizer.parameters]
+    zeros = np.zeros(max((item.size for item in optimizer.parameters), default=0), np.float32)
+    gradients = [Tensor.from_numpy(zeros[: item.size].reshape(item.shape)) for item in optimizer.parameters]
     if is_runnable:
         graph.compile(*gradients)
     else:
         _cell_graph_executor.compile(graph, *gradients, phase="export.mindir", do_convert=False)
-    try:
-        return bytes(
-            _cell_graph_executor._get_func_graph_proto(graph, graph.current_phase, "mind_ir", incremental=True)
-        )
-    except RuntimeError as error:
-        raise UntraceableGraph(Reason.of("heard_optimizer_python")) from error
+    if (mindir := export_mindir(graph)) is None:
+        raise UntraceableGraph(Reason.of("heard_optimizer_python"))
+    return mindir
 
 
 class Reference:
@@ -115,6 +115,8 @@ class Reference:
     def _starts_equal(self, local: Parameter, origin: Origin) -> bool:
         if origin.name not in self._state:
             return False
+        if hasattr(local, "initial_value"):
+            return start_equal(local, self._state[origin.name])
         actual, expected, position = local.asnumpy(), self._state[origin.name].asnumpy(), origin.position
         if position is not None and expected.shape == position.shape and actual.ndim == expected.ndim:
             span = slice(position.offset, position.offset + actual.shape[position.axis])

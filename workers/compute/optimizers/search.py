@@ -39,9 +39,12 @@ class Candidate:
 class OptimizerSearch:
     """Builds the unsharded optimizer of a program, and verified restrictions of it."""
 
+    is_runnable = True
+    """Whether the graphs of candidates are compiled for training, or only for analysis."""
+
     def __init__(self, program: Program, network: UnshardedNetwork) -> None:
         self._program, self._network = replace(program, on_gradients=None), network
-        self.whole = self._call_factory()
+        self.whole = self._build_whole()
         self.trained = factory.trained(self.whole, network.trainable)
         self.scale = factory.loss_scale(self.whole)
 
@@ -50,7 +53,7 @@ class OptimizerSearch:
 
         `frozen`: the other parameters of the rank that no other rank updates for it.
         """
-        if _are_same(updated, self.trained) and self._holds_all((*updated, *frozen)):
+        if self._is_unsharded(updated, frozen):
             return Candidate(self.whole, self._make_graph(self.whole))
         if isinstance(reference := self._reference, str):
             return reference
@@ -72,8 +75,8 @@ class OptimizerSearch:
             )
         if reasons:
             return reasons[0]
-        # Raise MindSpore's own error if the optimizer does not compile in any layout.
-        compile_update(self._make_graph(self.whole), self.whole, is_runnable=True)
+        if self.is_runnable:  # raise MindSpore's own error if the optimizer does not compile in any layout
+            compile_update(self._make_graph(self.whole), self.whole, is_runnable=True)
         return Reason.of("heard_optimizer_positional", name=get_user_name(updated[0]))
 
     def find_obstacle(self) -> str:
@@ -86,8 +89,20 @@ class OptimizerSearch:
         result = self.restrict(self.trained[-1:], ())
         return result if isinstance(result, str) else ""
 
-    def _holds_all(self, held: Sequence[Parameter]) -> bool:
-        return self._network.parameters.keys() <= {get_user_name(item) for item in held}
+    def build_candidates(self, updated: Sequence[Parameter]) -> Iterator[nn.Optimizer]:
+        """Yield unverified optimizers of `updated`."""
+        for build in self._list_builders(updated):
+            try:
+                optimizer = build()
+            except Exception:  # user code may raise anything on a subset of the parameters
+                log.info("the optimizer does not build on this rank's parameters", exc_info=True)
+                continue
+            if _are_same(optimizer.parameters, updated):
+                yield optimizer
+
+    def _is_unsharded(self, updated: Sequence[Parameter], frozen: Sequence[Parameter]) -> bool:
+        held = {get_user_name(item) for item in (*updated, *frozen)}
+        return _are_same(updated, self.trained) and self._network.parameters.keys() <= held
 
     @cached_property
     def _reference(self) -> Reference | str:
@@ -97,33 +112,43 @@ class OptimizerSearch:
             return Reason.of("heard_optimizer_untraceable", what=error)
 
     def _compile_whole(self) -> bytes:
+        return self._compile_for_analysis(self.whole)
+
+    def _compile_for_analysis(self, optimizer: nn.Optimizer) -> bytes:
         try:
-            return compile_update(self._make_graph(self.whole), self.whole, is_runnable=False)
+            return compile_update(self._make_graph(optimizer), optimizer, is_runnable=False)
         except (RuntimeError, TypeError, ValueError):  # an export accepts less syntax than training does
-            return compile_update(self._make_graph(self.whole), self.whole, is_runnable=True)
+            return compile_update(self._make_graph(optimizer), optimizer, is_runnable=True)
 
     def _make_graph(self, optimizer: nn.Optimizer) -> Apply:
         graph: Apply = Apply(self._program, optimizer, self.scale).set_train()
         return graph
 
+    def _build_whole(self) -> nn.Optimizer:
+        return self._call_factory()
+
+    def _make(self, parameters: Sequence[Parameter]) -> nn.Optimizer:
+        return factory.make(self._program.optimizer, parameters)
+
     def _call_factory(self) -> nn.Optimizer:
         with self._network.restored():
-            return factory.make(self._program.optimizer, self._network.trainable)
+            return self._make(self._network.trainable)
 
     def _compile_candidates(self, updated: Sequence[Parameter]) -> Iterator[tuple[Candidate, bytes | None]]:
         """Yield the optimizers of `updated` that compile, with their MindIR."""
         if not updated:
             yield Candidate(NoOptimizer(), None), None
             return
-        for build in self._list_builders(updated):
+        for optimizer in self.build_candidates(updated):
+            graph = self._make_graph(optimizer)
             try:
-                optimizer = build()
-                graph = self._make_graph(optimizer)
-                mindir = compile_update(graph, optimizer, is_runnable=True)
+                if self.is_runnable:
+                    mindir = compile_update(graph, optimizer, is_runnable=True)
+                else:
+                    mindir = self._compile_for_analysis(optimizer)
             except Exception:  # user code may raise anything on a subset of the parameters
-                log.info("the optimizer does not build on this rank's parameters", exc_info=True)
-                continue
-            if _are_same(optimizer.parameters, updated):
+                log.info("the optimizer does not compile on this rank's parameters", exc_info=True)
+            else:
                 yield Candidate(optimizer, graph), mindir
 
     def _list_builders(self, updated: Sequence[Parameter]) -> Iterator[Callable[[], nn.Optimizer]]:
@@ -134,7 +159,7 @@ class OptimizerSearch:
         # For a subclass that forms its groups in its own constructor.
         yield restriction.applied_to({nn.Optimizer})(self._call_factory)
         # For a factory that passes other per-parameter lists, such as a weight decay mask.
-        yield restriction.applied_to(())(partial(factory.make, self._program.optimizer, updated))
+        yield restriction.applied_to(())(partial(self._make, updated))
 
 
 def _are_same(first: Sequence[Parameter], second: Sequence[Parameter]) -> bool:

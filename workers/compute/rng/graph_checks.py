@@ -6,9 +6,9 @@ import sys
 from collections.abc import Collection, Iterator, Sequence
 
 from mindspore import nn
-from mindspore.nn.cell import _cell_graph_executor
 from mindspore.train.anf_ir_pb2 import ModelProto
 
+from workers.compute.cells.serialization import export_mindir
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 
@@ -44,10 +44,7 @@ def serialize_subgraphs(graph: nn.Cell, proto: bytes) -> bytes:
     """
     if all(node.op_type for node in ModelProto.FromString(proto).graph.node):  # a call has no operator name
         return b""
-    try:
-        return bytes(_cell_graph_executor._get_func_graph_proto(graph, graph.current_phase, "mind_ir", False, True))
-    except RuntimeError:
-        return b""
+    return export_mindir(graph) or b""
 
 
 def _users(network: nn.Cell, operators: Sequence[str]) -> Iterator[str]:

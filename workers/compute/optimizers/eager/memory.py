@@ -1,0 +1,79 @@
+"""Binding of parameters to NumPy memory."""
+
+import mmap
+import os
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from typing import Any
+
+import mindspore as ms
+import numpy as np
+from mindspore import Parameter, Tensor
+
+from workers.numerics.state import Array
+
+MIN_MAPPED_BYTES = 1 << 16
+
+
+def allocate_like(tensor: Tensor) -> Array:
+    """Return zeros that take memory only once they are written, and return it to the system when they are freed."""
+    return _view(bytearray(tensor.nbytes) if tensor.nbytes < MIN_MAPPED_BYTES else _map_zeros(tensor.nbytes), tensor)
+
+
+def bind(parameter: Parameter, array: Array) -> None:
+    """Make a parameter alias an array."""
+    parameter.init = parameter.init_mode = None
+    parameter.assign_value(Tensor.from_numpy(array))
+
+
+def unbind(parameter: Parameter) -> None:
+    """Free a parameter's memory. It keeps its shape and type, and must not be written."""
+    bind(parameter, _view(_get_placeholder(parameter.nbytes.bit_length()), parameter))
+
+
+@contextmanager
+def restoring_bindings(parameters: Iterable[Parameter]) -> Iterator[None]:
+    """Give the parameters their present memory back when the context ends."""
+    empty = np.zeros(1)
+    saved = [(item, Tensor.from_numpy(empty).assign_value(item.init_data())) for item in parameters]
+    try:
+        yield
+    finally:
+        for item, memory in saved:
+            item.assign_value(memory)
+
+
+@contextmanager
+def watch_access(parameters: Collection[Parameter]) -> Iterator[Callable[[], bool]]:
+    """Replace the parameters' values by zeros, and yield a function that returns whether any value was accessed.
+
+    The zeros are a sparse in-memory file, which gets its first page when any code reads or writes it.
+    """
+    with open(os.memfd_create("weights"), "r+b") as file, restoring_bindings(parameters):
+        memory = mmap.mmap(file.fileno(), file.truncate(max([1, *(item.nbytes for item in parameters)])))
+        blocks = os.fstat(file.fileno()).st_blocks
+        for item in parameters:
+            bind(item, _view(memory, item))
+        yield lambda: os.fstat(file.fileno()).st_blocks > blocks
+
+
+def _map_zeros(size: int) -> mmap.mmap:
+    memory = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
+    with suppress(OSError):  # huge pages only make the first update faster, and a kernel may lack them
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return memory
+
+
+@cache
+def _get_placeholder(bits: int) -> mmap.mmap:
+    return mmap.mmap(-1, 1 << bits, mmap.MAP_PRIVATE)
+
+
+@cache
+def _to_numpy_type(dtype: Any) -> Any:
+    return ms.dtype_to_nptype(dtype)
+
+
+def _view(memory: Any, like: Tensor) -> Array:
+    return np.ndarray(like.shape, _to_numpy_type(like.dtype), memory)

@@ -1,0 +1,110 @@
+"""The optimizer's reproducibility probe: the same update twice, on generated values in scratch memory.
+
+It neither reads nor changes the weights or the optimizer state, and its digest does not depend on the layout.
+"""
+
+import logging
+import re
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import xxhash
+from mindspore import Parameter, Tensor, nn
+
+from workers.compute.optimizers.eager.deferred import initialize
+from workers.compute.optimizers.eager.memory import allocate_like, bind, restoring_bindings
+from workers.compute.optimizers.eager.sharder import OptimizerSharder
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.numerics.state import Array
+
+log = logging.getLogger(__name__)
+MAX_SAMPLED_BYTES = 16 << 20
+MIN_SHARED_BYTES = 16 << 10
+PATTERN = np.random.RandomState(0).uniform(-0.1, 0.1, 4099).astype(np.float32)
+
+
+def probe_optimizer(sharder: OptimizerSharder, reseed: Callable[[], None]) -> str:
+    """Return the digest of an update. Raise ProgramError if it is not deterministic or has hidden state.
+
+    `reseed` resets the keys of Muster's random operators.
+    """
+    search = sharder.search
+    if sharder.program.on_gradients is None and not search.reads_values:
+        for optimizer in search.build_candidates(_sample(search.trained)):
+            try:
+                return _update_twice(sharder, optimizer, reseed)
+            except ProgramError:
+                raise
+            except Exception:  # user code may raise anything on a subset; its own errors recur below
+                log.info("the optimizer does not run on a sample of the parameters", exc_info=True)
+    return _update_twice(sharder, search.whole, reseed)
+
+
+def _sample(weights: Sequence[Parameter]) -> list[Parameter]:
+    """Return the smallest weight of each type and number of dimensions. Large ones are omitted if possible."""
+    ordered = sorted(weights, key=lambda item: -item.nbytes)
+    chosen = {(item.dtype, item.ndim): item for item in ordered if item.nbytes <= MAX_SAMPLED_BYTES}
+    return list(chosen.values()) or ordered[-1:]
+
+
+def _update_twice(sharder: OptimizerSharder, optimizer: nn.Optimizer, reseed: Callable[[], None]) -> str:
+    search, update = sharder.search, sharder.make_update(optimizer)
+    extra = {id(item): item.asnumpy() for item in sharder.program.extra_state}
+    used = {*map(id, (*optimizer.parameters, *update.take_fingerprint().parameters)), *extra}
+    external, state = [item for key, item in search.external.items() if key in used], search.list_state(optimizer)
+
+    def fill_external(item: Parameter, zeros: Array) -> None:
+        if id(item) in extra:
+            zeros[...] = extra[id(item)]
+        else:
+            _generate(zeros, PATTERN)
+
+    def run() -> str:
+        scratch = Scratch()
+        with restoring_bindings([*external, *state]):
+            with search.replaying_generators():
+                for parameters, fill in ((external, fill_external), (state, initialize)):
+                    for item in parameters:
+                        bind(item, scratch.get(item, fill))
+            reseed()
+            gradients = [Tensor.from_numpy(scratch.get(item, _fill_gradient)) for item in optimizer.parameters]
+            update(*(item.float() for item in gradients))
+            return scratch.digest()
+
+    if (digest := run()) != run():
+        raise ProgramError(Reason.of("refused_update"))
+    return digest
+
+
+class Scratch:
+    """Scratch arrays. Large tensors whose names differ only in numbers share one, so depth adds no memory."""
+
+    def __init__(self) -> None:
+        self._arrays = dict[object, Array]()
+
+    def get(self, item: Parameter, fill: Callable[[Parameter, Array], None]) -> Array:
+        """Return the array for a parameter. `fill` initializes a new one."""
+        name = item.name if item.nbytes < MIN_SHARED_BYTES else re.sub(r"\b\d+\b", "", item.name)
+        key = name, item.shape, item.dtype, fill
+        if key not in self._arrays:
+            fill(item, self._arrays.setdefault(key, allocate_like(item)))
+        return self._arrays[key]
+
+    def digest(self) -> str:
+        """Hash all arrays."""
+        total = xxhash.xxh3_128()
+        for array in self._arrays.values():
+            total.update(array.reshape(-1).view(np.uint8).data)
+        return total.hexdigest()
+
+
+def _fill_gradient(_: Parameter, array: Array) -> None:
+    _generate(array, PATTERN[1:])
+
+
+def _generate(array: Array, pattern: Array) -> None:
+    flat = array.reshape(-1)
+    rest = flat.size % pattern.size
+    flat[:rest] = pattern[:rest]
+    flat[rest:].reshape(-1, pattern.size)[...] = pattern

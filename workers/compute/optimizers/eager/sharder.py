@@ -1,0 +1,96 @@
+"""Optimizer sharding for a process that can change its layout."""
+
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any
+
+from mindspore import Parameter, nn
+
+from workers.compute.cells.graphs import Apply
+from workers.compute.optimizers.eager.deferred import initialize
+from workers.compute.optimizers.eager.memory import allocate_like, bind, unbind
+from workers.compute.optimizers.eager.search import DeferredSearch
+from workers.compute.optimizers.eager.stock import find_user_code
+from workers.compute.optimizers.eager.update import EagerUpdate
+from workers.compute.optimizers.search import Candidate
+from workers.compute.optimizers.sharding import RankOptimizer, UnshardableOptimizer
+from workers.compute.optimizers.unsharded import UnshardedNetwork
+from workers.numerics.mesh import Mesh
+from workers.numerics.state import Array
+from workers.program import Program
+from workers.storage.checkpoint import assign
+
+
+class OptimizerSharder:
+    """Builds a rank's optimizer for any layout. Only `shard` allocates state."""
+
+    def __init__(self, program: Program, network: UnshardedNetwork) -> None:
+        self.program, self.search = program, DeferredSearch(program, network)
+        self.trained, self.scale = frozenset(item.name for item in self.search.trained), self.search.scale
+        self._state_names = {item.name for item in self.search.list_state(self.search.whole)}
+        self._verified = dict[tuple[frozenset[str], frozenset[str]], Candidate | str]()
+        self._allocated = dict[int, tuple[Parameter, Array]]()
+
+    @cached_property
+    def state_bytes(self) -> dict[str, int]:
+        """The bytes of optimizer state for each trained weight. Shared state, such as the step count, is omitted."""
+        weights = self.search.trained
+        sizes, shapes = dict.fromkeys(self.trained, 0), {item.name: item.shape for item in weights}
+        for item in self.search.list_state(self.search.whole):
+            name, shape = item.name, item.shape
+            owner = next((name[begin:] for begin in range(len(name)) if name[begin:] in sizes), None)
+            if owner is None and item.size > 1:  # state with other names goes to the weights of its shape in turn
+                owner = min((each for each in shapes if shapes[each] == shape), key=sizes.__getitem__, default=None)
+            if owner is not None:
+                sizes[owner] += item.nbytes
+        return sizes
+
+    def find_obstacle(self) -> str:
+        """Return why the optimizer supports data parallelism only, or "" if no reason is found."""
+        return self.search.find_obstacle()
+
+    def shard(self, mesh: Mesh, held: Sequence[Parameter], previous: RankOptimizer | None = None) -> RankOptimizer:
+        """Return the optimizer of the rank that holds the parameters `held`. Raises UnshardableOptimizer.
+
+        Without `previous` the state is initialized, which needs the weights. Otherwise it shares the memory of the
+        state of `previous`, which remains usable, and new tensors are untouched zeros that the caller must fill.
+        """
+        names = frozenset(item.name for item in held)
+        weights = [item for item in self.search.trained if item.name in names]
+        shares = assign({item.name: item.nbytes for item in weights}, mesh.layout.optimizer)
+        key = frozenset(shares[mesh.optimizer_rank]), names - self.trained
+        if key not in self._verified:
+            self._verified[key] = self.search.restrict(*([x for x in held if x.name in group] for group in key))
+        if isinstance(found := self._verified[key], str):
+            raise UnshardableOptimizer(mesh.layout, found)
+        optimizer, updated = found.optimizer, list(found.optimizer.parameters)
+        self._allocate(optimizer, previous)
+        update = self.make_update(optimizer) if updated else None
+        return RankOptimizer(optimizer, update, self.scale, weights, updated, shares, self.trained, self._state_names)
+
+    def release_except(self, current: RankOptimizer) -> None:
+        """Free the state of all other optimizers. Dropping them is not enough, because they are cached."""
+        for key in self._allocated.keys() - set(map(id, current.optimizer.get_parameters())):
+            unbind(self._allocated.pop(key)[0])
+
+    def make_update(self, optimizer: nn.Optimizer) -> EagerUpdate:
+        """Return the update of an optimizer, including `on_gradients`."""
+        known, user_code = self.search.list_known(optimizer), dict[str, Any]()
+        if not self.search.is_stock:
+            user_code["optimizer"] = optimizer
+        elif schedules := find_user_code(optimizer, known):
+            user_code["schedule"] = schedules
+        if self.program.on_gradients is not None:
+            user_code["on_gradients"] = self.program.on_gradients
+        return EagerUpdate(Apply(self.program, optimizer, self.scale), user_code, known)
+
+    def _allocate(self, optimizer: nn.Cell, previous: RankOptimizer | None) -> None:
+        old = [] if previous is None else self.search.list_state(previous.optimizer)
+        kept = {item.name: self._allocated[id(item)][1] for item in old}
+        with self.search.replaying_generators():
+            for item in self.search.list_state(optimizer):
+                array = kept[item.name] if item.name in kept else allocate_like(item)
+                if previous is None:
+                    initialize(item, array)
+                bind(item, array)
+                self._allocated[id(item)] = item, array

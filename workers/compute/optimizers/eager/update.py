@@ -1,0 +1,63 @@
+"""The optimizer step in PyNative mode. Every step that runs user code is checked for hidden state."""
+
+import os
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+from mindspore import Tensor, nn
+
+from workers.compute.cells.graphs import Apply
+from workers.compute.optimizers.eager.fingerprint import Fingerprint
+from workers.compute.optimizers.eager.in_place import writing_in_place
+from workers.compute.rng.eager_checks import read_generators, refusing_random_operators
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+
+
+class EagerUpdate(nn.Cell):  # type: ignore[misc]
+    """Runs an update without compiling it.
+
+    `user_code`: the parts of it to check, by name. `known`: the ids of the parameters that it may modify.
+    """
+
+    def __init__(self, apply: Apply, user_code: Mapping[str, Any], known: Collection[int]) -> None:
+        super().__init__()
+        self._update, self._user_code, self._known = apply.update, user_code, known
+
+    def construct(self, *gradients: Tensor) -> Any:
+        """Apply the gradients. Raise ProgramError if that changes anything that checkpoints would miss."""
+        with _without_jit(), self._checking() if self._user_code else nullcontext():
+            return self._update(gradients)
+
+    def take_fingerprint(self) -> Fingerprint:
+        """Hash the values that the user code can reach."""
+        fingerprint = Fingerprint(self._known)
+        for name, value in self._user_code.items():
+            fingerprint.add(value, name)
+        return fingerprint
+
+    @contextmanager
+    def _checking(self) -> Iterator[None]:
+        before, generators = self.take_fingerprint(), read_generators()
+        views = [(item, item.asnumpy()) for item in before.parameters]
+        with writing_in_place(), refusing_random_operators(Reason.of("who_update")):
+            yield
+        if read_generators() != generators:
+            raise ProgramError(Reason.of("refused_update"))
+        for path, value in self.take_fingerprint().variables.items():
+            if before.variables.get(path) != value:
+                raise ProgramError(Reason.of("optimizer_hidden_state", name=path.replace(".__class__", "")))
+        if moved := [item.name for item, view in views if item.asnumpy().ctypes.data != view.ctypes.data]:
+            raise ProgramError(Reason.of("optimizer_not_in_place", name=moved[0]))
+
+
+@contextmanager
+def _without_jit() -> Iterator[None]:
+    """Turn off `@jit`, with which MindSpore's optimizers compile one graph over all parameters."""
+    before = os.environ.get("MS_JIT", "1")
+    os.environ["MS_JIT"] = "0"
+    try:
+        yield
+    finally:
+        os.environ["MS_JIT"] = before
