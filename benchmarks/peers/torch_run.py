@@ -18,22 +18,24 @@ from typing import Any
 from service.settings import ROOT
 
 VENV = ROOT / ".venv-torch"
-WANTED = ("torch==2.13.0", "numpy<2")
+WANTED = ("torch==2.13.0", "transformers==5.27.1", "numpy<2")
 
 
 def python() -> Path:
     """Return the interpreter of the PyTorch environment, creating the environment if needed."""
     found = VENV / "bin" / "python"
-    if not (VENV / ".made").exists():
+    marker, wanted = VENV / ".made", " ".join(WANTED)
+    if not marker.exists() or marker.read_text() != wanted:
         sys.stdout.write(
             f"making {VENV.name} with {', '.join(WANTED)}; a CPU build is 200 MB, PyPI's own is several GB\n"
         )
         sys.stdout.flush()
-        subprocess.run([sys.executable, "-m", "venv", "--clear", str(VENV)], check=True)
+        if not marker.exists():
+            subprocess.run([sys.executable, "-m", "venv", "--clear", str(VENV)], check=True)
         subprocess.run([str(found), "-m", "pip", "install", "--quiet", *WANTED], check=True)
         size = sum(path.lstat().st_size for path in VENV.rglob("*") if path.is_file())
         sys.stdout.write(f"{VENV.name} takes {size / 1e6:.0f} MB on disk\n")
-        (VENV / ".made").touch()
+        marker.write_text(wanted)
     return found
 
 

@@ -64,7 +64,8 @@ def _finish(draft: Draft, result: Mapping[str, Any]) -> None:
     else:
         first = draft.seen.host(draft.live.hosts[0])
         if isinstance(first, Reporting):
-            clock = {name: value for name, value in first.report.rank.seconds.items() if name.startswith("step_")}
+            seconds = first.report.rank.seconds
+            clock = {name: value for name, value in seconds.items() if name.startswith(("step_", "checkpoint_"))}
             draft.generation = replace(draft.live, seconds=draft.live.seconds | clock)
         drain(draft, Phase.SUCCEEDED, "FINISHED", Reason.of("done"), **result_of(result))
 
