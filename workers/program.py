@@ -103,6 +103,8 @@ class Context:
         self.make_adamw: Callable[..., Any] | None = None
         """The factory behind `AdamW`, set by the rank."""
         self.make_binding: Callable[[str, Sequence[Any], int], None] | None = None
+        self.vocabulary: Any = None
+        """The module that implements the vocabulary-parallel layers, set by the rank."""
         self.marked: list[tuple[Any, int]] = []
         """The cells passed to `slice`, with their partition counts."""
         self._metrics: dict[str, tuple[float, float]] = {}
@@ -167,6 +169,21 @@ class Context:
             raise ProgramError(Reason.of("refused_no_parts", parts=parts))
         self.marked.append((cell, parts))
         return cell
+
+    def vocab_table(self, vocab_size: int, width: int, parts: int, init: Any = "normal") -> list[Any]:
+        """Return a (vocab_size, width) table as `parts` parameters, each a range of rows initialized by `init`."""
+        return list(self.vocabulary.create_tables(vocab_size, width, parts, init))
+
+    def VocabEmbedding(self, table: Sequence[Any]) -> Any:  # noqa: N802
+        """Return a vocabulary-parallel cell that looks ids up in a `vocab_table`."""
+        return self.vocabulary.VocabEmbedding(self.Sum, table)
+
+    def VocabCrossEntropy(self, table: Sequence[Any], ignore_index: int = -100) -> Any:  # noqa: N802
+        """Return a vocabulary-parallel loss cell that takes hidden states and labels, with `table` as output head.
+
+        Pass the embedding's table to tie the weights. Logits are reduced within each partition and never gathered.
+        """
+        return self.vocabulary.VocabCrossEntropy(self.Sum, table, ignore_index)
 
     def bind_weight(self, name: str, parameters: Any, axis: int = 0) -> None:
         """Declare that tensor `name` is a parameter, or the concatenation of a list of parameters along `axis`.

@@ -26,6 +26,7 @@ from workers.compute.engine.step import Step
 from workers.compute.graph.construction import create_graph_executor, plan_stages
 from workers.compute.loading.building import build, refuse_free_gradients
 from workers.compute.loading.error_hints import Given, of_build, of_graph
+from workers.compute.loading.pretrained import find_file_sources, load_parameters
 from workers.compute.loading.recomputing import recompute
 from workers.compute.loading.rewriting import slice_marked
 from workers.compute.optimizers.factory import compare_schedule
@@ -130,7 +131,9 @@ def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str]
     sampling = Sampling(feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder)
     context.steps = sampling.steps_total(work.steps, work.epochs)
     placement = Placement(UnshardedNetwork(program), mesh)
+    pretrained = find_file_sources(program)
     program = drop_remote_partitions(program)
+    load_parameters(program, pretrained)
     if context.marked:
         batch = feed.fetch(sampling.ids(0, 0), 0).arrays
         notes += slice_marked(program, context.marked, batch, tp_group, unties=work.legacy_numerics)

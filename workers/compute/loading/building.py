@@ -14,6 +14,7 @@ import numpy as np
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.compute.loading.user_modules import apply_python_path, step_aside
 from workers.compute.optimizers.adamw import AdamW
+from workers.compute.tensor_parallel import vocabulary
 from workers.compute.tensor_parallel.sums import Sum, refuse_tied
 from workers.data.dataset import as_indexable
 from workers.data.seeding import install_seeding
@@ -56,6 +57,7 @@ def build(entry: str, code: Path, context: Context, tp_group: TensorParallelGrou
     function = load(entry, code)
     seed_everything(context.seed)
     context.make_binding = bind_weight
+    context.vocabulary = vocabulary
     context.make_adamw = AdamW
     context.make_sum = partial(Sum, tp_group=tp_group)
     try:

@@ -1,0 +1,102 @@
+"""Vocabulary-parallel embedding and cross-entropy loss, built on `ctx.Sum`.
+
+Each partition holds a range of rows of the table. The loss all-reduces `parts + 1` values per token instead of the
+logits. Operands are tiled explicitly, because MindSpore's CPU kernels do not vectorize a broadcast.
+"""
+
+from collections.abc import Callable, Sequence
+from itertools import pairwise
+from typing import Any
+
+import mindspore as ms
+import numpy as np
+from mindspore import Parameter, Tensor, nn, ops
+from mindspore.common.initializer import initializer
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+
+SumFactory = Callable[[Sequence[nn.Cell]], nn.Cell]
+NAN = float("nan")
+
+
+class TablePartition(nn.Cell):  # type: ignore[misc]
+    """One range of rows of a table."""
+
+    def __init__(self, tables: Sequence[Parameter], index: int) -> None:
+        super().__init__()
+        sizes = [table.shape[0] for table in tables]
+        self.weight = tables[index]
+        self.begin, self.size, self.vocab_size = sum(sizes[:index]), sizes[index], sum(sizes)
+
+    def locate(self, ids: Tensor) -> tuple[Tensor, Tensor]:
+        """Return each id's local row and a factor: 1 in this partition, 0 in another, NaN outside the vocabulary."""
+        rows = ops.minimum(ops.maximum(ids - self.begin, 0), self.size - 1)
+        is_invalid = ops.logical_or(ids < 0, ids >= self.vocab_size)
+        return rows, ops.masked_fill(ops.cast(rows + self.begin == ids, ms.float32), is_invalid, NAN)
+
+
+class EmbeddingPartition(TablePartition):
+    """Looks up the ids in its range."""
+
+    def construct(self, ids: Tensor) -> Tensor:
+        """Return the embeddings, with zeros for the ids of other partitions."""
+        rows, factor = self.locate(ops.cast(ids, ms.int32).reshape(-1, 1))
+        width = self.weight.shape[1]
+        found = ops.gather(self.weight, rows.reshape(-1), 0) * ops.tile(factor, (1, width))
+        return found.reshape((*ids.shape, width))
+
+
+class LogitsPartition(TablePartition):
+    """Computes and reduces the logits in its range."""
+
+    def __init__(self, tables: Sequence[Parameter], index: int) -> None:
+        super().__init__(tables, index)
+        self.project, self.row_max = ops.MatMul(transpose_b=True), ops.ArgMaxWithValue(1, keep_dims=True)
+        self.column = Tensor(np.eye(1, len(tables), index, np.float32))
+
+    def construct(self, hidden: Tensor, labels: Tensor) -> Tensor:
+        """Return the logsumexp in this partition's column, the target logit in the last one, and zeros elsewhere."""
+        logits = ops.cast(self.project(hidden, self.weight), ms.float32)
+        shift = ops.stop_gradient(self.row_max(logits)[1])
+        total = ops.exp(logits - ops.tile(shift, (1, self.size))).sum(1, keepdims=True)
+        rows, factor = self.locate(labels)
+        return ops.concat(((ops.log(total) + shift) * self.column, ops.gather_elements(logits, 1, rows) * factor), 1)
+
+
+class VocabEmbedding(nn.Cell):  # type: ignore[misc]
+    """See Context.VocabEmbedding."""
+
+    def __init__(self, make_sum: SumFactory, tables: Sequence[Parameter]) -> None:
+        super().__init__()
+        self.partitions = make_sum([EmbeddingPartition(tables, index) for index in range(len(tables))])
+
+    def construct(self, ids: Tensor) -> Tensor:
+        """Return the embeddings."""
+        return self.partitions(ids)
+
+
+class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
+    """See Context.VocabCrossEntropy."""
+
+    def __init__(self, make_sum: SumFactory, tables: Sequence[Parameter], ignore_index: int) -> None:
+        super().__init__()
+        self.partitions = make_sum([LogitsPartition(tables, index) for index in range(len(tables))])
+        self.ignore_index = ignore_index
+
+    def construct(self, hidden: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the summed loss and the number of labels that are not ignored."""
+        hidden = hidden.reshape(-1, hidden.shape[-1])
+        labels = ops.cast(labels, ms.int32).reshape(hidden.shape[0], 1)
+        counted = ops.cast(labels != self.ignore_index, ms.int32)
+        columns = self.partitions(hidden, labels * counted)
+        weights = ops.cast(counted, ms.float32)
+        return ((ops.logsumexp(columns[:, :-1], 1, True) - columns[:, -1:]) * weights).sum(), weights.sum()
+
+
+def create_tables(vocab_size: int, width: int, parts: int, init: Any) -> list[Parameter]:
+    """Return the partitions of a table. Their row counts differ by at most one."""
+    if not 1 <= parts <= vocab_size:
+        raise ProgramError(Reason.of("vocabulary_parts", parts=parts, size=vocab_size))
+    bounds = [vocab_size * index // parts for index in range(parts + 1)]
+    return [Parameter(initializer(init, (end - begin, width))) for begin, end in pairwise(bounds)]
