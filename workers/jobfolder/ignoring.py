@@ -1,7 +1,7 @@
 """Matching of gitignore(5) patterns during a top-down directory walk.
 
-A pattern matches only the path itself and not its descendants, because the caller skips ignored directories. pathspec
-differs: it would let `!data/` override other rules for the files inside, and `data/**` match the directory itself.
+A pattern matches only the path itself and not its descendants, because the caller skips ignored directories.
+docs/decisions/dependencies.md explains why pathspec is not used.
 """
 
 import re

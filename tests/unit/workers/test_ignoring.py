@@ -1,8 +1,11 @@
 """Ignore patterns match as they do in Git."""
 
+import subprocess
+
 import pytest
 
 from workers.jobfolder.ignoring import is_ignored, parse_patterns
+from workers.jobfolder.packing import select_files
 
 
 @pytest.mark.parametrize(
@@ -20,3 +23,14 @@ from workers.jobfolder.ignoring import is_ignored, parse_patterns
 def test_a_pattern_matches_as_in_git(lines: str, path: str, expected: bool | None) -> None:
     rules = parse_patterns(lines.splitlines())
     assert is_ignored(rules, path.removesuffix("/"), is_folder=path.endswith("/")) is expected
+
+
+def test_character_classes_select_the_same_files_as_git(tmp_path):
+    (tmp_path / "data").mkdir()
+    for name in ("data/train.csv", "data_old", "run-1"):
+        (tmp_path / name).touch()
+    (tmp_path / ".musterignore").write_text("data[!0-9]*\nrun[\\-_]1\n")
+    selected = [str(path.relative_to(tmp_path)) for path in select_files(tmp_path).files]
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, env={}, check=True)
+    listed = subprocess.check_output(["git", "ls-files", "-o", "-X", ".musterignore"], cwd=tmp_path, env={}, text=True)
+    assert selected == listed.split() == [".musterignore", "data/train.csv"]
