@@ -1,5 +1,6 @@
 """Shared pytest configuration: a lazily started PostgreSQL server per session, and the order of test files."""
 
+import gc
 import os
 from collections.abc import Iterator
 
@@ -26,6 +27,17 @@ LONGEST = (
     "page",
 )
 """Files that take minutes, the longest first: none may begin when the other workers are done."""
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Exclude imported modules from garbage collection, which would otherwise traverse them again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

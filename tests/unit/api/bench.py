@@ -31,6 +31,9 @@ SPEC: Json = {"name": "job", "program": "program:build", "shards": 4, "shard_bat
 class Bench(Databases):
     """An API over a real database, without a controller."""
 
+    routes = None
+    """Shared by all instances: routes hold no state, and FastAPI takes longer to prepare them than most tests run."""
+
     def __init__(self, folder: Path, url: str | None = None, host: str = "muster:80") -> None:
         super().__init__(folder, url)
         self.host = host
@@ -49,6 +52,7 @@ class Bench(Databases):
         tokens = {Role.READER: "r" * 64, Role.USER: "u" * 64, Role.OPERATOR: "o" * 64}
         self.now = NOW
         self.app = create_app(backend, AuthConfig(tokens, frozenset({host}), lambda: self.now))
+        Bench.routes = self.app.router.routes = Bench.routes or self.app.router.routes
         self.user, self.operator, self.reader = (self.client(token) for token in ("u" * 64, "o" * 64, "r" * 64))
         code = write(folder / "code", program="def build(ctx):\n    return 1\n")
         self.digest, self.data = packing.pack(code)

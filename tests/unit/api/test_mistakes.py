@@ -89,7 +89,9 @@ def test_who_goes_on_from_a_checkpoint_learns_all_that_must_be_as_there(bench: B
 NAMES = [*JobSpec.model_fields, "epoch", "batch_size", "colour", "(whole)"]
 INNER = sorted({name for part in Section.__subclasses__() for name in part.model_fields} | {"inital", "USER"})
 PLAIN = st.none() | st.booleans() | st.integers(-2, 9) | st.floats() | st.sampled_from(["", "a", "2", "p:b", "0" * 64])
-VALUES = st.recursive(PLAIN, lambda inner: st.lists(inner, max_size=2) | st.dictionaries(st.sampled_from(INNER), inner))
+VALUES = PLAIN
+for _ in range(2):  # the depth of backoff.USER.initial; st.recursive spends seconds on oversized values
+    VALUES = PLAIN | st.lists(VALUES, max_size=2) | st.dictionaries(st.sampled_from(INNER), VALUES)
 
 
 @settings(deadline=None)

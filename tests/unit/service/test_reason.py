@@ -3,6 +3,7 @@
 import ast
 import re
 from collections.abc import Iterator
+from functools import cache
 from string import Formatter
 
 from service.control.health.drill import FAULTS
@@ -21,15 +22,19 @@ def values_in(text: str) -> set[str]:
     return {name for _, name, _, _ in Formatter().parse(text) if name is not None}
 
 
+@cache
+def find_calls():
+    return [node for path in SOURCES for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.Call)]
+
+
 def made() -> Iterator[tuple[str, set[str], bool]]:
     """Each sentence that the source makes: its kind, its values, and whether these are all."""
-    for path in SOURCES:
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-            match node:
-                case ast.Call(ast.Attribute(ast.Name("Reason"), "of"), [kind], keywords):
-                    names = {item.arg for item in keywords if item.arg is not None}
-                    for one in kinds_of(kind):
-                        yield one, names, len(names) == len(keywords)
+    for node in find_calls():
+        match node:
+            case ast.Call(ast.Attribute(ast.Name("Reason"), "of"), [kind], keywords):
+                names = {item.arg for item in keywords if item.arg is not None}
+                for one in kinds_of(kind):
+                    yield one, names, len(names) == len(keywords)
 
 
 def kinds_of(node: ast.expr) -> list[str]:
@@ -91,8 +96,8 @@ def test_braces_in_a_value_are_text() -> None:
 def test_the_kinds_of_events_and_failures_have_names() -> None:
     said = {
         node.args[0].value
-        for path in SOURCES for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
-        if isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Constant)
+        for node in find_calls()
+        if node.args and isinstance(node.args[0], ast.Constant)
         and getattr(node.func, "attr", getattr(node.func, "id", "")) in ("emit", "Event", "Cause", "drain")
     }  # fmt: skip
     named = {english for english, _ in SENTENCES.values()}
