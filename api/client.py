@@ -163,10 +163,7 @@ class Client(Connection):
 
     def wait(self, job: str, limit: float = 3600) -> Job:
         """Block until the job ends and return it. Raises TimeoutError after `limit` seconds."""
-        for found in self.watch(job, limit):
-            if found["phase"] in TERMINAL:
-                return found
-        raise AssertionError("watch ends with a terminal job")
+        return next(found for found in self.watch(job, limit) if found["phase"] in TERMINAL)
 
     def scale(self, job: str, ranks: int | Literal["auto"]) -> Job:
         """Pin the number of ranks, or return to autoscaling with "auto"."""

@@ -2,8 +2,8 @@
 
 import os
 import time
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import ray
 from ray.exceptions import RayError
@@ -12,31 +12,17 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from service.errors import ClusterAway
 from workers.host.devices import NPUS, count
 from workers.storage.folder import open_storage
+from workers.wire.findings import Finding
 from workers.wire.forks import VISIBLE
 
 LOOK_TIMEOUT_SECONDS = 30.0
+MAX_CLOCK_SKEW_SECONDS = 2.0
+"""Tolerated clock skew. It affects only the timestamps in logs and the web UI."""
 DEVICES = {"NPU": (NPUS, VISIBLE), "GPU": ("nvidia[0-9]*", "CUDA_VISIBLE_DEVICES")}
 """Device file pattern and visibility environment variable, by Ray resource name."""
 
 Sight = tuple[bytes | None, float, dict[str, int]]
 """The object that a node read, its time, and its devices."""
-
-
-@dataclass(frozen=True, slots=True)
-class NodeSeen:
-    """Inspection results for one node."""
-
-    name: str
-    found: bytes | None = None
-    """Contents of the test object as read from storage."""
-    ahead: float = 0.0
-    """Clock skew relative to this machine in seconds; positive if the node is ahead."""
-    devices: Mapping[str, int] | None = None
-    """Number of detected devices, by kind."""
-    counted: Mapping[str, int] | None = None
-    """Number of devices registered with Ray, by kind."""
-    missing: str = ""
-    """Why the node did not answer; empty if it did."""
 
 
 @ray.remote(num_cpus=0, max_retries=0)  # type: ignore[untyped-decorator]
@@ -45,30 +31,39 @@ def _look(storage: str, key: str) -> Sight:
     return open_storage(storage).read(key), time.time(), devices
 
 
-def inspect(address: str, storage: str, key: str) -> list[NodeSeen]:
+def check_nodes(address: str, storage: str, key: str, expected: bytes) -> list[Finding]:
     """Read a storage object from every live node. Raises ClusterAway if Ray is unreachable."""
     try:
         ray.init(address=address, log_to_driver=False, logging_level="ERROR")
     except (RayError, ConnectionError, RuntimeError) as error:
         raise ClusterAway(f"cannot connect to Ray at {address}: {error}") from error
     try:
-        return [_seen(node, storage, key) for node in ray.nodes() if node["Alive"]]
+        return [each for node in ray.nodes() if node["Alive"] for each in _check_node(node, storage, key, expected)]
     finally:
         ray.shutdown()
 
 
-def _seen(node: Mapping[str, object], storage: str, key: str) -> NodeSeen:
-    name, resources = str(node["NodeName"]), node["Resources"]
-    assert isinstance(resources, Mapping)
-    place = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+def _check_node(node: Mapping[str, Any], storage: str, key: str, expected: bytes) -> Iterator[Finding]:
+    name = f"node {node['NodeName']}"
+    task = _look.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False))
     try:
         # Warm up first: worker startup time would look like clock skew.
-        ray.get(_look.options(scheduling_strategy=place).remote(storage, key), timeout=LOOK_TIMEOUT_SECONDS)
-        asked = time.time()
-        found, there, devices = ray.get(
-            _look.options(scheduling_strategy=place).remote(storage, key), timeout=LOOK_TIMEOUT_SECONDS
-        )
+        ray.get(task.remote(storage, key), timeout=LOOK_TIMEOUT_SECONDS)
+        sent = time.time()
+        data, clock, devices = ray.get(task.remote(storage, key), timeout=LOOK_TIMEOUT_SECONDS)
     except RayError as error:
-        return NodeSeen(name, missing=str(error).strip().splitlines()[0])
-    ahead = there - (asked + time.time()) / 2
-    return NodeSeen(name, found, ahead, devices, {kind: int(resources.get(kind, 0)) for kind in DEVICES})
+        yield name, False, f"cannot run a Ray task: {str(error).strip().splitlines()[0]}"
+        return
+    is_shared = data == expected
+    yield name, is_shared, "storage is readable" if is_shared else f"storage is not shared; mount it at {storage}"
+    yield from check_clock(name, clock - (sent + time.time()) / 2)
+    for kind, there in devices.items():
+        if (counted := int(node["Resources"].get(kind, 0))) != there:
+            text = f"Ray reports {counted} {kind}, but /dev has {there}; restart Ray with the devices visible"
+            yield name, False, text
+
+
+def check_clock(name: str, skew: float) -> Iterator[Finding]:
+    """Yield a finding if a clock that is `skew` seconds ahead of this machine's needs synchronization."""
+    if abs(skew) > MAX_CLOCK_SKEW_SECONDS:
+        yield name, False, f"clock skew is {skew:+.1f} s; synchronize the clocks (chrony, ntpd)"

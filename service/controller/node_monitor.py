@@ -14,7 +14,7 @@ from service.control.health.nodes import (
     find_failing_nodes,
     find_unhealthy_nodes,
 )
-from service.control.state.observation import Capacity, Node, Reporting, Seen
+from service.control.state.observation import Capacity, Reporting, Seen
 from service.store.cordons import CordonStore
 from workers.wire.reports import Health
 
@@ -71,13 +71,9 @@ class NodeMonitor:
         self._healths = {node: health for node, health in self._healths.items() if node in there}
         found = find_failing_nodes(self._store.list_host_outcomes(now)) | find_unhealthy_nodes(self._healths)
         new = [there[node] for node in found if node in there and not there[node].closed]
-        if new and len(new) < sum(_takes_ranks(node) for node in there.values()):
+        if new and len(new) < sum(node.is_schedulable for node in there.values()):
             cordons = [Cordon(node.id, node.name, QUARANTINE, found[node.id], now + QUARANTINE_FOR) for node in new]
             self._store.quarantine(cordons, self._term, now)
             log.warning("nodes quarantined", nodes={cordon.name: cordon.why for cordon in cordons})
             # Discard the measurements behind the quarantine, so that only new ones count afterwards.
             self._healths = {node: health for node, health in self._healths.items() if node not in found}
-
-
-def _takes_ranks(node: Node) -> bool:
-    return not node.closed and node.total.get("CPU", 0) > 0

@@ -10,7 +10,7 @@ from importlib.metadata import version
 
 import psutil
 
-from service.cluster.inspection import NodeSeen, inspect
+from service.cluster.inspection import check_clock, check_nodes
 from service.errors import ClusterAway, ServiceError
 from service.settings import ROLES, Settings
 from service.store.engine import open_engine, reading
@@ -22,8 +22,6 @@ from workers.wire.findings import Finding, write_finding
 
 LEAST_FREE = 5 << 30
 BEAT = 10.0
-MAX_CLOCK_DIFFERENCE_SECONDS = 2.0
-"""Tolerated clock skew. It affects only the timestamps in logs and the web UI."""
 
 
 def run_doctor(settings: Settings) -> int:
@@ -80,31 +78,13 @@ def _check_storage(settings: Settings, *, sees_nodes: bool) -> Iterator[Finding]
             text = "Ray is not running on this machine; run `muster doctor` on a machine that serves `ray` or `node`"
             yield "nodes", False, text
         elif sees_nodes:
-            for node in inspect(settings.ray_address, str(settings.storage), key):
-                yield from _check_node(node, nonce, settings)
+            yield from check_nodes(settings.ray_address, str(settings.storage), key, nonce)
     except StorageError as error:
         yield "storage", False, str(error)
     except ClusterAway as error:
         yield "nodes", False, str(error)
     finally:
         storage.delete(key)
-
-
-def _check_node(node: NodeSeen, nonce: bytes, settings: Settings) -> Iterator[Finding]:
-    name = f"node {node.name}"
-    if node.missing:
-        yield name, False, f"cannot run a Ray task: {node.missing}"
-        return
-    is_shared = node.found == nonce
-    text = "storage is readable" if is_shared else f"storage is not shared; mount it at {settings.storage}"
-    yield name, is_shared, text
-    if abs(node.ahead) > MAX_CLOCK_DIFFERENCE_SECONDS:
-        yield name, False, f"clock skew is {node.ahead:+.1f} s; synchronize the clocks (chrony, ntpd)"
-    for kind, counted in (node.counted or {}).items():
-        there = (node.devices or {}).get(kind, 0)
-        if counted != there:
-            text = f"Ray reports {counted} {kind}, but /dev has {there}; restart Ray with the devices visible"
-            yield name, False, text
 
 
 def _check_database(settings: Settings) -> Iterator[Finding]:
@@ -116,8 +96,7 @@ def _check_database(settings: Settings) -> Iterator[Finding]:
             if engine.dialect.name == "postgresql":
                 ahead = (clock(connection) - datetime.now(UTC)).total_seconds()
         yield "database", True, engine.url.render_as_string()
-        if abs(ahead) > MAX_CLOCK_DIFFERENCE_SECONDS:
-            yield "database", False, f"clock skew is {ahead:+.1f} s; synchronize the clocks (chrony, ntpd)"
+        yield from check_clock("database", ahead)
         beat = Queries(engine, engine).heartbeat()
         age = None if beat is None else (datetime.now(UTC) - beat).total_seconds()
         text = "no heartbeat yet" if age is None else f"last heartbeat {age:.0f} s ago"

@@ -199,8 +199,8 @@ def _count_norms(fields: Config, family: Family) -> int:
 def _count_biases(fields: Config, family: Family, model: Transformer) -> int:
     """Return the number of bias parameters in a layer's projections."""
     sizes: list[tuple[Bias, int]] = [
-        (family.qkv_bias, model.head * (model.heads + 2 * model.groups)),
-        (family.output_bias, model.hidden),
+        (family.qkv_bias or family.attention_bias, model.head * (model.heads + 2 * model.groups)),
+        (family.attention_bias, model.hidden),
         (family.mlp_bias, (2 if model.gated else 1) * model.inner + model.hidden),
     ]
     return sum(size for bias, size in sizes if (_get_flag(fields, bias) if isinstance(bias, str) else bias))

@@ -26,8 +26,9 @@ class Family:
     """The names that a field has in this family's configs, in order of precedence."""
     gated: bool = True
     """True: gated MLP and RMSNorm. False: two-layer MLP and LayerNorm."""
+    attention_bias: Bias = False
     qkv_bias: Bias = False
-    output_bias: Bias = False
+    """Like `attention_bias`, but excludes the output projection."""
     mlp_bias: Bias = False
     norms_per_layer: int = 2
     qk_norm: bool = False
@@ -56,15 +57,13 @@ ATTENTION_BIAS = "attention_bias"
 QWEN3 = Family(
     (32, 4096, 32, 151936, 32768),
     {INNER: 22016, KV_HEADS: 32, HEAD_DIM: 128, TIED: False, ATTENTION_BIAS: False},
-    qkv_bias=ATTENTION_BIAS,
-    output_bias=ATTENTION_BIAS,
+    attention_bias=ATTENTION_BIAS,
     qk_norm=True,
 )
 GEMMA2 = Family(
     (26, 2304, 8, 256000, 8192),
     {INNER: 9216, KV_HEADS: 4, HEAD_DIM: 256, TIED: True, ATTENTION_BIAS: False},
-    qkv_bias=ATTENTION_BIAS,
-    output_bias=ATTENTION_BIAS,
+    attention_bias=ATTENTION_BIAS,
     norms_per_layer=4,
 )
 GLM = Family(
@@ -87,16 +86,14 @@ FAMILIES: Final[Mapping[str, Family]] = {
             "max_position_embeddings": ("max_position_embeddings", "seq_length"),
         },
         gated=False,
-        qkv_bias=True,
-        output_bias=True,
+        attention_bias=True,
         mlp_bias=True,
         embedding_norm=True,
     ),
     "ernie4_5": Family(
         (18, 1024, 16, 103424, 131072),
         {INNER: 3072, KV_HEADS: 2, HEAD_DIM: 128, TIED: True, "use_bias": False},
-        qkv_bias="use_bias",
-        output_bias="use_bias",
+        attention_bias="use_bias",
         mlp_bias="use_bias",
     ),
     "falcon": Family(
@@ -113,15 +110,13 @@ FAMILIES: Final[Mapping[str, Family]] = {
         },
         {"hidden_size": ("n_embed", "hidden_size"), INNER: ("ffn_hidden_size",), KV_HEADS: ("num_kv_heads",)},
         gated=False,
-        qkv_bias="bias",
-        output_bias="bias",
+        attention_bias="bias",
         mlp_bias="bias",
     ),
     "gemma": Family(
         (28, 3072, 16, 256000, 8192),
         {INNER: 24576, KV_HEADS: 16, HEAD_DIM: 256, TIED: True, ATTENTION_BIAS: False},
-        qkv_bias=ATTENTION_BIAS,
-        output_bias=ATTENTION_BIAS,
+        attention_bias=ATTENTION_BIAS,
     ),
     "gemma2": GEMMA2,
     "gemma3_text": replace(GEMMA2, sizes=(26, 2304, 8, 262208, 131072), qk_norm=True),
@@ -137,8 +132,7 @@ FAMILIES: Final[Mapping[str, Family]] = {
             INNER: ("n_inner",),
         },
         gated=False,
-        qkv_bias=True,
-        output_bias=True,
+        attention_bias=True,
         mlp_bias=True,
         learned_positions=True,
     ),
@@ -146,15 +140,13 @@ FAMILIES: Final[Mapping[str, Family]] = {
         (44, 6144, 64, 50432, 2048),
         {INNER: 24576, TIED: False, ATTENTION_BIAS: True},
         gated=False,
-        qkv_bias=ATTENTION_BIAS,
-        output_bias=ATTENTION_BIAS,
+        attention_bias=ATTENTION_BIAS,
         mlp_bias=True,
     ),
     "llama": Family(
         (32, 4096, 32, 32000, 2048),
         {INNER: 11008, KV_HEADS: None, HEAD_DIM: None, TIED: False, ATTENTION_BIAS: False, "mlp_bias": False},
-        qkv_bias=ATTENTION_BIAS,
-        output_bias=ATTENTION_BIAS,
+        attention_bias=ATTENTION_BIAS,
         mlp_bias="mlp_bias",
     ),
     "mistral": Family((32, 4096, 32, 32000, 131072), {INNER: 14336, KV_HEADS: 8, HEAD_DIM: None, TIED: False}),

@@ -152,9 +152,7 @@ class Queries:
 
     def nodes(self) -> Rows:
         """Return the cluster's nodes as last seen, with the ranks on each, and their jobs."""
-        counted = sa.select(t.ranks.c.node, sa.func.count().label("ranks")).group_by(t.ranks.c.node).subquery()
-        wanted = sa.select(t.nodes, sa.func.coalesce(counted.c.ranks, 0).label("ranks"))
-        wanted = wanted.select_from(t.nodes.outerjoin(counted, counted.c.node == t.nodes.c.id))
+        wanted = sa.select(t.nodes)
         with reading(self._engine) as connection:
             jobs = jobs_by_node(connection)
             rows = [dict(row) for row in connection.execute(wanted.order_by(t.nodes.c.name, t.nodes.c.id)).mappings()]
@@ -162,6 +160,7 @@ class Queries:
             used = row.pop("usage") or {}
             row["jobs"] = [item | dict(zip(("cpu", "memory"), used.get(item["job"], (None, None)), strict=True))
                            for item in jobs.get(row["id"], [])]  # fmt: skip
+            row["ranks"] = sum(item["ranks"] for item in row["jobs"])
         return rows
 
     def summary(self, now: datetime) -> Summary:

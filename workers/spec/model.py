@@ -299,11 +299,8 @@ class Limits(Section):
     """
 
 
-def default_budgets() -> dict[str, int | None]:
-    """Return the default retry budget per failure kind. None means unlimited."""
-    return {"USER": 1, "RANK_CRASH": 5, "MEMORY": 5, "HANG": 5, "STARTUP": 5, "NODE_LOST": 20, "PREEMPTED": None}
-
-
+BUDGETS = {"USER": 1, "RANK_CRASH": 5, "MEMORY": 5, "HANG": 5, "STARTUP": 5, "NODE_LOST": 20, "PREEMPTED": None}
+"""Default retry budget per failure kind. None means unlimited."""
 PROGRAM_FIELDS = {"program": "", "shard_batch": 1}
 """Fields that programs require, with the placeholder values that script jobs get."""
 SCRIPT_ARGUMENT_FIELDS = ("params", "epochs", "steps", "seed", "evaluate_every")
@@ -507,7 +504,7 @@ class JobSpec(JobFields):
 
     def budget(self, kind: str) -> int | None:
         """Return the retry budget for a failure kind, or None if it is unlimited."""
-        return self.budgets.get(kind, default_budgets()[kind])  # type: ignore[call-overload, no-any-return]
+        return self.budgets.get(kind, BUDGETS[kind])  # type: ignore[call-overload, no-any-return]
 
 
 def check_replica_multiple(ranks: int, each: int) -> str | None:

@@ -70,12 +70,7 @@ def _submit_baseline(row: Json, back: Backend) -> str | None:
 
 def _require_second_node(faults: Iterable[str], back: Backend) -> None:
     wrong = sorted(NODE_FAULTS.intersection(faults))
-    places = [
-        node
-        for node in back.queries.nodes()
-        if node["is_alive"] and not node["closed"] and node["total"].get("CPU", 0) > 0
-    ]
-    if wrong and len(places) < 2:
+    if wrong and sum(node.is_schedulable for node in back.capacity().nodes) < 2:
         problem = f"{', '.join(wrong)}: requires a second schedulable node, so that a replica survives; remove it"
         raise Problem(422, f"faults: {problem}", [{"field": "faults", "value": wrong, "problem": problem}])
 

@@ -98,6 +98,11 @@ class Node:
     notice: Notice | None = None
     """Eviction notice for all ranks on the node."""
 
+    @property
+    def is_schedulable(self) -> bool:
+        """Whether the node has CPUs and accepts new ranks."""
+        return self.is_alive and not self.closed and self.total.get("CPU", 0) > 0
+
 
 @dataclass(frozen=True, slots=True)
 class Capacity:

@@ -12,7 +12,7 @@ from service.control.health.failure import MEMORY_BACKOFF
 from service.settings import ROOT
 from tests.unit.docs.errors_page import errors_page
 from tests.unit.docs.sdk_page import sdk_page
-from workers.spec.model import Backoff, JobSpec, default_budgets
+from workers.spec.model import BUDGETS, Backoff, JobSpec
 
 Json = dict[str, Any]
 SPEC_HEAD = """# Job spec
@@ -76,7 +76,7 @@ This table is generated from `/v1/openapi.json`, which also has the parameters a
 |---|---|---|
 """
 IMPLICIT_DEFAULTS = {
-    "budgets": f"`{json.dumps(default_budgets())}`",
+    "budgets": f"`{json.dumps(BUDGETS)}`",
     "backoff": f"`{Backoff().model_dump_json()}`; with `MEMORY` `{MEMORY_BACKOFF.model_dump_json()}`",
 }
 """Per-failure-kind defaults, which the schema does not contain."""
