@@ -136,7 +136,7 @@ def pynative_mode():
 def compare_adamw(is_eager, has_groups):
     """The large eps shows where it is added. The first shape has two chunks and a remainder."""
     load_program()
-    shapes, rates = {"weight": (257, 259), "gamma": (5,), "scalar": ()}, [0.1, 0.0, 0.05, 0.2]
+    shapes, rates = {"weight": (513, 515), "gamma": (5,), "scalar": ()}, [0.1, 0.0, 0.05, 0.2]
     parameters = [Parameter(Tensor(make_gradient(name, shape, 9)), name) for name, shape in shapes.items()]
     groups = [
         {"params": parameters[2:], "weight_decay": nn.ExponentialDecayLR(0.4, 0.5, 1)},

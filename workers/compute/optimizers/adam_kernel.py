@@ -15,7 +15,7 @@ import numpy as np
 
 from workers.numerics.flat_buffer import Floats
 
-CHUNK = 1 << 16
+CHUNK = 1 << 18
 """Elements per call. A multiple of the SIMD width, because the routine rounds the remainder differently."""
 
 

@@ -14,6 +14,8 @@ from workers.compute.optimizers.adam_kernel import Coefficients, load_kernel, up
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 
+_adam, _assign, _mul = ops.Adam(), ops.Assign(), ops.Mul()
+
 
 class AdamW(nn.Optimizer):  # type: ignore[misc]
     """See Context.AdamW."""
@@ -35,7 +37,6 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
         self.exp_avg_sq = self.parameters.clone("exp_avg_sq", "zeros")
         if not self.is_group:  # MindSpore exempts parameters named beta or gamma; PyTorch does not
             self.decay_flags = (self.exec_weight_decay,) * len(self.parameters)
-        self.adam = ops.Adam()
 
     def __call__(self, gradients: Sequence[Tensor]) -> Any:
         """Apply gradients. Compiled callers use `construct` instead."""
@@ -53,14 +54,14 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
         step = ops.cast(self.global_step, ms.float32).reshape(())
         root = ops.sqrt(1 - ops.pow(self.beta2, step))
         correction, eps = root / (1 - ops.pow(self.beta1, step)), self.eps * root
-        for index, weight in enumerate(self.parameters):
-            rate = rates[index] if self.is_group_lr else rates
-            if self.decay_flags[index]:
-                decay = decays[index] if self.is_group else decays
-                ops.assign(weight, weight * (1 - rate * decay.reshape(())))
-            # Zero powers turn off the kernel's own bias correction, which does not scale eps.
-            scalars = self.zero, self.zero, rate * correction, self.beta1, self.beta2, eps
-            self.adam(weight, self.exp_avg[index], self.exp_avg_sq[index], *scalars, gradients[index])
+        if self.is_group:
+            rates = rates if self.is_group_lr else (rates,) * len(gradients)
+            scalars = self.map_(ops.partial(_compute_scalars, correction), rates, decays)
+        else:
+            scalars = (_compute_scalars(correction, rates, decays),) * len(gradients)
+        # The compiler would unroll a loop by recursion, which fails with several hundred parameters.
+        update = ops.partial(_update_tensor, self.zero, self.beta1, self.beta2, eps)
+        self.map_(update, self.decay_flags, scalars, self.parameters, self.exp_avg, self.exp_avg_sq, gradients)
         return True
 
     def _update_arrays(self, gradients: Sequence[Tensor]) -> None:
@@ -85,6 +86,30 @@ class AdamW(nn.Optimizer):  # type: ignore[misc]
             for key, item in {id(item): item for item in settings}.items()
         }
         return [values[id(item)] for item in settings]
+
+
+def _compute_scalars(correction: Tensor, rate: Tensor, decay: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the step size and the decay factor."""
+    return _mul(rate, correction), 1 - _mul(rate, ops.reshape(decay, ()))
+
+
+def _update_tensor(  # noqa: PLR0913 - unpacking tuples for each parameter slows compilation
+    zero: Tensor,
+    beta1: Tensor,
+    beta2: Tensor,
+    eps: Tensor,
+    has_decay: bool,
+    scalars: tuple[Tensor, Tensor],
+    weight: Tensor,
+    mean: Tensor,
+    square: Tensor,
+    gradient: Tensor,
+) -> bool:
+    if has_decay:
+        _assign(weight, _mul(weight, scalars[1]))
+    # Zero powers turn off the kernel's own bias correction, which does not scale eps.
+    _adam(weight, mean, square, zero, zero, scalars[0], beta1, beta2, eps, gradient)
+    return True
 
 
 def _validate(parameters: Iterable[Any], betas: Any, eps: Any) -> None:

@@ -22,7 +22,7 @@ from mindspore import Parameter, Tensor, nn
 SCALARS = (str, int, float, complex, bytes, type(None), np.generic, itertools.count)
 SEQUENCES = (tuple, list, deque, set, frozenset, nn.CellList)
 GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
-ITERATORS = (type(iter([])), type(iter(())), type(iter(range(0))))
+ITERATORS: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
 
 
 class Fingerprint:

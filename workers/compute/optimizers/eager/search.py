@@ -1,14 +1,17 @@
 """The search for a rank's optimizer, with deferred state and without runnable graphs."""
 
+import gc
 import logging
 import random
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
+import mindspore as ms
 import numpy as np
 from mindspore import Parameter, nn
 
+from workers.compute.device.linking import LIBC
 from workers.compute.optimizers.eager.deferred import deferring_state, record_initial_value
 from workers.compute.optimizers.eager.memory import watch_access
 from workers.compute.optimizers.eager.stock import is_restriction, is_stock
@@ -19,6 +22,7 @@ from workers.messages.reason import Reason
 from workers.program import Program
 
 log = logging.getLogger(__name__)
+CALLS_PER_PARAMETER = 10
 
 
 class DeferredSearch(OptimizerSearch):
@@ -56,7 +60,10 @@ class DeferredSearch(OptimizerSearch):
             for optimizer in self.build_candidates(updated):
                 if is_restriction(optimizer, self.whole, self.list_known(optimizer, self.whole)):
                     return Candidate(optimizer, None)
-        return super().restrict(updated, frozen)
+        result = super().restrict(updated, frozen)
+        gc.collect()
+        LIBC.malloc_trim(0)  # the compiler's freed memory would otherwise stay resident
+        return result
 
     def build_unsharded(self) -> nn.Optimizer:
         """Return the unsharded optimizer for the present weights."""
@@ -99,6 +106,8 @@ class DeferredSearch(OptimizerSearch):
         return optimizer
 
     def _compile_whole(self) -> bytes:
+        # The compiler unrolls a loop over the parameters by recursion.
+        ms.set_recursion_limit(ms.get_context("max_call_depth") + CALLS_PER_PARAMETER * len(self.trained))
         try:
             return super()._compile_whole()
         except Exception as error:  # eager code may fail to compile in any way
