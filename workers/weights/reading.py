@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from workers.errors import ExportError
+from workers.errors import ExportError, StorageError
 from workers.messages.reason import Reason
 from workers.storage.folder import Chunk, Storage
 from workers.storage.index import StoredTensor, locate_tensors
@@ -39,7 +39,7 @@ class Weights:
         for key, origin in origins.items():
             parameters[origin.name][key] = origin
         tensors = {name: self._merge(name, parts) for name, parts in parameters.items()}
-        return encode_ckpt(tensors) if ckpt else encode_safetensors(tensors, self.metadata)
+        return _explain_errors(encode_ckpt(tensors) if ckpt else encode_safetensors(tensors, self.metadata))
 
     def save(self, folder: Path, *, ckpt: bool = False) -> None:
         """Write the files of an export to a folder."""
@@ -77,6 +77,13 @@ def read_weights(storage: Storage, checkpoint: Checkpoint, *, raw: bool = False)
             if key in wanted and tensors.setdefault(key, tensor) is not tensor and not raw:
                 check_equal(key, [open_tensor(storage, tensors[key]), open_tensor(storage, tensor)])
     return Weights(storage, index, tensors, {"job": manifest["job"], "step": str(checkpoint.step)})
+
+
+def _explain_errors(chunks: Iterator[Chunk]) -> Iterator[Chunk]:
+    try:
+        yield from chunks
+    except StorageError as error:
+        raise StorageError(Reason.of("heard_unreadable_weights", why=error)) from error
 
 
 def _read_index(manifest: Json) -> WeightIndex:

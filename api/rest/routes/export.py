@@ -27,7 +27,6 @@ from api.rest.problems import Problem, describe_response
 from service.store.metrics import Series
 from workers.errors import ExportError, StorageError
 from workers.jobfolder import bundle
-from workers.messages.reason import Reason
 from workers.storage.folder import Chunk
 from workers.storage.lineage import files_folder
 from workers.storage.verifying import find
@@ -87,7 +86,7 @@ def _export_lock(back: Backend) -> Iterator[None]:
     except ExportError as error:
         raise Problem(409, str(error)) from error
     except StorageError as error:  # for example, retention has replaced the checkpoint with a newer one
-        raise Problem(503, f"{Reason.of('heard_unreadable_weights', why=error)}; try again") from error
+        raise Problem(503, f"{error}; try again") from error
     finally:
         back.exporting.release()
 

@@ -36,5 +36,6 @@ def build(ctx):
         network=nn.SequentialCell(nn.Dense(5, 131), nn.BatchNorm1d(131), frozen, nn.Tanh(), nn.Dense(129, 3)),
         loss=nn.CrossEntropyLoss(),
         optimizer=lambda parameters: nn.Momentum(parameters, 0.1, 0.9),
-        dataset=(rng.standard_normal((28, 5), np.float32), rng.integers(0, 3, 28, np.int32)),
+        # Step 3 has a smaller micro-batch, so it compiles while a checkpoint is being written.
+        dataset=(rng.standard_normal((39, 5), np.float32), rng.integers(0, 3, 39, np.int32)),
     )

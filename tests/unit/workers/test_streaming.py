@@ -10,8 +10,8 @@ import pytest
 import safetensors.numpy
 
 from tests.eventually import eventually
-from tests.messages import has_code
-from workers.errors import CorruptFile, LossNotFinite, StorageError
+from tests.messages import has_code, pattern
+from workers.errors import LossNotFinite, StorageError
 from workers.storage.checkpoint import Save, Saver
 from workers.storage.folder import FolderStorage
 from workers.storage.index import StoredTensor, TensorSpec
@@ -232,7 +232,7 @@ def test_save_restore_and_export_hold_no_whole_tensor(storage, shape, axis, tmp_
             weights.save(tmp_path, ckpt=ckpt)
     assert np.array_equal(safetensors.numpy.load_file(tmp_path / "weights.safetensors")["w"], whole)
     flip_last_bit(storage, storage.written[0])
-    with pytest.raises(CorruptFile):
+    with pytest.raises(StorageError, match=pattern("heard_unreadable_weights", why=pattern("other_checksum"))):
         weights.save(tmp_path)
 
 
