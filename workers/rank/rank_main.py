@@ -103,7 +103,7 @@ def run(channel: HostChannel, work: Work) -> None:
         gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
         with STARTUP.track("checking"):
             digests = prepared.probe(page)
-    if work.layout.ranks > 1:  # digests are comparable only within one partition
+    if work.layout.ranks > 1 and work.execution == "graph":  # these digests depend on the partition
         digests = {f"{name} of seat {work.seat}": digest for name, digest in digests.items()}
     watch.lap("probe")
     if work.is_newcomer:

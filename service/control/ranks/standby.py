@@ -1,8 +1,7 @@
 """Status of standby ranks.
 
-A host prepares a standby for another layout or seat while its current rank trains. In graph mode this is a second rank
-process. In blocks and eager mode it is a second partition within the same process, and has the same address.
-trains.
+A host prepares a standby for another layout or mesh position while its current rank trains. In graph mode this is a
+second rank process. In blocks and eager mode it is a second partition within the same process, with the same address.
 """
 
 from dataclasses import replace

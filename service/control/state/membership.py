@@ -152,7 +152,8 @@ def adopt_numerics_version(job: Job, report: RankReport) -> Job:
 
 def find_numeric_mismatch(job: Job, report: RankReport) -> Reason | None:
     """Return how a rank's numeric class or probe differs from the job's, or None if they match."""
-    if job.spec.layout.ranks > 1 and report.probe and not any(SEAT in name for name in report.probe):
+    is_probed_by_seat = job.spec.layout.ranks > 1 and job.spec.execution == "graph"
+    if is_probed_by_seat and report.probe and not any(SEAT in name for name in report.probe):
         return Reason.of("knows_no_layouts")
     # The class first: a different class explains a different probe.
     pairs = (

@@ -86,7 +86,9 @@ class OptimizerSharder:
 
     def _allocate(self, optimizer: nn.Cell, previous: RankOptimizer | None) -> None:
         old = [] if previous is None else self.search.list_state(previous.optimizer)
-        kept = {item.name: self._allocated[id(item)][1] for item in old}
+        # A cached optimizer keeps its memory, because a failed layout change may return to it.
+        own = [item for item in self.search.list_state(optimizer) if id(item) in self._allocated] if old else []
+        kept = {item.name: self._allocated[id(item)][1] for item in (*own, *old)}
         with self.search.replaying_generators():
             for item in self.search.list_state(optimizer):
                 array = kept[item.name] if item.name in kept else allocate_like(item)
