@@ -31,6 +31,8 @@ def corrupt(storage, step, name):
     ("ranks", "fields"),
     [
         (1, {}),
+        pytest.param(1, {"execution": "blocks"}, marks=pytest.mark.endurance),
+        pytest.param(1, {"execution": "eager"}, marks=pytest.mark.endurance),
         pytest.param(2, {"layout": {"optimizer": 2}}, marks=pytest.mark.endurance),
         pytest.param(1, {"environment": {"MUSTER_ROAD": "copied"}}, marks=pytest.mark.endurance),
     ],
