@@ -111,6 +111,7 @@ def run(channel: HostChannel, work: Work) -> None:
     channel.say(state="ready", address=listener.address, probe=digests, numeric_class=prepared.numeric_class,
                 load=prepared.step.load)  # fmt: skip
     session = Session(work, prepared, channel, open_storage(work.storage), page)
+    del prepared  # the session frees it after a layout change
     generation = 0
     is_done = False
     while not is_done:
