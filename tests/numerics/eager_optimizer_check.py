@@ -128,6 +128,8 @@ def run_steps(own, steps):
     views = {item.name: item.asnumpy() for item in own.optimizer.get_parameters()}
     for step in steps:
         own.graph(*(Tensor(make_gradient(item.name, item.shape, step)) for item in own.updated))
+    for item in own.optimizer.get_parameters():
+        np.testing.assert_array_equal(views[item.name], item.asnumpy(), f"{item.name} was not updated in place")
     return views
 
 

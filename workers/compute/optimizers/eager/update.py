@@ -27,7 +27,8 @@ class EagerUpdate(nn.Cell):  # type: ignore[misc]
 
     def construct(self, *gradients: Tensor) -> Any:
         """Apply the gradients. Raise ProgramError if that changes anything that checkpoints would miss."""
-        with _without_jit(), self._checking() if self._user_code else nullcontext():
+        # Stock optimizers also assign to parameters, as nn.Adam does with its beta powers.
+        with _without_jit(), writing_in_place(), self._checking() if self._user_code else nullcontext():
             return self._update(gradients)
 
     def take_fingerprint(self) -> Fingerprint:
@@ -41,7 +42,7 @@ class EagerUpdate(nn.Cell):  # type: ignore[misc]
     def _checking(self) -> Iterator[None]:
         before, generators = self.take_fingerprint(), read_generators()
         views = [(item, item.asnumpy()) for item in before.parameters]
-        with writing_in_place(), refusing_random_operators(Reason.of("who_update")):
+        with refusing_random_operators(Reason.of("who_update")):
             yield
         if read_generators() != generators:
             raise ProgramError(Reason.of("refused_update"))
