@@ -20,6 +20,7 @@ CORE_COUNT_SYMBOLS = {
     "libdnnl": b"_ZN4dnnl4impl3cpu8platform22get_max_threads_to_useEv",
 }
 """The function by which libraries count cores, by the prefix of their file names."""
+ACTIVATE_POOL = b"_ZN4dnnl4impl16threadpool_utils19activate_threadpoolEPNS_18threadpool_interop16threadpool_ifaceE"
 MXCSR_WORD, FLUSH_TO_ZERO, DENORMALS_ARE_ZERO = 7, 0x8000, 0x0040
 """The place of the SSE control register in glibc's fenv_t, and two of its flags."""
 
@@ -43,6 +44,17 @@ def pin_thread_pools(threads: int) -> str:
     return "pinned" if all(rebound) else cores
 
 
+def run_kernels_inline() -> bool:
+    """Make oneDNN run kernels on the calling thread, and return whether that succeeded.
+
+    Even a pool of one thread shares matmuls with the caller, and each of the two spins while it waits for the other.
+    """
+    try:
+        return _rebind("libdnnl", ACTIVATE_POOL)
+    except OSError:
+        return False
+
+
 def describe_thread_limit(threads: int) -> tuple[str, ...]:
     """Return a note for the user if a rank uses fewer threads than the spec asks for."""
     if threads <= MAX_THREADS:
@@ -54,6 +66,11 @@ def _rebind_core_count(prefix: str, symbol: bytes, cores: int) -> bool:
     """Make a family of libraries count this number of cores. False if it is loaded and does not import the symbol."""
     # On Linux this pair only stores and returns an integer. A Python callback would need the GIL in kernel threads.
     LIBC.pthread_setconcurrency(cores)
+    return _rebind(prefix, symbol)
+
+
+def _rebind(prefix: str, symbol: bytes) -> bool:
+    """Replace an imported function with `pthread_getconcurrency`, which has no side effects."""
     replacement = ctypes.cast(LIBC.pthread_getconcurrency, ctypes.c_void_p)
     regions = list_regions()
     paths = {region.path for region in regions if region.path.name.startswith(prefix)}
