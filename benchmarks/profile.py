@@ -23,7 +23,7 @@ def step_of(code: Path) -> Callable[[], object]:
     """Build a program and return a function that runs one micro-batch and applies its gradients."""
     from workers.local_spec import checked, work_of
     from workers.profiling.contention import shard_of
-    from workers.rank.session import prepare
+    from workers.rank.preparation import prepare
 
     spec = {"program": "program:build", "shards": 2, "shard_batch": 32, "steps": 10}
     step = prepare(work_of(checked(spec, 1), code, 0, str(Path.cwd()))).step

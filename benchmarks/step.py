@@ -40,7 +40,7 @@ def bare_steps(group: HostGroup, plan: Plan, code: str, batch: int, steps: int, 
     `road` is the host-device transfer mode; `copied` simulates device memory (workers/compute/device/transfer.py).
     """
     from workers.collectives.reduce import create_all_reduce  # mindspore's import must not run in the parent
-    from workers.rank.session import prepare
+    from workers.rank.preparation import prepare
     from workers.wire.activity import ActivityPage
     from workers.wire.headers import Header
     from workers.wire.protocol import Cadence, Work

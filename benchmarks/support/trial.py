@@ -29,7 +29,8 @@ from workers.numerics.reduction import combine
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import State
 from workers.program import Context, Program
-from workers.rank.session import Prepared
+from workers.rank.preparation import Prepared
+from workers.rank.preparation.graph import probe_graphs
 from workers.wire.activity import ActivityPage
 from workers.wire.headers import ShardRecord
 from workers.wire.protocol import Layout, Precision
@@ -78,7 +79,7 @@ def attempt(make: Make, plain: Make, compared: Callable[[str], bool]) -> Found:
 
     alone = stepping(1)
     page = ActivityPage(Path(tempfile.mkdtemp()) / "phase")
-    prepared = Prepared(alone, state, {}, list(model.notes), is_newcomer=False)
+    prepared = Prepared(alone, state, {}, list(model.notes), {}, probe_graphs)
     prepared.probe(page)
     before = state.copy()
     ours = _trained(alone, state, ((0, 1),), page)

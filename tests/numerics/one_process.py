@@ -20,7 +20,7 @@ from workers.numerics.flat_buffer import merge
 from workers.numerics.metrics import aggregate_metrics
 from workers.numerics.reduction import combine
 from workers.numerics.sampling import split_evenly
-from workers.rank.session import Prepared, prepare
+from workers.rank.preparation import Prepared, prepare
 from workers.wire.activity import ActivityPage
 from workers.wire.protocol import Precision, Work
 

@@ -25,7 +25,7 @@ from workers.local_spec import checked, read_spec, work_of
 from workers.messages.reason import Reason, kinds_in
 from workers.numerics.optimizer_state import map_stored_tensors
 from workers.profiling.cost_profile import survey
-from workers.rank.session import prepare
+from workers.rank.preparation import prepare
 from workers.wire.activity import ActivityPage
 from workers.wire.protocol import Layout
 

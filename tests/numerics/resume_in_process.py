@@ -12,7 +12,7 @@ from tests.numerics.one_process import replace_case, step
 from workers.errors import ProgramError
 from workers.local_spec import checked, read_spec, work_of
 from workers.messages.reason import Reason, kind_of
-from workers.rank.session import prepare
+from workers.rank.preparation import prepare
 from workers.wire.activity import ActivityPage
 
 

@@ -60,9 +60,13 @@ class TensorParallelGroup:
 
     def parts(self, parts: int) -> tuple[int, int]:
         """Register a cell with `parts` partitions and return this rank's range [begin, end)."""
-        begin, end = _assign_partitions(parts, self.ranks, self._speeds)[self.place]
+        begin, end = self.get_range(parts)
         self._held.append((end - begin, parts))
         return begin, end
+
+    def get_range(self, parts: int) -> tuple[int, int]:
+        """Return this rank's range [begin, end) of `parts` partitions."""
+        return _assign_partitions(parts, self.ranks, self._speeds)[self.place]
 
     @property
     def load(self) -> float:

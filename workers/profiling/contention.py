@@ -17,7 +17,7 @@ from statistics import fmean
 import psutil
 
 from workers.compute.engine.step import Step
-from workers.rank.session import prepare
+from workers.rank.preparation import prepare
 from workers.wire.activity import ActivityPage
 from workers.wire.protocol import Work
 

@@ -29,7 +29,7 @@ from workers.numerics.state import Array
 from workers.profiling.contention import Contention, Others, measure_contention, shard_of, start_load_generators
 from workers.profiling.interleaved_timing import time_interleaved
 from workers.profiling.process import encode_error, refuse_too_large
-from workers.rank.session import prepare
+from workers.rank.preparation import prepare
 from workers.wire.costs import CellCost, Cost, Survey
 from workers.wire.forks import JOB_PYTHONPATH
 from workers.wire.protocol import Layout, Work, decode

@@ -81,7 +81,8 @@ def run(channel: HostChannel, work: Work) -> None:
     from workers.collectives.memory import open_memory
     from workers.compute.device.compilations import report_compilations
     from workers.numerics.flat_buffer import aligned_zeros
-    from workers.rank.session import Session, prepare
+    from workers.rank.preparation import prepare
+    from workers.rank.session import Session
 
     watch.lap("import")
     memory = open_memory()

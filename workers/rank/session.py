@@ -1,163 +1,36 @@
 """A rank's session: builds the model once, then joins each generation with a new process group."""
 
-import os
 import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
 
 import msgspec
 
 from workers.collectives.group import Group
 from workers.collectives.links import AbortSignal, Listener
 from workers.collectives.rendezvous import form_group
-from workers.collectives.tensor_parallel import TensorParallelGroup
-from workers.compute.cells.precision import add_boundary_casts
-from workers.compute.checks.loss_check import check_loss
-from workers.compute.checks.probe import numeric_class, probe
-from workers.compute.device.runtime import choose_device, reset_modes
-from workers.compute.device.thread_pools import describe_thread_limit
-from workers.compute.engine.side_effects import describe_python_state, read_numeric_attributes
-from workers.compute.engine.step import Step
-from workers.compute.graph.construction import create_graph_executor, plan_stages
-from workers.compute.loading.building import build, refuse_free_gradients
-from workers.compute.loading.error_hints import Given, of_build, of_graph
-from workers.compute.loading.pretrained import find_file_sources, load_parameters
-from workers.compute.loading.recomputing import recompute
-from workers.compute.loading.rewriting import slice_marked
-from workers.compute.optimizers.factory import compare_schedule
-from workers.compute.optimizers.lr_checks import compare_rate
-from workers.compute.optimizers.search import OptimizerSearch
-from workers.compute.optimizers.sharding import Placement
-from workers.compute.optimizers.unsharded import UnshardedNetwork
-from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
-from workers.compute.tensor_parallel.sums import drop_remote_partitions
-from workers.data.feed import Feed
 from workers.error_text import summarize
-from workers.errors import ProgramError, StepAborted, WorkerError
-from workers.jobfolder.misspelling import notes_of
+from workers.errors import StepAborted
 from workers.messages.reason import Reason
-from workers.numerics.flat_buffer import Floats, aligned_zeros
 from workers.numerics.mesh import Mesh, find_mesh
-from workers.numerics.sampling import Sampling
 from workers.numerics.state import State
-from workers.program import Context
 from workers.rank.handover import plan_transfer
 from workers.rank.host_channel import HostChannel
+from workers.rank.preparation import Prepared
 from workers.rank.regroup import Finished, Left, Stopped, aborts_generation
-from workers.rank.resharding import Partitioner, Partitions
+from workers.rank.resharding import Partitions
 from workers.rank.trainer import Trainer
 from workers.storage.folder import Storage
 from workers.storage.lineage import put_result
-from workers.weights.index import Origins
 from workers.wire.activity import Activity, ActivityPage
 from workers.wire.protocol import Plan, Prepare, Work
 from workers.wire.reports import Failure, RankReport, Result, Standby
 
 RENDEZVOUS_TIMEOUT = timedelta(minutes=30)
 """Rendezvous timeout. It is long because a joining rank waits for the current step. A newer plan aborts the wait."""
-
-
-@dataclass(frozen=True, slots=True)
-class Prepared:
-    """A built program that can train."""
-
-    step: Step
-    state: State
-    """The initial training state."""
-    numeric_class: dict[str, str]
-    """The software and hardware properties that determine bitwise results."""
-    notes: list[str]
-    """Warnings for the program's author."""
-    is_newcomer: bool
-    code: Path = Path()
-    sharding_obstacle: str = ""
-    """With `for_planning`: why the program supports data parallelism only, if so."""
-    origins: Origins = field(default_factory=dict)
-    partitioner: "Partitioner[Prepared] | None" = None
-    """Builds this program for other layouts. None in graph mode, where that takes another process."""
-
-    def probe(self, page: ActivityPage) -> dict[str, str]:
-        """Compile the graphs and run the reproducibility probe. Known MindSpore errors become ProgramError."""
-        try:
-            network = self.step.model.program.network
-            attributes = read_numeric_attributes(network)
-            digests = probe(self.step, self.state, page)
-            self.notes.extend(describe_python_state(attributes, read_numeric_attributes(network)))
-            # A joining rank skips these checks: the running ranks have done them and are waiting.
-            if not self.is_newcomer and self.step.model.mesh.layout.stages == 1:
-                self.notes.extend(note for note in check_loss(self.step, self.state) if note)
-        except WorkerError:
-            raise
-        except Exception as error:
-            types = tuple(str(array.dtype) for array in self.step.last_batch)
-            samples = len(self.step.last_batch[0]) if types else 0
-            given = Given(types, samples, self.step.sampling.shard_batch)
-            if advice := of_graph(error, given) or of_build(error, partial(_find_asset, self.code)):
-                raise ProgramError(advice) from error
-            raise
-        return digests
-
-
-def prepare(work: Work, zeros: Callable[[int], Floats] = aligned_zeros, *, for_planning: bool = False) -> Prepared:
-    """Build the program, allocating gradient buffers with `zeros`. Raise ProgramError if the build fails."""
-    if work.npu and work.layout.tensor > 1:
-        raise ProgramError(Reason.of("refused_npu_parts"))
-    device = choose_device(work.threads, is_npu=work.npu > 0, pins_threads=not work.legacy_numerics)
-    try:
-        return _build(work, zeros, device, for_planning=for_planning)
-    except Exception as error:
-        if advice := of_build(error, partial(_find_asset, Path(work.code))):
-            raise ProgramError(advice) from error
-        raise
-
-
-def _build(work: Work, zeros: Callable[[int], Floats], device: Mapping[str, str], *, for_planning: bool) -> Prepared:
-    code = Path(work.code)
-    context = Context(work.seed, work.params, code, work.steps, work.shards * work.shard_batch)
-    mesh = Mesh(work.layout, work.seat)
-    tp_group = TensorParallelGroup(work.layout.tensor, mesh.tensor_rank, zeros, mesh.get_speeds(mesh.stage))
-    program = build(work.entry, code, context, tp_group)
-    loss_names = record_loss_names(program)
-    refuse_free_gradients(program, work.layout)
-    notes = [*notes_of(work.params, code), *reset_modes()]
-    if not (work.legacy_numerics or work.npu):
-        notes += describe_thread_limit(work.threads)
-    feed = Feed(program.dataset, program, work.seed)
-    sampling = Sampling(feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder)
-    context.steps = sampling.steps_total(work.steps, work.epochs)
-    placement = Placement(UnshardedNetwork(program), mesh)
-    pretrained = find_file_sources(program)
-    program = drop_remote_partitions(program)
-    load_parameters(program, pretrained)
-    if context.marked:
-        batch = feed.fetch(sampling.ids(0, 0), 0).arrays
-        notes += slice_marked(program, context.marked, batch, tp_group, unties=work.legacy_numerics)
-    recompute(program.network, work.recompute)
-    program = add_boundary_casts(program, work.precision)
-    stages = plan_stages(work, program, feed, sampling)
-    executor = create_graph_executor(program, placement, stages, work.precision, tp_group)
-    step = Step(executor, feed, sampling, context, work.pace_seconds / work.layout.network, tp_group)
-    model = step.model
-    if tp_group.ranks > tp_group.most == 1:
-        notes.append(Reason.of("heard_note_alike", ranks=tp_group.ranks))
-    notes += compare_schedule(model.optimizer, context.steps)
-    notes += compare_rate(model.optimizer, context.batch)
-    state = State(model.views, model.weight_names(), others=model.others, unsharded_optimizer=model.unsharded_optimizer)
-    numbers = {**numeric_class(code, feed, sampling, work.threads), **device}
-    origins = find_origins(model.program, model.views, loss_names)
-    obstacle = OptimizerSearch(program, placement.network).find_obstacle() if for_planning else ""
-    return Prepared(step, state, numbers, [*notes, *model.notes], work.is_newcomer, code, obstacle, origins)
-
-
-def _find_asset(code: Path, name: str) -> str:
-    """Return the relative path of a missing file if it exists in the code folder instead, or ""."""
-    inner = os.path.relpath(name)
-    return inner if not inner.startswith("..") and (code / inner).exists() else ""
 
 
 class Session:

@@ -18,7 +18,7 @@ def _is_number(value: Any) -> bool:
     return isinstance(value, Tensor) and value.shape == (1,) * value.ndim
 
 
-def _weigh(value: Any, count: int, who: str) -> tuple[Tensor, Tensor]:
+def weigh_loss(value: Any, count: int, who: str) -> tuple[Tensor, Tensor]:
     """Normalize a loss's return value to (sum, weight). Raise TypeError at compile time if it is invalid.
 
     MindSpore wraps the message, and workers/compute/loading/error_hints.py extracts it again.
@@ -42,20 +42,24 @@ def _weigh(value: Any, count: int, who: str) -> tuple[Tensor, Tensor]:
     return value * samples, samples
 
 
+def describe_loss(program: Program) -> str:
+    """Return the `who` of `weigh_loss`. Compiled code cannot build a Reason, so `parse_graph_error` reads this text."""
+    if program.loss is None:
+        return f"who_network {type(program.network).__name__}"
+    return f"who_loss {getattr(program.loss, '__name__', type(program.loss).__name__)}"
+
+
 def make_loss_function(
     program: Program, scale: float, scaler: LossScale | None = None
 ) -> Callable[..., tuple[Tensor, Tensor]]:
     """Return a function that computes a micro-batch's (loss sum, weight), with both loss scales applied."""
     network, loss = outputs_of(program.network), program.loss
-    # Compiled code cannot build a Reason. It raises the code and arguments, which `parse_graph_error` reads.
-    who = f"who_network {type(program.network).__name__}"
-    if loss is not None:
-        who = f"who_loss {getattr(loss, '__name__', type(loss).__name__)}"
+    who = describe_loss(program)
 
     def weighed(*batch: Tensor) -> tuple[Tensor, Tensor]:
         if loss is None:
-            return _weigh(network(*batch), batch[0].shape[0], who)
-        return _weigh(loss(network(*batch[:-1]), batch[-1]), batch[0].shape[0], who)
+            return weigh_loss(network(*batch), batch[0].shape[0], who)
+        return weigh_loss(loss(network(*batch[:-1]), batch[-1]), batch[0].shape[0], who)
 
     def scaled(*batch: Tensor) -> tuple[Tensor, Tensor]:
         total, weight = weighed(*batch)

@@ -29,7 +29,7 @@ def check_loss(step: Step, state: State) -> tuple[str, ...]:
         for item in step.model.weights:
             if state.arrays[item.name].dtype.kind == "f":
                 state.arrays[item.name][...] += NUDGE
-        _refuse_two_losses(weight, _loss(step, ids)[1])
+        refuse_two_losses(weight, _loss(step, ids)[1])
         return notes
     finally:
         state.write(before)
@@ -61,7 +61,7 @@ def _note_of_lengths(step: Step) -> str:
     return Reason.of("heard_note_lengths", inputs=inputs)
 
 
-def _refuse_two_losses(weight: float, then: float) -> None:
+def refuse_two_losses(weight: float, then: float) -> None:
     """Raise ProgramError if the loss weight depends on the parameters, which suggests a second loss.
 
     An integer weight is taken to be a count and may change.

@@ -119,7 +119,6 @@ def numeric_class(code: Path, feed: Feed, sampling: Sampling, threads: int) -> d
         **numeric_cpu(),
         **versions(),
         "threads": str(threads),
-        "mode": "graph",
         "rules": RULES,
         "code": code_digest(code),
         "data": str(fingerprint()) if callable(fingerprint) else data_digest(feed, sampling.seed),

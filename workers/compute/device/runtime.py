@@ -11,7 +11,7 @@ import mindspore as ms
 from workers.compute.device.npu import Ascend, choose_npu
 from workers.compute.device.thread_pools import pin_thread_pools
 from workers.messages.reason import Reason
-from workers.wire.protocol import THREAD_POOL
+from workers.wire.protocol import THREAD_POOL, Execution
 
 
 @cache
@@ -31,12 +31,19 @@ def choose_device(threads: int, *, is_npu: bool = False, pins_threads: bool = Tr
     return {**found, THREAD_POOL: "NPU"} if pins_threads else found
 
 
-def reset_modes() -> tuple[str, ...]:
+def set_mode(execution: Execution) -> None:
+    """Select MindSpore's graph or PyNative mode."""
+    ms.set_context(mode=ms.GRAPH_MODE if execution == "graph" else ms.PYNATIVE_MODE)
+    if execution != "graph":
+        ms.runtime.launch_blocking()  # or the dispatch threads spin, and operators are several times slower
+
+
+def reset_modes(execution: Execution) -> tuple[str, ...]:
     """Reset the execution and parallel modes after `build`, and return warnings if they had changed."""
     notes = []
-    if ms.get_context("mode") != ms.GRAPH_MODE:
-        ms.set_context(mode=ms.GRAPH_MODE)
+    if execution == "graph" and ms.get_context("mode") != ms.GRAPH_MODE:
         notes.append(Reason.of("note_pynative"))
+    set_mode(execution)
     if ms.get_auto_parallel_context("parallel_mode") != ms.ParallelMode.STAND_ALONE:
         ms.reset_auto_parallel_context()
         notes.append(Reason.of("note_parallel"))

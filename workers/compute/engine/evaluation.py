@@ -68,9 +68,14 @@ def _one_batch(step: Step, wanted: Evaluation, feed: Feed, number: int, batch: i
     values = step.evaluate(arrays, number)
     if values is None:
         values = (0.0,) * len(wanted.names)
+    check_sums(wanted, values)
+    return values, len(ids)
+
+
+def check_sums(wanted: Evaluation, values: Sequence[float]) -> None:
+    """Raise ProgramError unless there is one sum for each metric."""
     if len(values) != len(wanted.names):
         raise ProgramError(Reason.of("refused_sums", count=len(values), names=str(wanted.names)))
-    return values, len(ids)
 
 
 def _ids(feed: Feed, number: int, batch: int) -> Ids:

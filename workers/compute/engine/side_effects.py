@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+import numpy as np
 import xxhash
 from mindspore import nn
 from mindspore.train.anf_ir_pb2 import ModelProto
@@ -17,6 +18,7 @@ from workers.compute.rng.eager_checks import read_generators
 from workers.compute.rng.graph_checks import refuse_random, serialize_subgraphs
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
+from workers.numerics.state import Array
 
 READ_ONLY = frozenset({"Load", "Depend", "UpdateState", "BatchNorm", "BatchNormGrad"})
 """An operator that writes takes the parameter itself instead of its Load. BatchNorm writes declared buffers only."""
@@ -64,7 +66,15 @@ class SideEffectGuard:
         return Inspection(len(graph.compile_cache), known.writable | (used & self._constants.keys()))
 
     def _hash_values(self, names: Collection[str]) -> dict[str, bytes]:
-        return {name: xxhash.xxh3_64_digest(self._transfer.views[self._constants[name]].tobytes()) for name in names}
+        return {name: digest_arrays([self._transfer.views[self._constants[name]]]) for name in names}
+
+
+def digest_arrays(arrays: Sequence[Array]) -> bytes:
+    """Return a fast hash of the arrays' bytes."""
+    total = xxhash.xxh3_128()
+    for array in arrays:
+        total.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+    return total.digest()
 
 
 def refuse_undeclared(changed: Sequence[str]) -> None:

@@ -15,7 +15,7 @@ from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.compute.loading.user_modules import apply_python_path, step_aside
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.tensor_parallel import vocabulary
-from workers.compute.tensor_parallel.sums import Sum, refuse_tied
+from workers.compute.tensor_parallel.sums import Sum
 from workers.data.dataset import as_indexable
 from workers.data.seeding import install_seeding
 from workers.errors import ProgramError
@@ -67,7 +67,6 @@ def build(entry: str, code: Path, context: Context, tp_group: TensorParallelGrou
     if not isinstance(program, Program):
         raise ProgramError(Reason.of("refused_returned", entry=entry, type=type(program).__name__))
     refuse_lambdas(program)
-    refuse_tied(program.network)
     context.end_build()
     return with_samples(program)
 

@@ -14,11 +14,18 @@ MAX_NAMED = 8
 
 def recompute(network: nn.Cell, asked: str | Sequence[str]) -> None:
     """Enable recomputation for "none", "all" or the named cells. Raise ProgramError for an unknown name."""
+    cells = find_recomputed(network, asked)
+    for cell in _top_level_cells(network) if cells is None else cells:
+        cell.recompute()
+
+
+def find_recomputed(network: nn.Cell, asked: str | Sequence[str]) -> list[nn.Cell] | None:
+    """Return the cells that the spec's `recompute` names, or None for "all"."""
     chosen = (asked,) if isinstance(asked, str) else tuple(asked)
-    if chosen == NONE:
-        return
+    if chosen in (NONE, ALL):
+        return [] if chosen == NONE else None
     known = {name: cell for name, cell in network.cells_and_names() if name}
-    strange = [] if chosen == ALL else [name for name in chosen if name not in known]
+    strange = [name for name in chosen if name not in known]
     if strange:
         sliced = tuple(
             f"{name}."
@@ -27,8 +34,7 @@ def recompute(network: nn.Cell, asked: str | Sequence[str]) -> None:
         )
         own = [name for name in known if not name.startswith(sliced)]
         raise ProgramError(Reason.of("refused_recompute", names=", ".join(strange), cells=", ".join(own[:MAX_NAMED])))
-    for cell in _top_level_cells(network) if chosen == ALL else (known[name] for name in chosen):
-        cell.recompute()
+    return [known[name] for name in chosen]
 
 
 def _top_level_cells(network: nn.Cell) -> Iterator[nn.Cell]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from mindspore import nn
 from mindspore.ops.function import random_func
+from mindspore.ops.operations.nn_ops import PadV3
 
 from workers.compute.rng.dropout import HashDropout, HashDropoutOf, Hashing, HashNormal, HashUniform
 from workers.compute.rng.replacements import Maker, make_replacements
@@ -116,10 +117,18 @@ def _swap_primitives(network: nn.Cell, makers: dict[Any, Maker]) -> None:
             maker = makers.get(type(primitive))
             if maker is not None:
                 del owner._primitives[name]
-                chosen = {
-                    key: getattr(primitive, key) for key in signature(maker).parameters if hasattr(primitive, key)
-                }
-                setattr(owner, name, PrimitiveReplacement(maker(**chosen)))
+                setattr(owner, name, PrimitiveReplacement(_replace_primitive(maker, primitive)))
+
+
+def _replace_primitive(maker: Maker, primitive: Any) -> Callable[..., Any]:
+    return maker(**{key: getattr(primitive, key) for key in signature(maker).parameters if hasattr(primitive, key)})
+
+
+def replace_eager_operators(shared_generators: Sequence[Any]) -> None:
+    """Replace the same primitives in uncompiled code, for the rest of the process. Padding is correct there."""
+    for kind, maker in make_replacements(*shared_generators).items():
+        if kind is not PadV3:
+            kind.__call__ = lambda primitive, *args, maker=maker: _replace_primitive(maker, primitive)(*args)
 
 
 def _unchanged(primitive: Any, key: str, value: Any) -> Any:

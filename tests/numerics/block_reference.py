@@ -1,0 +1,74 @@
+"""Compares one step's gradients and buffers in blocks and eager mode with those of plain MindSpore.
+
+Usage: block_reference TARGET EXECUTION:NUMBER[:RECOMPUTE]..., with numbers of tests/programs/architectures.
+"""
+
+import json
+import random
+import sys
+import tempfile
+from pathlib import Path
+
+import mindspore as ms
+import numpy as np
+from mindspore import Tensor, nn
+
+from workers.local_spec import checked, read_spec, work_of
+from workers.rank.preparation import prepare
+from workers.wire.activity import ActivityPage
+
+CODE = Path(__file__).parents[1] / "programs" / "architectures"
+
+
+class PlainSum(nn.Cell):
+    def __init__(self, parts):
+        super().__init__()
+        for index, part in enumerate(parts):
+            self.insert_child_to_cell(str(index), part)
+
+    def construct(self, *inputs):
+        return sum(part(*inputs) for part in self.cells())
+
+
+def compute_reference(number, weights, arrays):
+    """Return the summed loss, gradients and buffers of one micro-batch."""
+    program = sys.modules["program"]
+    network = program.make_network(random.Random(number), PlainSum, 0.0).set_train()
+    for item in network.get_parameters():
+        item.set_data(Tensor(weights[item.name].copy()))
+
+    def forward(x, mask, labels):
+        for cell in network if isinstance(network, nn.SequentialCell) else [network]:
+            x = cell(x) if isinstance(cell, program.Embed) else cell(x, mask)
+        return program.loss(x, labels) * len(labels)
+
+    trained = network.trainable_params()
+    loss, gradients = ms.value_and_grad(forward, None, trained)(*map(Tensor, arrays))
+    found = {item.name: item.asnumpy() * len(arrays[0]) for item in network.get_parameters() if "moving" in item.name}
+    return found | {"loss": loss.asnumpy()} | {a.name: b.asnumpy() for a, b in zip(trained, gradients, strict=True)}
+
+
+def compare(page, execution, number, recompute="none"):
+    """Return each tensor's error, relative to the largest value of the reference or to 1."""
+    fields = {"execution": execution, "recompute": recompute, "params": {"number": int(number), "dropout": 0.0}}
+    prepared = prepare(work_of(checked(read_spec(CODE) | fields, 1), CODE, 0, ""))
+    prepared.probe(page)
+    step, model = prepared.step, prepared.step.model
+    computed = step.compute(0, (0, 3), page, lambda: None)
+    model.reduced[:] = computed.sums[0, 3]
+    step.sum_tied()
+    ours = model.gradients | {slot.name: slot.view(model.reduced) for slot in model.layout.buffers}
+    ours["loss"] = sum(record.loss for record in computed.records)
+    batches = [step.feed.fetch(step.sampling.ids(0, shard), 0).arrays for shard in range(3)]
+    each = [compute_reference(int(number), model.views, arrays) for arrays in batches]
+    theirs = {name: sum(found[name] for found in each) for name in each[0]}
+    assert ours.keys() == theirs.keys()
+    return {
+        name: float(np.abs(ours[name] - value).max() / max(1, np.abs(value).max())) for name, value in theirs.items()
+    }
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as scratch:
+        activity = ActivityPage(Path(scratch) / "phase")
+        Path(sys.argv[1]).write_text(json.dumps({case: compare(activity, *case.split(":")) for case in sys.argv[2:]}))

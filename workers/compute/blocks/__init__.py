@@ -1,0 +1,1 @@
+"""`execution: blocks` and `eager`: the network runs block by block on the autograd tape."""

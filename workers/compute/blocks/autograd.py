@@ -1,0 +1,189 @@
+"""MindSpore's private autograd and JIT interfaces, confined to this module and checked by `check_autograd`."""
+
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Never
+
+import mindspore as ms
+import numpy as np
+from mindspore import Parameter, Tensor
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.numerics.state import Array
+
+UNSUPPORTED = Reason.of("blocks_mindspore", version=ms.__version__)
+try:
+    from mindspore import _Function
+    from mindspore._c_expression import run_backward
+    from mindspore._c_expression.amp import get_curr_amp_strategy
+    from mindspore.graph.api import _JitExecutor, _pynative_executor
+except ImportError as error:
+    raise ProgramError(UNSUPPORTED) from error
+
+
+class Alias(_Function):  # type: ignore[misc]
+    """A zero-copy identity. User code gets aliases, because MindSpore refuses item assignment to a leaf."""
+
+    @staticmethod
+    def forward(ctx: Any, leaf: Tensor) -> Tensor:
+        """Return a tensor with the leaf's memory."""
+        return share_memory(leaf)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> Tensor:
+        """Return the gradient."""
+        return gradient
+
+
+class Graph:
+    """A function compiled for its example arguments. While the tape records, a run saves its activations."""
+
+    def __init__(self, function: Callable[..., Any], examples: Sequence[Tensor]) -> None:
+        function.amp_strategy = get_curr_amp_strategy()  # type: ignore[attr-defined]
+        self._compiler = _JitExecutor(function, time.time_ns())
+        _pynative_executor.set_jit_compile_phase("")
+        self._phase = self._compiler.compile(function.__name__, *examples)
+        self.executor = self._compiler._graph_executor
+
+    def __call__(self, *tensors: Tensor) -> Any:
+        """Run the graph."""
+        _pynative_executor.set_jit_compile_phase(self._phase)
+        return _pynative_executor.grad_jit(*tensors)
+
+    def serialize(self, kind: str) -> bytes:
+        """Return the forward graph as "anf_ir", which omits branches, or as "mind_ir"."""
+        return bytes(self.executor.get_func_graph_proto(self._phase, kind, True))
+
+
+@contextmanager
+def running_eagerly(*, records: bool) -> Iterator[None]:
+    """Run user code in the context, on the tape if it `records`.
+
+    `@jit` is off, because such a graph would keep the memory that its parameters had during the trace.
+    """
+    jit, flag = os.environ.get("MS_JIT", "1"), _pynative_executor.grad_flag()
+    os.environ["MS_JIT"] = "0"
+    _pynative_executor.set_grad_flag(records)
+    _pynative_executor.new_graph = _refuse_nested_gradient
+    try:
+        yield
+    finally:
+        del _pynative_executor.new_graph
+        _pynative_executor.set_grad_flag(flag)
+        os.environ["MS_JIT"] = jit
+
+
+def _refuse_nested_gradient(*args: Any, **kwargs: Any) -> Never:
+    raise ProgramError(Reason.of("blocks_nested_gradient"))
+
+
+@contextmanager
+def recording(is_enabled: bool) -> Iterator[None]:
+    """Pause the tape within the context unless `is_enabled`."""
+    flag = _pynative_executor.grad_flag()
+    _pynative_executor.set_grad_flag(is_enabled)
+    try:
+        yield
+    finally:
+        _pynative_executor.set_grad_flag(flag)
+
+
+def is_recording() -> bool:
+    """Return whether operators are recorded on the tape."""
+    return bool(_pynative_executor.requires_grad())
+
+
+def is_forward() -> bool:
+    """Return whether the tape is on, even if user code has paused it."""
+    return bool(_pynative_executor.grad_flag())
+
+
+def is_autocasting() -> bool:
+    """Return whether automatic mixed precision is active."""
+    return get_curr_amp_strategy() is not None
+
+
+def track(tensor: Tensor, is_tracked: bool = True) -> Tensor:
+    """Make a tensor a leaf of the tape, and return it."""
+    if tensor._requires_grad != is_tracked:
+        tensor._requires_grad = is_tracked
+    return tensor
+
+
+def set_trained(parameter: Parameter, is_trained: bool) -> None:
+    """Record whether a parameter is trained. The trace tracks frozen ones too, which sets their `requires_grad`."""
+    parameter.requires_grad = parameter.muster_trained = is_trained
+
+
+def needs_gradient(source: Any) -> bool:
+    """Return whether a parameter is trained, or whether a variable depends on one that is."""
+    return bool(getattr(source, "muster_trained", source.requires_grad))
+
+
+def get_node(tensor: Tensor) -> tuple[int, object]:
+    """Return the id of a tensor's node on the tape, or 0, and an object that keeps the id valid."""
+    node = tensor._grad_node if tensor._requires_grad else None
+    return (0 if node is None else node._unique_id()), node
+
+
+def find_leaves(tensor: Tensor) -> dict[int, str]:
+    """Return the leaves from which a tensor was computed: the names of their nodes by id."""
+    leaves, seen, pending = {}, set[int](), [tensor._grad_node if tensor._requires_grad else None]
+    while pending:
+        node = pending.pop()
+        if node is not None and (key := node._unique_id()) not in seen:
+            seen.add(key)
+            if node.is_leaf():
+                leaves[key] = node.name()
+            pending += [edge[0] for edge in node.next_functions]
+    return leaves
+
+
+def backpropagate(
+    seeds: Sequence[tuple[Tensor, Array]], leaves: Sequence[Tensor], *, keeps_tape: bool
+) -> list[Array | None]:
+    """Return the gradients of `leaves`, given those of some outputs."""
+    outputs, gradients = tuple(tensor for tensor, _ in seeds), tuple(Tensor.from_numpy(array) for _, array in seeds)
+    found = run_backward(
+        outputs, gradients, keeps_tape, False, tuple(leaves), allow_unreachable=True, accumulate_grad=False
+    )
+    return [None if gradient is None else to_array(gradient) for gradient in found]
+
+
+def to_array(tensor: Tensor) -> Array:
+    """Return a tensor's values as a contiguous array, without a copy if possible."""
+    return np.asarray(tensor.asnumpy(), order="C")
+
+
+def share_memory(tensor: Tensor) -> Tensor:
+    """Return an untracked tensor that keeps and aliases a tensor's present memory."""
+    return ms._c_expression.TensorPy.data.__get__(tensor)
+
+
+def rebind(parameter: Parameter, memory: Tensor) -> None:
+    """Make a parameter alias another tensor's memory. It stays the same leaf of the tape."""
+    parameter._update_data(memory)
+
+
+def get_version(tensor: Tensor) -> int:
+    """Return a counter that in-place operators increment."""
+    return int(tensor._version)
+
+
+def check_autograd() -> None:
+    """Raise ProgramError unless the private interfaces differentiate x * w correctly after w is rebound."""
+    try:
+        weight, x = Parameter(Tensor([1.0]), "w"), track(Tensor([2.0]))
+        rebind(weight, Tensor([3.0]))
+        with running_eagerly(records=True):
+            y = Alias.apply(x) * weight
+        leaves = find_leaves(y)
+        gradients = backpropagate([(y, np.ones(1, np.float32))], [x, weight], keeps_tape=False)
+        is_correct = gradients == [3, 2] and leaves.keys() == {get_node(x)[0], get_node(weight)[0]}
+    except (AttributeError, RuntimeError, TypeError) as error:
+        raise ProgramError(UNSUPPORTED) from error
+    if not is_correct:
+        raise ProgramError(UNSUPPORTED)

@@ -1,0 +1,215 @@
+"""Compiled blocks: one graph per kind of block and input signature, run with the weights of any block of that kind.
+
+A graph refers to the parameters of the first such block, the template. For a run, these alias the caller's memory.
+MindSpore keeps the first run's addresses in some graphs, so the weights of those are copied to staging tensors.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import count
+from typing import Any
+
+import numpy as np
+from mindspore import Parameter, Tensor, ops
+from mindspore.train.anf_ir_pb2 import ModelProto
+
+from workers.compute.blocks import autograd
+from workers.compute.blocks.structure import Block
+from workers.compute.blocks.tape import Tape, Variable
+from workers.compute.blocks.trees import TENSOR, Tree, flatten
+from workers.compute.cells.serialization import try_export
+from workers.compute.engine.side_effects import READ_ONLY, digest_arrays
+from workers.compute.optimizers.eager.memory import allocate_like
+from workers.compute.rng.graph_checks import refuse_hidden, refuse_random
+from workers.messages.reason import Reason
+from workers.numerics.state import Array
+
+Builder = Callable[[Any], Any]
+
+
+class CompiledBlock:
+    """One kind of block, compiled for the arguments `tree` and `inputs`. `known` has all parameters by name."""
+
+    def __init__(self, template: Block, tree: Tree, inputs: Sequence[Variable], known: Mapping[str, Parameter]) -> None:
+        # With a Parameter among its arguments, the runtime looks up the addresses of all weights in every run.
+        self._marker = Parameter(Tensor([0.0]), "muster_marker", requires_grad=False)
+        described = list[Any]()
+        function = _make_function(template.function, tree, [item.requires_grad for item in inputs], described)
+        with _tracking_trained(known.values()):
+            self._graph = autograd.Graph(function, [*(item.make_leaf() for item in inputs), self._marker])
+        self._output_tree = _to_tree(described[-1])
+        graph, has_branches = self._inspect(template, known)
+        self._parameters = [known[item.name] for item in graph.parameters if item.name in known]
+        written = {item.name for node in graph.node if node.op_type not in READ_ONLY for item in node.input}
+        self._written = [item.name in written for item in self._parameters]
+        positions = {item.name: position for position, item in enumerate(template.parameters)}
+        self._positions = [positions.get(item.name) for item in self._parameters]
+        self._staging: list[Array] | None = [allocate_like(item) for item in self._parameters]
+        if not has_branches and self._supports_rebinding(inputs):
+            self._staging = None
+
+    def select_parameters(self, block: Block) -> list[Parameter]:
+        """Return the parameters that the graph reads when it runs as `block`."""
+        pairs = zip(self._parameters, self._positions, strict=True)
+        return [item if position is None else block.parameters[position] for item, position in pairs]
+
+    def select_written(self, block: Block) -> list[Parameter]:
+        """Return those of them that it may write."""
+        return [item for item, flag in zip(self.select_parameters(block), self._written, strict=True) if flag]
+
+    def run(self, block: Block, inputs: Sequence[Variable], tape: Tape) -> tuple[list[Variable], Tree]:
+        """Run the forward pass with the weights of `block`, and record the backward pass."""
+        sources, leaves = self.select_parameters(block), [item.make_leaf() for item in inputs]
+        with self._bound(sources):
+            tensors = self._graph(*leaves, self._marker)
+            outputs = [Variable(autograd.to_array(item), autograd.is_recording()) for item in tensors]
+        tape.note_uses(item.name for item in sources)
+        pairs = (*zip(inputs, leaves, strict=True), *zip(sources, self._parameters, strict=True))
+        if autograd.is_recording():
+            tape.record(tensors, outputs, pairs, lambda: self._bound(sources))
+        return outputs, self._output_tree
+
+    @contextmanager
+    def _bound(self, sources: Sequence[Parameter]) -> Iterator[None]:
+        """Give the template's parameters the values of `sources`."""
+        if self._staging is None:
+            with self._aliasing([autograd.share_memory(item) for item in sources]):
+                yield
+            return
+        for staged, source in zip(self._staging, sources, strict=True):
+            np.copyto(staged, source.asnumpy())
+        with self._aliasing([Tensor.from_numpy(staged) for staged in self._staging]):
+            yield
+        for staged, source in zip(self._staging, sources, strict=True):
+            if digest_arrays([staged]) != digest_arrays([source.asnumpy()]):  # a buffer was updated
+                np.copyto(source.asnumpy(), staged)
+
+    @contextmanager
+    def _aliasing(self, memories: Sequence[Tensor]) -> Iterator[None]:
+        saved = [(item, autograd.share_memory(item)) for item in self._parameters]
+        try:
+            for item, memory in zip(self._parameters, memories, strict=True):
+                autograd.rebind(item, memory)
+            with _tracking_trained(self._parameters):
+                yield
+        finally:
+            for item, memory in saved:
+                autograd.rebind(item, memory)
+
+    def _supports_rebinding(self, inputs: Sequence[Variable]) -> bool:
+        """Run on the staging tensors and then on other memory, and return whether the graph followed the move."""
+        assert self._staging is not None
+        digests = set[bytes]()
+        for arrays in (self._staging, [allocate_like(item) for item in self._parameters]):
+            for array, item in zip(arrays, self._parameters, strict=True):
+                np.copyto(array, item.asnumpy())
+            with self._aliasing([Tensor.from_numpy(array) for array in arrays]):
+                outputs = self._graph(*(item.make_leaf() for item in inputs), self._marker)
+                digests.add(digest_arrays([*map(autograd.to_array, outputs), *arrays]))
+            for array in arrays:
+                array[...] = np.nan if array.dtype.kind == "f" else 0
+        return len(digests) == 1
+
+    def _inspect(self, template: Block, known: Mapping[str, Parameter]) -> tuple[Any, bool]:
+        """Return the graph and whether it has control flow. Raise ProgramError if it has hidden state."""
+        what, proto = Reason.of("who_both"), self._graph.serialize("anf_ir")
+        graph = ModelProto.FromString(proto).graph
+        has_branches = not all(node.op_type for node in graph.node)  # a call has no operator name
+        branches = try_export(lambda: self._graph.serialize("mind_ir")) if has_branches else None
+        refuse_random(what, proto + (branches or b""), template.cells[:1])
+        refuse_hidden(what, proto, known)
+        return graph, has_branches
+
+
+@contextmanager
+def _tracking_trained(parameters: Iterable[Parameter]) -> Iterator[None]:
+    """Hide from a graph that the trace tracks frozen parameters."""
+    frozen = [autograd.track(x, False) for x in parameters if x.requires_grad and not autograd.needs_gradient(x)]
+    try:
+        yield
+    finally:
+        for item in frozen:
+            autograd.track(item)
+
+
+def _make_function(call: Any, tree: Tree, gradients: Sequence[bool], described: list[Any]) -> Callable[..., Any]:
+    """Return `call` as a function from tensors to tensors. Compiling it appends the result's structure to `described`.
+
+    The tape fails on a None among a graph's outputs, and gives zero gradients for a dict.
+    """
+    assert tree.children is not None
+    positions = count()
+    build_args, build_kwargs = (_make_builder(child, positions, gradients) for child in tree.children)
+    has_kwargs = bool(tree.children[1].children)
+
+    def store(description: Any) -> int:
+        described.append(description)
+        return 0
+
+    note = ops.constexpr(store, reuse_result=False)
+
+    def run_block(*batch: Tensor) -> Any:
+        args = build_args(batch)
+        result = call(*args, **build_kwargs(batch)) if has_kwargs else call(*args)
+        return _list_tensors(result)[note(_describe(result)) :]
+
+    return run_block
+
+
+def _make_builder(tree: Tree, positions: Iterator[int], gradients: Sequence[bool]) -> Builder:
+    """Return a compilable function that builds a plain value from flat tensors."""
+    position = next(positions) if tree.kind is Tensor else -1
+    is_constant, keys, value = position >= 0 and not gradients[position], tree.keys, tree.value
+    children = tuple(_make_builder(child, positions, gradients) for child in tree.children or ())
+
+    def build_tensor(batch: Any) -> Any:
+        return ops.stop_gradient(batch[position]) if is_constant else batch[position]
+
+    def build_list(batch: Any) -> Any:
+        return [child(batch) for child in children]
+
+    def build_tuple(batch: Any) -> Any:
+        return tuple([child(batch) for child in children])
+
+    def build_dict(batch: Any) -> Any:
+        return {keys[index]: children[index](batch) for index in range(len(keys))}
+
+    def build_constant(batch: Any) -> Any:
+        return value
+
+    builders: dict[type, Builder] = {Tensor: build_tensor, list: build_list, tuple: build_tuple, dict: build_dict}
+    return builders.get(tree.kind, build_constant)
+
+
+def _list_tensors(value: Any) -> Any:
+    if isinstance(value, Tensor):
+        return (value,)
+    if isinstance(value, dict):
+        return _list_tensors(tuple(value.values()))
+    tensors = ()
+    if isinstance(value, (tuple, list)):  # noqa: UP038 - MindSpore compiles no union
+        for item in value:
+            tensors += _list_tensors(item)
+    return tensors
+
+
+def _describe(value: Any) -> Any:
+    if isinstance(value, Tensor):
+        return ("tensor",)
+    if isinstance(value, dict):
+        return "dict", _describe(tuple(value.values()))[1], tuple(value.keys())
+    if isinstance(value, (tuple, list)):  # noqa: UP038 - as above
+        return "tuple" if isinstance(value, tuple) else "list", tuple([_describe(item) for item in value])
+    return "constant", value
+
+
+def _to_tree(description: Any) -> Tree:
+    match description:
+        case ("tensor",):
+            return TENSOR
+        case ("constant", value):
+            return flatten(value)[1]
+        case ("dict", items, keys):
+            return Tree(dict, tuple(map(_to_tree, items)), keys, {})
+        case _:
+            return Tree(tuple if description[0] == "tuple" else list, tuple(map(_to_tree, description[1])))

@@ -1,0 +1,147 @@
+"""Construction of block executors: a program is traced once, and then placed for any layout without compiling."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.collectives.tied import TiedWeight
+from workers.compute.blocks.autograd import check_autograd, set_trained
+from workers.compute.blocks.boundaries import find_boundaries
+from workers.compute.blocks.executor import BlockExecutor, Stage
+from workers.compute.blocks.forward import BlockNetwork
+from workers.compute.blocks.memory import ParameterStore, generate_values
+from workers.compute.blocks.structure import Structure
+from workers.compute.blocks.tracing import Traced, generate_weights, run_trace, trace_network
+from workers.compute.cells.parameters import buffers
+from workers.compute.engine.executor import MicroBatch
+from workers.compute.engine.model import Model
+from workers.compute.engine.network import Network
+from workers.compute.loading.initialization import InitialWeights
+from workers.compute.loading.recomputing import find_recomputed
+from workers.compute.optimizers.eager.sharder import OptimizerSharder
+from workers.compute.optimizers.unsharded import UnshardedNetwork
+from workers.compute.rng.substitution import replace_eager_operators
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.numerics.mesh import Mesh
+from workers.numerics.placement import Use, place_parameters
+from workers.numerics.stage_partition import StageRanges
+from workers.numerics.state import Array
+from workers.program import Program
+from workers.wire.progress import STARTUP
+from workers.wire.protocol import Work
+
+Table = Mapping[str, Sequence[Use]]
+
+
+class BlockProgram:
+    """A built program without memory for its weights. Call `trace` before `create_executor`."""
+
+    traced: Traced
+
+    def __init__(self, program: Program, work: Work) -> None:
+        check_autograd()
+        program.network.check_names_and_refresh_name()
+        self._initial: InitialWeights | None = InitialWeights(program, work.seed)
+        unsharded, network = UnshardedNetwork(program), Network(program)
+        replace_eager_operators(network.shared_generators)
+        network.set_train()
+        keys = {cell.key.name: cell.key for cell in network.generators}
+        own = {item.name: item for item in network.list_parameters()}
+        store = ParameterStore({item.name: item for item in program.extra_state} | own | keys)
+        self._replicated = store.parameters.keys() - own.keys()
+        declared = frozenset(item.parameter.name for item in buffers(network.roots, program))
+        structure = Structure(network, find_recomputed(program.network, work.recompute))
+        self.blocks = BlockNetwork(
+            network, structure, store, declared, frozenset(keys), work.seed, work.precision, work.execution == "blocks"
+        )
+        self._allocate(self._replicated)
+        self.optimizers = OptimizerSharder(program, unsharded)
+        for name, item in store.parameters.items():
+            set_trained(item, name in self.optimizers.trained)
+
+    def trace(self, arrays: Sequence[Array]) -> None:
+        """Trace the first micro-batch."""
+        assert self._initial is not None
+        batch = MicroBatch((self.blocks.seed, 0, 0), len(arrays[0]), arrays)
+        self.traced = trace_network(self.blocks, batch, generate_weights(self.blocks, self._initial.fill))
+
+    def warm_up(self, arrays: Sequence[Array], *, is_training: bool, perturbs: bool = False) -> list[float]:
+        """Compile for a batch, and return its loss and weight or its sums. With `perturbs`, use other weights."""
+        batch = MicroBatch((self.blocks.seed, 0 if is_training else -1, 0), len(arrays[0]), arrays)
+        weights = dict(self.traced.weights)
+        for number, name in enumerate(sorted(self.optimizers.trained) if perturbs else (), 1):
+            weights[name] = generate_values(weights[name].shape, weights[name].dtype, -number)
+        tracing, trace = run_trace(self.blocks, batch, weights), self.traced.trace
+        pairs = zip(tracing.tape.records, trace.calls, strict=False)
+        if others := [record.block for record, call in pairs if record.block != call.block]:
+            obstacle = trace.pipeline_obstacle or Reason.of("blocks_other_calls", block=others[0])
+            self.traced = replace(self.traced, trace=replace(trace, pipeline_obstacle=obstacle))
+        return [float(item.array.item()) for item in tracing.results]
+
+    def create_executor(
+        self, mesh: Mesh, ranges: StageRanges, tp_group: TensorParallelGroup, previous: Model | None
+    ) -> BlockExecutor:
+        """Return a rank's executor. Raises ProgramError if the program does not support the layout.
+
+        The first one gets the initial weights. A later one shares memory with `previous`, and must receive the rest.
+        """
+        blocks, table = self.blocks, place_parameters(self.traced.trace, ranges)
+        boundaries = [*find_boundaries(blocks, self.traced, ranges, table), None]
+        table = self._select_partitions(table, mesh, tp_group)
+        stages = [
+            Stage(
+                range(*ranges[stage]) if len(ranges) > 1 else None,
+                boundaries[stage] or (),
+                boundaries[stage + 1],
+                frozenset(slots := dict(_list_slots(table, stage))),
+                {name: each for name, each in slots.items() if name in self.optimizers.trained},
+            )
+            for stage in mesh.virtual_stages
+        ]
+        names = [name for name in table if any(name in stage.parameters for stage in stages)]
+        self._allocate(names)
+        self._initial = None  # frees the values that `build` made
+        held = [blocks.store.parameters[name] for name in names]
+        update = self.optimizers.shard(mesh, held, None if previous is None else previous.update)
+        tied = [
+            TiedWeight(name, tuple((use.slot, use.stage % mesh.layout.stages) for use in uses))
+            for name, uses in table.items()
+            if len(uses) > 1 and name in self.optimizers.trained
+        ]
+        model = Model(blocks.network, held, update, mesh, blocks.precision, tp_group.zeros, tied)
+        return BlockExecutor(model, blocks, self.traced, stages, tp_group)
+
+    def release_except(self, model: Model) -> None:
+        """Free the weights and the optimizer state of all other executors."""
+        self.blocks.store.retain({*model.weight_names(), *self._replicated})
+        self.optimizers.release_except(model.update)
+
+    def _allocate(self, names: Collection[str]) -> None:
+        store = self.blocks.store
+        store.allocate(names)
+        if self._initial is not None:
+            with STARTUP.track("loading", sum(store.arrays[name].nbytes for name in names)):
+                for name in (name for name in names if name not in self.blocks.keys):
+                    self._initial.fill(store.parameters[name], store.arrays[name])
+                    STARTUP.advance("loading", store.arrays[name].nbytes)
+
+    def _select_partitions(self, table: Table, mesh: Mesh, tp_group: TensorParallelGroup) -> Table:
+        """Return the rows of the parameters that this tensor-parallel rank holds in any stage."""
+        trace, tensor = self.traced.trace, mesh.layout.tensor
+        if tensor > 1 and trace.partition_counts and trace.tensor_obstacle:
+            raise ProgramError(trace.tensor_obstacle)
+        if (fewest := min(trace.partition_counts, default=tensor)) < tensor:
+            raise ProgramError(Reason.of("refused_few_parts", parts=fewest, tensor=tensor))
+        local = {None, *((index, count) for count in trace.partition_counts for index in range(*tp_group.parts(count)))}
+        for name, uses in table.items():
+            speeds = {mesh.get_speeds(use.stage % mesh.layout.stages) for use in uses}
+            if tensor > 1 and trace.parameters[name].partition and len(speeds) > 1:
+                raise ProgramError(Reason.of("blocks_tied_speeds", name=name))
+        return {name: uses for name, uses in table.items() if trace.parameters[name].partition in local}
+
+
+def _list_slots(table: Table, stage: int) -> Iterator[tuple[str, dict[str, str]]]:
+    for name, uses in table.items():
+        if slots := {use.block: use.slot for use in uses if use.stage == stage}:
+            yield name, slots

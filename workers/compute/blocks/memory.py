@@ -1,0 +1,130 @@
+"""Parameter memory for the block executor. Every rank has all Parameter objects, but memory only for its own.
+
+The others alias a placeholder of NaNs, so that reading one by mistake cannot go unnoticed.
+"""
+
+import ctypes
+import math
+import mmap
+import os
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+import mindspore as ms
+import numpy as np
+from mindspore import Parameter, Tensor
+
+from workers.compute.blocks import autograd
+from workers.compute.device.linking import LIBC
+from workers.compute.optimizers.eager.memory import allocate_like
+from workers.numerics.state import Array
+
+TILE_BYTES = 257 * mmap.PAGESIZE
+"""A prime number of pages, so that the rows of a matrix do not repeat early."""
+MAP_FIXED = 0x10
+
+
+class RepeatedValues:
+    """Arrays of any size in the physical memory of one tile, which is mapped repeatedly and copy-on-write."""
+
+    def __init__(self, tile: Array) -> None:
+        self._file, self._regions = os.memfd_create("muster-placeholder"), list[mmap.mmap]()
+        os.write(self._file, tile.tobytes())
+
+    def view(self, shape: tuple[int, ...], dtype: Any, offset: int = 0) -> Array:
+        """Return an array that begins `offset` bytes into the tile."""
+        size = offset + math.prod(shape) * np.dtype(dtype).itemsize
+        if not self._regions or len(self._regions[-1]) < size:
+            self._regions.append(self._map(1 << (size // TILE_BYTES).bit_length()))
+        return np.ndarray(shape, dtype, self._regions[-1], offset)
+
+    def reset(self) -> None:
+        """Undo all writes, and remove the pages that were read from the resident set."""
+        for region in self._regions:
+            region.madvise(mmap.MADV_DONTNEED)
+
+    def _map(self, tiles: int) -> mmap.mmap:
+        region = mmap.mmap(-1, tiles * TILE_BYTES, mmap.MAP_PRIVATE)
+        begin, protection = np.frombuffer(region, np.uint8).ctypes.data, mmap.PROT_READ | mmap.PROT_WRITE
+        for address in range(begin, begin + len(region), TILE_BYTES):
+            where = ctypes.c_void_p(address), ctypes.c_size_t(TILE_BYTES)
+            if LIBC.mmap(*where, protection, mmap.MAP_PRIVATE | MAP_FIXED, self._file, ctypes.c_long(0)) == -1:
+                raise MemoryError(f"cannot map a placeholder of {len(region)} bytes")
+        return region
+
+
+@cache
+def get_placeholders() -> RepeatedValues:
+    """Return memory with all bits set, which is NaN in every floating-point type."""
+    return RepeatedValues(np.full(TILE_BYTES, 0xFF, np.uint8))
+
+
+@cache
+def get_noise() -> RepeatedValues:
+    """Return small pseudo-random float32 values."""
+    return RepeatedValues(np.random.RandomState(0).uniform(-0.04, 0.04, TILE_BYTES // 4).astype(np.float32))
+
+
+def generate_values(shape: tuple[int, ...], dtype: Any, number: int = 0) -> Array:
+    """Return pseudo-random values that depend on `number`."""
+    return get_noise().view(shape, np.float32, 64 * (number % 4096)).astype(dtype, copy=False)
+
+
+class ParameterStore:
+    """The memory of `parameters`. At first all of them are placeholders."""
+
+    def __init__(self, parameters: Mapping[str, Parameter]) -> None:
+        self.parameters = parameters
+        self.arrays = dict[str, Array]()
+        self._addresses = dict[str, int]()
+        for name, item in parameters.items():
+            item.init = item.init_mode = None  # or MindSpore would initialize it on first use
+            self._bind(name, self.make_placeholder(name))
+
+    def make_placeholder(self, name: str) -> Array:
+        """Return NaNs with a parameter's shape and type."""
+        item = self.parameters[name]
+        return get_placeholders().view(item.shape, ms.dtype_to_nptype(item.dtype))
+
+    def allocate(self, names: Collection[str]) -> None:
+        """Give these parameters memory, unless they have it. It is not resident until it is written."""
+        for name in names:
+            if name not in self.arrays:
+                self._bind(name, self.arrays.setdefault(name, allocate_like(self.parameters[name])))
+
+    def retain(self, names: Collection[str]) -> None:
+        """Drop the memory of all other parameters."""
+        for name in self.arrays.keys() - names:
+            del self.arrays[name]
+            self._bind(name, self.make_placeholder(name))
+
+    @contextmanager
+    def substituting(self, arrays: Mapping[str, Array]) -> Iterator[None]:
+        """Use `arrays` as the memory within the context, and placeholders for the other parameters."""
+        saved = self.arrays
+        try:
+            self._bind_all(dict(arrays))
+            yield
+        finally:
+            self._bind_all(saved)
+
+    def reattach(self, buffers: Collection[str]) -> list[str]:
+        """Undo `set_data`, which replaces a parameter's memory. Buffers keep the new values; return the others."""
+        moved = [name for name in self.arrays if self.parameters[name].data_ptr() != self._addresses[name]]
+        for name in moved:
+            if name in buffers:
+                self.arrays[name][...] = self.parameters[name].asnumpy()
+            self._bind(name, self.arrays[name])
+        return [name for name in moved if name not in buffers]
+
+    def _bind_all(self, arrays: dict[str, Array]) -> None:
+        self.arrays = arrays
+        for name in self.parameters:
+            self._bind(name, arrays[name] if name in arrays else self.make_placeholder(name))
+
+    def _bind(self, name: str, array: Array) -> None:
+        item = self.parameters[name]
+        autograd.track(item.assign_value(Tensor.from_numpy(array)), autograd.needs_gradient(item))
+        self._addresses[name] = item.data_ptr()

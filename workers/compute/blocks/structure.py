@@ -1,0 +1,144 @@
+"""Division of a network into blocks, which are the units of compilation, recomputation and pipelining.
+
+The network's own `construct`, and that of each cell on the way to its lists of layers, runs as Python. Every other cell
+that this code calls is a block.
+"""
+
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from functools import cached_property
+from typing import Any
+
+from mindspore import Parameter, nn
+
+from workers.compute.blocks.autograd import needs_gradient
+from workers.compute.blocks.kinds import Signature, has_hooks
+from workers.compute.engine.network import Network
+from workers.compute.rng.dropout import Hashing
+from workers.compute.tensor_parallel.sums import Sum
+from workers.numerics.placement import Partition
+
+CONTAINERS = nn.CellList, nn.SequentialCell, nn.CellDict
+LOSS = "<loss>"
+
+
+class Block:
+    """A cell or a loss function. `kinds` numbers the signatures of all blocks."""
+
+    def __init__(self, path: str, function: Callable[..., Any], kinds: dict[Hashable, int]) -> None:
+        self.path, self.function, self._kinds = path, function, kinds
+        self._kind = dict[bool, int]()
+
+    @cached_property
+    def cells(self) -> list[nn.Cell]:
+        """The cell and all cells within it."""
+        return list_cells(self.function) if isinstance(self.function, nn.Cell) else []
+
+    @cached_property
+    def parameters(self) -> list[Parameter]:
+        """The registered parameters, including RNG keys."""
+        found = (item for cell in self.cells for item in cell._params.values() if item is not None)
+        return list({id(item): item for item in found}.values())
+
+    @cached_property
+    def is_trained(self) -> bool:
+        """Whether it may read a trained parameter. A function may capture any."""
+        return not self.cells or any(map(needs_gradient, self.parameters))
+
+    @cached_property
+    def generators(self) -> list[Hashing]:
+        """The dropout layers."""
+        return [cell for cell in self.cells if isinstance(cell, Hashing)]
+
+    @cached_property
+    def has_hooks(self) -> bool:
+        """Whether any of its cells has a forward or backward hook."""
+        return any(map(has_hooks, self.cells))
+
+    @cached_property
+    def is_compilable(self) -> bool:
+        """Whether it can run as one graph. All-reduces and hooks run in Python, between the graphs of its children."""
+        return not self.has_hooks and not any(isinstance(cell, Sum) for cell in self.cells)
+
+    def get_kind(self, is_training: bool) -> int:
+        """Return a number that only blocks with the same signature share. The cells must be in that mode."""
+        if is_training not in self._kind:
+            signature = is_training, Signature(self.parameters).describe(self.function)
+            self._kind[is_training] = self._kinds.setdefault(signature, len(self._kinds))
+        return self._kind[is_training]
+
+
+class Structure:
+    """The blocks of a program. `recomputed` are the cells whose activations are recomputed, or None for all."""
+
+    def __init__(self, network: Network, recomputed: Sequence[nn.Cell] | None) -> None:
+        program, kinds = network.program, dict[Hashable, int]()
+        self.blocks = {
+            id(cell): Block(f"{prefix}.{path}".strip(".") or "<network>", cell, kinds)
+            for prefix, root in reversed([*zip(("", LOSS), network.roots, strict=False)])
+            for path, cell in root.cells_and_names()
+        }
+        """Every cell and function as a block, by id."""
+        self.cells = [block.function for block in self.blocks.values()]
+        for function in (program.loss, program.evaluate and program.evaluate.sums):
+            if function is not None:
+                self.blocks.setdefault(id(function), Block(LOSS, function, kinds))
+        self.outer = {id(cell): cell for cell in _find_outer(program.network)}
+        """The cells whose code runs between the blocks."""
+        self.sums = [cell for cell in self.cells if isinstance(cell, Sum)]
+        marked = [*(cell for cell in self.cells if _clear_wrappers(cell)), *(recomputed or ())]
+        self._recomputed = {id(each) for cell in marked for each in list_cells(cell)}
+        if recomputed is None:
+            self._recomputed.update(map(id, self.cells))
+
+    def is_recomputed(self, block: Block) -> bool:
+        """Return whether a block contains a cell that is marked for recomputation."""
+        return bool(self._recomputed) and not self._recomputed.isdisjoint(map(id, block.cells))
+
+    def list_uses(self, block: Block) -> Iterator[tuple[str, Partition | None]]:
+        """Yield a block's registered parameters, each with the partition that registers it."""
+        for cell in block.cells:
+            partitions = self._partitions.get(id(cell), {None})
+            yield from ((item.name, each) for item in cell._params.values() if item is not None for each in partitions)
+
+    @cached_property
+    def _partitions(self) -> dict[int, set[Partition | None]]:
+        found = dict[int, set[Partition | None]]()
+        for parts in (each.parts for each in self.sums):
+            for index, part in parts.items():
+                for cell in self.blocks[id(part)].cells:
+                    found.setdefault(id(cell), set()).add((index, len(parts)))
+        return found
+
+
+def list_cells(root: nn.Cell) -> list[nn.Cell]:
+    """Return a cell and all cells within it."""
+    return [cell for _, cell in root.cells_and_names()]
+
+
+def _find_outer(cell: nn.Cell) -> Iterator[nn.Cell]:
+    """Yield the cell and those that lead to lists of layers. A layer is entered if it has most of the weights."""
+    if cell.has_bprop or isinstance(cell, Sum):
+        return
+    yield cell
+    least = _count_bytes(cell) / 2 if isinstance(cell, CONTAINERS) else -1
+    for child in cell.cells():
+        if isinstance(child, nn.CellList | nn.CellDict) or (_has_container(child) and _count_bytes(child) > least):
+            yield from _find_outer(child)
+
+
+def _has_container(cell: nn.Cell) -> bool:
+    return isinstance(cell, CONTAINERS) or (not isinstance(cell, Sum) and any(map(_has_container, cell.cells())))
+
+
+def _count_bytes(cell: nn.Cell) -> int:
+    return sum(item.nbytes for item in cell.get_parameters())
+
+
+def _clear_wrappers(cell: Any) -> bool:
+    """Turn off PyNative mode's own differentiation and recomputation of a cell. Return whether it asked for the last.
+
+    MindSpore would recompute dropout with other random numbers.
+    """
+    recomputes = bool(cell._recompute_cell is not None or cell._has_config_recompute)
+    vars(cell).update(_recompute_cell=None, _dynamic_shape_inputs=None, requires_grad=False, _is_check_and_refresh=True)
+    return recomputes

@@ -1,0 +1,186 @@
+"""Reverse-mode differentiation across blocks, with a fixed order of gradient additions.
+
+MindSpore's tape is cut at the inputs and outputs of every block. Each segment is differentiated on its own, in reverse
+order, and gradients that meet are added in that order. The segments are the same in every layout, so the bits are too.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
+
+import numpy as np
+from mindspore import Parameter, Tensor
+
+from workers.compute.blocks import autograd
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.numerics.placement import OutputId, Partition
+from workers.numerics.state import Array
+
+
+class Variable:
+    """A tensor at a cut, and the sum of its gradients so far."""
+
+    def __init__(self, array: Array, requires_grad: bool) -> None:
+        self.array, self.requires_grad = array, requires_grad and array.dtype.kind in "fc"
+        self.gradient: Array | None = None
+        self.is_compressed = False
+        """Whether the value and the gradient are rounded to float16."""
+        self.origin: OutputId | None = None
+        self.leaf: Tensor = None
+        self.nodes: tuple[object, ...] = ()
+
+    def make_leaf(self) -> Tensor:
+        """Return a new tensor that aliases the value."""
+        return autograd.track(Tensor.from_numpy(self.array), self.requires_grad)
+
+    def compress(self) -> None:
+        """Round a float32 value, and its gradient from now on, so that both can be sent in float16."""
+        if self.array.dtype == np.float32:
+            self.array, self.is_compressed = _round_to_half(self.array), True
+
+    def add_gradient(self, gradient: Array | None) -> None:
+        """Add the next gradient."""
+        if gradient is not None and self.requires_grad:
+            total = add(self.gradient, gradient.astype(self.array.dtype, copy=False))
+            self.gradient = _round_to_half(total) if self.is_compressed else total
+
+    def take_gradient(self) -> Array | None:
+        """Return and forget the gradient."""
+        gradient, self.gradient = self.gradient, None
+        return gradient
+
+
+Source = Variable | Parameter
+
+
+@dataclass(slots=True)
+class Record:
+    """The segments of one call of a block, and what they read."""
+
+    block: str
+    segments: list[Callable[[], None]] = field(default_factory=list)
+    uses: set[tuple[str, Partition | None]] = field(default_factory=set)
+    """The parameters, each with the partition in which it was read."""
+    sources: set[OutputId] = field(default_factory=set)
+
+
+class Tape:
+    """The records of one micro-batch. With `tracks_all`, it also follows values that need no gradient."""
+
+    def __init__(self, parameters: Mapping[str, Parameter], *, tracks_all: bool = False) -> None:
+        self._parameters, self._tracks_all = parameters, tracks_all
+        self.records = list[Record]()
+        self.partition: Partition | None = None
+        self.gradients = dict[str, Array]()
+        """Parameter gradients from the segments that have run."""
+        self._leaves = WeakValueDictionary[int, Variable]()
+        self._nodes = dict[int, tuple[Parameter, object]]()
+        self._aliases = WeakValueDictionary[int, Variable]()
+        self.shared = list[tuple[Tensor, int, Array]]()
+        """The tensors that user code shares with variables, each with its version and the variable's value."""
+
+    def expose(self, variable: Variable) -> Tensor:
+        """Return a variable as a tensor for user code."""
+        tensor = variable.make_leaf()
+        if variable.requires_grad or (self._tracks_all and variable.array.dtype.kind == "f"):
+            variable.leaf, tensor = tensor, autograd.Alias.apply(autograd.track(tensor))
+            leaf, alias = variable.nodes = autograd.get_node(variable.leaf), autograd.get_node(tensor)
+            self._leaves[leaf[0]] = self._aliases[alias[0] or leaf[0]] = variable
+        self.records[-1].segments.append(lambda: variable and None)  # the variable lives as long as its record
+        self.shared.append((tensor, autograd.get_version(tensor), variable.array))
+        return tensor
+
+    def cut(self, tensors: Sequence[Tensor]) -> list[Variable]:
+        """Return variables for tensors of user code, and record the segment that computed them."""
+        variables, computed, sources = [], dict[Variable, Tensor](), dict[int, Source]()
+        for tensor in tensors:
+            found = self._find_sources(tensor)
+            requires_grad = autograd.is_recording() and any(map(autograd.needs_gradient, found))
+            variables.append(variable := Variable(autograd.to_array(tensor), requires_grad))
+            self.shared.append((tensor, autograd.get_version(tensor), variable.array))
+            if variable.requires_grad and (alias := self._aliases.get(autograd.get_node(tensor)[0])):
+                self.link(variable, alias)
+            elif variable.requires_grad:
+                computed[variable] = autograd.Alias.apply(tensor)  # item assignment may rebind the tensor itself
+                sources |= {id(item): item for item in found}
+        if computed:
+            pairs = [(item, item.leaf if isinstance(item, Variable) else item) for item in sources.values()]
+            self.record([*computed.values()], [*computed], pairs)
+        return variables
+
+    def link(self, copy: Variable, source: Variable) -> None:
+        """Record that one variable is a copy of another."""
+        self.records[-1].segments.append(lambda: source.add_gradient(copy.take_gradient()))
+
+    def record(
+        self,
+        tensors: Sequence[Tensor],
+        outputs: Sequence[Variable],
+        leaves: Iterable[tuple[Source, Tensor]],
+        bind: Callable[[], AbstractContextManager[None]] | None = None,
+    ) -> None:
+        """Record a segment of MindSpore's tape. `bind` gives a compiled block its weights."""
+        wanted, totals = [(source, leaf) for source, leaf in leaves if autograd.needs_gradient(source)], self.gradients
+
+        def differentiate() -> None:
+            pairs = zip(tensors, map(Variable.take_gradient, outputs), strict=True)
+            seeds = [(tensor, gradient) for tensor, gradient in pairs if gradient is not None]
+            if not (seeds and wanted):
+                return
+            with (bind or nullcontext)():  # user code can be part of several segments, so its tape is kept
+                gradients = autograd.backpropagate(seeds, [leaf for _, leaf in wanted], keeps_tape=bind is None)
+            for (source, _), gradient in zip(wanted, gradients, strict=True):
+                if isinstance(source, Variable):
+                    source.add_gradient(gradient)
+                elif gradient is not None:
+                    totals[source.name] = add(totals.get(source.name), gradient)
+
+        self.records[-1].segments.append(differentiate)
+
+    def note_uses(self, names: Iterable[str]) -> None:
+        """Note that the present call reads these parameters."""
+        self.records[-1].uses.update((name, self.partition) for name in names)
+
+    def rewind(self, begin: int = 0) -> None:
+        """Differentiate and free the last record's segments from index `begin` on."""
+        segments = self.records[-1].segments
+        while len(segments) > begin:
+            segments.pop()()
+
+    def refuse_overwrites(self, begin: int = 0) -> None:
+        """Raise ProgramError if user code modified a shared tensor in place, and forget those from `begin` on."""
+        while len(self.shared) > begin:
+            tensor, version, array = self.shared.pop()
+            if autograd.get_version(tensor) != version and np.may_share_memory(tensor.asnumpy(), array):
+                raise ProgramError(Reason.of("blocks_in_place"))
+
+    def _find_sources(self, tensor: Tensor) -> list[Source]:
+        found = list[Source]()
+        for key, name in autograd.find_leaves(tensor).items():
+            if (variable := self._leaves.get(key)) is not None:
+                found.append(variable)
+                self.records[-1].sources.update([variable.origin] if variable.origin else ())
+            elif (parameter := self._find_parameter(key)) is not None:
+                found.append(parameter)
+                self.note_uses([parameter.name])
+            else:
+                raise ProgramError(Reason.of("blocks_unknown_source", block=self.records[-1].block, name=name))
+        return found
+
+    def _find_parameter(self, key: int) -> Parameter | None:
+        if key not in self._nodes:
+            nodes = ((autograd.get_node(item), item) for item in self._parameters.values())
+            self._nodes |= {number: (item, node) for (number, node), item in nodes}
+        return self._nodes[key][0] if key in self._nodes else None
+
+
+def add(total: Array | None, gradient: Array) -> Array:
+    """Return the sum, without changing the operands, which other variables may share."""
+    return gradient if total is None else np.asarray(total + gradient)
+
+
+def _round_to_half(array: Array) -> Array:
+    with np.errstate(over="ignore"):  # loss scaling handles the infinities
+        return array.astype(np.float16).astype(np.float32)

@@ -1,0 +1,25 @@
+"""Preparation of a rank: builds the user's program, and creates the executor for its execution mode."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.numerics.flat_buffer import Floats, aligned_zeros
+from workers.rank.preparation.graph import prepare_graph
+from workers.rank.preparation.loading import Prepared, explaining_errors
+from workers.wire.protocol import Work
+
+__all__ = ["Prepared", "prepare"]
+
+
+def prepare(work: Work, zeros: Callable[[int], Floats] = aligned_zeros, *, for_planning: bool = False) -> Prepared:
+    """Build the program, allocating gradient buffers with `zeros`. Raise ProgramError if the build fails."""
+    if work.npu and work.layout.tensor > 1:
+        raise ProgramError(Reason.of("refused_npu_parts"))
+    with explaining_errors(Path(work.code)):
+        if work.execution == "graph":
+            return prepare_graph(work, zeros, for_planning=for_planning)
+        from workers.rank.preparation.blocks import prepare_blocks  # older versions of MindSpore cannot import it
+
+        return prepare_blocks(work, zeros)

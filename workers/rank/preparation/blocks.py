@@ -1,0 +1,99 @@
+"""Preparation for `execution: blocks` and `eager`: the rank traces the model, and then allocates only its own part."""
+
+import gc
+import json
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from pathlib import Path
+
+from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.compute.blocks.construction import BlockProgram
+from workers.compute.checks.loss_check import SUM, is_sum_by_name, refuse_two_losses
+from workers.compute.engine.evaluation import batches_of_each_size, check_sums
+from workers.compute.loading.building import refuse_free_gradients
+from workers.compute.optimizers.eager.probe import probe_optimizer
+from workers.errors import ProgramError, StorageError
+from workers.messages.reason import Reason
+from workers.numerics.flat_buffer import Floats
+from workers.numerics.mesh import Mesh
+from workers.numerics.placement import Trace, choose_stages
+from workers.numerics.state import Array
+from workers.rank.preparation.loading import Prepared, assemble, explaining_pass, load_program
+from workers.storage.folder import open_storage
+from workers.storage.lineage import folder
+from workers.wire.activity import ActivityPage
+from workers.wire.progress import STARTUP
+from workers.wire.protocol import Work
+
+
+def prepare_blocks(work: Work, zeros: Callable[[int], Floats]) -> Prepared:
+    """Build, trace and place the program."""
+    return BlockPartitioner(work, zeros).prepare(Mesh(work.layout, work.seat))
+
+
+class BlockPartitioner:
+    """A traced program, which allocates no weights until `prepare` is called. See Partitioner."""
+
+    def __init__(self, work: Work, zeros: Callable[[int], Floats]) -> None:
+        self._work, self._zeros = work, zeros
+        self.loaded = load_program(work, TensorParallelGroup())
+        if self.loaded.context.marked:
+            raise ProgramError(Reason.of("blocks_slice", execution=work.execution))
+        gc.freeze()  # MindSpore's compiler allocates enough objects to trigger full collections
+        self.program = BlockProgram(self.loaded.program, work)
+        with STARTUP.track("checking"), self.loaded.context.aside():
+            self._trace_training()
+            self._trace_evaluation()
+            self._numeric_class = self.loaded.read_numeric_class()
+
+    def prepare(self, mesh: Mesh, active: Prepared | None = None) -> Prepared:
+        """See Partitioner.prepare. Without `active`, the state gets its initial values."""
+        refuse_free_gradients(self.loaded.program, mesh.layout)
+        stages = choose_stages(self._agree_on_costs() if mesh.layout.stages > 1 else self.program.traced.trace, mesh)
+        tp_group = TensorParallelGroup(mesh.layout.tensor, mesh.tensor_rank, self._zeros, mesh.get_speeds(mesh.stage))
+        executor = self.program.create_executor(mesh, stages, tp_group, None if active is None else active.step.model)
+        return replace(assemble(self.loaded, executor, tp_group, self._numeric_class, self._probe), partitioner=self)
+
+    def release_except(self, active: Prepared) -> None:
+        """See Partitioner.release_except."""
+        self.program.release_except(active.step.model)
+
+    def _trace_training(self) -> None:
+        loaded = self.loaded
+        first, *smaller = (loaded.feed.fetch(ids, 0).arrays for ids in loaded.sampling.list_ids_of_each_size())
+        with self._explaining(first):
+            self.program.trace(first)
+        if not (weight := self.program.traced.loss_weight).is_integer():
+            refuse_two_losses(weight, self.program.warm_up(first, is_training=True, perturbs=True)[1])
+        if is_sum_by_name(loaded.program.loss):
+            loaded.notes.append(SUM)
+        for arrays in smaller:
+            with self._explaining(arrays):
+                self.program.warm_up(arrays, is_training=True)
+
+    def _trace_evaluation(self) -> None:
+        if (evaluation := self.loaded.program.evaluate) is not None:
+            for arrays in batches_of_each_size(self.loaded.program, self._work.shard_batch):
+                with self._explaining(arrays):
+                    check_sums(evaluation, self.program.warm_up(arrays, is_training=False))
+
+    def _explaining(self, arrays: Sequence[Array]) -> AbstractContextManager[None]:
+        return explaining_pass(Path(self._work.code), lambda: arrays, self._work.shard_batch)
+
+    def _probe(self, prepared: Prepared, page: ActivityPage) -> dict[str, str]:
+        """Return digests that do not depend on the layout."""
+        update = probe_optimizer(self.program.optimizers, lambda: prepared.step.model.reseed(self._work.seed, 0, -1))
+        return {"gradient": self.program.traced.digest, "result": update}
+
+    def _agree_on_costs(self) -> Trace:
+        """Return the trace with the timings of the first rank that stored its own, so that all choose equal stages."""
+        trace, storage = self.program.traced.trace, open_storage(self._work.storage)
+        key = f"{folder(self._work.job)}/block-costs.json"
+        if (stored := storage.read(key)) is None:
+            storage.put(key, json.dumps([call.seconds for call in trace.calls]).encode())
+            stored = storage.read(key)
+        if stored is None:
+            raise StorageError(Reason.of("refused_cut_gone", key=key))
+        pairs = zip(trace.calls, json.loads(stored), strict=True)
+        return replace(trace, calls=tuple(replace(call, seconds=seconds) for call, seconds in pairs))

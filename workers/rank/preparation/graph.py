@@ -1,0 +1,66 @@
+"""Preparation for `execution: graph`: the rank builds the whole model, and keeps its own part."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.compute.cells.precision import add_boundary_casts
+from workers.compute.checks.loss_check import check_loss
+from workers.compute.checks.probe import probe
+from workers.compute.engine.side_effects import describe_python_state, read_numeric_attributes
+from workers.compute.graph.construction import create_graph_executor, plan_stages
+from workers.compute.loading.building import refuse_free_gradients
+from workers.compute.loading.pretrained import find_file_sources, load_parameters
+from workers.compute.loading.recomputing import recompute
+from workers.compute.loading.rewriting import slice_marked
+from workers.compute.optimizers.search import OptimizerSearch
+from workers.compute.optimizers.sharding import Placement
+from workers.compute.optimizers.unsharded import UnshardedNetwork
+from workers.compute.tensor_parallel.sums import drop_remote_partitions, refuse_tied
+from workers.numerics.flat_buffer import Floats
+from workers.numerics.mesh import Mesh
+from workers.rank.preparation.loading import Prepared, assemble, explaining_pass, load_program
+from workers.wire.activity import ActivityPage
+from workers.wire.protocol import Work
+
+
+def prepare_graph(work: Work, zeros: Callable[[int], Floats], *, for_planning: bool) -> Prepared:
+    """Build and partition the program. Its graphs are compiled by the probe."""
+    mesh = Mesh(work.layout, work.seat)
+    tp_group = TensorParallelGroup(work.layout.tensor, mesh.tensor_rank, zeros, mesh.get_speeds(mesh.stage))
+    loaded = load_program(work, tp_group)
+    program, feed, sampling = loaded.program, loaded.feed, loaded.sampling
+    refuse_tied(program.network)
+    refuse_free_gradients(program, work.layout)
+    pretrained = find_file_sources(program)
+    placement = Placement(UnshardedNetwork(program), mesh)
+    program = drop_remote_partitions(program)
+    load_parameters(program, pretrained)
+    if marked := loaded.context.marked:
+        batch = feed.fetch(sampling.ids(0, 0), 0).arrays
+        loaded.notes.extend(slice_marked(program, marked, batch, tp_group, unties=work.legacy_numerics))
+    recompute(program.network, work.recompute)
+    program = add_boundary_casts(program, work.precision)
+    stages = plan_stages(work, program, feed, sampling)
+    executor = create_graph_executor(program, placement, stages, work.precision, tp_group)
+    # A joining rank skips the loss check: the running ranks have done it and are waiting.
+    run = partial(probe_graphs, code=Path(work.code), checks_loss=not work.is_newcomer and work.layout.stages == 1)
+    prepared = assemble(loaded, executor, tp_group, loaded.read_numeric_class(), run)
+    obstacle = OptimizerSearch(program, placement.network).find_obstacle() if for_planning else ""
+    return replace(prepared, sharding_obstacle=obstacle)
+
+
+def probe_graphs(
+    prepared: Prepared, page: ActivityPage, code: Path = Path(), *, checks_loss: bool = True
+) -> dict[str, str]:
+    """Compile the graphs, and run the reproducibility probe."""
+    step, network = prepared.step, prepared.step.model.program.network
+    with explaining_pass(code, lambda: step.last_batch, step.sampling.shard_batch):
+        attributes = read_numeric_attributes(network)
+        digests = probe(step, prepared.state, page)
+        prepared.notes.extend(describe_python_state(attributes, read_numeric_attributes(network)))
+        if checks_loss:
+            prepared.notes.extend(note for note in check_loss(step, prepared.state) if note)
+    return digests

@@ -1,0 +1,142 @@
+"""The steps of a rank's preparation that all execution modes share."""
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.compute.checks.probe import numeric_class
+from workers.compute.device.runtime import choose_device, reset_modes, set_mode
+from workers.compute.device.thread_pools import describe_thread_limit
+from workers.compute.engine.executor import Executor
+from workers.compute.engine.step import Step
+from workers.compute.loading.building import build
+from workers.compute.loading.error_hints import Given, of_build, of_graph
+from workers.compute.loading.initialization import defer_initialization
+from workers.compute.optimizers.factory import compare_schedule
+from workers.compute.optimizers.lr_checks import compare_rate
+from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
+from workers.data.feed import Feed
+from workers.errors import ProgramError, WorkerError
+from workers.jobfolder.misspelling import notes_of
+from workers.messages.reason import Reason
+from workers.numerics.sampling import Sampling
+from workers.numerics.state import Array, State
+from workers.program import Context, Program
+from workers.rank.resharding import Partitioner
+from workers.weights.index import Origins
+from workers.wire.activity import ActivityPage
+from workers.wire.protocol import Work
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedProgram:
+    """The user's program and its data, before they are partitioned."""
+
+    work: Work
+    program: Program
+    context: Context
+    feed: Feed
+    sampling: Sampling
+    device: Mapping[str, str]
+    loss_names: Mapping[int, str]
+    notes: list[str]
+
+    def read_numeric_class(self) -> dict[str, str]:
+        """Return the properties that determine bitwise results. This reads samples."""
+        found = numeric_class(Path(self.work.code), self.feed, self.sampling, self.work.threads)
+        return {**found, "mode": self.work.execution, **self.device}
+
+
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """A built program that can train."""
+
+    step: Step
+    state: State
+    """The initial training state."""
+    numeric_class: dict[str, str]
+    """The software and hardware properties that determine bitwise results."""
+    notes: list[str]
+    """Warnings for the program's author."""
+    origins: Origins
+    run_probe: Callable[["Prepared", ActivityPage], dict[str, str]]
+    sharding_obstacle: str = ""
+    """With `for_planning`: why the program supports data parallelism only, if so."""
+    partitioner: "Partitioner[Prepared] | None" = None
+    """Builds this program for other layouts. None in graph mode, where that takes another process."""
+
+    def probe(self, page: ActivityPage) -> dict[str, str]:
+        """Run the reproducibility probe, and return the digests on which ranks must agree."""
+        return self.run_probe(self, page)
+
+
+def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
+    """Configure MindSpore, and call the user's `build`."""
+    device = choose_device(work.threads, is_npu=work.npu > 0, pins_threads=not work.legacy_numerics)
+    set_mode(work.execution)
+    code = Path(work.code)
+    context = Context(work.seed, work.params, code, work.steps, work.shards * work.shard_batch)
+    with nullcontext() if work.execution == "graph" else defer_initialization():
+        program = build(work.entry, code, context, tp_group)
+    notes = [*notes_of(work.params, code), *reset_modes(work.execution)]
+    if not (work.legacy_numerics or work.npu):
+        notes += describe_thread_limit(work.threads)
+    feed = Feed(program.dataset, program, work.seed)
+    sampling = Sampling(feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder)
+    context.steps = sampling.steps_total(work.steps, work.epochs)
+    return LoadedProgram(work, program, context, feed, sampling, device, record_loss_names(program), notes)
+
+
+def assemble(
+    loaded: LoadedProgram,
+    executor: Executor,
+    tp_group: TensorParallelGroup,
+    numerics: dict[str, str],
+    probe: Callable[[Prepared, ActivityPage], dict[str, str]],
+) -> Prepared:
+    """Create the step loop and the training state around an executor."""
+    model, context, notes = executor.model, loaded.context, list(loaded.notes)
+    pace = loaded.work.pace_seconds / model.mesh.layout.network
+    step = Step(executor, loaded.feed, loaded.sampling, context, pace, tp_group)
+    if tp_group.ranks > tp_group.most == 1:
+        notes.append(Reason.of("heard_note_alike", ranks=tp_group.ranks))
+    notes += [*compare_schedule(model.optimizer, context.steps), *compare_rate(model.optimizer, context.batch)]
+    state = State(model.views, model.weight_names(), others=model.others, unsharded_optimizer=model.unsharded_optimizer)
+    origins = find_origins(model.program, model.views, loaded.loss_names)
+    return Prepared(step, state, numerics, [*notes, *model.notes], origins, probe)
+
+
+@contextmanager
+def explaining_errors(code: Path) -> Iterator[None]:
+    """Turn known errors of a build into a ProgramError with a remedy."""
+    try:
+        yield
+    except Exception as error:
+        if advice := of_build(error, partial(_find_asset, code)):
+            raise ProgramError(advice) from error
+        raise
+
+
+@contextmanager
+def explaining_pass(code: Path, get_batch: Callable[[], Sequence[Array]], batch_size: int) -> Iterator[None]:
+    """Turn known errors of a forward or backward pass into a ProgramError with a remedy."""
+    try:
+        yield
+    except WorkerError:
+        raise
+    except Exception as error:
+        arrays = get_batch()
+        given = Given(tuple(str(array.dtype) for array in arrays), len(arrays[0]) if arrays else 0, batch_size)
+        if advice := of_graph(error, given) or of_build(error, partial(_find_asset, code)):
+            raise ProgramError(advice) from error
+        raise
+
+
+def _find_asset(code: Path, name: str) -> str:
+    """Return the relative path of a missing file if it exists in the code folder instead, or ""."""
+    inner = os.path.relpath(name)
+    return inner if not inner.startswith("..") and (code / inner).exists() else ""
