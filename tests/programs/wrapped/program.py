@@ -115,7 +115,41 @@ def chain():
     workers.compute.engine.accumulation.merges_after = lambda node, shard: int(shard > node[0])
 
 
+def watch_buckets(size):
+    """Use small buckets, and create the file `overlapped` if one starts while gradients are still missing."""
+    from workers.collectives import buckets
+
+    buckets.BUCKET, mark_ready = size, buckets.BucketedReduce.mark_ready
+
+    def mark_and_record(self, name):
+        if self._started:
+            Path("overlapped").touch()
+        mark_ready(self, name)
+
+    buckets.BucketedReduce.mark_ready = mark_and_record
+
+
+def record_memory(every):
+    """Append the resident bytes, Python allocations and open files to `memory.txt` every few steps."""
+    from workers.compute.engine.step import Step
+
+    apply = Step.apply
+
+    def record_and_apply(self, step=0, *rest):
+        if step % every == every - 1:
+            resident = int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+            with open("memory.txt", "a") as file:
+                print(resident, sys.getallocatedblocks(), len(os.listdir("/proc/self/fd")), file=file)
+        apply(self, step, *rest)
+
+    Step.apply = record_and_apply
+
+
 def build(ctx):
+    if ctx.params.get("record_memory"):
+        record_memory(ctx.params["record_memory"])
+    if ctx.params.get("bucket"):
+        watch_buckets(ctx.params["bucket"])
     if ctx.params.get("chained"):
         chain()
     if ctx.params.get("first_scale"):

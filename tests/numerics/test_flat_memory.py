@@ -1,0 +1,71 @@
+"""A rank's memory does not grow with the number of steps."""
+
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+from service.settings import ROOT
+from tests.numerics.runs import SPREAD, train_wrapped
+
+pytestmark = [pytest.mark.mindspore]
+endurance = pytest.mark.endurance
+mindspore_leaks = pytest.mark.xfail(
+    reason="PyNative operators on CPUs leak 512 bytes per scalar argument", raises=AssertionError, strict=True
+)
+MAX_RSS_GROWTH = 2 << 20
+"""Bytes. This allows for heap fragmentation, and for the window of step times."""
+
+
+@pytest.mark.parametrize(
+    ("execution", "steps", "layout"),
+    [
+        ("blocks", 150, {}),
+        pytest.param("blocks", 5000, {}, marks=endurance),
+        pytest.param("blocks", 5000, {"stages": 2}, marks=endurance),
+        pytest.param("eager", 5000, {}, marks=[endurance, mindspore_leaks]),
+    ],
+    ids=["short", "long", "pipeline", "eager"],
+)
+def test_memory_is_flat(tmp_path, execution, steps, layout):
+    ranks, every = layout.get("stages", 1), steps // 10
+    spec = {"execution": execution, "layout": layout, "shards": ranks, "epochs": None, "steps": steps}
+    train_wrapped(SPREAD, ranks, tmp_path, wrap={"record_memory": every}, checkpoint={"every_steps": every}, **spec)
+    for rank in range(ranks):
+        samples = np.loadtxt(tmp_path / f"rank-{rank}" / "memory.txt", dtype=np.int64)
+        assert len(samples) == 10
+        # The first samples include warmup. The minimum ignores a checkpoint in progress.
+        rss, allocations, files = samples[-2:].min(axis=0) - samples[2:4].min(axis=0)
+        assert rss < MAX_RSS_GROWTH, samples
+        assert allocations < 6000, samples  # the interpreter's attribute cache alone keeps up to 4,096 strings
+        assert files <= 0, samples
+
+
+EAGER_PASSES = """
+import gc
+import numpy as np
+import psutil
+from mindspore import ops
+from workers.compute.blocks import autograd
+from workers.compute.blocks.tape import Variable
+
+loss, rng = ops.SparseSoftmaxCrossEntropyWithLogits(), np.random.default_rng(0)
+gc.disable()  # a collection would stop tracking the leaked tuples
+for _ in range(2):
+    for _ in range(200):
+        logits = Variable(rng.random((16, 16), np.float32), True).make_leaf()
+        labels = Variable(rng.integers(0, 16, 16, np.int32), False).make_leaf()
+        with autograd.running_eagerly(records=True):
+            output = loss(autograd.Alias.apply(logits), labels)
+        autograd.backpropagate([(output, np.ones((), np.float32))], [logits], keeps_tape=True)
+    print(psutil.Process().memory_info().rss, sum(type(item) is tuple for item in gc.get_objects(0)))
+"""
+
+
+def test_eager_passes_keep_no_kernel_per_label_and_no_tuple_per_alias():
+    output = subprocess.check_output([sys.executable, "-c", EAGER_PASSES], cwd=ROOT, text=True)
+    before, after = np.loadtxt(output.splitlines()[-2:])
+    rss, tuples = after - before
+    assert rss < MAX_RSS_GROWTH
+    assert tuples < 100
