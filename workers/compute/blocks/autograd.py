@@ -30,6 +30,7 @@ class Alias(_Function):  # type: ignore[misc]
     @staticmethod
     def forward(ctx: Any, leaf: Tensor) -> Tensor:
         """Return a tensor with the leaf's memory."""
+        ctx.needs_input_grad = (True,)  # MindSpore never frees this tuple, so all calls share one
         return share_memory(leaf)
 
     @staticmethod
@@ -111,6 +112,14 @@ def track(tensor: Tensor, is_tracked: bool = True) -> Tensor:
     if tensor._requires_grad != is_tracked:
         tensor._requires_grad = is_tracked
     return tensor
+
+
+def make_input(array: Array, is_tracked: bool = False) -> Tensor:
+    """Return a tensor that aliases an array whose values change between passes.
+
+    MindSpore treats a tensor that was never tracked as a constant, and caches a backward kernel for each of its values.
+    """
+    return track(track(Tensor.from_numpy(array)), is_tracked)
 
 
 def set_trained(parameter: Parameter, is_trained: bool) -> None:

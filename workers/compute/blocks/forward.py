@@ -73,7 +73,7 @@ class ForwardPass:
     def run(self) -> None:
         """Run the network and its loss, or in an evaluation the user's sums."""
         program, store = self.blocks.network.program, self.blocks.store
-        columns = [Tensor.from_numpy(array.copy()) for array in self.batch.arrays]
+        columns = [autograd.make_input(array.copy()) for array in self.batch.arrays]
         inputs, labels = (columns, []) if self.is_training and program.loss is None else (columns[:-1], columns[-1:])
         small = (store.parameters[name] for name, array in store.arrays.items() if array.size <= MAX_WATCHED_SIZE)
         self.watch([item for item in small if not autograd.needs_gradient(item)])

@@ -33,7 +33,7 @@ class Variable:
 
     def make_leaf(self) -> Tensor:
         """Return a new tensor that aliases the value."""
-        return autograd.track(Tensor.from_numpy(self.array), self.requires_grad)
+        return autograd.make_input(self.array, self.requires_grad)
 
     def compress(self) -> None:
         """Round a float32 value, and its gradient from now on, so that both can be sent in float16."""
