@@ -281,7 +281,7 @@ class Trainer:
         sampling, index = self.step.sampling, self.state.step
         if not self._step_commit.is_begun:
             self.step.apply(index, self._step_commit.squares if plan.layout.ranks > 1 else None)
-            self._step_commit.is_begun = bool(self.step.model.others)
+            self._step_commit.is_begun = self.step.shares_weights
         share()
         self._step_commit.end()
         fed = tuple((record.shard, record.ids) for record in records)

@@ -178,9 +178,14 @@ class Step:
         self._pipe.drain()
         self.clock.bubble = self._pipe.waited
 
+    @property
+    def shares_weights(self) -> bool:
+        """Whether an update ends with an all-gather. One rank may own all weights, and must then still send them."""
+        return self.model.mesh.layout.optimizer > 1 and bool(self.model.weights)
+
     def share(self, group: Group, groups: RankGroups, page: ActivityPage) -> None:
         """All-gather the updated weights if the optimizer is sharded (ZeRO-1)."""
-        if self.model.others:
+        if self.shares_weights:
             with page.within(Activity.SEND):
                 all_gather_weights(group, groups.zero_group, self.model.views, self.model.update.shares)
 
