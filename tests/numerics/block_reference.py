@@ -1,6 +1,7 @@
 """Compares one step's gradients and buffers in blocks and eager mode with those of plain MindSpore.
 
-Usage: block_reference TARGET EXECUTION:NUMBER[:RECOMPUTE]..., with numbers of tests/programs/architectures.
+Usage: block_reference TARGET EXECUTION:CASE[:RECOMPUTE[:STAGES]]... The cases are either all numbers of
+tests/programs/architectures, or all names in tests/programs/idioms. STAGES is for cases that must be refused.
 """
 
 import json
@@ -13,11 +14,12 @@ import mindspore as ms
 import numpy as np
 from mindspore import Tensor, nn
 
+from workers.errors import ProgramError
 from workers.local_spec import checked, read_spec, work_of
 from workers.rank.preparation import prepare
 from workers.wire.activity import ActivityPage
 
-CODE = Path(__file__).parents[1] / "programs" / "architectures"
+PROGRAMS = Path(__file__).parents[1] / "programs"
 
 
 class PlainSum(nn.Cell):
@@ -30,16 +32,19 @@ class PlainSum(nn.Cell):
         return sum(part(*inputs) for part in self.cells())
 
 
-def compute_reference(number, weights, arrays):
+def compute_reference(case, weights, arrays):
     """Return the summed loss, gradients and buffers of one micro-batch."""
     program = sys.modules["program"]
-    network = program.make_network(random.Random(number), PlainSum, 0.0).set_train()
+    network = program.make_network(
+        *((random.Random(int(case)), PlainSum, 0.0) if case.isdigit() else [case])
+    ).set_train()
     for item in network.get_parameters():
         item.set_data(Tensor(weights[item.name].copy()))
 
-    def forward(x, mask, labels):
+    def forward(x, *columns):
+        *masks, labels = columns
         for cell in network if isinstance(network, nn.SequentialCell) else [network]:
-            x = cell(x) if isinstance(cell, program.Embed) else cell(x, mask)
+            x = cell(x) if masks and isinstance(cell, program.Embed) else cell(x, *masks)
         return program.loss(x, labels) * len(labels)
 
     trained = network.trainable_params()
@@ -48,10 +53,16 @@ def compute_reference(number, weights, arrays):
     return found | {"loss": loss.asnumpy()} | {a.name: b.asnumpy() for a, b in zip(trained, gradients, strict=True)}
 
 
-def compare(page, execution, number, recompute="none"):
-    """Return each tensor's error, relative to the largest value of the reference or to 1."""
-    fields = {"execution": execution, "recompute": recompute, "params": {"number": int(number), "dropout": 0.0}}
-    prepared = prepare(work_of(checked(read_spec(CODE) | fields, 1), CODE, 0, ""))
+def compare(page, execution, case, recompute="none", stages="1"):
+    """Return each tensor's error, relative to the largest value of the reference or to 1, or the refusal."""
+    code = PROGRAMS / ("architectures" if case.isdigit() else "idioms")
+    params = {"number": int(case), "dropout": 0.0} if case.isdigit() else {"case": case}
+    fields = {"execution": execution, "recompute": recompute, "params": params, "layout": {"stages": int(stages)}}
+    try:
+        with tempfile.TemporaryDirectory() as storage:
+            prepared = prepare(work_of(checked(read_spec(code) | fields, int(stages)), code, 0, storage))
+    except ProgramError as error:
+        return str(error)
     prepared.probe(page)
     step, model = prepared.step, prepared.step.model
     computed = step.compute(0, (0, 3), page, lambda: None)
@@ -60,7 +71,7 @@ def compare(page, execution, number, recompute="none"):
     ours = model.gradients | {slot.name: slot.view(model.reduced) for slot in model.layout.buffers}
     ours["loss"] = sum(record.loss for record in computed.records)
     batches = [step.feed.fetch(step.sampling.ids(0, shard), 0).arrays for shard in range(3)]
-    each = [compute_reference(int(number), model.views, arrays) for arrays in batches]
+    each = [compute_reference(case, model.views, arrays) for arrays in batches]
     theirs = {name: sum(found[name] for found in each) for name in each[0]}
     assert ours.keys() == theirs.keys()
     return {

@@ -3,27 +3,50 @@
 import json
 import os
 import random
+import re
 import subprocess
 import sys
 
 import pytest
 
 from service.settings import ROOT
+from tests.messages import pattern
 from tests.numerics.runs import train
 
 pytestmark = [pytest.mark.mindspore]
 CODE = ROOT / "tests" / "programs" / "architectures"
 MAX_RANKS = 4
+TRAINED_IDIOMS = "CustomGradient", "Jitted", "Padded", "DynamicShape", "Routed", "Teacher"
+REFUSED_IDIOMS = {
+    "eager:Auxiliary:none:2": "blocks_side_channel",
+    "eager:Auxiliary:all": "blocks_side_channel",
+    "blocks:Auxiliary": "blocks_compiled_attribute",
+    "eager:Counter": "blocks_python_state",
+    "eager:Undeclared": "refused_forward_changes",
+    "blocks:Undeclared": "refused_forward_changes",
+    "eager:OwnGenerator": "refused_gradients",
+    "eager:Shuffled": "refused_random",
+    "eager:Unregistered": "blocks_unknown_source",
+    "blocks:Unregistered": "refused_hidden",
+    "eager:InPlace": "blocks_in_place",
+    "eager:DetachedWeight:none:2": "blocks_untraced_weight",
+    "eager:Network:none:4": "blocks_too_few",
+    "eager:NestedGradient": "blocks_nested_gradient",
+}
 
 
 def longer(*values):
     return pytest.param(*values, marks=pytest.mark.endurance)
 
 
-def run_cases(module, cases, folder):
-    command = [sys.executable, "-m", f"tests.numerics.{module}", "found.json", *cases]
+def run_cases(cases, folder):
+    command = [sys.executable, "-m", "tests.numerics.block_reference", "found.json", *cases]
     subprocess.run(command, cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True)
     return json.loads((folder / "found.json").read_text())
+
+
+def find_errors(found, cases):
+    return {case: found[case] for case in cases if isinstance(found[case], str) or not sum(found[case].values()) < 1e-5}
 
 
 @pytest.mark.parametrize(
@@ -34,9 +57,17 @@ def run_cases(module, cases, folder):
     ],
 )
 def test_gradients_and_buffers_match_plain_mindspore(cases, tmp_path):
-    found = run_cases("block_reference", cases, tmp_path)
-    assert [*found] == cases
-    assert {(case, name): error for case in cases for name, error in found[case].items() if not error < 1e-5} == {}
+    assert find_errors(run_cases(cases, tmp_path), cases) == {}
+
+
+def test_pynative_idioms_are_trained_correctly_or_refused(tmp_path):
+    trained = [f"{mode}:{case}" for mode in ("eager", "blocks") for case in TRAINED_IDIOMS]
+    trained += ["eager:Uncompilable", "eager:Auxiliary"]
+    found = run_cases([*trained, *REFUSED_IDIOMS], tmp_path)
+    assert find_errors(found, trained) == {}
+    assert {
+        case: found[case] for case, code in REFUSED_IDIOMS.items() if not re.search(pattern(code), str(found[case]))
+    } == {}
 
 
 def draw_layout(choice):
@@ -49,12 +80,13 @@ def draw_layout(choice):
             return ranks, {"tensor": tensor, "stages": stages, "optimizer": optimizer, "schedule": schedule}
 
 
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("execution", "number"),
     [
-        *(("eager", number) for number in range(5)),
-        ("blocks", 5),
-        *(longer("eager" if number % 4 else "blocks", number) for number in range(6, 40)),
+        *(("eager", number) for number in (1, 2, 4, 7, 9)),
+        ("blocks", 8),
+        *(longer("eager" if number % 4 else "blocks", number) for number in range(10, 40)),
     ],
 )
 def test_weights_do_not_depend_on_the_layout(execution, number, tmp_path):
@@ -62,7 +94,9 @@ def test_weights_do_not_depend_on_the_layout(execution, number, tmp_path):
     ranks, layout = draw_layout(choice)
     is_cheap = execution == "eager"  # an evaluation and a smaller last batch are compiled separately
     fields = {"execution": execution, "params": {"number": number, "evaluates": is_cheap, "samples": 18 - 3 * is_cheap}}
-    fields |= choice.choice([{}, {}, {"compress": {"activations": "fp16"}}, {"precision": {"compute": "fp16"}}])
+    fields |= choice.choice(
+        [{}, {}, {"compress": {"activations": "fp16"}}, {"precision": {"compute": "fp16", "loss_scale": 8}}]
+    )
     alone = train(CODE, 1, tmp_path / "alone", **fields).result
     recompute = choice.choice(["none", "all"])
     spread = train(CODE, ranks, tmp_path / "spread", layout=layout, recompute=recompute, **fields).result

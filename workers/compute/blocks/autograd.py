@@ -1,15 +1,18 @@
 """MindSpore's private autograd and JIT interfaces, confined to this module and checked by `check_autograd`."""
 
+import inspect
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache
 from typing import Any, Never
 
 import mindspore as ms
 import numpy as np
-from mindspore import Parameter, Tensor
+from mindspore import Parameter, Tensor, nn
 
+from workers.compute.blocks.trees import flatten, unflatten
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 from workers.numerics.state import Array
@@ -37,6 +40,39 @@ class Alias(_Function):  # type: ignore[misc]
     def backward(ctx: Any, gradient: Tensor) -> Tensor:
         """Return the gradient."""
         return gradient
+
+
+class CustomGradient(_Function):  # type: ignore[misc]
+    """Runs a cell that defines `bprop`. MindSpore's own support works only within `mindspore.grad`."""
+
+    @staticmethod
+    def forward(ctx: Any, call: tuple[nn.Cell, Sequence[Any]], *tensors: Tensor) -> Any:
+        """Run `construct`. `tensors` are those among the arguments, followed by the cell's `internal_params`."""
+        ctx.cell, ctx.args = call
+        ctx.needs_input_grad = _intern(ctx.needs_input_grad)
+        outputs, ctx.tree = flatten(ctx.cell.construct(*ctx.args))
+        ctx.outputs = [share_memory(item) for item in outputs]
+        return unflatten(ctx.tree, map(share_memory, outputs))
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> Any:
+        """Run `bprop`."""
+        found = ctx.cell.bprop(*ctx.args, unflatten(ctx.tree, ctx.outputs), unflatten(ctx.tree, gradients))
+        weights = getattr(ctx.cell, "internal_params", ())
+        found, of_weights = found if weights else (found, {})
+        pairs = zip(ctx.args, (found,) if isinstance(found, Tensor) else found, strict=False)
+        of_args = [x for arg, each in pairs if (n := len(flatten(arg)[0])) for x in flatten(each)[0] or [None] * n]
+        return None, *of_args, *(of_weights[item] for item in weights)
+
+
+@cache
+def _intern(flags: tuple[bool, ...]) -> tuple[bool, ...]:
+    return flags
+
+
+def _call_custom_bprop(cell: nn.Cell, /, *args: Any, **kwargs: Any) -> Any:
+    (bound := inspect.signature(cell.construct).bind(*args, **kwargs)).apply_defaults()
+    return CustomGradient.apply((cell, bound.args), *flatten(bound.args)[0], *getattr(cell, "internal_params", ()))
 
 
 class Graph:
@@ -68,11 +104,13 @@ def running_eagerly(*, records: bool) -> Iterator[None]:
     jit, flag = os.environ.get("MS_JIT", "1"), _pynative_executor.grad_flag()
     os.environ["MS_JIT"] = "0"
     _pynative_executor.set_grad_flag(records)
-    _pynative_executor.new_graph = _refuse_nested_gradient
+    _pynative_executor.grad = _refuse_nested_gradient
+    custom, nn.Cell._call_custom_bprop = nn.Cell._call_custom_bprop, _call_custom_bprop
     try:
         yield
     finally:
-        del _pynative_executor.new_graph
+        nn.Cell._call_custom_bprop = custom
+        del _pynative_executor.grad
         _pynative_executor.set_grad_flag(flag)
         os.environ["MS_JIT"] = jit
 

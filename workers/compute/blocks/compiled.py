@@ -14,6 +14,7 @@ from mindspore import Parameter, Tensor, ops
 from mindspore.train.anf_ir_pb2 import ModelProto
 
 from workers.compute.blocks import autograd
+from workers.compute.blocks.memory import generate_values
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import TENSOR, Tree, flatten
@@ -33,20 +34,18 @@ class CompiledBlock:
     def __init__(self, template: Block, tree: Tree, inputs: Sequence[Variable], known: Mapping[str, Parameter]) -> None:
         # With a Parameter among its arguments, the runtime looks up the addresses of all weights in every run.
         self._marker = Parameter(Tensor([0.0]), "muster_marker", requires_grad=False)
-        described = list[Any]()
-        function = _make_function(template.function, tree, [item.requires_grad for item in inputs], described)
-        with _tracking_trained(known.values()):
-            self._graph = autograd.Graph(function, [*(item.make_leaf() for item in inputs), self._marker])
-        self._output_tree = _to_tree(described[-1])
+        self._compile(template, tree, inputs, known)
         graph, has_branches = self._inspect(template, known)
         self._parameters = [known[item.name] for item in graph.parameters if item.name in known]
         written = {item.name for node in graph.node if node.op_type not in READ_ONLY for item in node.input}
         self._written = [item.name in written for item in self._parameters]
         positions = {item.name: position for position, item in enumerate(template.parameters)}
         self._positions = [positions.get(item.name) for item in self._parameters]
-        self._staging: list[Array] | None = [allocate_like(item) for item in self._parameters]
-        if not has_branches and self._supports_rebinding(inputs):
-            self._staging = None
+        self._staging: list[Array] | None = None
+        if has_branches or not self._supports_rebinding(inputs):
+            self._staging = [allocate_like(item) for item in self._parameters]
+            if not has_branches:  # the graph has kept the addresses of the test
+                self._compile(template, tree, inputs, known)
 
     def select_parameters(self, block: Block) -> list[Parameter]:
         """Return the parameters that the graph reads when it runs as `block`."""
@@ -96,19 +95,31 @@ class CompiledBlock:
             for item, memory in saved:
                 autograd.rebind(item, memory)
 
+    def _compile(self, template: Block, tree: Tree, inputs: Sequence[Variable], known: Mapping[str, Parameter]) -> None:
+        described = list[Any]()
+        function = _make_function(template.function, tree, [item.requires_grad for item in inputs], described)
+        with _tracking_trained(known.values()):
+            self._graph = autograd.Graph(function, [*(item.make_leaf() for item in inputs), self._marker])
+        self._output_tree = _to_tree(described[-1])
+
     def _supports_rebinding(self, inputs: Sequence[Variable]) -> bool:
-        """Run on the staging tensors and then on other memory, and return whether the graph followed the move."""
-        assert self._staging is not None
+        """Run on generated weights and then on the template's, and return whether the results follow the change."""
+        own = [item.asnumpy() for item in self._parameters]
+        generated = [generate_values(x.shape, x.dtype, -1) if x.dtype.kind == "f" else x // 2 for x in own]
         digests = set[bytes]()
-        for arrays in (self._staging, [allocate_like(item) for item in self._parameters]):
-            for array, item in zip(arrays, self._parameters, strict=True):
-                np.copyto(array, item.asnumpy())
+        for values in (generated, own) if own else ():
+            # Batch normalization writes vectors that the graph does not show as written.
+            arrays = [x.copy() if x.ndim <= 1 or flag else x for x, flag in zip(values, self._written, strict=True)]
             with self._aliasing([Tensor.from_numpy(array) for array in arrays]):
-                outputs = self._graph(*(item.make_leaf() for item in inputs), self._marker)
-                digests.add(digest_arrays([*map(autograd.to_array, outputs), *arrays]))
-            for array in arrays:
-                array[...] = np.nan if array.dtype.kind == "f" else 0
-        return len(digests) == 1
+                digests.add(
+                    digest_arrays(
+                        [*map(autograd.to_array, self._graph(*(x.make_leaf() for x in inputs), self._marker))]
+                    )
+                )
+            for array, value in zip(arrays, values, strict=True):
+                if array is not value:  # an advanced RNG key in stale memory would change the results too
+                    array[...] = value
+        return len(digests) != 1
 
     def _inspect(self, template: Block, known: Mapping[str, Parameter]) -> tuple[Any, bool]:
         """Return the graph and whether it has control flow. Raise ProgramError if it has hidden state."""

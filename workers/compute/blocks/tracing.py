@@ -105,6 +105,8 @@ class TracingPass(ForwardPass):
         channels = [*state.find_changes(), *([block.path] if block.has_hooks else ())]
         if channels and self.blocks.compiles and block.is_compilable and tree.is_plain:
             raise ProgramError(Reason.of("blocks_compiled_attribute", name=channels[0]))
+        if channels and self.blocks.structure.is_recomputed(block):
+            raise ProgramError(Reason.of("blocks_side_channel", name=channels[0]))
         self.side_channels += channels
         self.digest.update(digest_arrays([item.array for item in outputs[0]]))
         # Later code may read the tape of a block through a side channel.

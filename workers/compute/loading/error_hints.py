@@ -70,7 +70,7 @@ def of_graph(error: BaseException, given: Given) -> str:
         return own
     if CONTEXT.search(text):
         return Reason.of("advice_metric")
-    found = []
+    found = [Reason.of("advice_eager")] if re.search("Unsupported (statement|expression)", text) else []
     wide = [str(number) for number, kind in enumerate(given.types) if kind == "float64"]
     if wide and re.search("type|float64", text.partition("\n\n---")[0], re.IGNORECASE):
         found.append(Reason.of("advice_wide", names=", ".join(wide)))

@@ -1,0 +1,162 @@
+"""Idioms of PyNative code, which the block executor must either train correctly or refuse. `params.case` selects one."""
+
+import random
+
+import mindspore as ms
+import numpy as np
+from mindspore import Parameter, Tensor, nn, ops
+
+WIDTH = 3
+OWN_GENERATOR = random.Random()
+UNREGISTERED = Parameter(Tensor(np.ones(WIDTH, np.float32)), "unregistered")
+
+
+class Layer(nn.Cell):
+    def __init__(self):
+        super().__init__()
+        self.dense = nn.Dense(WIDTH, WIDTH)
+
+    def construct(self, x):
+        return ops.tanh(self.dense(x))
+
+
+class Reversal(nn.Cell):
+    def construct(self, x):
+        return x * 2
+
+    def bprop(self, x, out, gradient):
+        return (-gradient * out,)
+
+
+class CustomGradient(Layer):
+    def __init__(self):
+        super().__init__()
+        self.reversal = Reversal()
+
+    def construct(self, x):
+        return self.reversal(self.dense(x))
+
+
+class Uncompilable(Layer):
+    def construct(self, x):
+        try:
+            for _ in range(1 + int(np.argmax(x.asnumpy()[0]))):
+                x = self.dense(x)
+        finally:
+            x[:, 0] = 1.0
+        return x
+
+
+class Jitted(Layer):
+    @ms.jit
+    def construct(self, x):
+        return self.dense(x)
+
+
+class Padded(Layer):
+    def construct(self, x):
+        return self.dense(ops.pad(x, (1, 2))[:, :WIDTH])
+
+
+class DynamicShape(Layer):
+    def construct(self, x):
+        y = self.dense(x)
+        return y + ops.masked_select(y, y >= y.mean()).mean()
+
+
+class Auxiliary(Layer):
+    def construct(self, x):
+        y = self.dense(x)
+        self.penalty = (y * y).mean()
+        return y
+
+
+class Counter(Layer):
+    calls = 0
+
+    def construct(self, x):
+        self.calls += 1
+        return self.dense(x)
+
+
+class Undeclared(Layer):
+    def __init__(self):
+        super().__init__()
+        self.total = Parameter(Tensor(np.zeros(WIDTH, np.float32)), requires_grad=False)
+
+    def construct(self, x):
+        self.total += ops.stop_gradient(x.sum(0))
+        return self.dense(x)
+
+
+class OwnGenerator(Layer):
+    def construct(self, x):
+        return self.dense(x) * OWN_GENERATOR.random()
+
+
+class Shuffled(Layer):
+    def construct(self, x):
+        return self.dense(x) + ops.shuffle(ops.arange(WIDTH))
+
+
+class Unregistered(Layer):
+    def construct(self, x):
+        return self.dense(x) * UNREGISTERED
+
+
+class InPlace(Layer):
+    def construct(self, x):
+        return self.dense(x.copy_(x * 2))
+
+
+class NestedGradient(Layer):
+    def construct(self, x):
+        return ms.grad(self.dense)(x)
+
+
+class Network(nn.Cell):
+    def __init__(self, layer=Layer):
+        super().__init__()
+        self.first, self.layers = Layer(), nn.CellList([layer(), layer()])
+
+    def construct(self, x):
+        x = self.first(x)
+        for layer in self.layers:
+            x = layer(x)
+        return x + sum(getattr(layer, "penalty", 0) for layer in self.layers)
+
+
+class Routed(Network):
+    def construct(self, x):
+        return self.layers[int(x[0, 0] > 0)](self.first(self.first(x)))
+
+
+class Teacher(Network):
+    def construct(self, x):
+        with ms._no_grad():
+            target = self.layers[0](x)
+        return self.layers[1](self.first(x)) - target
+
+
+class DetachedWeight(Network):
+    def construct(self, x):
+        return super().construct(x) + ops.stop_gradient(self.first.dense.bias)
+
+
+def make_network(case):
+    kind = globals()[case]
+    return kind() if issubclass(kind, Network) else Network(kind)
+
+
+def loss(outputs, labels):
+    return ops.square(outputs - labels).mean()
+
+
+def build(ctx):
+    inputs, labels = np.random.default_rng(0).standard_normal((2, 12, WIDTH), np.float32)
+    return ctx.Program(
+        network=make_network(ctx.params["case"]),
+        loss=loss,
+        optimizer=lambda parameters: nn.SGD(parameters, 0.1),
+        dataset=(inputs, labels),
+    )
