@@ -272,6 +272,8 @@ class LayoutChoice(TypedDict):
     memory: int
     """Estimated memory of the largest rank, in bytes."""
     needs: Needs
+    rank_memory: list[int]
+    """Estimated peak memory of each rank, in bytes."""
     fits: bool
 
 

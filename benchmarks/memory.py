@@ -1,54 +1,51 @@
 """Peak memory per rank under tensor parallelism, pipeline parallelism and optimizer state sharding (ZeRO-1).
 
-The weights and Adam's two moments total 400 MB. The estimate assumes four copies of this state during a checkpoint
-(live, MindSpore's pool, snapshot and serialized file), plus four gradient buffers per weight.
+The weights and Adam's two moments total 400 MB. Checkpoints stream, so graph mode peaks in the startup probe: the
+estimate assumes two copies of this state, four of the gradients, and stages of equal size.
 
 Restoring a checkpoint is not measured.
 """
 
 import sys
 import tempfile
-import threading
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import psutil
-
 from benchmarks.report import Report, options
 from service.settings import ROOT
+from workers.host.forking import ForkServers
 from workers.local import run_local
+from workers.memory.system import read_counters
+from workers.wire.forks import GROUP_FILE
 
 CODE = ROOT / "benchmarks" / "programs" / "wide"
 BLOCKS = 8
 MB = 1 << 20
 WEIGHTS = BLOCKS * 4 * 1024 * 1024 * 4 / MB
 """Size of the weights, in MB."""
-STATES, GRADIENTS, COPIES = 2, 4, 4
+STATES, GRADIENTS, COPIES = 2, 4, 2
 """Adam moments per weight, gradient buffers per weight, and copies of the state."""
 LAYOUTS: dict[str, dict[str, int]] = {
     "one rank": {}, "tensor 2, stages 2": {"tensor": 2, "stages": 2}, "optimizer 2": {"optimizer": 2},
 }  # fmt: skip
 
 
-class Peaks(threading.Thread):
-    """Monitor of the peak resident memory (VmHWM) of child processes."""
-
-    def __init__(self) -> None:
-        super().__init__(daemon=True)
-        self.most: dict[int, float] = {}
-        self.is_over = threading.Event()
-
-    def run(self) -> None:
-        """Sample every 20 ms."""
-        me = psutil.Process()
-        while not self.is_over.wait(0.02):
-            for child in me.children(recursive=True):
-                try:
-                    lines = Path(f"/proc/{child.pid}/status").read_text().splitlines()
-                except OSError:
-                    continue
-                found = next((int(line.split()[1]) / 1024 for line in lines if line.startswith("VmHWM")), 0.0)
-                self.most[child.pid] = max(found, self.most.get(child.pid, 0.0))
+def measure_peaks(spec: dict[str, Any], code: Path, ranks: int, servers: ForkServers | None = None) -> list[int]:
+    """Train locally, and return each rank's peak RSS in bytes. Ranks are not descendants of this process."""
+    peaks = [0] * ranks
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(1) as pool:
+        run = pool.submit(run_local, spec, code, ranks, Path(folder), servers=servers)
+        while wait([run], 0.02).not_done:
+            for rank in range(ranks):
+                with suppress(FileNotFoundError, ProcessLookupError):  # it has not started, or has exited
+                    pid = Path(folder, f"rank-{rank}", GROUP_FILE).read_text()
+                    peaks[rank] = read_counters(Path(f"/proc/{pid}/status")).get("VmHWM", peaks[rank])
+        run.result()
+    if not all(peaks):
+        raise RuntimeError("a rank was never observed")
+    return peaks
 
 
 def peak(blocks: int, layout: dict[str, int]) -> float:
@@ -56,13 +53,7 @@ def peak(blocks: int, layout: dict[str, int]) -> float:
     ranks = layout.get("tensor", 1) * layout.get("stages", 1) * layout.get("optimizer", 1)
     spec: dict[str, Any] = {"name": "wide", "program": "program:build", "shards": 2, "shard_batch": 8, "steps": 3,
                             "params": {"blocks": blocks}, "layout": layout}  # fmt: skip
-    watch = Peaks()
-    watch.start()
-    with tempfile.TemporaryDirectory() as folder:
-        run_local(spec, CODE, ranks, Path(folder))
-    watch.is_over.set()
-    watch.join()
-    return max(watch.most.values())
+    return max(measure_peaks(spec, CODE, ranks)) / MB
 
 
 def formula(layout: dict[str, int]) -> float:

@@ -40,6 +40,10 @@ class DivergenceError(WorkerError):
     """Two ranks hold different states at the same step. This violates reproducibility and fails the job."""
 
 
+class RestartRequired(WorkerError):
+    """A layout is valid, but the job can reach it only through a checkpoint and a restart."""
+
+
 class PartitionReleased(WorkerError):
     """A plan returns to a layout whose tensors this rank has already freed. The rank exits and is replaced."""
 

@@ -39,7 +39,7 @@ from workers.storage.verifying import find
 from workers.weights.reading import read_weights
 from workers.wire.forks import VISIBLE
 from workers.wire.frames import read_frame, send_frame, unpack
-from workers.wire.protocol import Layout, Member, Plan, Restore, encode
+from workers.wire.protocol import Layout, Member, MemoryBudget, Plan, Restore, encode
 from workers.wire.reports import Exit, Failure, RankReport, Record, Result
 
 TERM = 1
@@ -100,6 +100,7 @@ class LocalRun:
         """By default a private fork server, which exits with this run."""
         if self.spec.python:
             self.servers = replace(self.servers, python=local_python(self.spec, folder, self.scratch))
+        self._memory = MemoryBudget(self.spec.resources.memory, ranks, ranks)
         self.changed = threading.Condition()
         self.told: Told = lambda report: None
         self.wrote: Wrote = lambda rank, line: None
@@ -124,7 +125,7 @@ class LocalRun:
 
     def _start(self, host: int, layout: Layout, seat: int) -> RankProcess:
         work = work_of(self.spec, self.folder, host, str(self.scratch / "storage"))
-        work = msgspec.structs.replace(work, layout=layout, seat=seat)
+        work = msgspec.structs.replace(work, layout=layout, seat=seat, memory=self._memory)
         device = {VISIBLE: npu_of(host, work.npu, os.environ.get(VISIBLE, ""))} if work.npu else {}
         env = environment(os.environ | device, work.environment, self.mark)
         try:

@@ -85,7 +85,8 @@ def plan(
         _reject_options(context, DEVICE_OPTIONS, "without --device")
         each = _parse_speeds(speeds, ranks)
         survey = _measured(model, changes or (), cores)
-        found, note = listed(choices(survey, ranks, each), limit), _describe_obstacle(survey)
+        limit = limit or survey.limit
+        found, note = listed(choices(survey, ranks, each, limit=limit), limit), _describe_obstacle(survey)
     if not found:
         raise ValueError(f"no layout on {ranks} ranks gives each replica a micro-batch; raise shards or lower --ranks")
     show_plan(found, limit, note, as_json)

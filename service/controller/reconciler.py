@@ -17,6 +17,7 @@ from service.cluster.port import Cluster, Order
 from service.control.decide import decide
 from service.control.effects import Effect, EndHost, LaunchHost, SealLineage, SendCommand, required_effects, work_of
 from service.control.scheduling.allocate import Claim, allocate, claim_of
+from service.control.scheduling.memory_budget import get_memory_budget
 from service.control.state.job import Event, Phase, Snapshot
 from service.control.state.observation import Capacity, Reporting, SealSeen
 from service.controller.cache import Cache
@@ -214,7 +215,8 @@ class Reconciler:
         match effect:
             case LaunchHost(job, number, node, earlier, is_newcomer, peer, seat, layout):
                 work = work_of(snapshot.job, number, self._stores.storage_name, is_newcomer, seat, layout)
-                work = msgspec.structs.replace(work, nonce=self._stores.nonce(), peer=peer)
+                memory = get_memory_budget(snapshot, number)
+                work = msgspec.structs.replace(work, nonce=self._stores.nonce(), peer=peer, memory=memory)
                 self._cluster.launch(Order(work, node, snapshot.job.spec.resources, earlier))
             case EndHost(job, number, node):
                 name = HostName(job, number)

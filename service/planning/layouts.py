@@ -5,24 +5,33 @@ All ranks are assumed to share one node unless the inter-node link was measured.
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cache
 from itertools import pairwise
+from math import ceil
 from typing import Any, Final
 
 from service.planning.cores import Slowed
 from service.planning.needs import Needs
 from service.planning.pipeline import StageCost, pipeline_seconds
 from service.planning.topology import Topology, build_topology
+from workers.errors import ProgramError
+from workers.memory.costs import tabulate_costs
+from workers.memory.estimate import BlockProfile, estimate_ranks
+from workers.memory.fitting import fit_stages
+from workers.numerics.mesh import Mesh
+from workers.numerics.placement import choose_stages
 from workers.numerics.sampling import split_by_cost, split_evenly
 from workers.numerics.schedules import Schedule, count_virtual_stages
 from workers.numerics.stage_partition import StageRanges, partition_stages
 from workers.wire.costs import CellCost, Cost, Survey
+from workers.wire.protocol import Layout
 
 SCHEDULES: Final[tuple[Schedule, ...]] = ("1f1b", "interleaved")
 """GPipe is omitted: it is never faster, and needs more memory."""
-COPIES, GRADIENTS = 4, 4
-"""In-memory copies of the state during a checkpoint, and gradient buffers per parameter during a step."""
+COPIES, GRADIENTS = 2, 4
+"""Copies of the state and of the gradients in graph mode. Its startup probe needs more than a streaming checkpoint."""
 
 
 Slow = tuple[float, ...]
@@ -45,6 +54,8 @@ class Choice:
     """Peak memory of the largest rank, in bytes."""
     needs: Needs
     """Breakdown of `memory`."""
+    rank_memory: list[int]
+    """Peak memory of each rank, in bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +69,8 @@ class Cut:
     slow: Sequence[Slow]
     """One entry per data-parallel replica."""
     ways: Topology
+    profile: BlockProfile | None = None
+    """None in graph mode."""
 
     @property
     def stages(self) -> int:
@@ -69,24 +82,29 @@ class Cut:
         return [cell for border in self.borders[stage :: self.stages] for cell in range(*border)]
 
 
-def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int = 1) -> list[Choice]:
+def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int = 1, limit: int = 0) -> list[Choice]:
     """Return all layouts for `ranks` ranks in which every data-parallel replica has a micro-batch, fastest first.
 
     `speeds` are relative rank speeds in replica order, where the fastest matches the profiled machine. They determine
-    the assignment of cells and micro-batches. `nodes` applies only if the inter-node link was measured.
+    the assignment of cells and micro-batches. `nodes` applies only if the inter-node link was measured. In blocks
+    and eager mode, stage boundaries are those of a job whose `resources.memory` is `limit`, if that is given.
     """
     found = list[Choice]()
     slow, ways = [max(speeds) / speed for speed in speeds] or [1.0] * ranks, build_topology(survey, ranks, nodes)
-    for of in _cuts(survey, ranks, slow, ways):
-        copies = len(of.slow)
-        computing = _computing_seconds(of, survey)
+    for cut in _cut_blocks(survey, slow, ways, limit) if survey.blocks else _cuts(survey, ranks, slow, ways):
+        copies, computing = len(cut.slow), dict[StageRanges, float]()
         for optimizer in (each for each in range(1, copies + 1) if copies % each == 0):
-            if survey.sharding_obstacle and of.tensor * of.stages * optimizer > 1:
+            if survey.sharding_obstacle and cut.tensor * cut.stages * optimizer > 1:
                 continue
-            seconds = computing + _ending_seconds(of, survey, optimizer)
-            each = (_needs(of, stage, optimizer, survey.process) for stage in range(of.stages))
-            needs = max(each, key=lambda needs: needs.total)
-            found.append(Choice(of.tensor, of.stages, of.schedule, optimizer, copies, seconds, needs.total, needs))
+            of, each = _estimate_memory(cut, survey, optimizer, nodes)
+            if of.borders not in computing:
+                computing[of.borders] = _computing_seconds(of, survey)
+            seconds = computing[of.borders] + _ending_seconds(of, survey, optimizer)
+            peaks = [needs.total for needs in each]
+            needs = each[peaks.index(max(peaks))]
+            found.append(
+                Choice(of.tensor, of.stages, of.schedule, optimizer, copies, seconds, max(peaks), needs, peaks)
+            )
     return sorted(found, key=lambda choice: (choice.seconds, choice.memory))
 
 
@@ -114,6 +132,37 @@ def _cuts(survey: Survey, ranks: int, slow: Sequence[float], ways: Topology) -> 
                     borders := partition_stages(seconds, has_weights, speeds * count_virtual_stages(schedule))
                 ) is not None:
                     yield Cut(cost, tensor, schedule, borders, each, ways)
+
+
+def _cut_blocks(survey: Survey, slow: Sequence[float], ways: Topology, limit: int) -> Iterator[Cut]:
+    """Like `_cuts`, for blocks and eager mode."""
+    profile, ranks = BlockProfile.from_json(survey.blocks), len(slow)
+    profile = replace(profile, limit=limit or profile.limit)
+    for tensor in range(1, min(survey.parts, ranks) + 1):
+        cost = tabulate_costs(profile, tensor, survey.whole.update, survey.whole.crowd)
+        rows = [max(slow[begin : begin + tensor]) for begin in range(0, ranks, tensor)]
+        for stages in range(1, min(ranks // tensor, len(cost.cells)) + 1):
+            copies, rest = divmod(ranks, tensor * stages)
+            if rest or copies > survey.shards:
+                continue
+            each = [tuple(rows[begin : begin + stages]) for begin in range(0, len(rows), stages)]
+            for schedule in SCHEDULES if stages > 1 else SCHEDULES[:1]:
+                with suppress(ProgramError):  # the network cannot have this many stages
+                    borders = choose_stages(profile.trace, Mesh(Layout(tensor, stages, schedule)))
+                    yield Cut(cost, tensor, schedule, borders, each, ways, profile)
+
+
+def _estimate_memory(of: Cut, survey: Survey, optimizer: int, nodes: int) -> tuple[Cut, list[Needs]]:
+    """Return the partition with the boundaries that the ranks would choose, and the memory of each rank."""
+    if of.profile is None:
+        stages = [_needs(of, stage, optimizer, survey) for stage in range(of.stages)]
+        return of, [needs for needs in stages for _ in range(of.tensor)] * len(of.slow)
+    speeds = tuple(ceil(1000 / max(stage)) for stage in zip(*of.slow, strict=True) for _ in range(of.tensor))
+    layout = Layout(of.tensor, of.stages, of.schedule, optimizer, speeds if len(set(speeds)) > 1 else ())
+    borders = fit_stages(of.profile, layout)
+    ranks = estimate_ranks(of.profile, layout, borders, layout.network * len(of.slow), is_one_node=nodes == 1)
+    parts = [((rank.weights, rank.gradients, rank.optimizer, rank.activations), rank.peak) for rank in ranks]
+    return replace(of, borders=borders), [Needs(*each, peak - sum(each)) for each, peak in parts]
 
 
 def _computing_seconds(of: Cut, survey: Survey) -> float:
@@ -144,6 +193,11 @@ def _runs(of: Cut, survey: Survey) -> list[StageCost]:
     hops = of.ways.hops(of.tensor, of.stages, sent) * count_virtual_stages(of.schedule)
     runs = [StageCost((forward + adding / 3) * share, backward * share, pause, hop)
             for share, hop in zip(shares, hops, strict=True)]  # fmt: skip
+    if of.profile is not None:  # stages keep their activations, and the simulation fuses the last one's passes
+        backwards = [sum(cell.backward for cell in cells[begin:end]) for begin, end in of.borders]
+        backwards[-1] += runs[-1].forward
+        pairs = zip(runs, backwards, shares, strict=True)
+        return [replace(run, backward=seconds + adding * share * 2 / 3) for run, seconds, share in pairs]
     runs[-1] = replace(runs[-1], backward=runs[-1].backward + cost.loss)
     return runs
 
@@ -186,8 +240,8 @@ def slowness(cost: Cost, each: float) -> float:
     raise AssertionError("the last point is above")
 
 
-def _needs(of: Cut, stage: int, optimizer: int, process: int) -> Needs:
-    """Return the memory breakdown of a stage's rank. `process` is the baseline process size in bytes."""
+def _needs(of: Cut, stage: int, optimizer: int, survey: Survey) -> Needs:
+    """Return the memory breakdown of a stage's rank in graph mode."""
     cost, cells = of.cost, of.cost.cells
     mine = [cells[cell] for cell in of.cells_of(stage)]
     weights, own = sum(cell.weights for cell in cells), sum(cell.weights for cell in mine)
@@ -195,7 +249,7 @@ def _needs(of: Cut, stage: int, optimizer: int, process: int) -> Needs:
     states = (cost.state - weights - sum(cell.frozen for cell in cells)) * own / max(1, weights) / optimizer
     kept = cost.kept * sum(cell.forward for cell in mine) / sum(cell.forward for cell in cells)
     waiting = 2 * (of.stages - 1 - stage) * max(cell.gives for cell in cells)
-    rest = process + (COPIES - 1) * (own + frozen + states) + (GRADIENTS - 1) * own
+    rest = survey.process + (COPIES - 1) * (own + frozen + states) + (GRADIENTS - 1) * own
     return Needs(own + frozen, own, round(states), round(kept + waiting), round(rest))
 
 

@@ -1,6 +1,6 @@
 """Memory breakdown of a rank (estimated by layouts.py) or an accelerator (estimated by spread.py)."""
 
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,4 +18,4 @@ class Needs:
     @property
     def total(self) -> int:
         """Total bytes."""
-        return sum(astuple(self))
+        return self.weights + self.gradients + self.optimizer + self.activations + self.rest

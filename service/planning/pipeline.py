@@ -13,7 +13,7 @@ class StageCost:
 
     forward: float
     backward: float
-    """Includes the recomputed forward pass, which is the last stage's only forward pass."""
+    """Includes any recomputation and, in the last stage, the forward pass."""
     pause: float = 0.0
     """Sleep time that simulates compute."""
     travel: float = 0.0

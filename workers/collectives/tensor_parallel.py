@@ -66,7 +66,7 @@ class TensorParallelGroup:
 
     def get_range(self, parts: int) -> tuple[int, int]:
         """Return this rank's range [begin, end) of `parts` partitions."""
-        return _assign_partitions(parts, self.ranks, self._speeds)[self.place]
+        return assign_partitions(parts, self.ranks, self._speeds)[self.place]
 
     @property
     def load(self) -> float:
@@ -80,7 +80,7 @@ class TensorParallelGroup:
 
     def _subtrees(self, parts: int, place: int) -> tuple[Subtree, ...]:
         """Return the summation subtrees of the partitions on one tensor-parallel rank."""
-        return cover(parts, *_assign_partitions(parts, self.ranks, self._speeds)[place])
+        return cover(parts, *assign_partitions(parts, self.ranks, self._speeds)[place])
 
     def enter(self, group: Group, ranks: Sequence[int], page: ActivityPage) -> None:
         """Attach to a generation in which `ranks` form this group."""
@@ -150,7 +150,7 @@ class TensorParallelGroup:
 
 
 @lru_cache(maxsize=1024)
-def _assign_partitions(parts: int, ranks: int, speeds: tuple[int, ...]) -> tuple[tuple[int, int], ...]:
+def assign_partitions(parts: int, ranks: int, speeds: tuple[int, ...]) -> tuple[tuple[int, int], ...]:
     """Return each rank's range of partitions. Cached because every all-reduce needs it."""
     if not speeds:
         return split_evenly(parts, ranks)

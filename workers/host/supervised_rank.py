@@ -127,7 +127,8 @@ def _is_routine_progress(before: RankReport, now: RankReport) -> bool:
     if now.progress != before.progress:
         return now == msgspec.structs.replace(before, progress=now.progress, progress_seconds=now.progress_seconds)
     said = [(each.generation, each.saved, each.notice, each.trouble, each.standby) for each in (before, now)]
-    return now.state == before.state == "training" and said[0] == said[1]
+    is_first_step = before.step <= now.entered < now.step
+    return now.state == before.state == "training" and said[0] == said[1] and not is_first_step
 
 
 def _frame(channel: socket.socket) -> bytes | None:

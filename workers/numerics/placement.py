@@ -29,6 +29,26 @@ class ParameterInfo:
 
 
 @dataclass(frozen=True, slots=True)
+class CallCost:
+    """Measurements of a call for one micro-batch, with all tensor-parallel partitions on one rank."""
+
+    saved_bytes: int = 0
+    """The activations that the block keeps for its backward pass, including its outputs."""
+    peak_bytes: int = 0
+    """The maximum of its activations, temporaries and gradients during both passes."""
+    partitioned_bytes: int = 0
+    """The part of `saved_bytes` within partitions."""
+    argument_bytes: int = 0
+    """The activations of the code that computes the arguments."""
+    forward_seconds: float = 0.0
+    partitioned_share: float = 0.0
+    """The fraction of the time within partitions."""
+    sums: int = 0
+    """The number of calls of a `ctx.Sum`."""
+    is_recomputed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class Call:
     """One call of a block, together with the code that computes its arguments. The last call is the loss."""
 
@@ -39,6 +59,7 @@ class Call:
     sources: frozenset[OutputId]
     """The earlier outputs from which its arguments are computed."""
     output_bytes: tuple[int, ...]
+    cost: CallCost = CallCost()
 
 
 @dataclass(frozen=True, slots=True)

@@ -107,13 +107,21 @@ def _compute(number: int, pipes: Sequence[tuple[Connection, Connection]]) -> Non
             asked: Work | None = told.recv()
             if asked is not None:
                 os.sched_setaffinity(0, _cores_for(asked))
-                run = shard_of(prepare(asked).step)
+                run = _prepare_load(asked)
                 run()
             else:
                 while not told.poll():
                     run()
                 told.recv()
             told.send(None)
+
+
+def _prepare_load(work: Work) -> Callable[[], object]:
+    if work.execution == "graph":
+        return shard_of(prepare(work).step)
+    from workers.profiling.block_costs import BlockProfiler  # older versions of MindSpore cannot import it
+
+    return BlockProfiler(work).run
 
 
 def _cores_for(work: Work) -> list[int]:

@@ -1,7 +1,7 @@
 """Cost profile of a program on this machine, printed as JSON for `muster plan`.
 
-The program is built as in training, once unpartitioned and once as a tensor-parallel partition. With `--of-work`, a
-host supplies the job configuration on standard input (workers/host/cost_profiler.py).
+In graph mode, the program is built as in training, once unpartitioned and once as a tensor-parallel partition. With
+`--of-work`, a host supplies the job configuration on standard input (workers/host/cost_profiler.py).
 """
 
 import argparse
@@ -24,6 +24,9 @@ from workers.compute.graph.partition import make_dummy_tensor, make_last_stage_r
 from workers.compute.optimizers.sharding import UnshardableOptimizer
 from workers.error_text import summarize
 from workers.errors import WorkerError
+from workers.memory.costs import tabulate_costs
+from workers.memory.fitting import get_max_tensor_degree
+from workers.memory.system import drop_library_pages, read_node_memory
 from workers.messages.reason import Reason
 from workers.numerics.state import Array
 from workers.profiling.contention import Contention, Others, measure_contention, shard_of, start_load_generators
@@ -37,6 +40,8 @@ from workers.wire.protocol import Layout, Work, decode
 RUNS = 7
 TIMING_SECONDS = 3.0
 """How long micro-batches are timed."""
+MAX_CONTENDED_SECONDS = 0.3
+"""The longest trace for which CPU contention is measured, which takes dozens of runs."""
 COPIED = 1 << 25
 """Buffer size in bytes for measuring intra-node copy bandwidth."""
 
@@ -57,7 +62,38 @@ def survey(work: Work, others: Others = ()) -> Survey:
     `others` are load generators for measuring CPU contention on an otherwise idle machine.
     """
     # Artificial delays are modelled separately, because sleeping ranks do not compete for cores.
-    process, first = _memory(), msgspec.structs.replace(work, layout=Layout(), seat=0, pace_seconds=0.0)
+    first = msgspec.structs.replace(work, layout=Layout(), seat=0, pace_seconds=0.0)
+    return msgspec.structs.replace(
+        (_profile_graphs if work.execution == "graph" else _profile_blocks)(first, others),
+        copied=_measure_copy_bandwidth(),
+        cores=len(os.sched_getaffinity(0)) if others else 0,
+        pause=work.pace_seconds,
+        memory=min(int(psutil.virtual_memory().total), read_node_memory()),
+        limit=work.memory.limit,
+        has_half_gradients=work.precision.gradients == "bf16",
+        has_half_activations=work.precision.activations == "fp16",
+    )
+
+
+def _profile_blocks(work: Work, others: Others) -> Survey:
+    from workers.profiling.block_costs import BlockProfiler  # older versions of MindSpore cannot import it
+
+    drop_library_pages()
+    profiler = BlockProfiler(work)
+    profile, seconds = profiler.measure_blocks()
+    contention = measure_contention(others, work, profiler.run) if seconds <= MAX_CONTENDED_SECONDS else None
+    cost = tabulate_costs(profile, 1, profiler.measure_update(), () if contention is None else contention.slowdown)
+    result = Survey(cost, get_max_tensor_degree(profile.trace), None, profile.process.resident, 0.0, work.shards)
+    return msgspec.structs.replace(
+        result,
+        sharding_obstacle=str(profiler.memory.sharding_obstacle),
+        tensor_obstacle=str(profile.trace.tensor_obstacle),
+        blocks=profile.to_json(),
+    )
+
+
+def _profile_graphs(first: Work, others: Others) -> Survey:
+    process = _memory()
     prepared = prepare(first, for_planning=True)
     whole, obstacle = prepared.step, prepared.sharding_obstacle
     refuse_too_large(sum(item.nbytes for item in whole.model.weights))
@@ -73,11 +109,7 @@ def survey(work: Work, others: Others = ()) -> Survey:
             parts, tensor_obstacle = 1, error.reason
     costs = _measure_costs(variants, others)
     found, part = costs[0], costs[1] if parts > 1 else None
-    machine, cores = int(psutil.virtual_memory().total), len(os.sched_getaffinity(0)) if others else 0
-    halved = work.precision.gradients == "bf16", work.precision.activations == "fp16"
-    result = Survey(
-        found, parts, part, process, _measure_copy_bandwidth(), work.shards, cores, work.pace_seconds, machine, *halved
-    )
+    result = Survey(found, parts, part, process, 0.0, first.shards)
     return msgspec.structs.replace(result, sharding_obstacle=str(obstacle), tensor_obstacle=str(tensor_obstacle))
 
 

@@ -204,7 +204,9 @@ class Resources(Section):
     --device npu` first.
     """
     memory: Bytes = 0
-    """Memory per rank, in bytes or with a unit: 2GiB, 500MB."""
+    """Memory per rank, in bytes or with a unit: 2GiB, 500MB. In blocks and eager mode, a layout that needs more is
+    refused.
+    """
     custom: dict[str, NonNegative] = {}
     """Custom Ray resources per rank, by name."""
 
@@ -279,7 +281,7 @@ class Limits(Section):
     """Timeouts of a job."""
 
     start: Timeout = 300
-    """Startup timeout, in seconds: the time allowed until all ranks of a generation are training."""
+    """Startup timeout, in seconds: the time allowed without progress in compiling, loading or restoring."""
     step: Timeout = 60
     """Hang timeout, in seconds, for a rank that makes no progress while its peers wait. If the rank uses no CPU time,
     half of it applies to data loading and a sixth to computation. It is multiplied by 10 for a checkpoint save, and by

@@ -14,6 +14,8 @@ class CellCost(msgspec.Struct, frozen=True):
     """Output size in bytes."""
     frozen: int = 0
     """The bytes of its other parameters. A pipeline stage needs parameters of either kind."""
+    backward: float = 0.0
+    """Backward pass time in seconds. Not measured in graph mode."""
 
 
 class Cost(msgspec.Struct, frozen=True):
@@ -76,3 +78,7 @@ class Survey(msgspec.Struct, frozen=True):
     """Why the program supports data parallelism only, if so."""
     tensor_obstacle: str = ""
     """Why its optimizer rules out tensor parallelism, if so."""
+    blocks: str = ""
+    """In blocks and eager mode: the serialized `BlockProfile` (workers/memory/estimate.py)."""
+    limit: int = 0
+    """The spec's `resources.memory` in bytes, or 0."""

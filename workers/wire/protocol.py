@@ -172,6 +172,19 @@ Execution = Literal["graph", "blocks", "eager"]
 """The unit of compilation: the whole network, each kind of block, or none (PyNative mode)."""
 
 
+class MemoryBudget(msgspec.Struct, frozen=True):
+    """What a rank needs to know to check whether its layout fits in memory."""
+
+    limit: int = 0
+    """The spec's `resources.memory` in bytes, or 0."""
+    ranks: int = 1
+    """The number of the job's ranks when this one starts."""
+    node_ranks: int = 1
+    """The number of those on this rank's node."""
+    is_admitted: bool = False
+    """Whether the job has already started in this layout. An estimate must then not end it."""
+
+
 class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The job configuration that a rank receives at startup."""
 
@@ -217,6 +230,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """With "plan", the rank only measures the cost profile."""
     npu: float = 0.0
     """The fraction of an NPU assigned to the rank. 0 selects the CPU."""
+    memory: MemoryBudget = MemoryBudget()
     legacy_numerics: bool = True
     """The job began under a release with unpinned thread pools, and keeps that release's numerics to its end."""
     execution: Execution = "graph"

@@ -41,7 +41,9 @@ def layouts(
     except ValueError as error:
         raise validation_problem(field_error("memory", memory, str(error))) from error
     count = ranks or shown["ranks"] or _initial_ranks(shown["spec"])
-    return Rows(items=listed(choices(survey, count, nodes=_count_nodes(back, shown["spec"], count)), limit))
+    return Rows(
+        items=listed(choices(survey, count, nodes=_count_nodes(back, shown["spec"], count), limit=limit), limit)
+    )
 
 
 def _count_nodes(back: Backend, spec: dict[str, Any], ranks: int) -> int:

@@ -60,6 +60,8 @@ NESTED = {
     "does_not_join.why": "late did_not_form process_ended knows_no_layouts",
     "failed_again.count": "budget no_budget",
     "free.rooms": "less_elsewhere no_node no_other_node",
+    "memory_node.remedy": "memory_use_layout memory_no_layout",
+    "memory_rank.remedy": "memory_use_layout memory_no_layout",
     "hangs.how": "hangs_stopped hangs_silent",
     "hangs_in.how": "hangs_idle hangs_busy",
     "heard_optimizer_layout.why": "heard_optimizer_(coupled|whole_tensor|positional|untraceable)",

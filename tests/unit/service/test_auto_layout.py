@@ -90,10 +90,10 @@ def test_no_part_of_the_state_loses_its_second_holder_for_speed() -> None:
 
 
 def test_what_needs_too_much_memory_is_left_out_and_named() -> None:
-    layout, told = choice(job(resources={"memory": "385MB"}))
+    layout, told = choice(job(resources={"memory": "325MB"}))
     assert layout is not None
     assert layout.in_words == "tensor=4"
-    assert told[1:] == [Reason.of("layout_too_large", layout="tensor=2", needs="0.405 GB", there="0.385 GB")]
+    assert told[1:] == [Reason.of("layout_too_large", layout="tensor=2", needs="0.354 GB", there="0.325 GB")]
 
 
 def test_what_was_measured_counts_more_than_what_is_expected() -> None:
@@ -233,7 +233,7 @@ def test_ranks_of_a_chosen_layout_that_do_not_take_over_cost_no_restart() -> Non
 
 def test_a_layout_that_is_left_to_muster_later_is_stored_so_that_the_job_can_be_read() -> None:
     """It suits the ranks there are, and not those with which the job began."""
-    begun = job(layout={}, resources={"memory": "400MB"}, shards=8, ranks={"initial": 4, "max": 6})
+    begun = job(layout={}, resources={"memory": "335MB"}, shards=8, ranks={"initial": 4, "max": 6})
     later = replace(begun, desired_layout=Layout(choice="auto"), aim=6)
     layout, _ = choice(later, seen(6, takes(8)))
     assert layout is not None

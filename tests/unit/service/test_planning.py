@@ -62,7 +62,7 @@ def test_a_step_takes_what_its_slowest_rank_computes() -> None:
 def test_what_is_spread_takes_less_memory() -> None:
     found = by_layout(choices(survey(), 4))
     whole = found[1, 1, "1f1b", 1].memory
-    assert found[1, 1, "1f1b", 4].memory == whole - 4 * 0.75 * 2 * 32 * MB, "three quarters of what Adam keeps"
+    assert found[1, 1, "1f1b", 4].memory == whole - 2 * 0.75 * 2 * 32 * MB, "three quarters of what Adam keeps"
     assert found[4, 1, "1f1b", 1].memory - 400 * MB == pytest.approx((whole - 400 * MB) / 4)
 
 

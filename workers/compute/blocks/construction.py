@@ -43,6 +43,7 @@ class BlockProgram:
         check_autograd()
         program.network.check_names_and_refresh_name()
         self._initial: InitialWeights | None = InitialWeights(program, work.seed)
+        self.initial_bytes = self._initial.nbytes
         unsharded, network = UnshardedNetwork(program), Network(program)
         replace_eager_operators(network.shared_generators)
         network.set_train()

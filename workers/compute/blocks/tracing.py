@@ -7,25 +7,28 @@ and return the first one's outputs.
 import time
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import xxhash
-from mindspore import Parameter, Tensor
+from mindspore import Parameter, Tensor, nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.compute.blocks import autograd
 from workers.compute.blocks.forward import MAX_WATCHED_SIZE, BlockNetwork, ForwardPass, Outputs
 from workers.compute.blocks.memory import generate_values, get_noise
+from workers.compute.blocks.metering import CallMeter
 from workers.compute.blocks.python_state import PythonState
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree
+from workers.compute.device.memory_pool import USED, read_pool
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.side_effects import digest_arrays
+from workers.compute.tensor_parallel.sums import Sum
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
-from workers.numerics.placement import Call, ParameterInfo, Partition, Trace
+from workers.numerics.placement import Call, CallCost, ParameterInfo, Partition, Trace
 from workers.numerics.state import Array
 from workers.wire.progress import STARTUP
 
@@ -62,6 +65,7 @@ class Measured:
     outputs: Outputs
     uses: frozenset[tuple[str, Partition | None]]
     seconds: float
+    cost: CallCost
 
 
 class TracingPass(ForwardPass):
@@ -72,11 +76,13 @@ class TracingPass(ForwardPass):
         self.examples, self.seconds, self.digest = list[Example](), list[float](), xxhash.xxh3_128()
         self.side_channels = list[str]()
         """Attributes and hooks through which blocks may pass values."""
+        self.costs, self._meter = list[CallCost](), CallMeter()
         self._measured, self._resumed = dict[Hashable, Measured](), time.process_time()
 
     def call_block(self, index: int, block: Block, tensors: Sequence[Tensor], tree: Tree) -> Outputs:
         """See ForwardPass.call_block."""
         between, record = time.process_time() - self._resumed, self.tape.records[-1]
+        argument_bytes = max(0, read_pool(USED) - self._meter.used_before)
         inputs = self.tape.cut(tensors)
         self.digest.update(digest_arrays([item.array for item in inputs]))
         key = self.describe_call(block, inputs, tree) if block.cells else None
@@ -90,8 +96,20 @@ class TracingPass(ForwardPass):
         arrays = (_substitute(item.array, 16 * index + position) for position, item in enumerate(outputs))
         self.examples.append(Example(output_tree, tuple(arrays)))
         self.seconds.append(first.seconds + PASSES * between)
-        self._resumed = time.process_time()
+        is_recomputed = self.blocks.structure.is_recomputed(block)
+        self.costs.append(replace(first.cost, argument_bytes=argument_bytes, is_recomputed=is_recomputed))
+        self._meter, self._resumed = CallMeter(), time.process_time()
         return outputs, output_tree
+
+    def _execute(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
+        outputs = super()._execute(block, inputs, tree)
+        if isinstance(block.function, Sum):
+            self._meter.count_sum(sum(item.array.nbytes for item in outputs[0]))
+        return outputs
+
+    def _run_partition(self, parts: dict[int, nn.Cell], tree: Tree, index: int, inputs: Sequence[Variable]) -> Outputs:
+        with self._meter.measure_partition():
+            return super()._run_partition(parts, tree, index, inputs)
 
     def _measure(self, key: Hashable, index: int, block: Block, inputs: Sequence[Variable], tree: Tree) -> Measured:
         record, known = self.tape.records[-1], self.blocks.structure.blocks
@@ -99,8 +117,9 @@ class TracingPass(ForwardPass):
         state = PythonState([*((known[id(cell)].path, cell) for cell in block.cells), *objects])
         outer_uses, record.uses, begin = record.uses, set(), len(record.segments)
         self.watch(block.parameters)
-        began = time.process_time()
+        self._meter, began = CallMeter(), time.process_time()
         outputs = self.compute(index, block, inputs, tree)
+        self._meter.end_forward(sum(item.array.nbytes for item in outputs[0]))
         seconds = time.process_time() - began
         channels = [*state.find_changes(), *([block.path] if block.has_hooks else ())]
         if channels and self.blocks.compiles and block.is_compilable and tree.is_plain:
@@ -111,7 +130,7 @@ class TracingPass(ForwardPass):
         self.digest.update(digest_arrays([item.array for item in outputs[0]]))
         # Later code may read the tape of a block through a side channel.
         seconds += (PASSES - 1) * seconds if channels else self._differentiate(inputs, outputs[0], begin)
-        measured = Measured(block, outputs, frozenset(record.uses), seconds)
+        measured = Measured(block, outputs, frozenset(record.uses), seconds, self._meter.end_backward())
         record.uses = outer_uses
         if not channels:
             self._measured[key] = measured
@@ -221,8 +240,11 @@ def _summarize(blocks: BlockNetwork, tracing: TracingPass) -> Trace:
             frozenset(name for name, _ in record.uses if name in own),
             frozenset(record.sources),
             tuple(array.nbytes for array in example.arrays),
+            cost,
         )
-        for record, seconds, example in zip(records, tracing.seconds, tracing.examples, strict=True)
+        for record, seconds, cost, example in zip(
+            records, tracing.seconds, tracing.costs, tracing.examples, strict=True
+        )
     )
     channels = [Reason.of("blocks_side_channel", name=name) for name in tracing.side_channels]
     buffers = [Reason.of("blocks_outer_buffer", name=name) for name in sorted(outer.intersection(blocks.buffers))]

@@ -28,6 +28,10 @@ class InitialWeights:
     def __init__(self, program: Program, seed: int) -> None:
         self._parameters = list_parameters(program)  # keeps the ids valid
         self._sources: dict[int, Source] = dict(find_file_sources(program))
+        self.nbytes = sum(
+            item.nbytes for item in self._parameters if not (id(item) in self._sources or is_deferred(item))
+        )
+        """The memory of the values that `build` made."""
         occurrences = Counter[str]()
         for item in self._parameters:
             name = item.name.partition("#")[0]  # MindSpore numbers unnamed parameters with a process-wide counter

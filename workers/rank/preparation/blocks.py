@@ -1,7 +1,6 @@
 """Preparation for `execution: blocks` and `eager`: the rank traces the model, and then allocates only its own part."""
 
 import gc
-import json
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -13,15 +12,13 @@ from workers.compute.checks.loss_check import SUM, is_sum_by_name, refuse_two_lo
 from workers.compute.engine.evaluation import batches_of_each_size, check_sums
 from workers.compute.loading.building import refuse_free_gradients
 from workers.compute.optimizers.eager.probe import probe_optimizer
-from workers.errors import ProgramError, StorageError
+from workers.errors import ProgramError
 from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import Mesh
-from workers.numerics.placement import Trace, choose_stages
 from workers.numerics.state import Array
 from workers.rank.preparation.loading import Prepared, assemble, explaining_pass, load_program
-from workers.storage.folder import open_storage
-from workers.storage.lineage import folder
+from workers.rank.preparation.memory import MemoryPlanner
 from workers.wire.activity import ActivityPage
 from workers.wire.progress import STARTUP
 from workers.wire.protocol import Work
@@ -46,11 +43,12 @@ class BlockPartitioner:
             self._trace_training()
             self._trace_evaluation()
             self._numeric_class = self.loaded.read_numeric_class()
+        self.memory = MemoryPlanner(self.program, work)
 
     def prepare(self, mesh: Mesh, active: Prepared | None = None) -> Prepared:
         """See Partitioner.prepare. Without `active`, the state gets its initial values."""
         refuse_free_gradients(self.loaded.program, mesh.layout)
-        stages = choose_stages(self._agree_on_costs() if mesh.layout.stages > 1 else self.program.traced.trace, mesh)
+        stages = self.memory.place(mesh, None if active is None else active.step.model.mesh)
         tp_group = TensorParallelGroup(mesh.layout.tensor, mesh.tensor_rank, self._zeros, mesh.get_speeds(mesh.stage))
         executor = self.program.create_executor(mesh, stages, tp_group, None if active is None else active.step.model)
         return replace(assemble(self.loaded, executor, tp_group, self._numeric_class, self._probe), partitioner=self)
@@ -85,15 +83,3 @@ class BlockPartitioner:
         """Return digests that do not depend on the layout."""
         update = probe_optimizer(self.program.optimizers, lambda: prepared.step.model.reseed(self._work.seed, 0, -1))
         return {"gradient": self.program.traced.digest, "result": update}
-
-    def _agree_on_costs(self) -> Trace:
-        """Return the trace with the timings of the first rank that stored its own, so that all choose equal stages."""
-        trace, storage = self.program.traced.trace, open_storage(self._work.storage)
-        key = f"{folder(self._work.job)}/block-costs.json"
-        if (stored := storage.read(key)) is None:
-            storage.put(key, json.dumps([call.seconds for call in trace.calls]).encode())
-            stored = storage.read(key)
-        if stored is None:
-            raise StorageError(Reason.of("refused_cut_gone", key=key))
-        pairs = zip(trace.calls, json.loads(stored), strict=True)
-        return replace(trace, calls=tuple(replace(call, seconds=seconds) for call, seconds in pairs))

@@ -19,6 +19,9 @@ from workers.compute.optimizers.search import OptimizerSearch
 from workers.compute.optimizers.sharding import Placement
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.tensor_parallel.sums import drop_remote_partitions, refuse_tied
+from workers.errors import ProgramError
+from workers.memory.admission import check_graph_rank
+from workers.memory.system import read_node_memory
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import Mesh
 from workers.rank.preparation.loading import Prepared, assemble, explaining_pass, load_program
@@ -48,8 +51,18 @@ def prepare_graph(work: Work, zeros: Callable[[int], Floats], *, for_planning: b
     # A joining rank skips the loss check: the running ranks have done it and are waiting.
     run = partial(probe_graphs, code=Path(work.code), checks_loss=not work.is_newcomer and work.layout.stages == 1)
     prepared = assemble(loaded, executor, tp_group, loaded.read_numeric_class(), run)
+    _check_memory(prepared, work)
     obstacle = OptimizerSearch(program, placement.network).find_obstacle() if for_planning else ""
     return replace(prepared, sharding_obstacle=obstacle)
+
+
+def _check_memory(prepared: Prepared, work: Work) -> None:
+    """Refuse a rank that cannot fit its node. Exceeding `resources.memory` is only a warning: such jobs run."""
+    sizes = sum(array.nbytes for array in prepared.state.arrays.values()), prepared.step.model.reduced.nbytes
+    if not (work.npu or work.memory.is_admitted) and (why := check_graph_rank(*sizes, read_node_memory())):
+        raise ProgramError(why)
+    if not work.npu and work.memory.limit and (why := check_graph_rank(*sizes, work.memory.limit)):
+        prepared.notes.append(why)
 
 
 def probe_graphs(

@@ -5,6 +5,7 @@ It neither reads nor changes the weights or the optimizer state, and its digest 
 
 import logging
 import re
+import time
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -41,6 +42,20 @@ def probe_optimizer(sharder: OptimizerSharder, reseed: Callable[[], None]) -> st
     return _update_twice(sharder, search.whole, reseed)
 
 
+def time_update(sharder: OptimizerSharder) -> float:
+    """Return the CPU seconds of an update of all weights, in scratch memory."""
+    seconds = list[float]()
+
+    def run_timed(update: Callable[[], object]) -> None:
+        update()  # touches the scratch pages
+        began = time.process_time()
+        update()
+        seconds.append(time.process_time() - began)
+
+    _prepare_update(sharder, sharder.search.whole, lambda: None, run_timed)()
+    return seconds[0]
+
+
 def _sample(weights: Sequence[Parameter]) -> list[Parameter]:
     """Return the smallest weight of each type and number of dimensions. Large ones are omitted if possible."""
     ordered = sorted(weights, key=lambda item: -item.nbytes)
@@ -49,6 +64,19 @@ def _sample(weights: Sequence[Parameter]) -> list[Parameter]:
 
 
 def _update_twice(sharder: OptimizerSharder, optimizer: nn.Optimizer, reseed: Callable[[], None]) -> str:
+    run = _prepare_update(sharder, optimizer, reseed, lambda update: update())
+    if (digest := run()) != run():
+        raise ProgramError(Reason.of("refused_update"))
+    return digest
+
+
+def _prepare_update(
+    sharder: OptimizerSharder,
+    optimizer: nn.Optimizer,
+    reseed: Callable[[], None],
+    call: Callable[[Callable[[], object]], object],
+) -> Callable[[], str]:
+    """Return a function that binds new scratch memory, passes the update to `call`, and returns the digest."""
     search, update = sharder.search, sharder.make_update(optimizer)
     extra = {id(item): item.asnumpy() for item in sharder.program.extra_state}
     used = {*map(id, (*optimizer.parameters, *update.take_fingerprint().parameters)), *extra}
@@ -69,12 +97,10 @@ def _update_twice(sharder: OptimizerSharder, optimizer: nn.Optimizer, reseed: Ca
                         bind(item, scratch.get(item, fill))
             reseed()
             gradients = [Tensor.from_numpy(scratch.get(item, _fill_gradient)) for item in optimizer.parameters]
-            update(*(item.float() for item in gradients))
+            call(lambda: update(*(item.float() for item in gradients)))
             return scratch.digest()
 
-    if (digest := run()) != run():
-        raise ProgramError(Reason.of("refused_update"))
-    return digest
+    return run
 
 
 class Scratch:

@@ -1,0 +1,154 @@
+"""Trains a Llama that fits no single rank: 1.7 B generated parameters (6.8 GB) on 4 ranks of at most 3 GB each.
+
+Only the last layer is trained. The job loses a rank, restores its checkpoint into another layout, and is exported.
+`muster plan` runs first, in its own process. Nothing is timed. The run needs 13 GB of memory and 25 GB of disk.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import zipfile
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from math import isfinite, prod
+from pathlib import Path
+
+from benchmarks.report import Json, Report, create_parser
+from benchmarks.service import Service, running
+from service.settings import ROOT
+from workers.memory.system import read_counters
+
+PROGRAM = ROOT / "examples" / "llama"
+RANKS, STEPS, CHECKPOINT_STEP, MAX_ERROR = 4, 6, 3, 0.1
+LAYOUTS = {"tensor": 1, "stages": 4}, {"tensor": 2, "stages": 2}
+"""The layouts before and after the failure."""
+TIMEOUT_SECONDS, POLL_SECONDS, SAMPLES_PER_POLL = 1800, 0.25, 5
+
+
+@dataclass(frozen=True, slots=True)
+class Shape:
+    """A model with tied embeddings, its sequence length, and the memory limit per rank in bytes."""
+
+    layers: int
+    frozen_layers: int
+    width: int
+    vocabulary: int
+    length: int
+    limit: int
+
+    @property
+    def parameters(self) -> int:
+        """The parameter count."""
+        return self.width * (self.layers * (16 * self.width + 2) + self.vocabulary + 1)
+
+    def build_spec(self) -> Json:
+        """Return the fields that differ from the example's job.yaml."""
+        config = {"num_hidden_layers": self.layers, "hidden_size": self.width, "intermediate_size": 4 * self.width}
+        config |= {"num_attention_heads": self.width // 64, "num_key_value_heads": self.width // 64}
+        config |= {"vocab_size": self.vocabulary, "tie_word_embeddings": True}
+        params = {"config": config, "frozen_layers": self.frozen_layers, "length": self.length, "parts": 2}
+        spec = {"params": params | {"learning_rate": 1e-4}, "resources": {"memory": self.limit}, "steps": STEPS}
+        return spec | {"execution": "blocks", "shards": 2, "shard_batch": 1}
+
+
+SHAPES = {"1.7b": Shape(24, 23, 2048, 49152, 16, 3 * 10**9), "small": Shape(8, 0, 512, 8192, 128, 750 * 10**6)}
+
+
+def run_plan(shape: Shape) -> list[list[int]]:
+    """Return the peak of each rank that `muster plan` predicts, for each of the layouts."""
+    changes = [f"--set={name}={json.dumps(value)}" for name, value in shape.build_spec().items()]
+    command = [sys.executable, "-m", "api.cli", "plan", str(PROGRAM), f"--ranks={RANKS}", "--json", *changes]
+    found = json.loads(subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout)
+    plain = [choice for choice in found if choice["schedule"] == "1f1b"]
+    return [next(each["rank_memory"] for each in plain if layout.items() <= each.items()) for layout in LAYOUTS]
+
+
+def watch_peaks(service: Service, job: str, after: int, is_done: Callable[[], object]) -> list[int]:
+    """Return the peak RSS of each rank in the generations above `after`, once `is_done`."""
+    peaks, deadline = [0] * RANKS, time.monotonic() + TIMEOUT_SECONDS
+    while not is_done():
+        if (status := service.client.job(job))["phase"] == "FAILED" or time.monotonic() > deadline:
+            raise RuntimeError(status["reason"])
+        ranks = [rank for rank in service.client.rows(job, "ranks") if rank["generation"] > after]
+        for _ in range(SAMPLES_PER_POLL):
+            time.sleep(POLL_SECONDS / SAMPLES_PER_POLL)
+            for rank in ranks:
+                with suppress(FileNotFoundError, ProcessLookupError):  # it has not started, or has exited
+                    peak = read_counters(Path(f"/proc/{rank['pid']}/status")).get("VmHWM", 0)
+                    peaks[rank["rank"]] = max(peaks[rank["rank"]], peak)
+    return peaks
+
+
+def train_through_failure(service: Service, shape: Shape) -> tuple[str, list[list[int]]]:
+    """Kill a rank after the first checkpoint and request the other layout. Return the job and its peaks in both."""
+    client = service.client
+    job = service.submit(
+        PROGRAM,
+        **shape.build_spec(),
+        layout=LAYOUTS[0],
+        ranks={"initial": RANKS, "min": RANKS, "max": RANKS},
+        checkpoint={"every_seconds": 0, "every_steps": CHECKPOINT_STEP},
+        backoff={"RANK_CRASH": {"initial": 5}},  # time for the layout request
+        pace_ms=500,  # a small model must not finish before the kill
+    )
+    before = watch_peaks(service, job, 0, lambda: client.rows(job, "checkpoints"))
+    os.kill(client.rows(job, "ranks")[1]["pid"], signal.SIGKILL)
+    watch_peaks(service, job, 0, lambda: client.job(job)["phase"] != "RUNNING")
+    client.layout(job, **LAYOUTS[1])
+    return job, [before, watch_peaks(service, job, 1, lambda: client.job(job)["phase"] == "SUCCEEDED")]
+
+
+def count_exported_parameters(service: Service, job: str) -> int:
+    """Export the job, verify the archive's checksums, and return the number of weight values in it."""
+    with tempfile.TemporaryDirectory(prefix="muster-export-") as folder:
+        service.client.export(job, path := Path(folder, "export.zip"))
+        with zipfile.ZipFile(path) as archive, archive.open("weights.safetensors") as file:
+            header = json.loads(file.read(size := int.from_bytes(file.read(8), "little")))
+            count = sum(prod(tensor["shape"]) for name, tensor in header.items() if name != "__metadata__")
+            if archive.testzip() or archive.getinfo(file.name).file_size != 8 + size + 4 * count:
+                raise RuntimeError("the exported weights are damaged")
+    return int(count)
+
+
+def measure_memory_wall(name: str = "1.7b") -> Report:
+    """Plan, train, fail, restore and export one of the shapes."""
+    shape, columns = SHAPES[name], ("layout", "rank", "peak RSS, MB", "muster plan, MB", "error, %")
+    report = Report("memory_wall" if name == "1.7b" else f"memory_wall_{name}", columns)
+    planned = run_plan(shape)
+    with running(RANKS) as service:
+        job, measured = train_through_failure(service, shape)
+        last, status = service.finish(job), service.client.job(job)
+        exported = count_exported_parameters(service, job)
+    errors = []
+    for layout, peaks, estimates in zip(LAYOUTS, measured, planned, strict=True):
+        for rank, (peak, estimate) in enumerate(zip(peaks, estimates, strict=True)):
+            errors.append(100 * (estimate / peak - 1))
+            report.row(
+                "tensor {tensor}, stages {stages}".format(**layout), rank, peak / 1e6, estimate / 1e6, errors[-1]
+            )
+    highest, worst, loss = max(map(max, measured)), max(map(abs, errors)), status["metrics"]["loss"]
+    is_restored = last["from_step"] == CHECKPOINT_STEP and LAYOUTS[1].items() <= status["spec"]["layout"].items()
+    report.goal(f"peak RSS of each rank at most {shape.limit / 1e9:g} GB", highest / 1e9, highest <= shape.limit)
+    report.goal(f"muster plan within {100 * MAX_ERROR:g} % for each rank", worst, worst <= 100 * MAX_ERROR)
+    report.goal("resumes in another layout after losing a rank", f"from step {last['from_step']}", is_restored)
+    report.goal("the final loss is finite", f"{loss}"[:5], loss is not None and isfinite(loss))
+    report.goal(f"exports all {shape.parameters:,} parameters", f"{exported:,}", exported == shape.parameters)
+    report.figures = {"parameters": shape.parameters, "measured": measured, "planned": planned}
+    return report
+
+
+def main() -> int:
+    """Run the benchmark and report its goals."""
+    parser = create_parser(__doc__)
+    parser.add_argument("--shape", choices=SHAPES, default="1.7b", help="the small model trains all its layers")
+    options = parser.parse_args()
+    return measure_memory_wall(options.shape).end(options.check)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

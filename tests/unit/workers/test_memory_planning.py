@@ -1,0 +1,95 @@
+"""The memory model, stage fitting and admission, on a synthetic trace."""
+
+from dataclasses import replace
+
+import pytest
+
+from service.planning.layouts import choices
+from tests.messages import has_code
+from workers.memory.admission import check_graph_rank, check_layout, check_resharding
+from workers.memory.costs import tabulate_costs
+from workers.memory.estimate import BlockProfile, ProcessMemory, estimate_ranks
+from workers.memory.fitting import fit_stages
+from workers.memory.system import read_node_memory
+from workers.numerics.mesh import Mesh
+from workers.numerics.placement import Call, CallCost, ParameterInfo, Trace
+from workers.wire.costs import Survey
+from workers.wire.protocol import Layout, MemoryBudget
+
+MB, UNLIMITED = 10**6, 10**12
+
+
+def make_profile(seconds=(3,) * 8, limit=UNLIMITED, **changes):
+    """Eight frozen blocks of 100 MB that each keep 1 MB, in a process of 300 MB."""
+    cost = replace(CallCost(saved_bytes=MB, peak_bytes=3 * MB, forward_seconds=1), **changes)
+    calls = tuple(
+        Call(f"b{i}", each, frozenset({f"w{i}"}), frozenset(), (1000,), cost) for i, each in enumerate(seconds)
+    )
+    parameters = {f"w{i}": ParameterInfo(100 * MB, False, False, None, False) for i in range(8)}
+    return BlockProfile(Trace(calls, parameters, ()), {}, ProcessMemory(300 * MB, 100 * MB), 8, limit)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "is_recomputed", "expected"),
+    [("1f1b", False, [14, 6]), ("gpipe", False, [34, 6]), ("gpipe", True, [3, 3])],
+)
+def test_activations_follow_the_schedule_and_recomputation(schedule, is_recomputed, expected):
+    ranks = estimate_ranks(make_profile(is_recomputed=is_recomputed), Layout(1, 2, schedule), ((0, 4), (4, 8)))
+    assert [rank.activations // MB for rank in ranks] == expected
+
+
+@pytest.mark.parametrize(("limit", "boundary"), [(UNLIMITED, 7), (950 * MB, 5), (730 * MB, 4)])
+def test_stage_boundaries_move_only_as_far_as_the_limit_requires(limit, boundary):
+    assert fit_stages(make_profile((1,) * 7 + (7,), limit), Layout(stages=2)) == ((0, boundary), (boundary, 8))
+
+
+def check(layout, budget, node=UNLIMITED, is_supported=True):
+    return check_layout(make_profile(), Mesh(layout), budget, node, lambda layout: is_supported)
+
+
+def test_a_refusal_names_the_smallest_layout_that_is_admitted():
+    budget = MemoryBudget(650 * MB)
+    assert has_code(check(Layout(), budget), "memory_rank", needs="1,115 MB", limit="650 MB")
+    assert has_code(check(Layout(stages=2), budget), "memory_use_layout", layout="stages=3")
+    assert check(Layout(stages=3), budget) is None
+    assert has_code(check(Layout(), budget, is_supported=False), "memory_no_layout")
+
+
+def test_only_the_ranks_on_a_node_count_against_it():
+    assert check(Layout(), MemoryBudget(ranks=2, node_ranks=1), 2000 * MB) is None
+    assert has_code(check(Layout(), MemoryBudget(ranks=2, node_ranks=2), 2000 * MB), "memory_node", needs="2,129 MB")
+
+
+def test_a_live_change_holds_the_union_of_both_partitions():
+    arguments, old = (MemoryBudget(750 * MB), UNLIMITED), Mesh(Layout(stages=2), 0)
+    assert check_resharding(make_profile(), old, Mesh(Layout(stages=4), 1), *arguments) is None
+    assert has_code(check_resharding(make_profile(), old, Mesh(Layout(stages=4), 2), *arguments), "memory_resharding")
+
+
+def test_graph_mode_is_checked_against_a_lower_bound():
+    assert check_graph_rank(300 * MB, 100 * MB, 800 * MB) is None
+    assert has_code(check_graph_rank(300 * MB, 100 * MB, 799 * MB), "memory_graph")
+
+
+def test_planned_stages_do_not_recompute():
+    profile = make_profile()
+    survey = Survey(tabulate_costs(profile, 1, 0.0, ()), 1, None, 0, 1e12, 8, blocks=profile.to_json())
+    found = {choice.stages: choice for choice in choices(survey, 2) if choice.schedule == "1f1b"}
+    assert [found[1].seconds, found[2].seconds] == pytest.approx([4 * 24, (8 + 1) * 12])
+    assert [peak // MB for peak in found[2].rank_memory] == [718, 710]
+
+
+@pytest.mark.parametrize(
+    ("membership", "limits", "expected"),
+    [
+        ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": "5000"}, 5000),
+        ("3:cpu:/x\n4:memory:/hidden", {"memory/memory.limit_in_bytes": "6000"}, 6000),
+        ("0::/", {}, 8192),
+    ],
+)
+def test_node_memory_is_the_lowest_limit_plus_swap(tmp_path, membership, limits, expected):
+    files = {"proc/meminfo": "MemTotal:  8 kB\nSwapTotal: 1 kB", "proc/self/cgroup": membership}
+    for name, text in (files | {f"sys/fs/cgroup/{name}": text for name, text in limits.items()}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert read_node_memory(tmp_path) == expected + 1024

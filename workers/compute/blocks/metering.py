@@ -1,0 +1,48 @@
+"""Measurement of a block's activation memory and of its tensor-parallel share, during the startup trace."""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from workers.compute.device.memory_pool import PEAK, RESET_PEAK, USED, read_pool
+from workers.numerics.placement import CallCost
+
+
+class CallMeter:
+    """Measures one call. Create it before the forward pass."""
+
+    def __init__(self) -> None:
+        read_pool(RESET_PEAK)
+        self.used_before = read_pool(USED)
+        self._began = time.process_time()
+        self._forward_seconds = self._partitioned_seconds = 0.0
+        self._saved = self._partitioned = self._sum_bytes = self._sums = 0
+
+    @contextmanager
+    def measure_partition(self) -> Iterator[None]:
+        """Attribute the enclosed work to a tensor-parallel partition."""
+        used, began = read_pool(USED), time.process_time()
+        yield
+        self._partitioned += max(0, read_pool(USED) - used)
+        self._partitioned_seconds += time.process_time() - began
+
+    def count_sum(self, output_bytes: int) -> None:
+        """Count the result of a `ctx.Sum`, which NumPy allocates outside the pool."""
+        self._sums += 1
+        self._sum_bytes += output_bytes
+
+    def end_forward(self, output_bytes: int) -> None:
+        """Record what the forward pass keeps. Without pool statistics, only its outputs are known."""
+        self._forward_seconds = time.process_time() - self._began
+        self._saved = max(output_bytes, read_pool(USED) - self.used_before + self._sum_bytes)
+
+    def end_backward(self) -> CallCost:
+        """Return the measurements."""
+        return CallCost(
+            saved_bytes=self._saved,
+            peak_bytes=max(self._saved, read_pool(PEAK) - self.used_before + self._sum_bytes),
+            partitioned_bytes=min(self._partitioned, self._saved),
+            forward_seconds=self._forward_seconds,
+            partitioned_share=self._partitioned_seconds / (self._forward_seconds or 1.0),
+            sums=self._sums,
+        )

@@ -1,0 +1,73 @@
+"""Usage statistics of MindSpore's CPU memory pool.
+
+The pool never returns pages to the OS, so the RSS does not show what is in use, and `ms.runtime.memory_allocated` is
+always 0 on CPUs. The pool's C++ accessors are exported, but its instance is not: it is found by its run-time type.
+"""
+
+import ctypes
+import mmap
+import struct
+from collections.abc import Iterator, Sequence
+from functools import cache
+
+from mindspore import Tensor
+
+from workers.compute.device.linking import Region, list_regions, open_loaded
+
+LIBRARY, TYPE_NAME = "libmindspore_cpu.so", b"N9mindspore6device3cpu13CPUMemoryPoolE\0"
+USED = "_ZNK9mindspore6device21DynamicMemPoolBestFit22TotalUsedMemStatisticsEv"
+PEAK = "_ZNK9mindspore6device21DynamicMemPoolBestFit25MaxMemAllocatedStatisticsEv"
+RESET_PEAK = "_ZN9mindspore6device21DynamicMemPoolBestFit20ResetMaxMemAllocatedEv"
+HIGH_WATER_MARK = "_ZNK9mindspore6device21DynamicMemPoolBestFit20ActualPeakStatisticsEv"
+PT_LOAD, PF_X, PF_W = 1, 1, 2
+
+
+def read_pool(accessor: str) -> int:
+    """Call one of the accessors above. Return bytes, or 0 if this build of MindSpore has a different pool."""
+    if (found := _find_pool()) is None or not hasattr(found[0], accessor):
+        return 0
+    return int(ctypes.CFUNCTYPE(ctypes.c_size_t, ctypes.c_void_p)((accessor, found[0]))(found[1]))
+
+
+@cache
+def _find_pool() -> tuple[ctypes.CDLL, int] | None:
+    """Follow the C++ ABI backwards: from the type's name to its type_info, its virtual table and the instance."""
+    (Tensor([1.0]) + 1).asnumpy()  # the first allocation creates the pool
+    region = next((each for each in list_regions() if each.path.name == LIBRARY), None)
+    if region is None:
+        return None
+    names, data = _read_library(region)
+    instances = [
+        instance
+        for name in names
+        for name_field in _find_words(data, name)
+        for table in _find_words(data, 0, name_field - 8)
+        for instance in _find_words(data, table + 16)
+        if instance >= data[-1][0]  # the table of virtual tables has the same pointer, but is not in .bss
+    ]
+    return (open_loaded(region.path), instances[0]) if len(instances) == 1 else None
+
+
+def _read_library(first: Region) -> tuple[list[int], list[tuple[int, bytes]]]:
+    """Return the addresses of the type name, and the addresses and contents of the data sections, .bss last."""
+    names, data = [], []
+    with first.path.open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as image:
+        table, count = struct.unpack_from("Q16xH", image, 32)
+        for kind, flags, offset, start, stored, size in struct.iter_unpack(
+            "IIQQ8xQQ8x", image[table : table + 56 * count]
+        ):
+            address = first.addresses.start + start
+            if kind == PT_LOAD and flags & PF_W and size > stored:
+                spans = (address, stored), (address + stored, size - stored)
+                data += [(begin, ctypes.string_at(begin, length)) for begin, length in spans]
+            elif kind == PT_LOAD and not flags & PF_X and (at := image.find(TYPE_NAME, offset, offset + stored)) >= 0:
+                names.append(address + at - offset)
+    return names, data
+
+
+def _find_words(data: Sequence[tuple[int, bytes]], *words: int) -> Iterator[int]:
+    pattern = struct.pack(f"{len(words)}Q", *words)
+    for address, content in data:
+        at = -1
+        while (at := content.find(pattern, at + 1)) >= 0:
+            yield address + at

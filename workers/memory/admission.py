@@ -1,0 +1,67 @@
+"""Admission control: pure checks that return why a layout cannot fit its memory limit, or None."""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from workers.memory.estimate import BlockProfile, estimate_ranks, estimate_resharding
+from workers.memory.fitting import fit_stages, list_fitting_layouts
+from workers.messages.reason import Reason, in_ranks
+from workers.numerics.mesh import Mesh
+from workers.wire.protocol import Layout, MemoryBudget
+
+SUGGESTION_MARGIN = 0.98
+"""A suggested layout must also pass with the next job's slightly different measurements."""
+
+
+def check_layout(
+    profile: BlockProfile, mesh: Mesh, budget: MemoryBudget, node_bytes: int, is_supported: Callable[[Layout], bool]
+) -> Reason | None:
+    """Check the largest rank against the spec's limit, and this node's ranks against its memory."""
+    layout, is_one_node = mesh.layout, budget.node_ranks >= budget.ranks
+    ranks = estimate_ranks(profile, layout, fit_stages(profile, layout), budget.ranks, is_one_node=is_one_node)
+    if budget.limit and (peak := max(rank.peak for rank in ranks)) > budget.limit:
+        remedy = _suggest_layout(replace(profile, limit=budget.limit), is_supported)
+        needs, limit = _format_size(peak), _format_size(budget.limit)
+        return Reason.of("memory_rank", layout=_format_layout(layout), needs=needs, limit=limit, remedy=remedy)
+    # Which other ranks share the node is unknown, so assume the smallest.
+    own = ranks.pop(mesh.seat)
+    others = sorted(rank.peak - rank.shared for rank in ranks)[: budget.node_ranks - 1]
+    if (total := profile.process.shared + own.peak - own.shared + sum(others)) <= node_bytes:
+        return None
+    remedy = _suggest_layout(replace(profile, limit=node_bytes), is_supported)
+    needs, limit = _format_size(total), _format_size(node_bytes)
+    return Reason.of("memory_node", ranks=in_ranks(1 + len(others)), needs=needs, limit=limit, remedy=remedy)
+
+
+def check_resharding(
+    profile: BlockProfile, old: Mesh, new: Mesh, budget: MemoryBudget, node_bytes: int
+) -> Reason | None:
+    """Check a live layout change, during which a rank holds its state of both layouts."""
+    needs = estimate_resharding(profile, *((mesh, fit_stages(profile, mesh.layout)) for mesh in (old, new)))
+    shared = profile.process.shared
+    if needs <= (limit := budget.limit or shared + (node_bytes - shared) // budget.node_ranks):
+        return None
+    return Reason.of("memory_resharding", needs=_format_size(needs), limit=_format_size(limit))
+
+
+def check_graph_rank(state_bytes: int, gradient_bytes: int, limit: int) -> Reason | None:
+    """Check a lower bound for graph mode: its probe holds two copies of the state and of the gradients."""
+    needs = 2 * (state_bytes + gradient_bytes)
+    return Reason.of("memory_graph", needs=_format_size(needs), limit=_format_size(limit)) if needs > limit else None
+
+
+def _suggest_layout(profile: BlockProfile, is_supported: Callable[[Layout], bool]) -> Reason:
+    for layout, peak in list_fitting_layouts(profile):
+        if peak <= SUGGESTION_MARGIN * profile.limit and is_supported(layout):
+            ranks, needs = in_ranks(layout.ranks), _format_size(peak)
+            return Reason.of("memory_use_layout", layout=_format_layout(layout), ranks=ranks, needs=needs)
+    return Reason.of("memory_no_layout")
+
+
+def _format_layout(layout: Layout) -> str:
+    degrees = {"tensor": layout.tensor, "stages": layout.stages, "optimizer": layout.optimizer}
+    return ",".join(f"{name}={degree}" for name, degree in degrees.items() if degree > 1) or "tensor=1,stages=1"
+
+
+def _format_size(size: int) -> str:
+    return f"{-(-size // 10**6):,} MB"

@@ -1,0 +1,31 @@
+"""Conversion of a block profile to the planner's cost table, with one cell per call."""
+
+from workers.memory.estimate import BlockProfile, get_remote_share, list_partitions
+from workers.numerics.mesh import Mesh
+from workers.wire.costs import CellCost, Cost
+from workers.wire.protocol import Layout
+
+
+def tabulate_costs(profile: BlockProfile, tensor: int, update: float, crowd: tuple[tuple[float, float], ...]) -> Cost:
+    """Return the costs of the busiest rank at a tensor-parallel degree. `update` is the unpartitioned update time."""
+    trace = profile.trace
+    mesh = min((Mesh(Layout(tensor), seat) for seat in range(tensor)), key=lambda each: get_remote_share(trace, each))
+    remote, local = get_remote_share(trace, mesh), {None, *list_partitions(trace, mesh)}
+    held = {name: info for name, info in trace.parameters.items() if info.partition in local}
+    cells = []
+    for call in trace.calls:
+        cost, infos = call.cost, [held[name] for name in call.parameters if name in held]
+        trained, frozen = (sum(info.nbytes for info in infos if info.is_trained == flag) for flag in (True, False))
+        share, forward = 1 - remote * cost.partitioned_share, min(cost.forward_seconds, call.seconds)
+        backward = call.seconds if cost.is_recomputed else call.seconds - forward
+        cells.append(CellCost(share * forward, trained, sum(call.output_bytes), frozen, share * backward))
+    own, total = (sum(info.nbytes for info in each.values() if info.is_trained) for each in (held, trace.parameters))
+    return Cost(
+        cells=tuple(cells),
+        shard=sum(cell.forward + cell.backward for cell in cells),
+        update=update * own / max(1, total),
+        state=sum(info.nbytes + profile.optimizer_bytes.get(name, 0) for name, info in held.items()),
+        kept=round(sum(call.cost.saved_bytes - remote * call.cost.partitioned_bytes for call in trace.calls)),
+        sums=2 * sum(call.cost.sums for call in trace.calls),
+        crowd=crowd,
+    )

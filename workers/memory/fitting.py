@@ -1,0 +1,85 @@
+"""Search for stage boundaries and layouts that fit a memory limit."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import accumulate, combinations, pairwise, product
+
+from workers.errors import ProgramError
+from workers.memory.estimate import BlockProfile, estimate_rank, estimate_ranks
+from workers.numerics.mesh import Mesh
+from workers.numerics.placement import Trace, choose_stages, list_cuts
+from workers.numerics.sampling import split_evenly
+from workers.numerics.stage_partition import StageRanges
+from workers.wire.protocol import Layout
+
+HEADROOM = 0.9
+"""The fraction of the limit that the search aims for, because estimates may be off by 10%."""
+SUGGESTED_RANKS = 1, 2, 3, 4, 5, 6, 8, 12, 16, 24, 32, 48, 64
+
+
+def fit_stages(profile: BlockProfile, layout: Layout) -> StageRanges:
+    """Return the fastest stage boundaries, moved as far as the memory limit requires. Raises ProgramError.
+
+    The result does not depend on the number of replicas, which changes while the boundaries stay.
+    """
+    stages = choose_stages(profile.trace, Mesh(layout))
+    shares, known = split_evenly(profile.micro_batches, layout.optimizer), dict[tuple[int, StageRanges], float]()
+
+    def list_excesses(ranges: StageRanges) -> list[float]:
+        keys = [(stage, ranges[stage :: layout.stages]) for stage in range(layout.stages)]
+        for stage, key in enumerate(keys):
+            if key not in known:
+                meshes = (Mesh(layout, stage * layout.tensor + index) for index in range(layout.tensor))
+                peak = max(estimate_rank(profile, mesh, ranges, shares, 0).peak for mesh in meshes)
+                known[key] = max(0.0, peak - HEADROOM * profile.limit)
+        return sorted((known[key] for key in keys), reverse=True)
+
+    def get_bottleneck(ranges: StageRanges) -> float:
+        return max(sum(call.seconds for call in profile.trace.calls[begin:end]) for begin, end in ranges)
+
+    while layout.stages > 1 and any(excesses := list_excesses(stages)):
+        better = [each for each in _list_shifts(profile.trace, stages) if list_excesses(each) < excesses]
+        if not better:
+            break
+        stages = min(better, key=lambda each: (list_excesses(each), get_bottleneck(each)))
+    return stages
+
+
+def _list_shifts(trace: Trace, stages: StageRanges) -> Iterator[StageRanges]:
+    """Yield the partitions in which one stage has a block less, and any other stage a block more."""
+    cuts, filled = list_cuts(trace), [0, *accumulate(bool(call.parameters) for call in trace.calls)]
+    bounds = [0, *(end for _, end in stages)]
+    # Calls without parameters do not count as a step, or the search would stall on them.
+    later = [next((cut for cut in cuts if filled[cut] > filled[bound]), bound) for bound in bounds]
+    earlier = [next((cut for cut in reversed(cuts) if filled[cut] < filled[bound]), bound) for bound in bounds]
+    for (first, last), moved in product(combinations(range(1, len(bounds)), 2), (earlier, later)):
+        ranges = tuple(pairwise([*bounds[:first], *moved[first:last], *bounds[last:]]))
+        if all(filled[begin] < filled[end] for begin, end in ranges):
+            yield ranges
+
+
+def get_max_tensor_degree(trace: Trace) -> int:
+    """Return the highest tensor-parallel degree that partitions the network."""
+    return 1 if trace.tensor_obstacle else min(trace.partition_counts, default=1)
+
+
+def list_fitting_layouts(profile: BlockProfile) -> Iterator[tuple[Layout, int]]:
+    """Yield layouts within the profile's limit, each with its largest peak. Those with fewer ranks come first."""
+    process = profile.process
+    state = sum(info.nbytes for info in profile.trace.parameters.values()) + sum(profile.optimizer_bytes.values())
+    for ranks in SUGGESTED_RANKS:
+        if max(process.peak, process.resident + process.pool + state // ranks) <= profile.limit:
+            found = sorted(_estimate_layouts(profile, ranks), key=lambda each: each[1])
+            yield from (each for each in found if each[1] <= profile.limit)
+
+
+def _estimate_layouts(profile: BlockProfile, ranks: int) -> Iterator[tuple[Layout, int]]:
+    for tensor in _list_divisors(ranks, get_max_tensor_degree(profile.trace)):
+        for optimizer in _list_divisors(ranks // tensor, profile.micro_batches):
+            layout = Layout(tensor, ranks // tensor // optimizer, optimizer=optimizer)
+            with suppress(ProgramError):  # the network cannot have this many stages
+                yield layout, max(rank.peak for rank in estimate_ranks(profile, layout, fit_stages(profile, layout)))
+
+
+def _list_divisors(number: int, maximum: int) -> Sequence[int]:
+    return [divisor for divisor in range(1, min(number, maximum) + 1) if number % divisor == 0]

@@ -1,0 +1,44 @@
+"""Memory counters of this process and its node (Linux)."""
+
+import ctypes
+import mmap
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+CLEAN_MAPPING = re.compile(
+    rb"^(\w+)-(\w+) r-.p \S+ \S+ \d+ +/.*\n(?:(?!Anonymous:).*\n)*Anonymous: +0 kB", re.MULTILINE
+)
+
+
+def read_counters(path: Path) -> dict[str, int]:
+    """Return the sizes in a file such as /proc/meminfo, in bytes."""
+    return {name.decode(): 1024 * int(size) for name, size in re.findall(rb"(\w+):\s+(\d+) kB", path.read_bytes())}
+
+
+def read_node_memory(root: Path = Path("/")) -> int:
+    """Return the bytes beyond which processes are killed: the node's memory or its cgroup limit, plus swap."""
+    counters = read_counters(root / "proc/meminfo")
+    return min([counters["MemTotal"], *_list_cgroup_limits(root)]) + counters.get("SwapTotal", 0)
+
+
+def _list_cgroup_limits(root: Path) -> Iterator[int]:
+    for line in os.fsdecode((root / "proc/self/cgroup").read_bytes()).splitlines():
+        _, controllers, path = line.split(":", 2)
+        if controllers in ("", "memory"):
+            group, name = Path(path.lstrip("/")), "memory.limit_in_bytes" if controllers else "memory.max"
+            for folder in (group, *group.parents):
+                with suppress(OSError, ValueError):  # hidden from a container, or "max"
+                    yield int((root / "sys/fs/cgroup" / controllers / folder / name).read_text())
+
+
+def drop_library_pages() -> None:
+    """Remove unmodified library pages from the RSS, as a fork does, so that this process measures like a rank."""
+    madvise = ctypes.CDLL(None).madvise
+    for span in CLEAN_MAPPING.findall(Path("/proc/self/smaps").read_bytes()):
+        begin, end = (int(address, 16) for address in span)
+        madvise(ctypes.c_void_p(begin), ctypes.c_size_t(end - begin), mmap.MADV_DONTNEED)
+    with suppress(OSError):  # some sandboxes cannot reset the peak RSS
+        Path("/proc/self/clear_refs").write_text("5")

@@ -1,0 +1,77 @@
+"""A rank's memory planning: measures the traced program, chooses stage boundaries and refuses what cannot fit."""
+
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+
+import msgspec
+
+from workers.compute.blocks.construction import BlockProgram
+from workers.compute.device.memory_pool import HIGH_WATER_MARK, read_pool
+from workers.errors import ProgramError, RestartRequired, StorageError
+from workers.memory.admission import check_layout, check_resharding
+from workers.memory.estimate import BlockProfile, ProcessMemory
+from workers.memory.fitting import fit_stages
+from workers.memory.system import read_counters, read_node_memory
+from workers.messages.reason import Reason
+from workers.numerics.mesh import Mesh
+from workers.numerics.stage_partition import StageRanges
+from workers.storage.folder import open_storage
+from workers.storage.lineage import folder
+from workers.wire.protocol import Layout, Work
+
+
+class MemoryPlanner:
+    """Create it after the trace, before any weights are allocated."""
+
+    def __init__(self, program: BlockProgram, work: Work) -> None:
+        self._program, self._work, self._node_bytes = program, work, read_node_memory()
+        process, limit = _measure_process(program.initial_bytes), work.memory.limit or self._node_bytes
+        self.profile = BlockProfile(program.traced.trace, program.optimizers.state_bytes, process, work.shards, limit)
+
+    def place(self, mesh: Mesh, active: Mesh | None) -> StageRanges:
+        """Return the stage boundaries for a start, or for a live change from `active`.
+
+        Raises ProgramError if the layout cannot fit, and RestartRequired if only the live change cannot.
+        """
+        is_pipelined = any(each is not None and each.layout.stages > 1 for each in (mesh, active))
+        profile, budget = self._agreed_profile if is_pipelined else self.profile, self._work.memory
+        if active is not None:  # the job may have shrunk since this rank started
+            budget = msgspec.structs.replace(budget, node_ranks=min(budget.node_ranks, mesh.layout.ranks))
+        is_new = active is not None or not budget.is_admitted
+        if is_new and (why := check_layout(profile, mesh, budget, self._node_bytes, self._is_supported)):
+            raise ProgramError(why)
+        if active is not None and (why := check_resharding(profile, active, mesh, budget, self._node_bytes)):
+            raise RestartRequired(why)
+        return fit_stages(profile, mesh.layout)
+
+    @cached_property
+    def sharding_obstacle(self) -> str:
+        """Why the program supports data parallelism only, or ""."""
+        if self._program.optimizers.program.on_gradients is not None:
+            return Reason.of("heard_optimizer_on_gradients")
+        return self._program.optimizers.find_obstacle()
+
+    def _is_supported(self, layout: Layout) -> bool:
+        return layout.ranks == 1 or not self.sharding_obstacle
+
+    @cached_property
+    def _agreed_profile(self) -> BlockProfile:
+        """The measurements of the first rank that stored its own, so that all ranks choose equal boundaries."""
+        storage, key = open_storage(self._work.storage), f"{folder(self._work.job)}/block-profile.json"
+        if (stored := storage.read(key)) is None:
+            storage.put(key, self.profile.to_json().encode())
+            stored = storage.read(key)
+        if stored is None:
+            raise StorageError(Reason.of("refused_cut_gone", key=key))
+        first, trace = BlockProfile.from_json(stored), self.profile.trace
+        pairs = zip(trace.calls, first.trace.calls, strict=True)
+        calls = tuple(replace(own, seconds=other.seconds, cost=other.cost) for own, other in pairs)
+        return replace(self.profile, trace=replace(trace, calls=calls), process=first.process, limit=first.limit)
+
+
+def _measure_process(initial_bytes: int) -> ProcessMemory:
+    status, pool = read_counters(Path("/proc/self/status")), read_pool(HIGH_WATER_MARK)
+    libraries = status.get("RssFile", 0)
+    resident = max(libraries, status["VmRSS"] - pool - initial_bytes)
+    return ProcessMemory(resident, libraries, pool, status.get("VmHWM", 0), initial_bytes)
