@@ -95,7 +95,7 @@ def _defer(parameter: Parameter, values: DeferredValues) -> None:
 
 def _share_initializer(method: Method) -> Method:
     def run(parameter: Parameter, *args: Any, **kwargs: Any) -> Any:
-        source = args[0] if args else kwargs.get("default_input", kwargs.get("data"))
+        source: Any = args[0] if args else kwargs.get("default_input", kwargs.get("data"))
         if is_deferred(source) and not isinstance(source.init, DeferredValues):
             source.init = DeferredValues(source.init)
         result = method(parameter, *args, **kwargs)

@@ -15,6 +15,7 @@ from mindspore.common.initializer import initializer
 
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
+from workers.program import Program
 
 SumFactory = Callable[[Sequence[nn.Cell]], nn.Cell]
 NAN = float("nan")
@@ -92,6 +93,13 @@ class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
         columns = self.partitions(hidden, labels * counted)
         weights = ops.cast(counted, ms.float32)
         return ((ops.logsumexp(columns[:, :-1], 1, True) - columns[:, -1:]) * weights).sum(), weights.sum()
+
+
+def refuse_parallel_loss(program: Program) -> None:
+    """Raise ProgramError if the program has a VocabCrossEntropy. In graph mode, `ctx.Sum` takes only one tensor."""
+    roots = [root for root in (program.network, program.loss) if isinstance(root, nn.Cell)]
+    if any(isinstance(cell, VocabCrossEntropy) for root in roots for _, cell in root.cells_and_names()):
+        raise ProgramError(Reason.of("vocabulary_graph"))
 
 
 def create_tables(vocab_size: int, width: int, parts: int, init: Any) -> list[Parameter]:

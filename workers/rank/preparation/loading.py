@@ -10,7 +10,7 @@ from pathlib import Path
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.compute.checks.probe import numeric_class
 from workers.compute.device.runtime import choose_device, reset_modes, set_mode
-from workers.compute.device.thread_pools import describe_thread_limit
+from workers.compute.device.thread_pools import describe_thread_limit, run_kernels_inline
 from workers.compute.engine.executor import Executor
 from workers.compute.engine.step import Step
 from workers.compute.loading.building import build
@@ -19,6 +19,7 @@ from workers.compute.loading.initialization import defer_initialization
 from workers.compute.optimizers.factory import compare_schedule
 from workers.compute.optimizers.lr_checks import compare_rate
 from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
+from workers.compute.tensor_parallel.vocabulary import refuse_parallel_loss
 from workers.data.feed import Feed
 from workers.errors import ProgramError, WorkerError
 from workers.jobfolder.misspelling import notes_of
@@ -77,11 +78,15 @@ class Prepared:
 def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     """Configure MindSpore, and call the user's `build`."""
     device = choose_device(work.threads, is_npu=work.npu > 0, pins_threads=not work.legacy_numerics)
+    if work.execution != "graph" and work.threads == 1:
+        device = {**device, "kernels": "inline" if run_kernels_inline() else "pooled"}
     set_mode(work.execution)
     code = Path(work.code)
     context = Context(work.seed, work.params, code, work.steps, work.shards * work.shard_batch)
     with nullcontext() if work.execution == "graph" else defer_initialization():
         program = build(work.entry, code, context, tp_group)
+    if work.execution == "graph":
+        refuse_parallel_loss(program)
     notes = [*notes_of(work.params, code), *reset_modes(work.execution)]
     if not (work.legacy_numerics or work.npu):
         notes += describe_thread_limit(work.threads)
