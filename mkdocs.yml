@@ -30,6 +30,7 @@ nav:
       - guides/parallelism.md
       - guides/memory.md
       - guides/planning.md
+      - guides/pretrained.md
       - guides/export.md
       - guides/operations.md
       - guides/cluster.md
