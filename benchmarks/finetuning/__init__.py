@@ -1,0 +1,1 @@
+"""Fine-tuning benchmark for a pretrained Llama, with transformers on PyTorch as the baseline."""

@@ -1,0 +1,124 @@
+"""Losses, memory, startup, optimizer update, checkpoint and export on one rank with one thread."""
+
+import multiprocessing
+import re
+import shutil
+import time
+import zipfile
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass, replace
+from datetime import datetime
+from pathlib import Path
+
+import numpy as np
+
+from benchmarks.finetuning.workload import TIMEOUT, Batch, Workload
+from benchmarks.report import Json, Report, median
+from benchmarks.service import Service
+from tests.service_fixture import processes_of
+from workers.pretrained.files import index_weights
+
+BATCH, STEPS, CHECKPOINT_STEP = Batch(2, 128), 10, 6
+LOSS_TOLERANCE, MAX_EXPORT_MB = 1e-4, 200
+POLL_SECONDS = 0.02
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """Measurements of a finished job."""
+
+    job: str
+    startup: float
+    """Seconds from submission to the start of the first step."""
+    peak: int
+    """The rank's peak RSS in bytes."""
+    seconds: Json
+    losses: list[float]
+
+
+def compare_single_rank(service: Service, workload: Workload, report: Report) -> None:
+    """Train, save, restore and export. PyTorch's peak memory covers only loading and training."""
+    launched = time.time()
+    baseline = workload.run_baseline(BATCH, range(STEPS))
+    run = run_job(service, workload, steps=STEPS, checkpoint={"every_seconds": 0, "every_steps": CHECKPOINT_STEP})
+    resumed = run_job(service, workload, steps=STEPS + 1, start_from={"job": run.job})
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        async_save = pool.submit(time_async_save, workload).result()
+    update = median([step["update"] for step in baseline["steps"]])
+    blocked = run.seconds["checkpoint_blocked"] / run.seconds["checkpoint_count"]
+    for name, unit, ours, theirs, limit, reference in (
+        ("peak memory", "GB", max(run.peak, resumed.peak) / 1e9, baseline["peak"] / 1e9, 1.1, "PyTorch"),
+        ("submit to first step", "s", run.startup, baseline["ready_at"] - launched, 1.5, "PyTorch"),
+        ("optimizer update", "s", run.seconds["step_apply"], update, 2, "PyTorch's fused AdamW"),
+        ("training blocked by a checkpoint", "s", blocked, async_save, 0.3, "MindSpore's asynchronous save"),
+    ):
+        report.row(f"{name}, {unit}", ours, theirs, ours / theirs)
+        report.compare(f"SmolLM2-135M, {name}", unit, ours, {reference: theirs})
+        report.goal(f"{name} at most {limit} × {reference}", ours / theirs, ours <= limit * theirs)
+    compare_losses(report, f"{STEPS} training losses", run.losses, baseline)
+    exported = export_model(service, workload, run.job, report)
+    continued = replace(workload, model=exported).run_baseline(BATCH, range(STEPS, STEPS + 1))
+    compare_losses(report, "loss of the exported model", resumed.losses[-1:], continued)
+    report.figures["rank"] = {"muster": run.seconds, "losses": run.losses, "pytorch": baseline}
+    report.figures["rank"] |= {"peak": run.peak, "resumed_peak": resumed.peak, "resumed_startup": resumed.startup}
+
+
+def compare_losses(report: Report, name: str, losses: list[float], baseline: Json) -> None:
+    """Report the largest difference from the baseline's losses."""
+    error = float(np.max([abs(loss - step["loss"]) for loss, step in zip(losses, baseline["steps"], strict=True)]))
+    report.goal(f"{name} within {LOSS_TOLERANCE:g} of PyTorch's", error, error <= LOSS_TOLERANCE)
+
+
+def run_job(service: Service, workload: Workload, **spec: object) -> Run:
+    """Run a single-rank job and read its peak RSS until the rank exits."""
+    submitted, peak = time.time(), 0
+    job = workload.submit(service, BATCH, **spec)
+    for _ in service.client.watch(job, TIMEOUT.total_seconds(), every=0.5):
+        for rank in service.client.rows(job, "ranks"):
+            while (current := read_memory(rank["pid"], "VmHWM")) and time.time() < submitted + TIMEOUT.total_seconds():
+                peak = current
+                time.sleep(POLL_SECONDS)
+    generation = service.finish(job)
+    if not peak or generation["number"] != 1:
+        raise RuntimeError(f"the rank of {job} restarted or was never observed")
+    startup = datetime.fromisoformat(generation["live_at"]).timestamp() - submitted
+    losses = [point["value"] for point in service.client.rows(job, "metrics") if point["name"] == "loss"]
+    return Run(job, startup, peak, generation["seconds"], losses)
+
+
+def export_model(service: Service, workload: Workload, job: str, report: Report) -> Path:
+    """Export the job as a Hugging Face model folder, and report the growth of the API process."""
+    pid, folder = processes_of(service.home, "api")[0].pid, workload.scratch / "exported"
+    before = read_memory(pid, "VmRSS")
+    service.client.export(job, workload.scratch / "export.zip")
+    growth = (read_memory(pid, "VmHWM") - before) / 1e6
+    report.row("API process growth during an export, MB", growth, "", "")
+    report.goal(f"an export grows the API process by at most {MAX_EXPORT_MB} MB", growth, growth <= MAX_EXPORT_MB)
+    with zipfile.ZipFile(workload.scratch / "export.zip") as archive:
+        Path(archive.extract("weights.safetensors", folder)).rename(folder / "model.safetensors")
+    shutil.copy(workload.model / "config.json", folder)
+    return folder
+
+
+def read_memory(pid: int, field: str) -> int:
+    """Return a field of /proc/PID/status in bytes, or 0 if the process has exited."""
+    try:
+        found = re.search(rf"{field}:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    except (FileNotFoundError, ProcessLookupError):
+        return 0
+    return 1024 * int(found[1]) if found else 0
+
+
+def time_async_save(workload: Workload) -> float:
+    """Return the seconds for which MindSpore's asynchronous save of the weights and both moments blocks its caller."""
+    import mindspore as ms
+
+    ms.set_device("CPU")
+    state = [
+        {"name": f"{kind}.{name}", "data": ms.Parameter(np.ones(tensor.shape, np.float32))}
+        for name, tensor in index_weights([workload.model]).items()
+        for kind in ("weight", "moment1", "moment2")
+    ]
+    began = time.perf_counter()
+    ms.save_checkpoint(state, str(workload.scratch / "async.ckpt"), async_save=True)
+    return time.perf_counter() - began

@@ -1,0 +1,74 @@
+"""The model, data and hyperparameters that both frameworks train with."""
+
+import argparse
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from benchmarks.peers.torch_run import run_torch
+from benchmarks.report import Json, create_parser
+from benchmarks.service import Service
+from service.settings import ROOT
+from workers.numerics.sampling import Sampling
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+PROGRAM, PEERS = ROOT / "examples" / "llama", ROOT / "benchmarks" / "peers"
+LEARNING_RATE, SEED = 1e-4, 0
+TIMEOUT = timedelta(minutes=20)
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """The shape of a global batch."""
+
+    samples: int
+    length: int
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """A model folder and a file of token ids."""
+
+    model: Path
+    tokens: Path
+    scratch: Path
+    is_full: bool
+
+    def submit(self, service: Service, batch: Batch, *, micro_batch: int = 1, parts: int = 1, **spec: Any) -> str:
+        """Submit the example program and return the job's id."""
+        params = {"model": str(self.model), "tokens": str(self.tokens), "learning_rate": LEARNING_RATE}
+        params |= {"length": batch.length, "parts": parts}
+        spec |= {"shards": batch.samples // micro_batch, "shard_batch": micro_batch}
+        return service.submit(PROGRAM, execution="blocks", seed=SEED, params=params, **spec)
+
+    def run_baseline(self, batch: Batch, steps: range, *arguments: str, ranks: int = 1) -> Json:
+        """Run transformers on the samples that Muster uses in these steps."""
+        tokens, width = np.load(self.tokens), batch.length + 1
+        windows = tokens[: len(tokens) // width * width].reshape(-1, width)
+        sampling, path = Sampling(len(windows), 1, batch.samples, SEED), self.scratch / "batches.npy"
+        np.save(path, np.stack([windows[sampling.ids(step, 0)] for step in steps]))
+        common = [f"--model={self.model}", f"--batches={path}", f"--learning-rate={LEARNING_RATE}"]
+        return run_torch(str(PEERS / "llama_step.py"), ranks, [*common, *arguments], TIMEOUT)
+
+
+def create_model_parser(description: str | None) -> argparse.ArgumentParser:
+    """Create a parser with the shared options and --model."""
+    parser = create_parser(description)
+    parser.add_argument("--model", default=MODEL, help="a Hugging Face model to download, or a local folder")
+    return parser
+
+
+@contextmanager
+def prepare_workload(options: argparse.Namespace) -> Iterator[Workload]:
+    """Download the model unless it is a folder, and tokenize the training text."""
+    source = Path(options.model).resolve() if Path(options.model).is_dir() else options.model
+    with tempfile.TemporaryDirectory(prefix="muster-llm-") as scratch:
+        tokens = Path(scratch, "tokens.npy")
+        found = run_torch(str(PEERS / "llama_data.py"), 1, [f"--model={source}", f"--tokens={tokens}"], TIMEOUT)
+        yield Workload(Path(found["folder"]), tokens, Path(scratch), options.full)

@@ -1,0 +1,39 @@
+"""Fine-tuning SmolLM2-135M-Instruct, compared with transformers on PyTorch.
+
+Both train all 30 layers in fp32 with AdamW; Muster runs `examples/llama` through the service. Throughput uses 8 × 256
+tokens per step. PyTorch gets the fastest of threads or DDP and of all micro-batch sizes, selected on a tenth of the
+model (with `--full`, on all of it). The other rows use one rank, one thread and 2 × 128 tokens. Muster's peak RSS
+covers startup, training, save and restore; PyTorch's covers startup and training.
+"""
+
+import os
+import sys
+from pathlib import Path
+
+from benchmarks.finetuning.single_rank import compare_single_rank
+from benchmarks.finetuning.throughput import CORES, compare_throughput
+from benchmarks.finetuning.workload import create_model_parser, prepare_workload
+from benchmarks.report import Report
+from benchmarks.service import running
+
+# Throughput runs first, so that both frameworks are in the page cache when startup is timed.
+SECTIONS = {"throughput": compare_throughput, "rank": compare_single_rank}
+
+
+def main() -> int:
+    """Run the selected sections."""
+    parser = create_model_parser(__doc__)
+    parser.add_argument("--only", choices=SECTIONS, help="run one section")
+    options = parser.parse_args()
+    os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CORES])
+    report = Report("llm", ("measurement", "Muster", "baseline", "ratio"), figures={"model": Path(options.model).name})
+    with prepare_workload(options) as workload:
+        for section in [options.only] if options.only else SECTIONS:
+            # A new service has no fork server yet, so startup includes importing MindSpore.
+            with running(CORES) as service:
+                SECTIONS[section](service, workload, report)
+    return report.end(options.check)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

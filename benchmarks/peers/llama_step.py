@@ -1,0 +1,95 @@
+"""Baseline fine-tuning with transformers on PyTorch: fp32, SDPA attention, fused AdamW, and DDP on several ranks.
+
+Launched by torch_run with one process per rank. Rank 0 writes one JSON line to --out.
+"""
+
+import argparse
+import json
+import re
+import time
+from contextlib import nullcontext
+from pathlib import Path
+
+import numpy as np
+import torch
+import torch.distributed as dist
+import transformers
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from transformers import LlamaConfig, LlamaForCausalLM
+
+
+def parse_options() -> argparse.Namespace:
+    """Parse the command line."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--model", required=True)
+    parser.add_argument("--batches", required=True, help="token ids of shape (steps, samples, length + 1)")
+    parser.add_argument("--learning-rate", type=float, required=True)
+    parser.add_argument("--micro-batch", type=int, nargs="+", default=[1], help="sizes, which the steps cycle through")
+    parser.add_argument("--shrink", type=int, default=1, help="divide the depth and the vocabulary by this factor")
+    parser.add_argument("--threads", type=int, default=1)
+    parser.add_argument("--ranks", type=int, required=True)
+    parser.add_argument("--rank", type=int, required=True)
+    parser.add_argument("--meet", required=True)
+    parser.add_argument("--out", type=Path, required=True)
+    return parser.parse_args()
+
+
+def load_model(folder: str, shrink: int) -> LlamaForCausalLM:
+    """Load the pretrained model, or build a smaller one with the same layer shapes."""
+    if shrink > 1:
+        config = LlamaConfig.from_pretrained(folder)
+        config.num_hidden_layers = max(1, config.num_hidden_layers // shrink)
+        config.vocab_size //= shrink
+        return LlamaForCausalLM(config).float()
+    model, problems = LlamaForCausalLM.from_pretrained(folder, dtype=torch.float32, output_loading_info=True)
+    if any(problems.values()):
+        raise RuntimeError(f"{folder} does not match its configuration: {problems}")
+    return model.train()
+
+
+def train_step(model: nn.Module, optimizer: torch.optim.Optimizer, batch: torch.Tensor, size: int) -> dict[str, float]:
+    """Run one step with gradient accumulation, and return its local loss and timings."""
+    began, total, chunks = time.perf_counter(), 0.0, batch.split(size)
+    for chunk in chunks:
+        with model.no_sync() if dist.is_initialized() and chunk is not chunks[-1] else nullcontext():
+            logits = model(chunk[:, :-1], use_cache=False).logits
+            loss = nn.functional.cross_entropy(logits.flatten(0, 1), chunk[:, 1:].flatten()) / len(chunks)
+            del logits
+            loss.backward()
+        total += loss.item()
+    computed = time.perf_counter()
+    optimizer.step()
+    update = time.perf_counter() - computed
+    optimizer.zero_grad()
+    return {"loss": total, "seconds": time.perf_counter() - began, "update": update, "micro_batch": size}
+
+
+def main() -> None:
+    """Train on this rank, and report from rank 0."""
+    options = parse_options()
+    torch.set_num_threads(options.threads)
+    torch.set_flush_denormal(True)  # as Muster does; denormal gradients slow the matmuls down
+    model = load_model(options.model, options.shrink)
+    batches = torch.from_numpy(np.load(options.batches)).long() % model.config.vocab_size
+    if options.ranks > 1:
+        dist.init_process_group("gloo", f"file://{options.meet}", rank=options.rank, world_size=options.ranks)
+        model = DistributedDataParallel(model, gradient_as_bucket_view=True, broadcast_buffers=False)
+    optimizer = torch.optim.AdamW(model.parameters(), options.learning_rate, fused=True)
+    ready_at, sizes = time.time(), options.micro_batch
+    steps = [
+        train_step(model, optimizer, batch.chunk(options.ranks)[options.rank], sizes[index % len(sizes)])
+        for index, batch in enumerate(batches)
+    ]
+    if options.rank == 0:
+        peak = 1024 * int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0])
+        report = {"torch": torch.__version__, "transformers": transformers.__version__}
+        report |= {"ready_at": ready_at, "steps": steps, "peak": peak}
+        options.out.write_text(json.dumps(report), encoding="utf-8")
+    if options.ranks > 1:
+        dist.barrier()
+        dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
