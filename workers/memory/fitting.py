@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import accumulate, combinations, pairwise, product
 
 from workers.errors import ProgramError
@@ -22,27 +23,46 @@ def fit_stages(profile: BlockProfile, layout: Layout) -> StageRanges:
 
     The result does not depend on the number of replicas, which changes while the boundaries stay.
     """
-    stages = choose_stages(profile.trace, Mesh(layout))
-    shares, known = split_evenly(profile.micro_batches, layout.optimizer), dict[tuple[int, StageRanges], float]()
+    trace, target = profile.trace, HEADROOM * profile.limit
+    fastest, search = choose_stages(trace, Mesh(layout)), _BoundarySearch(profile, layout)
+    if layout.stages == 1 or search.list_peaks(fastest)[0] <= target:
+        return fastest
+    # This partition ignores timings, so under a tight limit a plan and its job always agree.
+    uniform = replace(trace, calls=tuple(replace(call, seconds=1.0) for call in trace.calls))
+    smallest = search.descend(choose_stages(uniform, Mesh(layout)), 0)
+    if search.list_peaks(smallest)[0] > target:
+        return smallest
+    moved = search.descend(fastest, target)
+    return moved if search.list_peaks(moved)[0] <= target else smallest
 
-    def list_excesses(ranges: StageRanges) -> list[float]:
-        keys = [(stage, ranges[stage :: layout.stages]) for stage in range(layout.stages)]
-        for stage, key in enumerate(keys):
-            if key not in known:
-                meshes = (Mesh(layout, stage * layout.tensor + index) for index in range(layout.tensor))
-                peak = max(estimate_rank(profile, mesh, ranges, shares, 0).peak for mesh in meshes)
-                known[key] = max(0.0, peak - HEADROOM * profile.limit)
-        return sorted((known[key] for key in keys), reverse=True)
 
-    def get_bottleneck(ranges: StageRanges) -> float:
-        return max(sum(call.seconds for call in profile.trace.calls[begin:end]) for begin, end in ranges)
+class _BoundarySearch:
+    """Local search over stage boundaries, which lowers the largest peaks first."""
 
-    while layout.stages > 1 and any(excesses := list_excesses(stages)):
-        better = [each for each in _list_shifts(profile.trace, stages) if list_excesses(each) < excesses]
-        if not better:
-            break
-        stages = min(better, key=lambda each: (list_excesses(each), get_bottleneck(each)))
-    return stages
+    def __init__(self, profile: BlockProfile, layout: Layout) -> None:
+        self._profile, self._layout = profile, layout
+        self._shares = split_evenly(profile.micro_batches, layout.optimizer)
+        self._peaks = dict[tuple[int, StageRanges], int]()
+
+    def list_peaks(self, ranges: StageRanges) -> list[int]:
+        """Return the peak of each stage's largest rank, in descending order."""
+        return sorted((self._estimate(ranges, stage) for stage in range(self._layout.stages)), reverse=True)
+
+    def descend(self, ranges: StageRanges, target: float) -> StageRanges:
+        """Move blocks until no peak is above `target` bytes, or no move helps."""
+        while (peaks := self.list_peaks(ranges))[0] > target:
+            best = min(_list_shifts(self._profile.trace, ranges), key=self.list_peaks, default=ranges)
+            if self.list_peaks(best) >= peaks:
+                break
+            ranges = best
+        return ranges
+
+    def _estimate(self, ranges: StageRanges, stage: int) -> int:
+        layout = self._layout
+        if (key := (stage, ranges[stage :: layout.stages])) not in self._peaks:
+            meshes = (Mesh(layout, stage * layout.tensor + index) for index in range(layout.tensor))
+            self._peaks[key] = max(estimate_rank(self._profile, mesh, ranges, self._shares, 0).peak for mesh in meshes)
+        return self._peaks[key]
 
 
 def _list_shifts(trace: Trace, stages: StageRanges) -> Iterator[StageRanges]:

@@ -43,6 +43,11 @@ def test_stage_boundaries_move_only_as_far_as_the_limit_requires(limit, boundary
     assert fit_stages(make_profile((1,) * 7 + (7,), limit), Layout(stages=2)) == ((0, boundary), (boundary, 8))
 
 
+def test_boundaries_under_a_tight_limit_do_not_depend_on_timings():
+    profiles = [make_profile(seconds, 620 * MB, saved_bytes=0) for seconds in ((2,) + (1,) * 7, (1,) * 7 + (2,))]
+    assert len({fit_stages(profile, Layout(stages=3)) for profile in profiles}) == 1
+
+
 def check(layout, budget, node=UNLIMITED, is_supported=True):
     return check_layout(make_profile(), Mesh(layout), budget, node, lambda layout: is_supported)
 
