@@ -39,3 +39,18 @@ def test_frozen_stage_in_a_degraded_replica(muster: Muster):
         wait_ranks(muster, job, 3)
     wait_ranks(muster, job, 4)
     assert_ends_like_one_rank(muster, job, fields)
+
+
+def test_tied_weight_with_sharded_state_is_restored_and_transferred(muster: Muster):
+    fields = {"steps": 70, "execution": "eager", "params": {"optimizer": "adamw", "network": "tied", "trains": ""}}
+    placement = {"ranks": {"initial": 4}, "layout": {"stages": 2, "optimizer": 2}, "resources": {"cpu": 1}}
+    job = muster.submit(FOLDER, **fields, **placement, checkpoint={"every_steps": 5}, pace_ms=150)
+    step = wait_step(muster, job, 12)["step"]
+    os.kill(muster.client.rows(job, "ranks")[1]["pid"], signal.SIGKILL)
+    wait_step(muster, job, step + 5)
+    muster.client.layout(job, stages=1, optimizer=2)
+    ended, alone = muster.client.wait(job, 300), undisturbed(FOLDER, **fields)
+    assert ended["phase"] == "SUCCEEDED", ended["reason"]
+    assert {name: ended["result"][name] for name in alone} == alone
+    assert ended["steps_redone"] < 12
+    assert lived(muster, job)[-1]["layout"]["stages"] == 1

@@ -130,6 +130,7 @@ def run_steps(own, steps):
         own.graph(*(Tensor(make_gradient(item.name, item.shape, step)) for item in own.updated))
     for item in own.optimizer.get_parameters():
         np.testing.assert_array_equal(views[item.name], item.asnumpy(), f"{item.name} was not updated in place")
+    assert all(np.shares_memory(views[item.name], item.asnumpy()) for item in own.optimizer.get_parameters())
     return views
 
 

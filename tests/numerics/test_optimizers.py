@@ -51,7 +51,7 @@ def assert_matches_one_rank(check, params, layout):
         ("last two", "plain", {"optimizer": 3}),
         ("closure", "sliced", TENSOR),
         ("decay", "sliced", TENSOR),
-        ("adamw", "sliced", TENSOR),
+        full("adamw", "sliced", TENSOR),
         ("Warmup", "sliced", TENSOR),
         ("mask", "plain", ZERO),
         ("GroupsInside", "plain", ZERO),
@@ -175,6 +175,10 @@ def test_eager_stock_optimizer_is_sharded_without_compilation(check, optimizer):
     assert not check("compare_stages", optimizer, 3)
 
 
+def test_eager_stock_optimizers_keep_all_state_in_place(check):
+    assert [name for name in check("list_stock_optimizers") if check("find_refusal", name, 1)] == []
+
+
 @pytest.mark.endurance
 def test_eager_stock_optimizers_match_compiled_ones(check):
     assert [name for name in check("list_stock_optimizers") if check("compare_stages", name, 2)] == []
@@ -217,7 +221,7 @@ def test_eager_optimizer_that_is_not_reproducible_is_refused(check, optimizer, s
     assert code in check("find_refusal", optimizer, stages)
 
 
-@pytest.mark.parametrize("optimizer", ["AdamW", "SGD, momentum, dampening", full("Anchored")])
+@pytest.mark.parametrize("optimizer", ["AdamW", "Adam", "AdaMax", "SGD, momentum, dampening", full("Anchored")])
 def test_eager_layout_change_shares_the_state_that_stays(check, optimizer):
     check("change_layout", optimizer)
 
@@ -227,3 +231,29 @@ def test_eager_optimizer_allocates_no_remote_state(check, optimizer, tensors):
     megabytes, state_per_byte = check("measure_memory", optimizer)
     assert megabytes < 150
     assert state_per_byte == {tensors}
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "network", "ranks", "fields"),
+    [
+        ("adamw", "tied", 4, {"layout": STAGES | ZERO}),
+        full("all but the first", "plain", 2, {"layout": STAGES}),
+        full("Trust", "sums", 2, {"layout": TENSOR}),
+    ],
+    ids=str,
+)
+def test_eager_training_matches_one_rank(check, optimizer, network, ranks, fields, tmp_path):
+    params = {"optimizer": optimizer, "network": network, "trains": ""}
+    alone = train(FOLDER, 1, tmp_path / "alone", execution="eager", params=params)
+    assert train(FOLDER, ranks, tmp_path / "sharded", execution="eager", params=params, **fields).result == alone.result
+    if network != "tied":  # its initial weights depend on the execution mode
+        losses = [record.value for record in alone.records if record.name == "loss"]
+        assert losses == pytest.approx(check("train_plain", params, alone.result.steps), rel=1e-4)
+
+
+def test_eager_gradient_hook_need_not_compile(tmp_path):
+    def train_with(ranks, noise):
+        params = {"optimizer": "adamw", "network": "plain", "trains": "", "noise": noise}
+        return train(FOLDER, ranks, tmp_path / f"{ranks}{noise}", execution="eager", params=params).result
+
+    assert train_with(1, False) != train_with(1, True) == train_with(2, True)

@@ -171,6 +171,8 @@ FACTORIES = {
 
 
 def make_optimizer(name, network, parameters):
+    if name == "all but the first":
+        return nn.Adam(network.trainable_params()[1:], 0.02)
     if name == "closure":
         rest = (item for item in parameters if not item.name.startswith("0."))
         return nn.Adam([{"params": network[0].trainable_params(), "lr": 0.05}, {"params": list(rest)}], 0.01)
@@ -186,6 +188,30 @@ class PlainSum(nn.Cell):
 
     def construct(self, x):
         return self.parts[0](x) + self.parts[1](x)
+
+
+class TiedLayers(nn.Cell):
+    def __init__(self, tied, *widths):
+        super().__init__()
+        self.tied = tied
+        self.first, self.second = nn.Dense(*widths[:2]), nn.Dense(widths[1] // 3, widths[2])
+
+    def construct(self, x):
+        return self.second(ops.tanh(self.first(ops.matmul(x, self.tied)))[:, ::3])
+
+
+def make_tied_network():
+    """The tied weight is the largest only in the last stage, so ZeRO-1 gives it another owner in each stage."""
+    tied = Parameter(np.eye(7, dtype="float32"))
+    return nn.SequentialCell(TiedLayers(tied, 7, 9, 7), TiedLayers(tied, 7, 6, 3))
+
+
+def add_noise(gradients):
+    """Does not compile."""
+    try:
+        return tuple(item + 0.1 * ops.randn(item.shape) for item in gradients)
+    except ValueError:
+        return gradients
 
 
 def make_network(params, make_sum=PlainSum):
@@ -207,7 +233,7 @@ def make_network(params, make_sum=PlainSum):
 
 def build(ctx):
     FACTORIES["adamw"] = lambda parameters: ctx.AdamW(layerwise(parameters), weight_decay=0.3)
-    network = make_network(ctx.params, ctx.Sum)
+    network = make_tied_network() if ctx.params["network"] == "tied" else make_network(ctx.params, ctx.Sum)
     if ctx.params["network"] == "sliced":
         ctx.slice(network, parts=2)
     return ctx.Program(
@@ -215,4 +241,5 @@ def build(ctx):
         loss=nn.MSELoss(),
         optimizer=lambda parameters: make_optimizer(ctx.params["optimizer"], network, parameters),
         dataset=(X, Y),
+        on_gradients=add_noise if ctx.params.get("noise") else None,
     )

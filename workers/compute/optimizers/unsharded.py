@@ -20,19 +20,23 @@ class UnshardedNetwork:
         roots = get_root_cells(program)
         self.trainable = find_trainable(roots, program)
         self.parameters = {item.name: item for root in roots for item in root.get_parameters()}
+        self._requires_grad = {name: item.requires_grad for name, item in self.parameters.items()}
         self._cells = [cell for root in roots for _, cell in root.cells_and_names()]
         self._children = [dict(cell._cells) for cell in self._cells]
         self._sums = [[*cell.parts.values()] for cell in self._cells if isinstance(cell, Sum)]
 
     @contextmanager
     def restored(self) -> Iterator[None]:
-        """Put the original cells back temporarily, for a factory that calls `network.head.trainable_params()`."""
+        """Restore the cells and `requires_grad` temporarily, for a factory that calls `network.trainable_params()`."""
         current = [dict(cell._cells) for cell in self._cells]
+        flags = {name: item.requires_grad for name, item in self.parameters.items()}
         self._set_children(self._children)
+        self._set_requires_grad(self._requires_grad)
         try:
             yield
         finally:
             self._set_children(current)
+            self._set_requires_grad(flags)
 
     def find_unevenly_frozen(self, trained: Collection[str]) -> set[str]:
         """Return the frozen parameters of each `ctx.Sum` whose partitions are not all frozen in the same way."""
@@ -43,6 +47,11 @@ class UnshardedNetwork:
             if len(patterns) > 1:
                 found.update(name for each in names for name in each if name not in trained)
         return found
+
+    def _set_requires_grad(self, flags: Mapping[str, bool]) -> None:
+        for name, item in self.parameters.items():
+            if item.requires_grad != flags[name]:
+                item.requires_grad = flags[name]
 
     def _set_children(self, children: Sequence[Mapping[str, nn.Cell]]) -> None:
         for cell, each in zip(self._cells, children, strict=True):

@@ -77,7 +77,7 @@ def _prepare_update(
     call: Callable[[Callable[[], object]], object],
 ) -> Callable[[], str]:
     """Return a function that binds new scratch memory, passes the update to `call`, and returns the digest."""
-    search, update = sharder.search, sharder.make_update(optimizer)
+    search, update = sharder.search, sharder.make_update(optimizer, checks_stock=True)
     extra = {id(item): item.asnumpy() for item in sharder.program.extra_state}
     used = {*map(id, (*optimizer.parameters, *update.take_fingerprint().parameters)), *extra}
     external, state = [item for key, item in search.external.items() if key in used], search.list_state(optimizer)

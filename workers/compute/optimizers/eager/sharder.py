@@ -73,10 +73,10 @@ class OptimizerSharder:
         for key in self._allocated.keys() - set(map(id, current.optimizer.get_parameters())):
             unbind(self._allocated.pop(key)[0])
 
-    def make_update(self, optimizer: nn.Optimizer) -> EagerUpdate:
-        """Return the update of an optimizer, including `on_gradients`."""
+    def make_update(self, optimizer: nn.Optimizer, *, checks_stock: bool = False) -> EagerUpdate:
+        """Return the update of an optimizer, including `on_gradients`. By default it checks only user code."""
         known, user_code = self.search.list_known(optimizer), dict[str, Any]()
-        if not self.search.is_stock:
+        if checks_stock or not self.search.is_stock:
             user_code["optimizer"] = optimizer
         elif schedules := find_user_code(optimizer, known):
             user_code["schedule"] = schedules
