@@ -1,0 +1,6 @@
+name: resharded
+program: program:build
+execution: blocks
+shards: 2
+shard_batch: 2
+steps: 120
