@@ -1,9 +1,10 @@
 """Recovery time from SIGKILL of a rank to the next committed step, broken down by phase.
 
 An external observer polls each rank's step counter. A step is committed once all ranks have applied it. Added delay is
-the recovery time minus a normal step. In the first three rows, half of the kills target the all-reduce or the optimizer
+the recovery time minus a normal step. In the paced rows, half of the kills target the all-reduce or the optimizer
 update; all others occur at a random time. A 2 × 2 replica has tensor-parallel degree 2 and two pipeline stages. After a
-controller outage, timing starts when the controller resumes. The `soak` benchmark times other faults.
+controller outage, timing starts when the controller resumes. Jobs use graph mode unless the row names another. The
+`soak` benchmark times other faults.
 """
 
 import os
@@ -28,8 +29,8 @@ AIMED = (Activity.SEND, Activity.GATHER, Activity.APPLY)
 PACE_MS = 50
 GAPS = 12
 """Number of steps after recovery over which the median step time is measured."""
-EARLY = (4, 12)
-"""Step range for paced kills. It ends before the epoch's last batch, whose different shape triggers recompilation."""
+WARMUP_STEPS = (3, 6)
+"""Range of the number of steps that all ranks complete before a kill."""
 LIMIT = 60.0
 SPREAD: Json = {"code": ROOT / "tests" / "programs" / "spread", "layout": {"tensor": 2, "stages": 2},
                 "resources": {"cpu": 0.25}}  # fmt: skip
@@ -73,29 +74,39 @@ class Pages:
         return time.perf_counter()
 
 
-def one_kill(
-    service: Service, ranks: int, at: int, aim: Activity | None, pace: float, *, is_alone: bool = False, **other: Json
-) -> Kill:
-    """Kill the last active rank after step `at`, during activity `aim` or at a random time.
+def measure_kills(
+    service: Service, ranks: int, aims: Sequence[Activity | None], *, has_outage: bool = False, **changes: Json
+) -> list[Kill]:
+    """Run one job, and kill a rank for each of `aims`. Each kill waits for the previous victim's replacement."""
+    spec = {"code": DIGITS, "ranks": {"initial": ranks, "min": 1, "max": ranks}, "shards": ranks, "pace_ms": PACE_MS}
+    spec |= {"budgets": {"RANK_CRASH": None}, "backoff": {"RANK_CRASH": {"most": 0.2}}} | changes
+    job = service.submit(**spec, shard_batch=16, steps=1_000_000, seed=7)
+    kills = [_measure_kill(service, job, ranks, aim, spec["pace_ms"], has_outage=has_outage) for aim in aims]
+    service.client.cancel(job)
+    service.client.wait(job, 60)
+    return kills
 
-    With `is_alone`, the controller is suspended during the kill, and timing starts when it resumes.
+
+def _measure_kill(
+    service: Service, job: str, ranks: int, aim: Activity | None, pace: float, *, has_outage: bool
+) -> Kill:
+    """Kill the last active rank, during activity `aim` or at a random time.
+
+    With `has_outage`, the controller is suspended during the kill, and timing starts when it resumes.
     """
-    plain = {"code": DIGITS, "ranks": {"initial": ranks, "min": 1, "max": ranks}, "shards": ranks}
-    job = service.submit(**plain | other, shard_batch=16, steps=2000, pace_ms=pace, seed=7)
-    while service.client.job(job)["phase"] != "RUNNING":
-        time.sleep(0.02)
+    generation = _wait_for_ranks(service, job, ranks)
     pages = Pages(service, job)
     victim, others = _victim(pages.ranks)
-    pages.wait([victim["host"], *others], at)
+    pages.wait([victim["host"], *others], max(pages.steps(others)) + random.randint(*WARMUP_STEPS))
     if aim is None:
         time.sleep(random.random() * max(pace, 5.0) / 1000 * 1.2)
     else:
         while read_activity(pages.paths[victim["host"]])[0] is not aim:
             pass
-    if is_alone:
+    if has_outage:
         service.controller().suspend()
     os.kill(victim["pid"], signal.SIGKILL)
-    if is_alone:
+    if has_outage:
         time.sleep(AWAY)
         service.controller().resume()
     killed, wall = time.perf_counter(), time.time()
@@ -104,9 +115,7 @@ def one_kill(
     back = pages.wait(others, target)
     times = [back] + [pages.wait(others, target + number) for number in range(1, GAPS)]
     gap = median([after - before for before, after in pairwise(times)])
-    second = _second_generation(service, job)
-    service.client.cancel(job)
-    service.client.wait(job, 60)
+    second = _wait_for_generation(service, job, generation)
     planned = datetime.fromisoformat(second["planned_at"]).timestamp()
     form, copy = second["seconds"]["form"], second["seconds"]["copy"]
     parts = (planned - wall, form, copy, (back - killed) - (planned - wall) - form - copy)
@@ -125,12 +134,26 @@ def _victim(ranks: Sequence[Json]) -> tuple[Json, list[int]]:
     return victim, [row["host"] for row in staying]
 
 
-def _second_generation(service: Service, job: str) -> Json:
+def _wait_for_ranks(service: Service, job: str, ranks: int) -> int:
+    """Wait until `ranks` ranks train, and return their generation."""
+    until = time.monotonic() + 3 * LIMIT
+    while time.monotonic() < until:
+        status = service.client.job(job)
+        generations = [row["generation"] for row in service.client.rows(job, "ranks")]
+        if status["phase"] == "RUNNING" and generations == [status["generation"]] * ranks:
+            return status["generation"]
+        if status["phase"] == "FAILED":
+            break
+        time.sleep(0.2)  # frequent polling slows down the starting ranks
+    raise TimeoutError(f"{job} did not reach {ranks} ranks: {service.client.job(job)['reason']}")
+
+
+def _wait_for_generation(service: Service, job: str, after: int) -> Json:
     until = time.monotonic() + LIMIT
     while time.monotonic() < until:
-        rows = [row for row in service.client.rows(job, "generations") if row["live_at"] is not None]
-        if len(rows) > 1:
-            return rows[1]
+        for row in service.client.rows(job, "generations"):
+            if row["number"] > after and row["live_at"] is not None:
+                return row
         time.sleep(0.05)
     raise TimeoutError("the next generation did not start training")
 
@@ -168,21 +191,24 @@ def main() -> int:
     random.seed(1)
     count = 10 if chosen.full else 4
     whole: list[Kill] = []
+    aims, anytime = [AIMED[number % 3] if number % 2 else None for number in range(count)], [None] * count
+    by_mode: dict[str, list[Kill]] = {}
     with running(cpus=4) as service:
         for ranks in (2, 3, 4):
-            aims = [AIMED[number % 3] if number % 2 else None for number in range(count)]
-            runs = [one_kill(service, ranks, random.randint(*EARLY), aim, PACE_MS) for aim in aims]
+            runs = measure_kills(service, ranks, aims)
             add(report, f"{ranks} ranks, paced", runs)
             whole += runs
-        unpaced = [one_kill(service, 2, 200, None, 0) for _ in range(count)]
+        unpaced = measure_kills(service, 2, anytime, pace_ms=0)
         fast = add(report, "2 ranks, unpaced", unpaced)
-        alone = [one_kill(service, 3, random.randint(*EARLY), None, PACE_MS, is_alone=True) for _ in range(count)]
-        away = add(report, "3 ranks, paced, after a controller outage", alone)
-        spread = [one_kill(service, 8, random.randint(*EARLY), None, PACE_MS, **SPREAD) for _ in range(count)]
+        alone = measure_kills(service, 3, anytime, has_outage=True)
+        away = add(report, "3 ranks, after a controller outage", alone)
+        spread = measure_kills(service, 8, anytime, **SPREAD)
         add(report, "two 2 × 2 replicas", spread)
-        doubled = [one_kill(service, 8, random.randint(*EARLY), None, PACE_MS, redundancy=1, **SPREAD)
-                   for _ in range(count)]  # fmt: skip
+        doubled = measure_kills(service, 8, anytime, redundancy=1, **SPREAD)
         replaced = add(report, "one 2 × 2 replica and a hot standby", doubled)
+        for mode in ("blocks", "eager"):
+            by_mode[mode] = measure_kills(service, 2, aims, execution=mode)
+            add(report, f"2 ranks, paced, {mode}", by_mode[mode])
     whole += spread
     beyond = [run.beyond for run in whole]
     report.goal("median ≤ 0.3 s beyond a normal step", median(beyond), median(beyond) <= 0.3)
@@ -192,6 +218,11 @@ def main() -> int:
     report.goal("after a controller outage: median ≤ 0.3 s", median(away), median(away) <= 0.3)
     report.goal("after a controller outage: p95 ≤ 1 s", p95(away), p95(away) <= 1.0)
     report.goal("hot standby failover: median ≤ 2 s", median(replaced), median(replaced) <= 2.0)
+    for mode, runs in by_mode.items():
+        delays = [run.beyond for run in runs]
+        report.goal(f"{mode}: median ≤ 0.3 s", median(delays), median(delays) <= 0.3)
+        report.goal(f"{mode}: p95 ≤ 1 s", p95(delays), p95(delays) <= 1.0)
+        whole += runs
     whole += unpaced + alone + doubled
     redone = max(run.committed_redone for run in whole), max(run.applied_redone for run in whole)
     report.goal("committed steps repeated: 0", redone[0], redone[0] == 0)

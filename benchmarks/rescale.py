@@ -2,6 +2,8 @@
 
 Paced jobs are rescaled 1 → 2 → 4 → 2 → 1, with the digits model and with 200 MB of state. Other jobs change their
 parallelism. The stall is the duration of the step that spans the change, minus the normal step time after it.
+In blocks and eager mode, two ranks change their layout within their processes. That stall also includes the preparation
+of the new layout: the excess of the slowest step between the request and the change.
 """
 
 import sys
@@ -18,7 +20,7 @@ import numpy as np
 from benchmarks.group import run_group
 from benchmarks.pages import Watch, newest_page
 from benchmarks.report import Report, median, options, p95
-from benchmarks.service import DIGITS, GPT, MLP, Json, Service, environment_of, running
+from benchmarks.service import DIGITS, GPT, MLP, Json, Service, running
 from workers.collectives.buffers import as_bytes
 from workers.collectives.exchange import HostGroup
 from workers.collectives.group import Outgoing
@@ -30,6 +32,10 @@ ONE: Json = {}
 LAYOUTS: dict[Path, tuple[Json, ...]] = {
     GPT: ({"tensor": 2}, {"stages": 2}, {"tensor": 2, "stages": 2}, ONE), MLP: ({"stages": 2}, ONE),
 }  # fmt: skip
+IN_PROCESS_LAYOUTS: dict[Path, tuple[Json, ...]] = {
+    GPT: ({"tensor": 2}, {"stages": 2}, {"optimizer": 2}),
+    MLP: ({"stages": 2}, ONE),
+}
 PACE_MS = 50
 GAPS = 8
 """Number of steps after a change over which the median step time is measured."""
@@ -71,10 +77,10 @@ def bandwidth(size: int) -> float:
     return size / median(seconds[1:])
 
 
-def rescales(service: Service, code: Path, **spec: Any) -> list[Change]:
-    """Rescale a job through PATH and return the cost of each change."""
+def rescales(service: Service, code: Path, path: tuple[int, ...] = PATH, **spec: Any) -> list[Change]:
+    """Rescale a job and return the cost of each change."""
     with _training(service, code, ranks={"initial": 1, "min": 1, "max": 4}, **spec) as made:
-        for before, ranks in zip((1, *PATH), PATH, strict=False):
+        for before, ranks in zip((1, *path), path, strict=False):
             service.client.scale(made.job, ranks)
             made.follow(f"{before} → {ranks}", lambda row, ranks=ranks: len(row["hosts"]) == ranks)
     return made.changes
@@ -84,14 +90,23 @@ def relayouts(service: Service, code: Path, **spec: Any) -> list[Change]:
     """Switch a job through LAYOUTS and return the cost of each change."""
     with _training(service, code, ranks={"initial": 1, "min": 1, "max": 1}, **spec) as made:
         for layout in LAYOUTS[code]:
-            service.client.layout(made.job, **layout)
-            wanted = {"tensor": 1, "stages": 1} | layout
-            made.follow(_named(layout), lambda row, wanted=wanted: wanted.items() <= row["layout"].items())
+            made.change_layout(_named(layout) or "one rank", layout)
+    return made.changes
+
+
+def reshard_in_process(service: Service, code: Path, **spec: Any) -> list[Change]:
+    """Switch two ranks through IN_PROCESS_LAYOUTS and return the cost of each change."""
+    with _training(service, code, ranks={"initial": 2, "min": 2, "max": 2}, **spec) as made:
+        made.wait_step(GAPS + 2)
+        for layout in IN_PROCESS_LAYOUTS[code]:
+            name = _named(layout) or "data parallel 2"
+            made.requested_at[name] = max(made.watch.times)
+            made.change_layout(name, layout)
     return made.changes
 
 
 def _named(layout: Json) -> str:
-    return ", ".join(f"{name} {count}" for name, count in layout.items()) or "one rank"
+    return ", ".join(f"{name} {count}" for name, count in layout.items())
 
 
 @contextmanager
@@ -113,21 +128,36 @@ class _Job:
     watch: Watch
     numbers: dict[str, int] = field(default_factory=dict)
     """The generation that each change started, by change name."""
+    requested_at: dict[str, int] = field(default_factory=dict)
+    """The step at which each in-process change was requested."""
     changes: list[Change] = field(default_factory=list)
 
+    def change_layout(self, name: str, layout: Json) -> None:
+        """Request a layout and follow the change."""
+        self.service.client.layout(self.job, **layout)
+        degrees = {"tensor": 1, "stages": 1, "optimizer": 1} | layout
+        self.follow(name, lambda row: degrees.items() <= row["layout"].items())
+
     def follow(self, name: str, is_wanted: Callable[[Json], bool]) -> None:
-        """Wait until a matching generation has completed enough steps to measure, then let it settle."""
+        """Wait until a matching generation has completed enough steps to measure."""
         self.numbers[name], step = _wait(self.service, self.job, is_wanted)
-        while max(self.watch.times, default=0) < step + GAPS + 2:
+        self.wait_step(step + GAPS + 2)
+
+    def wait_step(self, step: int) -> None:
+        """Wait until the job has applied `step` steps. Raises TimeoutError."""
+        until = time.monotonic() + LIMIT
+        while max(self.watch.times, default=0) < step:
+            if time.monotonic() > until:
+                raise TimeoutError(f"{self.job} did not reach step {step}")
             time.sleep(0.05)
-        time.sleep(3)
 
     def end(self) -> None:
         generations = {row["number"]: row for row in self.service.client.rows(self.job, "generations")}
         times = self.watch.end()
         self.service.client.cancel(self.job)
         self.service.client.wait(self.job, 60)
-        self.changes = [_change(generations, number, times, name) for name, number in self.numbers.items()]
+        for name, number in self.numbers.items():
+            self.changes.append(_change(generations, number, times, name, self.requested_at.get(name)))
 
 
 def _wait(service: Service, job: str, is_wanted: Callable[[Json], bool]) -> tuple[int, int]:
@@ -139,21 +169,43 @@ def _wait(service: Service, job: str, is_wanted: Callable[[Json], bool]) -> tupl
         live = [row for row in rows if row["number"] == found["generation"] and row["live_at"] is not None]
         if found["phase"] == "RUNNING" and live and is_wanted(live[0]):
             return live[0]["number"], live[0]["from_step"] or 0
-        time.sleep(0.05)
+        if found["phase"] == "FAILED":
+            break
+        time.sleep(0.2)  # frequent polling slows down the ranks
     raise TimeoutError(f"{job} did not reach the requested configuration: {service.client.job(job)['reason']}")
 
 
-def _change(generations: dict[int, Any], number: int, times: dict[int, float], name: str) -> Change:
+def _list_step_times(times: dict[int, float], begin: int, end: int) -> list[float]:
+    return [times[step + 1] - times[step] for step in range(begin, end) if {step, step + 1} <= times.keys()]
+
+
+def _change(
+    generations: dict[int, Any], number: int, times: dict[int, float], name: str, requested_at: int | None
+) -> Change:
     row, earlier = generations[number], generations[number - 1]
     step = row["from_step"]
-    later = range(step + 1, step + GAPS + 1)
-    gap = median([times[index + 1] - times[index] for index in later if {index, index + 1} <= times.keys()])
+    gap = median(_list_step_times(times, step + 1, step + GAPS + 1))
     live = datetime.fromisoformat(row["live_at"]).timestamp()
     assert abs(times[step] - live) < 30, "the observed step time matches the generation's start"
     stall = times[step + 1] - times[step] - gap
+    if requested_at is not None:
+        normal = median(_list_step_times(times, requested_at - GAPS, requested_at))
+        stall += max([normal, *_list_step_times(times, requested_at, step)]) - normal
     seconds = row["seconds"]
     redone = max(0, (earlier["ended_step"] or 0) - step)
     return Change(name, max(0.0, stall), gap, seconds["form"], seconds["copy"], redone)
+
+
+def _list_cases() -> Iterator[tuple[str, Callable[..., list[Change]], Path, Json]]:
+    gpt, large = {"params": read_spec(GPT)["params"], "shard_batch": 1}, {"params": LARGE}
+    yield "digits", rescales, DIGITS, {}
+    yield "200 MB of state", rescales, MLP, large
+    yield "GPT", relayouts, GPT, gpt
+    yield "200 MB of state", relayouts, MLP, large
+    for mode in ("blocks", "eager"):
+        yield f"digits, {mode}", rescales, DIGITS, {"execution": mode, "path": (2, 1)}
+        yield f"GPT, {mode}", reshard_in_process, GPT, gpt | {"execution": mode}
+    yield "200 MB of state, blocks", reshard_in_process, MLP, large | {"execution": "blocks"}
 
 
 def main() -> int:
@@ -164,12 +216,8 @@ def main() -> int:
         "rescale",
         ("job", "change", "runs", "stall, s", "p95", "normal step", "rendezvous", "state transfer", "steps repeated"),
     )
-    gpt = {"params": read_spec(GPT)["params"], "environment": environment_of(GPT)}
     with running(cpus=4) as service:
-        for name, make, code, spec in (
-            ("digits", rescales, DIGITS, {}), ("200 MB of state", rescales, MLP, {"params": LARGE}),
-            ("GPT", relayouts, GPT, gpt | {"shard_batch": 1}), ("200 MB of state", relayouts, MLP, {"params": LARGE}),
-        ):  # fmt: skip
+        for name, make, code, spec in _list_cases():
             changes = [change for _ in range(5 if chosen.full else 1) for change in make(service, code, **spec)]
             for kind in dict.fromkeys(change.name for change in changes):
                 _judge(report, name, [change for change in changes if change.name == kind], _limit(code, kind, rate))
