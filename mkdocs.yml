@@ -37,6 +37,7 @@ nav:
       - guides/npus.md
   - Concepts:
       - concepts/jobs.md
+      - concepts/execution.md
       - concepts/fault-tolerance.md
       - concepts/reproducibility.md
   - Reference:
@@ -57,6 +58,7 @@ nav:
       - decisions/samples.md
       - decisions/threads.md
       - decisions/layouts.md
+      - decisions/blocks.md
       - decisions/optimizers.md
       - decisions/planner.md
       - decisions/memory.md

@@ -3,7 +3,7 @@
 The GPT has four blocks of width 256, and a step has eight micro-batches of 8 × 128 tokens. Both frameworks use one
 thread per rank; PyTorch uses DTensor and 1F1B. Every tensor-parallel rank repeats the replicated layers (norms,
 embedding, head and loss), which limits the speedup. In graph mode, the first pipeline stage runs its forward pass
-twice.
+twice, and a single rank also uses the idle core for part of each matmul. Rows without a mode are for graph mode.
 
 The paced runs use tiny cells and report fractions of a step. Pipeline efficiency is compared with the theoretical bound
 in two settings. `sleep only` counts just a fixed 240 ms sleep as useful time. `paced` is easier: it sleeps for the
@@ -75,25 +75,28 @@ def by_itself(report: Report, parts: int, name: str) -> float:
     return seconds
 
 
-def compare_with_torch(report: Report, rounds: int) -> float:
-    """Compare two-rank speedups with PyTorch. Return the single-rank micro-batch time, in seconds."""
-    mine = {name: median([ours(GPT, layout) for _ in range(rounds)]) for name, layout in LAYOUTS.items()}
-    theirs = {name: median([peers(*how) for _ in range(rounds)]) for name, how in PEERS.items()}
+def compare_with_torch(report: Report, rounds: int, execution: str, theirs: dict[str, float]) -> float:
+    """Compare two-rank speedups with PyTorch's step times. Return the single-rank micro-batch time, in seconds."""
+    mine = {
+        name: median([ours(GPT, layout, execution=execution) for _ in range(rounds)])
+        for name, layout in LAYOUTS.items()
+    }
     for name, seconds in mine.items():
         gain, peer_gain = mine["one rank"] / seconds, theirs["one rank"] / theirs[name]
         ours_ms, peer_ms = (1000 * each / SPEC["shards"] for each in (seconds, theirs[name]))
-        report.row(name, ours_ms, gain, peer_ms, peer_gain)
-        report.figures[name] = {"ms": ours_ms, "gain": gain, "torch_ms": peer_ms, "torch_gain": peer_gain}
-        report.compare(f"GPT micro-batch, {name}", "ms", ours_ms, {"PyTorch": peer_ms})
-        if name == "one rank" and IS_FULL:  # these runs explain the speedups, but decide no goal
+        label = name if execution == "graph" else f"{name}, {execution} mode"
+        report.row(label, ours_ms, gain, peer_ms, peer_gain)
+        report.figures[label] = {"ms": ours_ms, "gain": gain, "torch_ms": peer_ms, "torch_gain": peer_gain}
+        report.compare(f"GPT micro-batch, {label}", "ms", ours_ms, {"PyTorch": peer_ms})
+        if label == "one rank" and IS_FULL:  # these runs explain the speedups, but decide no goal
             most = 2 * seconds / apart(rounds)
             report.row("two independent one-rank jobs", 1000 * seconds / SPEC["shards"] * 2 / most, most, "-", "-")
             report.figures["apart"] = most
             report.figures["without exchange"] = seconds / by_itself(report, 1, "one tensor partition, no all-reduce")
             report.figures["outside of parts"] = by_itself(report, 0, "replicated layers only") / seconds
         if name in GOALS:
-            report.goal(f"{name}: at least {GOALS[name]} × one rank", gain, gain >= GOALS[name])
-            report.goal(f"{name}: at least PyTorch's speedup, {peer_gain:.2f}", gain, gain >= peer_gain)
+            report.goal(f"{label}: at least {GOALS[name]} × one rank", gain, gain >= GOALS[name])
+            report.goal(f"{label}: at least PyTorch's speedup, {peer_gain:.2f}", gain, gain >= peer_gain)
     return mine["one rank"] / float(SPEC["shards"])
 
 
@@ -141,7 +144,10 @@ def main() -> int:
     report = Report(
         "layouts", ("layout", "ms per micro-batch", "speedup or fraction", "PyTorch, ms", "PyTorch speedup or bound")
     )
-    pause = compare_with_torch(report, 3 if chosen.full else 1)
+    rounds = 3 if chosen.full else 1
+    theirs = {name: median([peers(*how) for _ in range(rounds)]) for name, how in PEERS.items()}
+    compare_with_torch(report, rounds, "blocks", theirs)
+    pause = compare_with_torch(report, rounds, "graph", theirs)
     reduces(report, pause)
     for stages in (2, 4):
         for shards in (4, 8, 16):
