@@ -4,6 +4,8 @@ Both train all 30 layers in fp32 with AdamW; Muster runs `examples/llama` throug
 tokens per step. PyTorch gets the fastest of threads or DDP and of all micro-batch sizes, selected on a tenth of the
 model (with `--full`, on all of it). The other rows use one rank, one thread and 2 × 128 tokens. Muster's peak RSS
 covers startup, training, save and restore; PyTorch's covers startup and training.
+
+Without `--only`, the `memory_wall` benchmark runs afterwards.
 """
 
 import os
@@ -13,6 +15,7 @@ from pathlib import Path
 from benchmarks.finetuning.single_rank import compare_single_rank
 from benchmarks.finetuning.throughput import CORES, compare_throughput
 from benchmarks.finetuning.workload import create_model_parser, prepare_workload
+from benchmarks.memory_wall import measure_memory_wall
 from benchmarks.report import Report
 from benchmarks.service import running
 
@@ -32,7 +35,8 @@ def main() -> int:
             # A new service has no fork server yet, so startup includes importing MindSpore.
             with running(CORES) as service:
                 SECTIONS[section](service, workload, report)
-    return report.end(options.check)
+    status = report.end(options.check)
+    return status if options.only else max(status, measure_memory_wall().end(options.check))
 
 
 if __name__ == "__main__":
