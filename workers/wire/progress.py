@@ -68,8 +68,6 @@ class ProgressReporter:
 
     def advance(self, phase: Phase, amount: int = 1) -> None:
         """Count completed work if `phase` is the current one. Thread-safe."""
-        if self._current is None:
-            return
         with self._lock:
             current = self._current
             if current is None or current.phase != phase:
