@@ -66,6 +66,7 @@ nav:
       - decisions/compression.md
       - decisions/wire.md
       - decisions/regroup.md
+      - decisions/checkpoints.md
       - decisions/hangs.md
       - decisions/records.md
       - decisions/scripts.md

@@ -87,9 +87,9 @@ class BlockProgram:
 
         The first one gets the initial weights. A later one shares memory with `previous`, and must receive the rest.
         """
-        blocks, table = self.blocks, place_parameters(self.traced.trace, ranges)
-        boundaries = [*find_boundaries(blocks, self.traced, ranges, table), None]
-        table = self._select_partitions(table, mesh, tp_group)
+        blocks, everywhere = self.blocks, place_parameters(self.traced.trace, ranges)
+        boundaries = [*find_boundaries(blocks, self.traced, ranges, everywhere), None]
+        table = self._select_partitions(everywhere, mesh, tp_group)
         stages = [
             Stage(
                 range(*ranges[stage]) if len(ranges) > 1 else None,

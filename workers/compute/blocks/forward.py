@@ -211,9 +211,11 @@ def _run_network(network: nn.Cell, columns: Sequence[Tensor]) -> Any:
     """Call the network. In an nn.SequentialCell, a cell with more required arguments also gets the next columns."""
     if len(columns) == 1 or not is_chain(network):
         return network(*columns)
-    x = columns[0]
-    for cell in network:
-        x = cell(x, *columns[1 : _count_arguments(type(cell).construct)])
+    x, counts = columns[0], [_count_arguments(type(cell).construct) for cell in network]
+    if max(counts) < len(columns):
+        raise ProgramError(Reason.of("blocks_unused_columns", columns=len(columns), arguments=max(counts)))
+    for cell, count in zip(network, counts, strict=True):
+        x = cell(x, *columns[1:count])
     return x
 
 

@@ -79,7 +79,7 @@ class Structure:
         }
         """Every cell and function as a block, by id."""
         self.cells = [block.function for block in self.blocks.values()]
-        for function in (program.loss, program.evaluate and program.evaluate.sums):
+        for function in (program.loss, program.evaluate.sums if program.evaluate else None):
             if function is not None:
                 self.blocks.setdefault(id(function), Block(LOSS, function, kinds))
         self.outer = {id(cell): cell for cell in _find_outer(program.network)}

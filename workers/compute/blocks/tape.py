@@ -7,6 +7,7 @@ order, and gradients that meet are added in that order. The segments are the sam
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from typing import TypeAlias
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -46,13 +47,16 @@ class Variable:
             total = add(self.gradient, gradient.astype(self.array.dtype, copy=False))
             self.gradient = _round_to_half(total) if self.is_compressed else total
 
+    def keep_alive(self) -> None:
+        """Do nothing. As a segment, this keeps the variable until the tape is rewound to the place of its use."""
+
     def take_gradient(self) -> Array | None:
         """Return and forget the gradient."""
         gradient, self.gradient = self.gradient, None
         return gradient
 
 
-Source = Variable | Parameter
+Source: TypeAlias = Variable | Parameter
 
 
 @dataclass(slots=True)
@@ -88,7 +92,7 @@ class Tape:
             variable.leaf, tensor = tensor, autograd.Alias.apply(autograd.track(tensor))
             leaf, alias = variable.nodes = autograd.get_node(variable.leaf), autograd.get_node(tensor)
             self._leaves[leaf[0]] = self._aliases[alias[0] or leaf[0]] = variable
-        self.records[-1].segments.append(lambda: variable and None)  # the variable lives as long as its record
+        self.records[-1].segments.append(variable.keep_alive)
         self.shared.append((tensor, autograd.get_version(tensor), variable.array))
         return tensor
 
