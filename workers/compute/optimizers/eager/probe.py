@@ -64,7 +64,7 @@ def _sample(weights: Sequence[Parameter]) -> list[Parameter]:
 
 
 def _update_twice(sharder: OptimizerSharder, optimizer: nn.Optimizer, reseed: Callable[[], None]) -> str:
-    run = _prepare_update(sharder, optimizer, reseed, lambda update: update())
+    run = _prepare_update(sharder, optimizer, reseed, lambda update: update(), checks_stock=True)
     if (digest := run()) != run():
         raise ProgramError(Reason.of("refused_update"))
     return digest
@@ -75,9 +75,11 @@ def _prepare_update(
     optimizer: nn.Optimizer,
     reseed: Callable[[], None],
     call: Callable[[Callable[[], object]], object],
+    *,
+    checks_stock: bool = False,
 ) -> Callable[[], str]:
     """Return a function that binds new scratch memory, passes the update to `call`, and returns the digest."""
-    search, update = sharder.search, sharder.make_update(optimizer, checks_stock=True)
+    search, update = sharder.search, sharder.make_update(optimizer, checks_stock=checks_stock)
     extra = {id(item): item.asnumpy() for item in sharder.program.extra_state}
     used = {*map(id, (*optimizer.parameters, *update.take_fingerprint().parameters)), *extra}
     external, state = [item for key, item in search.external.items() if key in used], search.list_state(optimizer)
