@@ -36,6 +36,17 @@ def set_mode(execution: Execution) -> None:
     ms.set_context(mode=ms.GRAPH_MODE if execution == "graph" else ms.PYNATIVE_MODE)
     if execution != "graph":
         ms.runtime.launch_blocking()  # or the dispatch threads spin, and operators are several times slower
+        if ms.get_context("device_target") == "CPU":
+            _dispatch_inline()
+
+
+def _dispatch_inline() -> None:
+    """Run PyNative's queued tasks on the calling thread, if this MindSpore build can. Results are unaffected.
+
+    Otherwise each graph call on the tape waits for a queue thread, and both threads spin.
+    """
+    if disable_queues := getattr(ms._c_expression, "disable_multi_thread", None):
+        disable_queues()
 
 
 def reset_modes(execution: Execution) -> tuple[str, ...]:
