@@ -19,7 +19,7 @@ def as_bytes(array: NDArray[Any]) -> memoryview:
 
     NumPy's buffer protocol does not support extension dtypes such as bfloat16.
     """
-    assert array.flags.c_contiguous, "the bytes of others would be those of a copy"
+    assert array.flags.c_contiguous, "reshaping would copy the array"
     return memoryview(array.reshape(-1).view(np.uint8).data)
 
 

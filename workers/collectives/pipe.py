@@ -99,13 +99,13 @@ class StageChannel:
 
     @property
     def _entered(self) -> Group:
-        assert self._group is not None, "nobody gives or takes before the first generation"
+        assert self._group is not None, "the channel is attached to a process group"
         return self._group
 
     def _receive_next(self, rank: int) -> None:
         """Wait for the next message from a neighbour."""
         group, began = self._entered, time.perf_counter()
-        assert self._page is not None, "it comes with the group"
+        assert self._page is not None, "the channel is attached to a process group"
         with self._page.within(Activity.SEND):  # lets hang detection blame the neighbour
             form = decode(ArrayHeader, group.exchange({}, {rank: ()})[rank].header)
             self.waited += time.perf_counter() - began

@@ -17,7 +17,7 @@ CHUNK = 1 << 15
 
 def round_to_bf16(values: NDArray[Any]) -> None:
     """Round float32 values to bfloat16 precision in place, with ties to even."""
-    assert values.flags.c_contiguous, "others would be copied, and the copy rounded"
+    assert values.flags.c_contiguous, "reshaping would copy the array"
     flat = values.reshape(-1).view(np.uint32)
     for begin in range(0, flat.size, CHUNK):
         bits = flat[begin : begin + CHUNK]

@@ -1,4 +1,4 @@
-"""Worst-fit placement: a rank goes to the node with the most free capacity, subject to soft anti-affinity."""
+"""Worst-fit placement: a rank goes to the feasible node with the most free CPUs, subject to soft anti-affinity."""
 
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping
