@@ -13,7 +13,7 @@ from workers.collectives.group import Group
 from workers.collectives.links import AbortSignal, Listener
 from workers.collectives.rendezvous import form_group
 from workers.error_text import summarize
-from workers.errors import RestartRequired, StepAborted
+from workers.errors import RestartRequired, StepAborted, StorageError
 from workers.messages.reason import Reason
 from workers.numerics.mesh import Mesh, find_mesh
 from workers.numerics.state import State
@@ -141,7 +141,7 @@ class Session:
         try:
             self._partitions.prepare_standby(None if layout is None else Mesh(layout, command.seat))
         except Exception as error:  # noqa: BLE001 - the optimizer factory is user code
-            kind = "storage" if isinstance(error, RestartRequired) else "user"
+            kind = "storage" if isinstance(error, RestartRequired | StorageError) else "user"
             failure = Failure(kind, summarize(Reason.from_error(error)), "", own.applied)
             status = RankReport("failed", failure=failure)
             traceback.print_exc()
