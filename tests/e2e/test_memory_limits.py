@@ -67,11 +67,12 @@ def test_a_layout_that_fits_only_without_the_old_one_is_reached_by_a_restart(mus
 
 @pytest.mark.endurance
 def test_a_startup_times_out_only_after_its_progress_stops(muster):
+    """Only the timeout event quotes the progress. On a busy machine, an earlier attempt may time out in its imports."""
     job = muster.submit(DENSE, params={"hang_after": 25}, limits={"start": 15}, ranks=ONE)
     try:
         eventually(lambda: has_code(muster.client.job(job)["reason"], "progress_loading", done=25, total=25), 60)
-        assert not has_event(muster, job, "not_ready")
-        eventually(lambda: has_event(muster, job, "not_ready"), 30)
+        assert not has_event(muster, job, "progress_loading")
+        eventually(lambda: has_event(muster, job, "progress_loading"), 30)
     finally:
         muster.client.cancel(job)
         muster.client.wait(job, 60)
