@@ -11,9 +11,6 @@ from tests.numerics.runs import SPREAD, train_wrapped
 
 pytestmark = [pytest.mark.mindspore]
 endurance = pytest.mark.endurance
-mindspore_leaks = pytest.mark.xfail(
-    reason="PyNative operators on CPUs leak 512 bytes per scalar argument", raises=AssertionError, strict=True
-)
 MAX_RSS_GROWTH = 2 << 20
 """Bytes. This allows for heap fragmentation, and for the window of step times."""
 
@@ -24,7 +21,7 @@ MAX_RSS_GROWTH = 2 << 20
         ("blocks", 150, {}),
         pytest.param("blocks", 5000, {}, marks=endurance),
         pytest.param("blocks", 5000, {"stages": 2}, marks=endurance),
-        pytest.param("eager", 5000, {}, marks=[endurance, mindspore_leaks]),
+        pytest.param("eager", 5000, {}, marks=endurance),
     ],
     ids=["short", "long", "pipeline", "eager"],
 )
@@ -49,7 +46,10 @@ import psutil
 from mindspore import ops
 from workers.compute.blocks import autograd
 from workers.compute.blocks.tape import Variable
+from workers.compute.device.runtime import choose_device, set_mode
 
+choose_device(1)
+set_mode("eager")
 loss, rng = ops.SparseSoftmaxCrossEntropyWithLogits(), np.random.default_rng(0)
 gc.disable()  # a collection would stop tracking the leaked tuples
 for _ in range(2):
@@ -59,11 +59,13 @@ for _ in range(2):
         with autograd.running_eagerly(records=True):
             output = loss(autograd.Alias.apply(logits), labels)
         autograd.backpropagate([(output, np.ones((), np.float32))], [logits], keeps_tape=True)
+    for _ in range(5000):
+        ops.matmul(logits, logits).sum(0)
     print(psutil.Process().memory_info().rss, sum(type(item) is tuple for item in gc.get_objects(0)))
 """
 
 
-def test_eager_passes_keep_no_kernel_per_label_and_no_tuple_per_alias():
+def test_eager_passes_leak_no_kernels_tuples_or_scalar_arguments():
     output = subprocess.check_output([sys.executable, "-c", EAGER_PASSES], cwd=ROOT, text=True)
     before, after = np.loadtxt(output.splitlines()[-2:])
     rss, tuples = after - before

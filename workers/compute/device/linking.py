@@ -29,6 +29,19 @@ class Region:
     path: Path
 
 
+def rebind_import(prefix: str | tuple[str, ...], symbol: bytes, replacement: ctypes.c_void_p) -> bool:
+    """Replace an imported function in the libraries whose file names start with `prefix`.
+
+    Returns False if such libraries are loaded and none of them imports the symbol.
+    """
+    regions = list_regions()
+    paths = {region.path for region in regions if region.path.name.startswith(prefix)}
+    slots = [slot for path in paths for slot in find_slots(open_loaded(path), symbol)]
+    for slot in slots:
+        write_slot(slot, replacement, regions)
+    return bool(slots) or not paths
+
+
 def list_regions() -> list[Region]:
     """Return this process's mappings of files."""
     regions = []

@@ -9,6 +9,7 @@ from functools import cache
 import mindspore as ms
 
 from workers.compute.device.npu import Ascend, choose_npu
+from workers.compute.device.scalar_leak import patch_scalar_leak
 from workers.compute.device.thread_pools import pin_thread_pools
 from workers.messages.reason import Reason
 from workers.wire.protocol import THREAD_POOL, Execution
@@ -38,6 +39,7 @@ def set_mode(execution: Execution) -> None:
         ms.runtime.launch_blocking()  # or the dispatch threads spin, and operators are several times slower
         if ms.get_context("device_target") == "CPU":
             _dispatch_inline()
+            patch_scalar_leak()
 
 
 def _dispatch_inline() -> None:

@@ -10,7 +10,7 @@ import platform
 
 import mindspore as ms
 
-from workers.compute.device.linking import LIBC, find_slots, list_regions, open_loaded, write_slot
+from workers.compute.device.linking import LIBC, rebind_import
 from workers.messages.reason import Reason
 
 MAX_THREADS = 4
@@ -71,13 +71,7 @@ def _rebind_core_count(prefix: str, symbol: bytes, cores: int) -> bool:
 
 def _rebind(prefix: str, symbol: bytes) -> bool:
     """Replace an imported function with `pthread_getconcurrency`, which has no side effects."""
-    replacement = ctypes.cast(LIBC.pthread_getconcurrency, ctypes.c_void_p)
-    regions = list_regions()
-    paths = {region.path for region in regions if region.path.name.startswith(prefix)}
-    slots = [slot for path in paths for slot in find_slots(open_loaded(path), symbol)]
-    for slot in slots:
-        write_slot(slot, replacement, regions)
-    return bool(slots) or not paths
+    return rebind_import(prefix, symbol, ctypes.cast(LIBC.pthread_getconcurrency, ctypes.c_void_p))
 
 
 def _flush_denormals() -> None:
