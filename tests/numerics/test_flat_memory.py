@@ -59,13 +59,15 @@ for _ in range(2):
         with autograd.running_eagerly(records=True):
             output = loss(autograd.Alias.apply(logits), labels)
         autograd.backpropagate([(output, np.ones((), np.float32))], [logits], keeps_tape=True)
-    for _ in range(5000):
-        ops.matmul(logits, logits).sum(0)
+    for _ in range(40):
+        for _ in range(100):
+            ops.tril(ops.matmul(logits, logits)).sum(0)
+        autograd.clear_shape_cache()
     print(psutil.Process().memory_info().rss, sum(type(item) is tuple for item in gc.get_objects(0)))
 """
 
 
-def test_eager_passes_leak_no_kernels_tuples_or_scalar_arguments():
+def test_eager_passes_leak_no_kernels_tuples_shapes_or_scalar_arguments():
     output = subprocess.check_output([sys.executable, "-c", EAGER_PASSES], cwd=ROOT, text=True)
     before, after = np.loadtxt(output.splitlines()[-2:])
     rss, tuples = after - before

@@ -200,6 +200,14 @@ def backpropagate(
     return [None if gradient is None else to_array(gradient) for gradient in found]
 
 
+def clear_shape_cache() -> None:
+    """Free the shapes that many uncompiled operators cache per tensor. Call it while no tape is in use.
+
+    MindSpore clears this cache within `mindspore.grad`, which `backpropagate` bypasses.
+    """
+    ms.grad(lambda x: x)(Tensor(0.0))
+
+
 def to_array(tensor: Tensor) -> Array:
     """Return a tensor's values as a contiguous array, without a copy if possible."""
     return np.asarray(tensor.asnumpy(), order="C")

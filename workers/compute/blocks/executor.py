@@ -4,6 +4,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import count
 
 import numpy as np
 from mindspore import Tensor
@@ -23,6 +24,9 @@ from workers.messages.reason import Reason
 from workers.numerics.placement import OutputId
 from workers.numerics.state import Array
 from workers.wire.activity import Activity
+
+SHAPE_CACHE_INTERVAL = 16
+"""The shape cache is cleared once per this many backward passes that leave no micro-batch in flight."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +55,7 @@ class BlockExecutor:
             seconds
         )
         self._in_flight = dict[object, StagePass]()
+        self._drains = count()
 
     def needs_samples(self, run: int) -> bool:
         """See Executor.needs_samples. Every stage derives masks and positions from the columns itself."""
@@ -73,6 +78,8 @@ class BlockExecutor:
         with self.model.restoring_buffers():
             result = stage.run_backward(received)
         del self._in_flight[run, batch.key]
+        if not self._in_flight and next(self._drains) % SHAPE_CACHE_INTERVAL == 0:
+            autograd.clear_shape_cache()
         return result
 
     def evaluate(self, batch: MicroBatch, run: int, received: Array | None) -> Array:
