@@ -4,6 +4,7 @@ import hashlib
 import threading
 import tracemalloc
 from contextlib import contextmanager
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -91,7 +92,10 @@ def assert_fence_blocks(saver):
 def allocating_at_most(size):
     tracemalloc.start()
     try:
-        yield
+        with patch(
+            "sys.intern", str
+        ):  # pathlib may otherwise resize the table of interned strings, which has megabytes
+            yield
         assert tracemalloc.get_traced_memory()[1] <= size
     finally:
         tracemalloc.stop()
