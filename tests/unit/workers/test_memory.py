@@ -124,7 +124,7 @@ def test_a_large_buffer_is_read_where_it_lies_and_a_small_one_is_sent() -> None:
 
 def test_what_was_read_while_its_owner_left_is_not_believed() -> None:
     """A rank that was stopped within a reduce wakes, and the memory holds another step."""
-    has_left = threading.Event()
+    has_mapped, has_left = threading.Barrier(2), threading.Event()
 
     def act(rank: Rank, group: HostGroup) -> str:
         assert group.memory is not None
@@ -132,6 +132,7 @@ def test_what_was_read_while_its_owner_left_is_not_believed() -> None:
         mine, box = group.memory.floats(size), np.zeros(size, np.float32)
         group.exchange({peer: Outgoing(b"here")}, {peer: ()})
         came = group.exchange({peer: Outgoing(b"part", [as_bytes(mine)])}, {peer: [as_bytes(box)]})
+        has_mapped.wait(10)  # the owner's memory is freed when it returns
         if rank.rank == 1:
             group.close()
             mine[:] = 9

@@ -92,9 +92,7 @@ def assert_fence_blocks(saver):
 def allocating_at_most(size):
     tracemalloc.start()
     try:
-        with patch(
-            "sys.intern", str
-        ):  # pathlib may otherwise resize the table of interned strings, which has megabytes
+        with patch("sys.intern", str):  # pathlib may otherwise resize the large table of interned strings
             yield
         assert tracemalloc.get_traced_memory()[1] <= size
     finally:
