@@ -96,8 +96,8 @@ class Layout(Section):
     tensor: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] = 1
     """Tensor-parallel degree: the number of ranks each `ctx.Sum` is split across. Alias: `tensor_parallel`."""
     stages: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] = 1
-    """Pipeline-parallel degree: the number of pipeline stages into which the network, an `nn.SequentialCell`, is
-    partitioned. Alias: `pipeline_parallel`.
+    """Pipeline-parallel degree: the number of pipeline stages into which the network is partitioned. With
+    `execution: graph`, the network must be an `nn.SequentialCell`. Alias: `pipeline_parallel`.
     """
     schedule: Literal["1f1b", "gpipe", "interleaved"] = "1f1b"
     """Pipeline schedule. 1f1b needs less activation memory than gpipe. interleaved gives each rank two virtual stages,
@@ -285,7 +285,8 @@ class Limits(Section):
     step: Timeout = 60
     """Hang timeout, in seconds, for a rank that makes no progress while its peers wait. If the rank uses no CPU time,
     half of it applies to data loading and a sixth to computation. It is multiplied by 10 for a checkpoint save, and by
-    60 for evaluation, compilation and single-rank jobs. Never shorter than 20 typical steps.
+    60 for evaluation, compilation and single-rank jobs. Never shorter than 20 typical steps. The unscaled value also
+    limits the state transfer of a live layout change.
     """
     stop: Timeout = 120
     """Shutdown timeout, in seconds: the time allowed for leaving ranks to finish the checkpoint in progress."""

@@ -1,1 +1,1 @@
-"""Checkpoint storage in a directory shared by all nodes."""
+"""Storage of checkpoints, job results and profiler traces in a directory shared by all nodes."""

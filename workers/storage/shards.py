@@ -95,7 +95,7 @@ class FrozenStore:
                 sha256 = self._verified[key][1] if key in self._verified else read_sha256(self._storage, key)
             except CorruptFile as error:
                 self._corrupt.add(key)
-                raise StorageError(Reason.of("refused_read", key=key, why=error)) from error
+                raise StorageError(Reason.of("frozen_file_corrupt", key=key, why=error)) from error
             except StorageError:
                 self._excluded.update(piece["tensors"])  # the file may be intact, so it must not be deleted
                 raise

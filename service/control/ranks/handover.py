@@ -40,7 +40,7 @@ def failed_handover(draft: Draft) -> Reason | None:
     deadline = after.planned_at + timedelta(seconds=draft.job.spec.limits.step)
     draft.requeue_at(deadline)
     if draft.now >= deadline:
-        found.append(Reason.of("late"))
+        found.append(Reason.of("handover_timeout"))
     return next((text for text in found if text is not None), None)
 
 

@@ -36,11 +36,57 @@ A code that is part of a longer message is shown in **bold** within a typical on
 | `{now}`, `{then}` | The current layout or time, and the one it is compared with. |
 | `{room}` | The resources per rank, then the free capacity: `needs 2 × {cpu 4}; free: node-a cpu 6`. |
 | `{outcome}` | A [failure kind](../concepts/jobs.md#failure-kinds). |
-| `{phase}` | The rank's [activity](../concepts/jobs.md#jobs), such as `fetch` or `compute`. |
+| `{phase}` | The rank's [activity](#names-in-messages), such as `fetch` or `compute`. |
 | `{wish}` | The spec field that requires something, such as `layout.stages`. |
 | `{entry}` | The program's entry point, such as `program:build`. |
 | `{key}` | A file's path within the checkpoint storage. |
 | `{seen}` | A rank's stack trace or last output. |
+
+## What happens next
+
+| Message | Consequence |
+|---|---|
+| A `NOTE` or `DIVERGENCE` event | Training continues. |
+| A `TROUBLE` event | The job waits or retries. |
+| A `JOIN_FAILED` event | The running ranks continue, and Muster starts another rank after a backoff. |
+| A crash, hang, lost node or storage error | Retried within the [budget](../guides/jobs.md#limiting-retries). |
+| An exception within a step | The step is retried. The job fails if the exception repeats. |
+| An invalid program, a non-finite loss, or inconsistent state | The job fails without a retry. |
+| A program that does not support a new layout | The job keeps its previous layout. |
+
+A job's spec is immutable. To change a field that a message names, submit a new job or
+[clone this one](../guides/jobs.md#resuming-training).
+
+## Names in messages
+
+Uppercase names are [job phases](../concepts/jobs.md#job-phases), [failure kinds](../concepts/jobs.md#failure-kinds) or
+event kinds. `kill`, `stop`, `drain`, `node`, `partition` and `controller` are
+[drill faults](../guides/jobs.md#injecting-faults).
+
+| Activity | The rank is |
+|---|---|
+| `fetch` | Loading a micro-batch. |
+| `compute`, `compile` | Running the forward and backward passes, or compiling them for new shapes. |
+| `send` | Exchanging partial sums or activations, or waiting for a peer to do so. |
+| `gather` | All-gathering the reduced gradients, or waiting for its peers' checkpoint shards. |
+| `apply` | Running the optimizer step. |
+| `evaluate`, `save`, `idle` | Evaluating, writing a checkpoint, or between steps. |
+
+| Rank state | The rank is |
+|---|---|
+| `installing`, `starting`, `importing` | Installing requirements, starting its process, or importing libraries. |
+| `building`, `compiling` | Running `build`, or compiling and running the startup probe. |
+| `ready`, `forming` | Waiting for the rendezvous, or taking part in it. |
+| `training`, `evaluating`, `saving` | Running steps, an evaluation or a checkpoint save. |
+| `parked` | Waiting for the next generation, with its state in memory. |
+| `finished`, `stopped`, `failed` | Done with all steps, stopped on request, or stopped by an error. |
+| `ending`, `ended`, `dead` | Being terminated, terminated, or lost with its host. |
+
+| Node health check | What is timed before a rank starts |
+|---|---|
+| `compute`, `memory` | A matmul, and a memory copy. |
+| `disk` | A write to the node's local disk. |
+| `storage` | A read from the shared storage. |
 """
 ERROR_SECTIONS = {
     "failures.json": "Rank, node and storage failures",
@@ -62,9 +108,12 @@ NESTED = {
     "free.rooms": "less_elsewhere no_node no_other_node",
     "memory_node.remedy": "memory_use_layout memory_no_layout",
     "memory_rank.remedy": "memory_use_layout memory_no_layout",
+    "handover_failed.why": "handover_timeout",
     "hangs.how": "hangs_stopped hangs_silent",
     "hangs_in.how": "hangs_idle hangs_busy",
-    "heard_optimizer_layout.why": "heard_optimizer_(coupled|whole_tensor|positional|untraceable)",
+    "heard_optimizer_layout.why": (
+        "heard_optimizer_(coupled|whole_tensor|positional|untraceable) optimizer_reads_values"
+    ),
     "heard_optimizer_untraceable.what": "heard_optimizer_(loop|nesting|dispatch|python)",
     "heard_resume_inexact.why": "heard_resume_(weights_only|rescaled|seeks)",
     "heard_resume_left_alone.why": "heard_resume_(requested|sink)",
@@ -74,6 +123,7 @@ NESTED = {
         " heard_resume_(independent_ranks|inspection_failed|too_many_calls)"
     ),
     "heard_skipped.why": "heard_size heard_unreadable missing_piece other_checksum",
+    "heard_unsaved.why": "frozen_file_corrupt",
     "held.holders": "holds holds_pinned gives_back pause_frees more_hold",
     "host_gone.why": "node_gone rank_gone node_unresponsive processes_unkillable",
     "host_is.state": "not_there",
@@ -105,6 +155,8 @@ CONTEXTS = {
     ),
     "*A job waits for capacity:* {}": "needs held",
     "*A job waits for capacity:* needs {ranks} × …; {}": "free closed whole_cluster kept_for",
+    "*An error if the limit is the node's memory, a note if it is `resources.memory`:* {}": "memory_graph",
+    "*Only from older releases:* {}": "refused_few_shares refused_positions",
     "*Autoscaling:* {}": "asked_back room_lost no_faster no_gain no_time grows",
     "*A rank or job failed:* {}": "failed failed_last of_rank counted evidence",
     "*Why a generation started:* {}": "first_start resumed",

@@ -228,7 +228,7 @@ def test_ranks_of_a_chosen_layout_that_do_not_take_over_cost_no_restart() -> Non
         begun.job.spec.layout,
         planned.next.layout,
     )
-    assert str(late.events[0].text) == (Reason.of("layout_refused", why=Reason.of("late")))
+    assert str(late.events[0].text) == (Reason.of("layout_refused", why=Reason.of("handover_timeout")))
 
 
 def test_a_layout_that_is_left_to_muster_later_is_stored_so_that_the_job_can_be_read() -> None:

@@ -291,7 +291,7 @@ def test_the_budget_ends_a_job() -> None:
     past = tuple(PastFailure("RANK_CRASH", step, "rank 0 ended with signal 9 and no end record") for step in range(5))
     decision = turn(running(), live(), two_hosts(), {1: report(1), 2: killed(2)}, past=past)
     assert decision.job.ending is Phase.FAILED
-    assert "6 of 5" in decision.job.reason
+    assert "failure 6, retry limit 5" in decision.job.reason
 
 
 def test_a_program_that_does_not_import_is_never_retried() -> None:

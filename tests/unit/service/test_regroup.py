@@ -87,7 +87,10 @@ def test_survivors_are_planned_at_once_and_nobody_else_is_ended() -> None:
     assert decision.generation is not None
     assert (decision.generation.state, decision.generation.outcome) == (GenerationState.LIVE, "RANK_CRASH")
     kinds = [(event.kind, event.text) for event in decision.events]
-    assert ("RANK_CRASH", Reason.of("crashed", rank=1, how="signal 9") + " (1 of 5 RANK_CRASH failures)") in kinds
+    assert (
+        "RANK_CRASH",
+        Reason.of("crashed", rank=1, how="signal 9") + " (RANK_CRASH failure 1, retry limit 5)",
+    ) in kinds
 
 
 def test_one_whose_host_is_silent_since_the_controller_began_holds_up_nobody() -> None:

@@ -1,4 +1,4 @@
-"""Add degraded layouts, for a job's only replica or a generation's last one."""
+"""Add the full layout that a degraded job returns to, and the layout of a generation's degraded replica."""
 
 import sqlalchemy as sa
 from alembic import op
