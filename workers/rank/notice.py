@@ -4,6 +4,7 @@ The rank reports the notice and keeps training until a new plan lets it leave gr
 """
 
 import contextlib
+import ctypes
 import os
 import select
 import signal
@@ -14,6 +15,7 @@ from workers.messages.reason import Reason
 
 _before = threading.local()
 """Each thread's signal mask before a fork."""
+_signal_stack = ctypes.create_string_buffer(1 << 17)
 
 
 def on_notice(tell: Callable[[str], None]) -> Callable[[], None]:
@@ -24,6 +26,7 @@ def on_notice(tell: Callable[[str], None]) -> Callable[[], None]:
 
     Returns a function that waits until all signals received so far have been delivered.
     """
+    _install_signal_stack()
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
@@ -47,6 +50,16 @@ def has_own_handler() -> bool:
     """Return whether user code has installed its own SIGTERM handler."""
     handler = signal.getsignal(signal.SIGTERM)
     return callable(handler) and handler is not _take
+
+
+def _install_signal_stack() -> None:
+    """Give signal handlers their own stack on the main thread, which is the first choice for a process's signals.
+
+    On the interrupted stack, a signal that arrives within oneDNN's matmul corrupts the heap.
+    """
+    stack = (ctypes.c_size_t * 3)(ctypes.addressof(_signal_stack), 0, len(_signal_stack))  # address, flags, size
+    if ctypes.CDLL(None, use_errno=True).sigaltstack(stack, None):
+        raise OSError(ctypes.get_errno(), "cannot install a signal stack")
 
 
 def _take(number: int, frame: object) -> None:
