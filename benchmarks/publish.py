@@ -16,6 +16,9 @@ ON_REQUEST = ("compress", "environments", "false_alarms", "memory_wall", "soak")
 OWN_PAGE = ("operators",)
 """Benchmarks whose table is a reference page."""
 HEADLINES = {
+    "SmolLM2-135M, step of 8 × 256 tokens": "SmolLM2-135M 单步耗时（8 × 256 个 token）",
+    "SmolLM2-135M, peak memory": "SmolLM2-135M 内存峰值",
+    "SmolLM2-135M, submit to first step": "SmolLM2-135M 从提交到开始训练的耗时",
     "MLP step, 2 ranks on one node": "MLP 单步耗时，单节点 2 个 rank",
     "GPT micro-batch, one rank": "GPT 单个 micro-batch 耗时，1 个 rank",
     "Training blocked by a 500 MB checkpoint, 1000 ms steps": "保存 500 MB 检查点时的训练阻塞时间（每步 1000 ms）",
