@@ -52,6 +52,7 @@ def test_a_program_imports_the_sdk_and_the_type_of_its_context(installed: Path, 
     assert ended.stdout == "Context set()\n", ended.stderr
 
 
+@pytest.mark.slow
 def test_a_type_checker_follows_the_installed_package(installed: Path, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
     (tmp_path / "mypy.ini").write_text(PLAIN)

@@ -102,6 +102,7 @@ def test_durations(bench, muster, monkeypatch):
     assert deadlines == [120, 45]
 
 
+@pytest.mark.slow
 def test_jobs_are_found_by_unique_name_or_id_prefix(bench, muster):
     bench.save(bench.submit(name="模型 a").json()["id"])
     assert "(j1)" in muster("status", "j")

@@ -102,6 +102,7 @@ def test_what_was_acceptable_once_is_not_judged_anew_and_leaves_nothing(bench: B
     assert {name.split("/")[1] for name in bench.storage.list("jobs")} == {made.json()["id"]}
 
 
+@pytest.mark.slow
 def test_a_huge_table_of_contents_is_refused_before_it_is_read() -> None:
     memory = BytesIO()
     with zipfile.ZipFile(memory, "w") as archive:

@@ -35,6 +35,7 @@ def test_the_version_is_that_of_the_project() -> None:
     assert CliRunner().invoke(app, ["--version"]).output.startswith(f"muster {declared} (MindSpore 2.")
 
 
+@pytest.mark.slow
 def test_modules_of_the_folder_where_it_is_called_do_not_stand_in_its_way(tmp_path: Path) -> None:
     made = re.search(r"printf '(.+)' .+> \$\(BIN\)/muster", (ROOT / "Makefile").read_text())
     assert made is not None

@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from api.rest.routes.pages import WEB
 from service.control.state.observation import Node
 from tests.builders import write
@@ -96,6 +98,7 @@ def told_of_wishes(bench: Bench) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_what_the_api_says_of_a_form_or_a_wish_is_known_in_chinese(bench: Bench, tmp_path: Path) -> None:
     """Each of these sentences by what leads to it, so that none changes without its translation."""
     write(tmp_path / "code", broken="def build(:\n")

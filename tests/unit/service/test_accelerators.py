@@ -71,6 +71,7 @@ def test_the_figures_of_papers_are_met(tables: dict[str, list[float]], limit: fl
         assert mean(abs(factor - 1) for factor in factors) <= limit, name
 
 
+@pytest.mark.slow
 def test_a_model_that_needs_more_than_there_is_does_not_fit() -> None:
     assert plans(GPT3, on_a100(), 512, 1536)[0].fits
     assert not any(plan.fits for plan in plans(GPT3, on_a100(), 8, 8)), "its weights alone have 350 GB"
@@ -97,6 +98,7 @@ def test_a_step_is_as_long_as_its_stages_were_said_to_make_it() -> None:
         assert stages.step(stages.deal(cut.layers)) == pytest.approx(step_seconds(GPT3, of, cut, on_a100()))
 
 
+@pytest.mark.slow
 def test_a_stage_computes_again_only_what_has_no_room() -> None:
     """The first stages keep more shards than the last ones."""
     plan = next(plan for plan in plans(GPT3, on_a100(), 512, 1536) if len(set(plan.cut.recompute)) > 1)

@@ -32,6 +32,7 @@ def problems(draw: st.DrawFn) -> Stages:
 
 @given(problems())
 @settings(max_examples=500, deadline=None)
+@pytest.mark.slow
 def test_dynamic_programming_finds_what_trying_everything_finds(of: Stages) -> None:
     best, found = exhaustive(of), dynamic(of)
     assert (best is None) == (found is None)

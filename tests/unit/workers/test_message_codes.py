@@ -32,6 +32,7 @@ def send_to_controller(report):
     return decode(HostReport, encode(HostReport(1, 1, "node", 1, 1, at_host, None, 0))).rank
 
 
+@pytest.mark.slow
 def test_reported_errors_are_not_raised_with_literal_text():
     raised = [
         (f"{path.name}:{node.lineno}", node.args[-1])

@@ -60,6 +60,7 @@ assert load("program:build", Path(sys.argv[1])).__annotations__ == {"ctx": Conte
 """
 
 
+@pytest.mark.slow
 def test_a_program_may_import_the_type_of_its_context_whatever_modules_it_has(tmp_path: Path) -> None:
     """Its own `tests` hide the checkout, where `muster` is."""
     (tmp_path / "tests").mkdir()

@@ -203,6 +203,7 @@ def test_a_script_that_makes_no_step_ends(tmp_path: Path) -> None:
     assert (len(weights), checkpoint) == (64, 0)
 
 
+@pytest.mark.slow
 def test_a_checkpoint_that_is_asked_for_while_steps_are_made_again_is_made_once(tmp_path: Path) -> None:
     """It is asked for from the newest step on that was seen, which lies far ahead."""
     channel = Channel()
