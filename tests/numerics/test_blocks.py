@@ -16,11 +16,12 @@ from tests.numerics.runs import train
 pytestmark = [pytest.mark.mindspore]
 CODE = ROOT / "tests" / "programs" / "architectures"
 MAX_RANKS = 4
-TRAINED_IDIOMS = "CustomGradient", "Jitted", "Padded", "DynamicShape", "Routed", "Teacher"
+TRAINED_IDIOMS = "CustomGradient", "Jitted", "Padded", "DynamicShape", "Routed", "Teacher", "Toggled", "GradientHooks"
 REFUSED_IDIOMS = {
     "eager:Auxiliary:none:2": "blocks_side_channel",
     "eager:Auxiliary:all": "blocks_side_channel",
     "blocks:Auxiliary": "blocks_compiled_attribute",
+    "blocks:AssignedMask": "blocks_assigned_attribute",
     "eager:Counter": "blocks_python_state",
     "eager:Undeclared": "refused_forward_changes",
     "blocks:Undeclared": "refused_forward_changes",
@@ -62,7 +63,7 @@ def test_gradients_and_buffers_match_plain_mindspore(cases, tmp_path):
 
 def test_pynative_idioms_are_trained_correctly_or_refused(tmp_path):
     trained = [f"{mode}:{case}" for mode in ("eager", "blocks") for case in TRAINED_IDIOMS]
-    trained += ["eager:Uncompilable", "eager:Auxiliary"]
+    trained += ["eager:Uncompilable", "eager:Auxiliary", "eager:SameArgument"]
     found = run_cases([*trained, *REFUSED_IDIOMS], tmp_path)
     assert find_errors(found, trained) == {}
     assert {

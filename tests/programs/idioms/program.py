@@ -143,6 +143,51 @@ class DetachedWeight(Network):
         return super().construct(x) + ops.stop_gradient(self.first.dense.bias)
 
 
+class AssignedMask(Network):
+    def construct(self, x):
+        for layer in self.layers:
+            layer.mask = x > 0
+            x = layer(x)
+        return x
+
+
+class ModeDependent(Layer):
+    def construct(self, x):
+        return self.dense(x) * (2.0 if self.training else 1.0)
+
+
+class Toggled(Network):
+    def __init__(self):
+        super().__init__(ModeDependent)
+
+    def construct(self, x):
+        return self.layers[0].set_train(False)(x) + self.layers[0].set_train()(x)
+
+
+class GradientHooks(Network):
+    def __init__(self):
+        super().__init__()
+        self.first.dense.weight.register_hook(lambda gradient: gradient * 3)
+
+    def construct(self, x):
+        x = self.first(x)
+        x.register_hook(lambda gradient: -gradient)
+        return self.layers[0](x)
+
+
+class Comparing(Layer):
+    def construct(self, query, key):
+        return self.dense(query) if query is key else key
+
+
+class SameArgument(Network):
+    def __init__(self):
+        super().__init__(Comparing)
+
+    def construct(self, x):
+        return self.layers[0](x, x)
+
+
 def make_network(case):
     kind = globals()[case]
     return kind() if issubclass(kind, Network) else Network(kind)

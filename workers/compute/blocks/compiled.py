@@ -6,7 +6,6 @@ MindSpore keeps the first run's addresses in some graphs, so the weights of thos
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import count
 from typing import Any
 
 import numpy as np
@@ -17,7 +16,7 @@ from workers.compute.blocks import autograd
 from workers.compute.blocks.memory import generate_values
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
-from workers.compute.blocks.trees import TENSOR, Tree, flatten
+from workers.compute.blocks.trees import Tree, flatten
 from workers.compute.cells.serialization import try_export
 from workers.compute.engine.side_effects import READ_ONLY, digest_arrays
 from workers.compute.optimizers.eager.memory import allocate_like
@@ -100,7 +99,7 @@ class CompiledBlock:
         function = _make_function(template.function, tree, [item.requires_grad for item in inputs], described)
         with _tracking_trained(known.values()):
             self._graph = autograd.Graph(function, [*(item.make_leaf() for item in inputs), self._marker])
-        self._output_tree = _to_tree(described[-1])
+        self._output_tree = flatten(_make_example(described[-1]))[1]
 
     def _supports_rebinding(self, inputs: Sequence[Variable]) -> bool:
         """Run on generated weights and then on the template's, and return whether the results follow the change."""
@@ -149,8 +148,7 @@ def _make_function(call: Any, tree: Tree, gradients: Sequence[bool], described: 
     The tape fails on a None among a graph's outputs, and gives zero gradients for a dict.
     """
     assert tree.children is not None
-    positions = count()
-    build_args, build_kwargs = (_make_builder(child, positions, gradients) for child in tree.children)
+    build_args, build_kwargs = (_make_builder(child, gradients) for child in tree.children)
     has_kwargs = bool(tree.children[1].children)
 
     def store(description: Any) -> int:
@@ -167,11 +165,11 @@ def _make_function(call: Any, tree: Tree, gradients: Sequence[bool], described: 
     return run_block
 
 
-def _make_builder(tree: Tree, positions: Iterator[int], gradients: Sequence[bool]) -> Builder:
+def _make_builder(tree: Tree, gradients: Sequence[bool]) -> Builder:
     """Return a compilable function that builds a plain value from flat tensors."""
-    position = next(positions) if tree.kind is Tensor else -1
+    position = tree.keys[0] if tree.kind is Tensor else -1
     is_constant, keys, value = position >= 0 and not gradients[position], tree.keys, tree.value
-    children = tuple(_make_builder(child, positions, gradients) for child in tree.children or ())
+    children = tuple(_make_builder(child, gradients) for child in tree.children or ())
 
     def build_tensor(batch: Any) -> Any:
         return ops.stop_gradient(batch[position]) if is_constant else batch[position]
@@ -214,13 +212,13 @@ def _describe(value: Any) -> Any:
     return "constant", value
 
 
-def _to_tree(description: Any) -> Tree:
+def _make_example(description: Any) -> Any:
     match description:
         case ("tensor",):
-            return TENSOR
+            return Tensor(0)
         case ("constant", value):
-            return flatten(value)[1]
+            return value
         case ("dict", items, keys):
-            return Tree(dict, tuple(map(_to_tree, items)), keys, {})
+            return dict(zip(keys, map(_make_example, items), strict=True))
         case _:
-            return Tree(tuple if description[0] == "tuple" else list, tuple(map(_to_tree, description[1])))
+            return (tuple if description[0] == "tuple" else list)(map(_make_example, description[1]))

@@ -170,8 +170,11 @@ class StagePass(ForwardPass):
         begin, shared, compute = len(segments), len(tape.shared), partial(self.compute, index, block, inputs, tree)
         outputs, output_tree = compute()
         tape.refuse_overwrites(shared)
+        state = block.capture_state()
 
         def recompute() -> None:
+            if changes := state.find_changes():
+                raise ProgramError(Reason.of("blocks_assigned_attribute", name=next(iter(changes))))
             for item, values in buffers:
                 item.asnumpy()[...] = values
             with self.intercepting():

@@ -77,7 +77,7 @@ class ForwardPass:
         inputs, labels = (columns, []) if self.is_training and program.loss is None else (columns[:-1], columns[-1:])
         small = (store.parameters[name] for name, array in store.arrays.items() if array.size <= MAX_WATCHED_SIZE)
         self.watch([item for item in small if not autograd.needs_gradient(item)])
-        with self.intercepting():
+        with self.intercepting(), _restoring_modes(self.blocks.structure.cells):
             self._reseed()
             outputs = self.autocast(partial(_run_network, program.network, inputs))
             self._call(Block(LOSS, self._compute_results, {}), (outputs, *labels), {})
@@ -123,7 +123,7 @@ class ForwardPass:
         return CALL_CELL(cell, *args, **kwargs)
 
     def _call(self, block: Block, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        tensors, tree = flatten((args, kwargs))
+        tensors, tree = flatten((args, kwargs), merges=True)
         if len(self._position) > 1:
             outputs, tree = self._execute(block, self.tape.cut(tensors), tree)
         else:
@@ -157,12 +157,13 @@ class ForwardPass:
         args, kwargs = unflatten(tree, given)
         function = partial(CALL_CELL, block.function) if block.cells else block.function
         tensors, output_tree = flatten(function(*args, **kwargs))
-        after, tree_after = flatten((args, kwargs))
+        after, tree_after = flatten((args, kwargs), merges=True)
         if tree_after != tree or [*map(id, after)] != [*map(id, given)]:  # the caller would not see the change
             raise ProgramError(Reason.of("blocks_changed_argument", block=block.path))
         return self.tape.cut(tensors), output_tree
 
     def _run_compiled(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
+        block.refuse_assignments(self.is_training)
         records = autograd.is_recording() and (block.is_trained or any(item.requires_grad for item in inputs))
         key = (*self.describe_call(block, inputs, tree), records)
         with autograd.recording(records):
@@ -205,6 +206,18 @@ class ForwardPass:
             cell.key.asnumpy().view(np.uint32)[...] = xxhash.xxh32_intdigest(position, number)
         random.seed(seed := xxhash.xxh32_intdigest(position))
         np.random.seed(seed)
+
+
+@contextmanager
+def _restoring_modes(cells: Sequence[Any]) -> Iterator[None]:
+    """Undo the `set_train` calls of a pass. A pipeline stage ends before user code can undo them itself."""
+    modes = [cell.training for cell in cells]
+    try:
+        yield
+    finally:
+        for cell, mode in zip(cells, modes, strict=True):
+            if cell.training != mode:
+                cell.add_flags(training=mode)
 
 
 def _run_network(network: nn.Cell, columns: Sequence[Tensor]) -> Any:

@@ -1,39 +1,58 @@
-"""Detection of Python state that a forward pass changes, which checkpoints and other ranks would not see."""
+"""Detection of changes to Python state, which graphs, checkpoints and other ranks would not see."""
 
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from logging import Logger
+from types import ModuleType
 from typing import Any
 
+import numpy as np
 from mindspore import Tensor, nn
 
 from workers.compute.blocks.kinds import CONTENTS, list_attributes
+from workers.program import Context
+
+Variable = tuple[Mapping[str, Any], str]
+"""A module's namespace, and a name in it."""
+IGNORED = CONTENTS - {"_buffers"} | {"_func_graph_flags"}
+MAX_DEPTH, MAX_ITEMS = 3, 64
+"""Deeper values are not compared, and of larger containers only the length is."""
 
 
 class PythonState:
-    """A shallow snapshot of the attributes of named objects."""
+    """A snapshot of the attributes of named objects, and of global variables. Tensors compare by identity."""
 
-    def __init__(self, owners: Iterable[tuple[str, Any]]) -> None:
-        self._owners, self._kept = list(owners), list[Any]()
-        self._before = dict(self._read())
+    def __init__(self, owners: Iterable[tuple[str, Any]], variables: Iterable[Variable] = ()) -> None:
+        self._owners, self._variables = list(owners), list(variables)
+        self._tensors = list[Any]()  # keeps their ids unique
+        self._before = {key: _summarize(value, self._tensors) for key, value in self._read()}
 
     def find_changes(self) -> dict[str, bool]:
         """Return the attributes that have changed, and for each whether it is a number."""
-        return {name: isinstance(value, str) for name, value in self._read() if self._before.get(name) != value}
+        changed = ((key, value) for key, value in self._read() if self._before.get(key) != _summarize(value, []))
+        return {name: isinstance(value, int | float) for (_, name), value in changed}
 
-    def _read(self) -> Iterator[tuple[str, Hashable]]:
+    def _read(self) -> Iterator[tuple[tuple[int, str], Any]]:
         for path, owner in self._owners:
-            attributes = (
-                list_attributes(owner) if isinstance(owner, nn.Cell) else getattr(owner, "__dict__", {}).items()
-            )
-            for name, value in attributes:
-                if (name == "_buffers" or name not in CONTENTS) and name != "_func_graph_flags":
-                    yield f"{path}.{name}", self._summarize(value)
+            found = list_attributes(owner) if isinstance(owner, nn.Cell) else getattr(owner, "__dict__", {}).items()
+            yield from (((id(owner), f"{path}.{name}"), value) for name, value in found if name not in IGNORED)
+        yield from (((id(namespace), name), namespace.get(name)) for namespace, name in self._variables)
 
-    def _summarize(self, value: Any) -> Hashable:
-        if isinstance(value, int | float):
-            return repr(value)
-        if isinstance(value, tuple | list | dict):
-            return tuple(map(self._summarize, value.values() if isinstance(value, dict) else value))
-        if isinstance(value, Tensor):
-            self._kept.append(value)  # keeps the id unique
-            return id(value)
+
+def list_globals(function: Any) -> list[Variable]:
+    """Return the global variables that a function outside MindSpore names."""
+    if not hasattr(function, "__globals__") or function.__module__.startswith("mindspore."):
+        return []
+    return [(function.__globals__, name) for name in function.__code__.co_names if name in function.__globals__]
+
+
+def _summarize(value: Any, tensors: list[Any], depth: int = 0) -> Hashable:
+    if isinstance(value, int | float | str | np.generic):
+        return repr(value)
+    if isinstance(value, Tensor | np.ndarray):
+        tensors.append(value)
+        return id(value)
+    if depth == MAX_DEPTH or callable(value) or isinstance(value, ModuleType | Logger | Context):
         return None
+    items = value if isinstance(value, tuple | list | dict) else getattr(value, "__dict__", ())
+    values = items.values() if isinstance(items, dict) else items
+    return len(items) if len(items) > MAX_ITEMS else tuple(_summarize(x, tensors, depth + 1) for x in values) or None

@@ -12,9 +12,12 @@ from mindspore import Parameter, nn
 
 from workers.compute.blocks.autograd import needs_gradient
 from workers.compute.blocks.kinds import Signature, has_hooks
+from workers.compute.blocks.python_state import PythonState, list_globals
 from workers.compute.engine.network import Network
 from workers.compute.rng.dropout import Hashing
 from workers.compute.tensor_parallel.sums import Sum
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.numerics.placement import Partition
 
 CONTAINERS = nn.CellList, nn.SequentialCell, nn.CellDict
@@ -26,7 +29,8 @@ class Block:
 
     def __init__(self, path: str, function: Callable[..., Any], kinds: dict[Hashable, int]) -> None:
         self.path, self.function, self._kinds = path, function, kinds
-        self._kind = dict[bool, int]()
+        self._kind = dict[Hashable, int]()
+        self._compiled_state = dict[Hashable, PythonState]()
 
     @cached_property
     def cells(self) -> list[nn.Cell]:
@@ -57,14 +61,31 @@ class Block:
     @cached_property
     def is_compilable(self) -> bool:
         """Whether it can run as one graph. All-reduces and hooks run in Python, between the graphs of its children."""
-        return not self.has_hooks and not any(isinstance(cell, Sum) for cell in self.cells)
+        is_hooked = self.has_hooks or any(item.hooks() for item in self.parameters)
+        return not is_hooked and not any(isinstance(cell, Sum) for cell in self.cells)
 
     def get_kind(self, is_training: bool) -> int:
-        """Return a number that only blocks with the same signature share. The cells must be in that mode."""
-        if is_training not in self._kind:
+        """Return a number that only blocks with the same signature share."""
+        if (modes := self._get_modes(is_training)) not in self._kind:
             signature = is_training, Signature(self.parameters).describe(self.function)
-            self._kind[is_training] = self._kinds.setdefault(signature, len(self._kinds))
-        return self._kind[is_training]
+            self._kind[modes] = self._kinds.setdefault(signature, len(self._kinds))
+        return self._kind[modes]
+
+    def capture_state(self) -> PythonState:
+        """Return a snapshot of the attributes of its cells, and of the global variables that they name."""
+        functions = dict.fromkeys([type(cell).construct for cell in self.cells] or [self.function])
+        variables = [variable for function in functions for variable in list_globals(function)]
+        return PythonState([(self.path, cell) for cell in self.cells], variables)
+
+    def refuse_assignments(self, is_training: bool) -> None:
+        """Raise ProgramError if values that are constants of its graph have changed since its first call."""
+        if (modes := self._get_modes(is_training)) not in self._compiled_state:
+            self._compiled_state[modes] = self.capture_state()
+        elif changes := self._compiled_state[modes].find_changes():
+            raise ProgramError(Reason.of("blocks_assigned_attribute", name=next(iter(changes))))
+
+    def _get_modes(self, is_training: bool) -> Hashable:
+        return is_training, *(cell.training for cell in self.cells)
 
 
 class Structure:

@@ -30,7 +30,7 @@ class Variable:
         """Whether the value and the gradient are rounded to float16."""
         self.origin: OutputId | None = None
         self.leaf: Tensor = None
-        self.nodes: tuple[object, ...] = ()
+        self.node: object = None
 
     def make_leaf(self) -> Tensor:
         """Return a new tensor that aliases the value."""
@@ -81,7 +81,6 @@ class Tape:
         """Parameter gradients from the segments that have run."""
         self._leaves = WeakValueDictionary[int, Variable]()
         self._nodes = dict[int, tuple[Parameter, object]]()
-        self._aliases = WeakValueDictionary[int, Variable]()
         self.shared = list[tuple[Tensor, int, Array]]()
         """The tensors that user code shares with variables, each with its version and the variable's value."""
 
@@ -90,8 +89,8 @@ class Tape:
         tensor = variable.make_leaf()
         if variable.requires_grad or (self._tracks_all and variable.array.dtype.kind == "f"):
             variable.leaf, tensor = tensor, autograd.Alias.apply(autograd.track(tensor))
-            leaf, alias = variable.nodes = autograd.get_node(variable.leaf), autograd.get_node(tensor)
-            self._leaves[leaf[0]] = self._aliases[alias[0] or leaf[0]] = variable
+            key, variable.node = autograd.get_node(variable.leaf)
+            self._leaves[key] = variable
         self.records[-1].segments.append(variable.keep_alive)
         self.shared.append((tensor, autograd.get_version(tensor), variable.array))
         return tensor
@@ -104,19 +103,13 @@ class Tape:
             requires_grad = autograd.is_recording() and any(map(autograd.needs_gradient, found))
             variables.append(variable := Variable(autograd.to_array(tensor), requires_grad))
             self.shared.append((tensor, autograd.get_version(tensor), variable.array))
-            if variable.requires_grad and (alias := self._aliases.get(autograd.get_node(tensor)[0])):
-                self.link(variable, alias)
-            elif variable.requires_grad:
+            if variable.requires_grad:
                 computed[variable] = autograd.Alias.apply(tensor)  # item assignment may rebind the tensor itself
                 sources |= {id(item): item for item in found}
         if computed:
             pairs = [(item, item.leaf if isinstance(item, Variable) else item) for item in sources.values()]
             self.record([*computed.values()], [*computed], pairs)
         return variables
-
-    def link(self, copy: Variable, source: Variable) -> None:
-        """Record that one variable is a copy of another."""
-        self.records[-1].segments.append(lambda: source.add_gradient(copy.take_gradient()))
 
     def record(
         self,

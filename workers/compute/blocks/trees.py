@@ -1,7 +1,7 @@
 """Flattening of nested arguments and results (pytrees) into their tensors and a structure."""
 
 import copy
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field, is_dataclass
 from typing import Any
 
@@ -18,7 +18,7 @@ class Tree:
     kind: type
     children: tuple["Tree", ...] | None = None
     keys: tuple[Any, ...] = ()
-    """A dict's keys, a dataclass's attributes, or what identifies a constant."""
+    """A tensor's position, a dict's keys, a dataclass's attributes, or what identifies a constant."""
     value: Any = field(default=None, compare=False)
     """The constant, or an empty copy of a dict."""
 
@@ -42,31 +42,30 @@ class Tree:
         return [item for child in self.children for item in child.list_objects()]
 
 
-TENSOR = Tree(Tensor)
-
-
-def flatten(value: Any) -> tuple[list[Tensor], Tree]:
-    """Return the tensors within a value, and its structure."""
+def flatten(value: Any, *, merges: bool = False) -> tuple[list[Tensor], Tree]:
+    """Return the tensors within a value, and its structure. With `merges`, a repeated tensor is listed once."""
     tensors = list[Tensor]()
-    return tensors, _describe(value, tensors)
+    return tensors, _describe(value, tensors, merges)
 
 
 def unflatten(tree: Tree, tensors: Iterable[Tensor]) -> Any:
     """Return a value with this structure and these tensors."""
-    return _build(tree, iter(tensors))
+    return _build(tree, list(tensors))
 
 
-def _describe(value: Any, tensors: list[Tensor]) -> Tree:
+def _describe(value: Any, tensors: list[Tensor], merges: bool) -> Tree:
     kind = type(value)
     if isinstance(value, Tensor):
+        if merges and (earlier := [index for index, item in enumerate(tensors) if item is value]):
+            return Tree(Tensor, None, (earlier[0],))
         tensors.append(value)
-        return TENSOR
+        return Tree(Tensor, None, (len(tensors) - 1,))
     if isinstance(value, tuple | list):
-        children = tuple(_describe(item, tensors) for item in value)
+        children = tuple(_describe(item, tensors, merges) for item in value)
         return Tree(tuple if kind is ms.ParameterTuple else kind, children)
     if isinstance(value, dict) or (is_dataclass(kind) and hasattr(value, "__dict__")):
         items = value if isinstance(value, dict) else vars(value)
-        children = tuple(_describe(item, tensors) for item in items.values())
+        children = tuple(_describe(item, tensors, merges) for item in items.values())
         if is_dataclass(kind):
             return Tree(kind, children, tuple(items))
         (empty := copy.copy(items)).clear()
@@ -74,10 +73,10 @@ def _describe(value: Any, tensors: list[Tensor]) -> Tree:
     return Tree(kind, None, (repr(value) if isinstance(value, PLAIN) else id(value),), value)
 
 
-def _build(tree: Tree, tensors: Iterator[Tensor]) -> Any:
+def _build(tree: Tree, tensors: list[Tensor]) -> Any:
     kind: Any = tree.kind
     if tree.children is None:
-        return next(tensors) if kind is Tensor else tree.value
+        return tensors[tree.keys[0]] if kind is Tensor else tree.value
     items = [_build(child, tensors) for child in tree.children]
     if issubclass(tree.kind, tuple | list):
         return kind(*items) if hasattr(kind, "_fields") else kind(items)
