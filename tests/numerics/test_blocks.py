@@ -63,7 +63,7 @@ def test_gradients_and_buffers_match_plain_mindspore(cases, tmp_path):
 
 def test_pynative_idioms_are_trained_correctly_or_refused(tmp_path):
     trained = [f"{mode}:{case}" for mode in ("eager", "blocks") for case in TRAINED_IDIOMS]
-    trained += ["eager:Uncompilable", "eager:Auxiliary", "eager:SameArgument"]
+    trained += ["eager:Uncompilable", "eager:Auxiliary", "eager:SameArgument", "eager:StockAttention:all"]
     found = run_cases([*trained, *REFUSED_IDIOMS], tmp_path)
     assert find_errors(found, trained) == {}
     assert {

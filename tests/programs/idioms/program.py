@@ -71,6 +71,17 @@ class Auxiliary(Layer):
         return y
 
 
+class StockAttention(nn.Cell):
+    """nn.MultiheadAttention sets attributes in its first call."""
+
+    def __init__(self):
+        super().__init__()
+        self.attention = nn.MultiheadAttention(WIDTH, 1)
+
+    def construct(self, x):
+        return self.attention(x, x, x)[0]
+
+
 class Counter(Layer):
     calls = 0
 

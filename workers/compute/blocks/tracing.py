@@ -76,6 +76,7 @@ class TracingPass(ForwardPass):
         self.examples, self.seconds, self.digest = list[Example](), list[float](), xxhash.xxh3_128()
         self.side_channels = list[str]()
         """Attributes and hooks through which blocks may pass values."""
+        self.recomputed_channels = list[str]()
         self.costs, self._meter = list[CallCost](), CallMeter()
         self._measured, self._resumed = dict[Hashable, Measured](), time.process_time()
 
@@ -125,7 +126,7 @@ class TracingPass(ForwardPass):
         if channels and self.blocks.compiles and block.is_compilable and tree.is_plain:
             raise ProgramError(Reason.of("blocks_compiled_attribute", name=channels[0]))
         if channels and self.blocks.structure.is_recomputed(block):
-            raise ProgramError(Reason.of("blocks_side_channel", name=channels[0]))
+            self.recomputed_channels += channels
         self.side_channels += channels
         self.digest.update(digest_arrays([item.array for item in outputs[0]]))
         # Later code may read the tape of a block through a side channel.
@@ -166,7 +167,13 @@ def generate_weights(blocks: BlockNetwork, fill: Callable[[Parameter, Array], No
 
 def trace_network(blocks: BlockNetwork, batch: MicroBatch, weights: Mapping[str, Array]) -> Traced:
     """Trace a micro-batch twice. Raise ProgramError if the results differ or Python state changes."""
-    digest = run_trace(blocks, batch, weights).digest.hexdigest()
+    first = run_trace(blocks, batch, weights)
+    if first.side_channels:  # attributes that only the first call sets are no side channels
+        first = run_trace(blocks, batch, weights)
+    if first.recomputed_channels:
+        raise ProgramError(Reason.of("blocks_side_channel", name=first.recomputed_channels[0]))
+    digest = first.digest.hexdigest()
+    del first  # frees its outputs
     state = PythonState((block.path, block.function) for block in blocks.structure.blocks.values())
     second = run_trace(blocks, batch, weights)
     if counters := [name for name, is_number in state.find_changes().items() if is_number]:
