@@ -1,4 +1,4 @@
-"""Job spec validation for local runs, with the service's model.
+"""Job spec loading and rank configuration for local runs, validated against the service's schema.
 
 An error that matters only to the service is a warning here, so that a job file can be debugged as it is.
 """

@@ -1,4 +1,4 @@
-"""Status of standby ranks.
+"""Assignment and readiness of the standby ranks that prepare a layout change.
 
 A host prepares a standby for another layout or mesh position while its current rank trains. In graph mode this is a
 second rank process. In blocks and eager mode it is a second partition within the same process, with the same address.

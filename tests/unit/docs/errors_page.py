@@ -63,6 +63,24 @@ Uppercase names are [job phases](../concepts/jobs.md#job-phases), [failure kinds
 event kinds. `kill`, `stop`, `drain`, `node`, `partition` and `controller` are
 [drill faults](../guides/jobs.md#injecting-faults).
 
+| Event kind or generation outcome | Meaning |
+|---|---|
+| `SUBMITTED`, `CANCEL`, `PAUSE`, `RESUME`, `SCALE`, `SAVE`, `PROFILE` | A user made this request. |
+| `SCALING`, `LAYOUT` | A scaling policy chose a rank count, or a layout change was requested or decided. |
+| `JOINING`, `JOIN_FAILED` | New ranks are starting for a running job, or could not join it. |
+| `LEAVE` | A rank is marked for eviction, and keeps training until it can leave. |
+| `REGROUP`, `REGROUPED` | The next generation is planned, or has started training. |
+| `RESCALE`, `FINISHED` | A generation ended for a change of ranks or layout, or after the last step. |
+| `SUPERSEDED` | A newer plan replaced a generation before it trained. |
+| `EVIDENCE` | Diagnostics of a failed or hung rank. |
+| `TROUBLE`, `TROUBLE_OVER` | A storage or node problem delays the job, or has ended. |
+| `CHECKPOINT_SKIPPED` | A restore skipped a damaged checkpoint and used an older one. |
+| `CHECKPOINT_KEPT` | Retention kept old checkpoints, because no newer one passed verification. |
+| `RESUMABLE`, `RERUN` | After a failure, a script resumes from its checkpoint, or starts again. |
+| `DIVERGENCE` | A repeated step gave another result or read other samples. |
+| `UPGRADED` | The job continues under the numerics of a newer release. |
+| `NOTE`, `DRILL`, `TRACKING` | A warning, an injected fault, or a problem with metric export. |
+
 | Activity | The rank is |
 |---|---|
 | `fetch` | Loading a micro-batch. |
