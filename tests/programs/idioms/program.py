@@ -154,6 +154,14 @@ class DetachedWeight(Network):
         return super().construct(x) + ops.stop_gradient(self.first.dense.bias)
 
 
+class Threshold(Network):
+    """The last stage needs the first block's output, but neither the tape nor small values show that."""
+
+    def construct(self, x):
+        x = self.first(x)
+        return self.layers[1](self.layers[0](x)) * Tensor(x.asnumpy() > 0.1, ms.float32)
+
+
 class AssignedMask(Network):
     def construct(self, x):
         for layer in self.layers:

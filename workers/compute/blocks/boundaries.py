@@ -5,7 +5,7 @@ were received, and placeholders for those that no later block needs.
 """
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -29,6 +29,8 @@ from workers.numerics.stage_partition import StageRanges
 from workers.numerics.state import Array
 
 ALIGNMENT = 64
+Substitutes = Mapping[OutputId, Callable[[Array], Array]]
+"""For each omitted output, a function that returns other values in its place."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
@@ -82,7 +84,7 @@ class StageEnd(BaseException):
 class ReplayPass(ForwardPass):
     """Runs only the code between the blocks, up to call `end`, and hashes the arguments of each call."""
 
-    def __init__(self, blocks: BlockNetwork, traced: Traced, end: int, omitted: Collection[OutputId]) -> None:
+    def __init__(self, blocks: BlockNetwork, traced: Traced, end: int, omitted: Substitutes) -> None:
         super().__init__(blocks, traced.batch, TensorParallelGroup(), Tape(blocks.store.parameters))
         self._traced, self._end, self._omitted = traced, end, omitted
         self.arguments = list[tuple[str, bytes]]()
@@ -94,8 +96,7 @@ class ReplayPass(ForwardPass):
             raise StageEnd
         example = self._traced.examples[index]
         arrays = (
-            get_placeholders().view(array.shape, array.dtype) if (index, position) in self._omitted else array
-            for position, array in enumerate(example.arrays)
+            self._omitted.get((index, position), np.asarray)(array) for position, array in enumerate(example.arrays)
         )
         return [Variable(array, False) for array in arrays], example.tree
 
@@ -111,7 +112,7 @@ def find_boundaries(
     if len(stages) == 1:
         return [frozenset()]
     arrays = {(index, at): array for index, each in enumerate(traced.examples) for at, array in enumerate(each.arrays)}
-    expected, found = _replay(blocks, traced, traced.weights, len(traced.examples), ()), list[frozenset[OutputId]]()
+    expected, found = _replay(blocks, traced, traced.weights, len(traced.examples), {}), list[frozenset[OutputId]]()
     if [path for path, _ in expected] != [call.block for call in traced.trace.calls]:
         raise ProgramError(Reason.of("blocks_other_calls", block=expected[-1][0]))
     live = frozenset(origin for origin, array in arrays.items() if array.dtype.kind != "f")
@@ -121,7 +122,8 @@ def find_boundaries(
         earlier = frozenset(origin for origin in arrays if origin[0] < begin)
         traced_live = earlier & live | find_live_outputs(traced.trace, begin)
         for live in (traced_live, traced_live | {origin for origin in earlier if origin[0] == begin - 1}, earlier):
-            if _try_replay(blocks, traced, weights, end, earlier - live)[begin:] == expected[begin:end]:
+            trials = (dict.fromkeys(earlier - live, substitute) for substitute in (_to_nan, _to_extremes))
+            if all(_try_replay(blocks, traced, weights, end, each)[begin:] == expected[begin:end] for each in trials):
                 break
         else:
             raise ProgramError(Reason.of("blocks_untraced_weight", block=traced.trace.calls[begin].block))
@@ -129,8 +131,17 @@ def find_boundaries(
     return found
 
 
+def _to_nan(array: Array) -> Array:
+    return get_placeholders().view(array.shape, array.dtype)
+
+
+def _to_extremes(array: Array) -> Array:
+    """Return infinities. A comparison such as x > 5 is false both for NaN and for the small generated values."""
+    return np.asarray(np.copysign(np.inf, array), array.dtype)
+
+
 def _replay(
-    blocks: BlockNetwork, traced: Traced, weights: Mapping[str, Array], end: int, omitted: Collection[OutputId]
+    blocks: BlockNetwork, traced: Traced, weights: Mapping[str, Array], end: int, omitted: Substitutes
 ) -> list[tuple[str, bytes]]:
     replay = ReplayPass(blocks, traced, end, omitted)
     with substituting_weights(blocks, weights), suppress(StageEnd):
