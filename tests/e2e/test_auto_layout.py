@@ -14,6 +14,7 @@ from tests.service_fixture import Muster, cli
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 
 
+@pytest.mark.endurance
 def test_ranks_stop_sharing_cells_where_that_makes_them_slow(muster: Muster) -> None:
     """Two ranks that share the parts of tiny cells spend their time on adding."""
     long = {"epochs": None, "steps": 5000}

@@ -11,6 +11,7 @@ from tests.service_fixture import Muster, cli
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 
 
+@pytest.mark.endurance
 def test_a_drill_reports_each_fault_and_ends_with_the_weights_of_an_undisturbed_twin(muster: Muster) -> None:
     ranks = {"initial": 2, "min": 1, "max": 2}
     job = muster.submit(pace_ms=150, epochs=None, steps=300, ranks=ranks, budgets={"RANK_CRASH": 0, "HANG": 0})

@@ -83,6 +83,7 @@ def test_index_outage_is_retried_and_import_error_is_not(muster, tmp_path):
     assert PASSWORD not in str([ended, muster.client.rows(job, "events"), muster.client.rows(job, "logs")])
 
 
+@pytest.mark.endurance
 def test_a_job_is_told_which_version_has_changed_since_its_checkpoint(muster: Muster, tmp_path: Path) -> None:
     code = with_requirements(tmp_path, OWN)
     job = muster.submit(code, ranks=ONE, python="requirements.txt", params=held(tmp_path))

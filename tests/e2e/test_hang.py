@@ -124,6 +124,7 @@ def test_a_rank_that_dies_behind_a_silent_host_is_missed(muster: Muster) -> None
     assert second["from_step"] >= 20
 
 
+@pytest.mark.endurance
 def test_a_rank_steps_on_while_its_host_is_silent(muster: Muster) -> None:
     """unreachable-is-not-dead: nothing is restarted, and what was said meanwhile is not lost."""
     job = muster.submit(pace_ms=100, epochs=None, steps=300, ranks=TWO)

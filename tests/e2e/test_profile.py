@@ -11,6 +11,7 @@ from tests.service_fixture import TINY, Muster, cli
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 
 
+@pytest.mark.endurance
 def test_a_running_job_is_profiled_from_a_shell_and_ends_with_the_same_weights(muster: Muster, tmp_path: Path) -> None:
     job = muster.submit(params=held(tmp_path), epochs=40)
     wait_ranks(muster, job, 2)

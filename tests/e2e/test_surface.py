@@ -104,6 +104,7 @@ def test_an_archive_holds_story_and_weights(muster: Muster) -> None:
         assert len(archive.read("weights.ckpt")) > sum(value.nbytes for value in weights.values())
 
 
+@pytest.mark.endurance
 def test_curves_come_to_tensorboard_and_to_an_mlflow_that_was_away(muster: Muster, tmp_path: Path) -> None:
     job = muster.submit(ranks=ONE, pace_ms=20, track=["tensorboard", "mlflow"], params={"rate": 0.5})
     eventually(lambda: "TRACKING" in muster.kinds(job), 60)

@@ -186,6 +186,7 @@ def way_of(cluster: Machines, job: str) -> Link | None:
     return None if stored is None else msgspec.json.decode(stored, type=Survey).link
 
 
+@pytest.mark.endurance
 def test_the_way_between_nodes_is_measured_with_the_cells(cluster: Machines, slow: float) -> None:
     """By two ranks of a plan, and by the hosts of ranks that train."""
     muster = cluster.muster
