@@ -26,12 +26,12 @@ SECTIONS = {"throughput": compare_throughput, "rank": compare_single_rank}
 def main() -> int:
     """Run the selected sections."""
     parser = create_model_parser(__doc__)
-    parser.add_argument("--only", choices=SECTIONS, help="run one section")
+    parser.add_argument("--only", choices=SECTIONS, nargs="+", help="run only these sections")
     options = parser.parse_args()
     os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:CORES])
     report = Report("llm", ("measurement", "Muster", "baseline", "ratio"), figures={"model": Path(options.model).name})
     with prepare_workload(options) as workload:
-        for section in [options.only] if options.only else SECTIONS:
+        for section in options.only or SECTIONS:
             # A new service has no fork server yet, so startup includes importing MindSpore.
             with running(CORES) as service:
                 SECTIONS[section](service, workload, report)
