@@ -46,8 +46,8 @@ RERUN = {
 }
 """Shapes that are known at the first checkpoint to need a rerun, with a part of the reason."""
 RERUN_AT_RESTART = {
-    "own_resume": "it read e",
-    "own_initial_epoch": "it read e",
+    "own_resume": "the script read e",
+    "own_initial_epoch": "the script read e",
     "timestamped_output": "no longer writes to run-",
     "skipped_folds": "differ from those before the restart",
 }

@@ -1,4 +1,4 @@
-"""The steps of a rank's preparation that all execution modes share."""
+"""Program loading for all execution modes: calls `build`, and creates the step loop and the training state."""
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
