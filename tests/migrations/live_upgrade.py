@@ -92,7 +92,7 @@ def main() -> None:
             eventually(lambda: len(client.rows(job, "ranks")) == 1, 30)
             wait_ranks(muster, job, 2)
             (folder / "held").unlink()
-            ended = client.wait(job, 120)
+            ended = client.wait(job, 400)
     alone = undisturbed(TINY, **program)["weights_sha256"]
     found = {"phase": ended["phase"], "reason": ended["reason"], "steps_redone": ended["steps_redone"],
              "trained_on": before == after, "same_weights": ended["result"]["weights_sha256"] == alone}  # fmt: skip

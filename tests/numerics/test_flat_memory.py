@@ -13,6 +13,8 @@ pytestmark = [pytest.mark.mindspore]
 endurance = pytest.mark.endurance
 MAX_RSS_GROWTH = 2 << 20
 """Bytes. This allows for heap fragmentation, and for the window of step times."""
+HUGE_PAGE = 2 << 20
+"""RSS can jump by this much at once."""
 
 
 @pytest.mark.parametrize(
@@ -34,7 +36,7 @@ def test_memory_is_flat(tmp_path, execution, steps, layout):
         assert len(samples) == 10
         # The first samples include warmup. The minimum ignores a checkpoint in progress.
         rss, allocations, files = samples[-2:].min(axis=0) - samples[2:4].min(axis=0)
-        assert rss < MAX_RSS_GROWTH, samples
+        assert rss < MAX_RSS_GROWTH + HUGE_PAGE, samples
         assert allocations < 6000, samples  # the interpreter's attribute cache alone keeps up to 4,096 strings
         assert files <= 0, samples
 
