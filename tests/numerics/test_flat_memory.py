@@ -42,6 +42,8 @@ def test_memory_is_flat(tmp_path, execution, steps, layout):
 
 
 EAGER_PASSES = """
+import ctypes
+ctypes.CDLL(None).prctl(41, *map(ctypes.c_ulong, (1, 0, 0, 0)))  # PR_SET_THP_DISABLE: RSS grows by single pages
 import gc
 import numpy as np
 import psutil
