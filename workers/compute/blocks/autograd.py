@@ -1,7 +1,6 @@
 """MindSpore's private autograd and JIT interfaces, confined to this module and checked by `check_autograd`."""
 
 import inspect
-import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -13,6 +12,7 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn
 
 from workers.compute.blocks.trees import flatten, unflatten
+from workers.compute.optimizers.eager.update import without_jit
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 from workers.numerics.state import Array
@@ -101,18 +101,14 @@ def running_eagerly(*, records: bool) -> Iterator[None]:
 
     `@jit` is off, because such a graph would keep the memory that its parameters had during the trace.
     """
-    jit, flag = os.environ.get("MS_JIT", "1"), _pynative_executor.grad_flag()
-    os.environ["MS_JIT"] = "0"
-    _pynative_executor.set_grad_flag(records)
     _pynative_executor.grad = _refuse_nested_gradient
     custom, nn.Cell._call_custom_bprop = nn.Cell._call_custom_bprop, _call_custom_bprop
     try:
-        yield
+        with without_jit(), recording(records):
+            yield
     finally:
         nn.Cell._call_custom_bprop = custom
         del _pynative_executor.grad
-        _pynative_executor.set_grad_flag(flag)
-        os.environ["MS_JIT"] = jit
 
 
 def _refuse_nested_gradient(*args: Any, **kwargs: Any) -> Never:

@@ -28,7 +28,7 @@ class EagerUpdate(nn.Cell):  # type: ignore[misc]
     def construct(self, *gradients: Tensor) -> Any:
         """Apply the gradients. Raise ProgramError if that changes anything that checkpoints would miss."""
         # Stock optimizers also assign to parameters, as nn.Adam does with its beta powers.
-        with _without_jit(), writing_in_place(), self._checking() if self._user_code else nullcontext():
+        with without_jit(), writing_in_place(), self._checking() if self._user_code else nullcontext():
             return self._update(gradients)
 
     def take_fingerprint(self) -> Fingerprint:
@@ -54,8 +54,8 @@ class EagerUpdate(nn.Cell):  # type: ignore[misc]
 
 
 @contextmanager
-def _without_jit() -> Iterator[None]:
-    """Turn off `@jit`, with which MindSpore's optimizers compile one graph over all parameters."""
+def without_jit() -> Iterator[None]:
+    """Turn off `@jit`. With it, MindSpore's optimizers would compile one graph over all parameters."""
     before = os.environ.get("MS_JIT", "1")
     os.environ["MS_JIT"] = "0"
     try:
