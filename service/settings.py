@@ -47,6 +47,15 @@ class Settings(BaseModel):
     """Node-local directory for the ranks' scratch files; defaults to the home directory."""
     mlflow: str = ""
     """URL of the MLflow server for metrics export."""
+    hub: str = ""
+    """URL of a Hugging Face mirror, or "off" to disable model downloads. If empty, each node's variables apply."""
+
+    @property
+    def hub_variables(self) -> dict[str, str]:
+        """The environment variables that implement `hub`."""
+        if self.hub == "off":
+            return {"HF_HUB_OFFLINE": "1"}
+        return {"HF_ENDPOINT": self.hub} if self.hub else {}
 
     @property
     def is_one_machine(self) -> bool:
@@ -124,7 +133,8 @@ class Settings(BaseModel):
     def save(self) -> None:
         """Write settings.json."""
         self.home.mkdir(parents=True, exist_ok=True)
-        write_private(self.home / "settings.json", self.model_dump_json(indent=2))
+        unset = set() if self.hub else {"hub"}  # during an upgrade, older processes reject unknown fields
+        write_private(self.home / "settings.json", self.model_dump_json(indent=2, exclude=unset))
 
 
 def in_url(address: str) -> str:

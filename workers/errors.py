@@ -64,6 +64,10 @@ class StorageError(WorkerError):
     """The storage cannot be read or written."""
 
 
+class HubUnavailable(StorageError):
+    """A model download failed for a reason that may be transient, so the rank is retried."""
+
+
 class CorruptFile(StorageError):
     """A checkpoint file is missing, or does not match its manifest."""
 

@@ -3,6 +3,7 @@
 An error that matters only to the service is a warning here, so that a job file can be debugged as it is.
 """
 
+import os
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from pydantic import ValidationError
 
 from workers.jobfolder import jobfile
 from workers.jobfolder.aliases import AliasError, resolve_aliases
+from workers.pretrained.hub_access import read_hub_access
 from workers.spec.errors import CROSS_FIELD, Json, field_error, format_errors
 from workers.spec.model import JobFields, find_conflicts
 from workers.spec.validation import PLACEHOLDERS, check_resources, convert_error, keep_valid_fields
@@ -130,4 +132,5 @@ def npu_of(rank: int, part: float, visible: str) -> str:
 
 def work_of(spec: JobFields, folder: Path, host: int, storage: str) -> Work:
     """Build the startup message for one local rank."""
-    return build_work(spec, "local", host, storage, code=str(folder), listen="127.0.0.1", seat=host % spec.layout.ranks)
+    seat, hub = host % spec.layout.ranks, read_hub_access(os.environ)
+    return build_work(spec, "local", host, storage, code=str(folder), listen="127.0.0.1", seat=seat, hub=hub)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -17,6 +17,9 @@ import numpy as np
 from .asset import Asset
 from .errors import ProgramError
 from .messages.reason import Reason
+
+if TYPE_CHECKING:
+    from .pretrained.hub import ModelSource, PretrainedModel
 
 BufferKind = Literal["mean", "sum", "max"]
 METRIC_NAME_CHARACTERS = 100
@@ -105,6 +108,8 @@ class Context:
         self.make_binding: Callable[[str, Sequence[Any], int], None] | None = None
         self.vocabulary: Any = None
         """The module that implements the vocabulary-parallel layers, set by the rank."""
+        self.models: ModelSource | None = None
+        """The source behind `pretrained`, set by the rank."""
         self.marked: list[tuple[Any, int]] = []
         """The cells passed to `slice`, with their partition counts."""
         self._metrics: dict[str, tuple[float, float]] = {}
@@ -184,6 +189,15 @@ class Context:
         Pass the embedding's table to tie the weights. Logits are reduced within each partition and never gathered.
         """
         return self.vocabulary.VocabCrossEntropy(self.Sum, table, ignore_index)
+
+    def pretrained(self, model: str | Path, revision: str | None = None) -> "PretrainedModel":
+        """Return the `folder`, `name` and `revision` of a model, given its Hugging Face id or its folder.
+
+        A relative folder starts from the job's code folder. A hub model is downloaded once per node. `revision` is a
+        branch, tag or commit; the job keeps the commit that it first resolved to, even if the branch moves.
+        """
+        assert self.models is not None, "only a rank calls `build`"
+        return self.models.fetch(model, revision)
 
     def bind_weight(self, name: str, parameters: Any, axis: int = 0) -> None:
         """Declare that tensor `name` is a parameter, or the concatenation of a list of parameters along `axis`.

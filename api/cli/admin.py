@@ -55,6 +55,10 @@ Names = Annotated[
     list[str] | None, typer.Option("--name", help="host name that clients use in the API's URL; repeatable")
 ]
 Mlflow = Annotated[str | None, typer.Option(help="MLflow server URL, for jobs that set `track`")]
+Hub = Annotated[
+    str | None,
+    typer.Option(parser=parsers.hub, help="URL of a Hugging Face mirror; off disables model downloads; '' resets"),
+]
 
 
 @command
@@ -65,6 +69,7 @@ def up(
     listen: Listen = None,
     name: Names = None,
     mlflow: Mlflow = None,
+    hub: Hub = None,
     foreground: Annotated[bool, typer.Option(help="stay in the foreground")] = False,
 ) -> None:
     """Start Muster on this machine. Omitted options keep their previous values."""
@@ -76,7 +81,7 @@ def up(
         raise ValueError(f"`muster serve` is running in {folder}; stop it first, or set another MUSTER_HOME")
     port = _choose_port(port, listen)
     wanted = _merge_settings(
-        cpus=cpus, api_port=port, database=database, listen=listen, names=name, mlflow=mlflow, ray_address=""
+        cpus=cpus, api_port=port, database=database, listen=listen, names=name, mlflow=mlflow, hub=hub, ray_address=""
     )
     settings = prepare(wanted)
     log = settings.logs / "supervisor.log"
@@ -130,11 +135,19 @@ def configure(
     name: Names = None,
     local: Annotated[Path, typer.Option(help="node-local scratch directory for ranks")] = TEMPORARY,
     mlflow: Mlflow = None,
+    hub: Hub = None,
     force: Annotated[bool, typer.Option("--force", help="change the settings of a running installation")] = False,
 ) -> None:
     """Prepare a shared home directory for a multi-node cluster. Then run `muster serve` on each machine."""
     wanted = _merge_settings(
-        ray_address=ray, database=database, api_port=port, listen=listen, names=name, local=local, mlflow=mlflow
+        ray_address=ray,
+        database=database,
+        api_port=port,
+        listen=listen,
+        names=name,
+        local=local,
+        mlflow=mlflow,
+        hub=hub,
     )
     known = _load_stored_settings()
     # Names only: the database URL contains a password.

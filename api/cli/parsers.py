@@ -1,4 +1,4 @@
-"""Syntax-only parsers for option values: durations, database URLs and Ray addresses."""
+"""Syntax-only parsers for option values: durations, URLs and Ray addresses."""
 
 import re
 
@@ -20,6 +20,13 @@ def database(text: str) -> str:
     if text and "://" not in text:
         raise typer.BadParameter("it must be postgresql://USER:PASSWORD@HOST/NAME")
     return re.sub(r"^postgres(ql)?://", "postgresql+psycopg://", text)
+
+
+def hub(text: str) -> str:
+    """Validate a model hub setting: a mirror's URL, "off", or an empty string."""
+    if not re.fullmatch(r"|off|https?://[^\s/]\S*", text):
+        raise typer.BadParameter("it must be off, or a URL that starts with https:// or http://")
+    return text
 
 
 def ray(text: str) -> str:

@@ -61,6 +61,7 @@ def service_environment(settings: Settings) -> dict[str, str]:
         {"RAY_min_memory_free_bytes": str(KEPT_FREE)}  # the operator may override this
         | {name: value for name, value in os.environ.items() if name not in FOREIGN}
         | bypass_proxies(os.environ)
+        | settings.hub_variables
         | (_on_loopback() if settings.is_one_machine else _between_machines())
         | {
             SERVICE: service_mark(settings.home),

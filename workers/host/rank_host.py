@@ -30,6 +30,7 @@ from workers.host.process import RankProcess, folder_of, mark_of, spawn, sweep
 from workers.host.supervised_rank import SupervisedRank
 from workers.jobfolder.bundle import unpack
 from workers.messages.reason import Reason
+from workers.pretrained.hub_access import read_hub_access
 from workers.storage.folder import open_storage
 from workers.storage.lineage import files_folder
 from workers.wire.forks import PROGRAM, SCRIPT, VISIBLE
@@ -220,7 +221,7 @@ class RankHost:
             variables["OMP_NUM_THREADS"] = str(work.threads)
         code = unpack(storage, work.code, place)
         python = job_interpreter(work, code, self._scratch)
-        return msgspec.structs.replace(work, code=str(code)), variables, python
+        return msgspec.structs.replace(work, code=str(code), hub=read_hub_access(os.environ)), variables, python
 
     def _forward_plan(self, plan: Plan, command: bytes) -> None:
         """Forward a plan to the rank, and to the standby if it is a member."""

@@ -1,1 +1,1 @@
-"""Streaming readers for pretrained weights in safetensors and .ckpt files."""
+"""Pretrained models: hub downloads, and streaming readers for safetensors and .ckpt files."""

@@ -72,6 +72,11 @@ def frozen_folder(job: str) -> str:
     return f"{folder(job)}/frozen"
 
 
+def revisions_folder(job: str) -> str:
+    """Return the key prefix of the hub commits that the job is pinned to."""
+    return f"{folder(job)}/revisions"
+
+
 def files_folder(job: str) -> str:
     """Return the prefix of a script's mutable working directory."""
     return f"{folder(job)}/files"
@@ -219,6 +224,8 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
         name = f"{frozen_folder(job) if is_frozen else save_folder(job, start.step, 0)}/{file}"
         storage.copy(piece["key"], name)
         pieces.append(piece | {"key": name})
+    for pin in storage.list(revisions_folder(start.manifest["job"])):
+        storage.copy(pin, f"{revisions_folder(job)}/{pin.rpartition('/')[2]}")
     # The records in it belong to the other job.
     head = start.manifest["head"] | {"records": []}
     publish(storage, job, start.manifest | {"job": job, "generation": 0, "pieces": pieces, "head": head})

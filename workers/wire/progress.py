@@ -14,7 +14,7 @@ import msgspec
 
 from workers.messages.reason import Reason
 
-Phase = Literal["building", "compiling", "loading", "checking", "restoring"]
+Phase = Literal["building", "downloading", "compiling", "loading", "checking", "restoring"]
 MIN_INTERVAL_SECONDS = 0.2
 """Minimum interval between two reports of one phase."""
 
@@ -25,9 +25,9 @@ class Progress(msgspec.Struct, frozen=True):
     phase: str
     """A `Phase`. Later releases may add others."""
     done: int = 0
-    """Bytes loaded or restored, the number of the graph being compiled, or units of work in the other phases."""
+    """Bytes transferred, the number of the graph being compiled, or units of work in the other phases."""
     total: int = 0
-    """Bytes to load or restore."""
+    """Bytes to download, load or restore."""
 
     def describe(self) -> Reason:
         """Return the progress as a message."""
@@ -35,6 +35,8 @@ class Progress(msgspec.Struct, frozen=True):
         match self.phase:
             case "building":
                 return Reason.of("progress_building")
+            case "downloading":
+                return Reason.of("progress_downloading", done=done, total=total)
             case "compiling":
                 return Reason.of("progress_compiling", number=self.done)
             case "loading":

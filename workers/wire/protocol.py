@@ -8,6 +8,7 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from workers.pretrained.hub_access import HubAccess
 from workers.wire.message_codes import encode_text, pack_codes, unpack_codes
 
 MAX_FRAME = 16 << 20
@@ -231,6 +232,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     npu: float = 0.0
     """The fraction of an NPU assigned to the rank. 0 selects the CPU."""
     memory: MemoryBudget = MemoryBudget()
+    hub: HubAccess = HubAccess()
+    """The node's model hub configuration, which the host fills in."""
     legacy_numerics: bool = True
     """The job began under a release with unpinned thread pools, and keeps that release's numerics to its end."""
     execution: Execution = "graph"

@@ -18,7 +18,7 @@ from workers.compute.tensor_parallel import vocabulary
 from workers.compute.tensor_parallel.sums import Sum
 from workers.data.dataset import as_indexable
 from workers.data.seeding import install_seeding
-from workers.errors import ProgramError
+from workers.errors import HubUnavailable, ProgramError
 from workers.messages.reason import Reason
 from workers.pretrained.binding import bind_weight
 from workers.program import Context, Program
@@ -62,6 +62,8 @@ def build(entry: str, code: Path, context: Context, tp_group: TensorParallelGrou
     context.make_sum = partial(Sum, tp_group=tp_group)
     try:
         program = function(context)
+    except HubUnavailable:
+        raise  # not the program's fault
     except Exception as error:
         raise ProgramError(Reason.of("refused_raised", entry=entry, type=type(error).__name__, why=error)) from error
     if not isinstance(program, Program):

@@ -26,8 +26,10 @@ from workers.jobfolder.misspelling import notes_of
 from workers.messages.reason import Reason
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
+from workers.pretrained.hub import ModelSource
 from workers.program import Context, Program
 from workers.rank.resharding import Partitioner
+from workers.storage.folder import open_storage
 from workers.weights.index import Origins
 from workers.wire.activity import ActivityPage
 from workers.wire.protocol import Work
@@ -83,6 +85,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     set_mode(work.execution)
     code = Path(work.code)
     context = Context(work.seed, work.params, code, work.steps, work.shards * work.shard_batch)
+    context.models = ModelSource(work.hub, code.absolute(), open_storage(work.storage), work.job)
     with nullcontext() if work.execution == "graph" else defer_initialization():
         program = build(work.entry, code, context, tp_group)
     if work.execution == "graph":
