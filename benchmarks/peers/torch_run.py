@@ -18,7 +18,7 @@ from typing import Any
 from service.settings import ROOT
 
 VENV = ROOT / ".venv-torch"
-WANTED = ("torch==2.13.0", "transformers==5.27.1", "numpy<2")
+WANTED = ("torch==2.13.0", "transformers==5.27.1", "peft==0.22.0", "numpy<2")
 
 
 def python() -> Path:
