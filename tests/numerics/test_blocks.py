@@ -29,6 +29,7 @@ REFUSED_IDIOMS = {
     "eager:Shuffled": "refused_random",
     "eager:Unregistered": "blocks_unknown_source",
     "blocks:Unregistered": "refused_hidden",
+    "eager:CapturedBySum": "blocks_captured_weight",
     "eager:InPlace": "blocks_in_place",
     "eager:DetachedWeight:none:2": "blocks_untraced_weight",
     "eager:Network:none:4": "blocks_too_few",
@@ -64,6 +65,7 @@ def test_gradients_and_buffers_match_plain_mindspore(cases, tmp_path):
 def test_pynative_idioms_are_trained_correctly_or_refused(tmp_path):
     trained = [f"{mode}:{case}" for mode in ("eager", "blocks") for case in TRAINED_IDIOMS]
     trained += ["eager:Uncompilable", "eager:Auxiliary", "eager:SameArgument", "eager:StockAttention:all"]
+    trained += ["blocks:CapturedOwnWeight", "blocks:CapturedByFrozen"]
     found = run_cases([*trained, *REFUSED_IDIOMS], tmp_path)
     assert find_errors(found, trained) == {}
     assert {

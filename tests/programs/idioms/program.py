@@ -7,6 +7,7 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
 WIDTH = 3
+SHARED = {}
 OWN_GENERATOR = random.Random()
 UNREGISTERED = Parameter(Tensor(np.ones(WIDTH, np.float32)), "unregistered")
 
@@ -207,6 +208,36 @@ class SameArgument(Network):
         return self.layers[0](x, x)
 
 
+class Capturing(Layer):
+    def construct(self, x):
+        return self.dense(x) * SHARED["bias"]
+
+
+class CapturedOwnWeight(Network):
+    """Both layers read the first one's bias, so they cannot share a graph."""
+
+    def __init__(self):
+        super().__init__(Capturing)
+        SHARED["bias"] = self.layers[0].dense.bias
+
+
+class CapturedByFrozen(Network):
+    def __init__(self):
+        super().__init__()
+        self.first = self.make_first()
+        SHARED["bias"] = self.layers[0].dense.bias
+        for parameter in self.first.get_parameters():
+            parameter.requires_grad = False
+
+    def make_first(self):
+        return Capturing()
+
+
+class CapturedBySum(CapturedByFrozen):
+    def make_first(self):
+        return Network.ctx.Sum([Capturing()])
+
+
 def make_network(case):
     kind = globals()[case]
     return kind() if issubclass(kind, Network) else Network(kind)
@@ -217,6 +248,7 @@ def loss(outputs, labels):
 
 
 def build(ctx):
+    Network.ctx = ctx
     inputs, labels = np.random.default_rng(0).standard_normal((2, 12, WIDTH), np.float32)
     return ctx.Program(
         network=make_network(ctx.params["case"]),

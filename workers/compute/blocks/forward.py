@@ -165,16 +165,23 @@ class ForwardPass:
     def _run_compiled(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> Outputs:
         block.refuse_assignments(self.is_training)
         records = autograd.is_recording() and (block.is_trained or any(item.requires_grad for item in inputs))
-        key = (*self.describe_call(block, inputs, tree), records)
+        graph = self._compile(block, inputs, tree, records=records)
+        if autograd.is_recording() and not records:  # the block may capture a trained parameter of another
+            records = any(map(autograd.needs_gradient, graph.select_parameters(block)))
+            graph = self._compile(block, inputs, tree, records=records)
+        self.watch(graph.select_written(block))
         with autograd.recording(records):
-            if key not in self.blocks.graphs:
-                self.batch.report(Activity.COMPILE)
-                seed_sample(self.blocks.seed)  # the compiler turns draws from the global generators into constants
-                self.blocks.graphs[key] = CompiledBlock(block, tree, inputs, self.blocks.store.parameters)
-                self.batch.report(Activity.COMPUTE)
-            graph = self.blocks.graphs[key]
-            self.watch(graph.select_written(block))
             return graph.run(block, inputs, self.tape)
+
+    def _compile(self, block: Block, inputs: Sequence[Variable], tree: Tree, *, records: bool) -> CompiledBlock:
+        key = (*self.describe_call(block, inputs, tree), records)
+        if key not in self.blocks.graphs:
+            self.batch.report(Activity.COMPILE)
+            seed_sample(self.blocks.seed)  # the compiler turns draws from the global generators into constants
+            with autograd.recording(records):
+                self.blocks.graphs[key] = CompiledBlock(block, tree, inputs, self.blocks.store.parameters)
+            self.batch.report(Activity.COMPUTE)
+        return self.blocks.graphs[key]
 
     def describe_call(self, block: Block, inputs: Sequence[Variable], tree: Tree) -> tuple[Hashable, ...]:
         """Return a key that is equal for calls that can share a graph."""

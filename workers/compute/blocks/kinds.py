@@ -3,9 +3,9 @@
 A signature covers every attribute, including constants such as a layer index. Unknown objects compare by identity.
 """
 
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from functools import partial
-from types import FunctionType, MethodType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -15,7 +15,10 @@ from mindspore import Parameter, Tensor, nn, ops
 from workers.compute.blocks.autograd import needs_gradient
 from workers.compute.blocks.trees import PLAIN
 from workers.compute.rng.dropout import Hashing
+from workers.program import Context
 
+Variable = tuple[Mapping[str, Any], str]
+"""A module's namespace, and a name in it."""
 HOOKS = ("_lazy_forward_pre_hook", "_lazy_forward_hook", "_lazy_backward_pre_hook", "_lazy_backward_hook")
 CONTENTS = {"_params", "_cells", "_buffers", "_params_list", "_primitives"}
 BOOKKEEPING = frozenset(vars(nn.Cell())) - {*CONTENTS, *HOOKS, "training", "mixed_precision_type", "has_bprop"}
@@ -50,9 +53,8 @@ class Signature:
 def _get_contents(value: Any) -> Any:
     match value:
         case nn.Cell():  # a generator's layer id only enters its key, which is a parameter
-            return {
-                key: item for key, item in list_attributes(value) if key != "layer" or not isinstance(value, Hashing)
-            }
+            own = {key: x for key, x in list_attributes(value) if key != "layer" or not isinstance(value, Hashing)}
+            return own, _find_references(namespace[name] for namespace, name in list_globals(type(value).construct))
         case ops.Primitive():
             return {key: item for key, item in vars(value).items() if key != "instance_name"}
         case FunctionType():
@@ -63,7 +65,22 @@ def _get_contents(value: Any) -> Any:
         case partial():
             return value.func, value.args, value.keywords
         case _:
-            return id(value)
+            return id(value), _find_references([value])
+
+
+def _find_references(values: Iterable[Any], depth: int = 3) -> list[Any]:
+    """Return the parameters and cells in values that blocks share.
+
+    The block that owns one of them must not share a graph with the others, which would read their own in its place.
+    """
+    found = []
+    for value in values:
+        if isinstance(value, Parameter | nn.Cell):
+            found.append(value)
+        elif depth and not isinstance(value, ModuleType | type | Context):
+            items = value if isinstance(value, tuple | list | dict) else getattr(value, "__dict__", ())
+            found += _find_references(items.values() if isinstance(items, dict) else items, depth - 1)
+    return found
 
 
 def list_attributes(cell: nn.Cell) -> Iterable[tuple[str, Any]]:
@@ -73,6 +90,13 @@ def list_attributes(cell: nn.Cell) -> Iterable[tuple[str, Any]]:
         for name, value in vars(cell).items()
         if name not in BOOKKEEPING and not name.startswith("__") and (name not in HOOKS or value)
     )
+
+
+def list_globals(function: Any) -> list[Variable]:
+    """Return the global variables that a function outside MindSpore names."""
+    if not hasattr(function, "__globals__") or function.__module__.startswith("mindspore."):
+        return []
+    return [(function.__globals__, name) for name in function.__code__.co_names if name in function.__globals__]
 
 
 def has_hooks(cell: nn.Cell) -> bool:

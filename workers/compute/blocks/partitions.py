@@ -11,6 +11,8 @@ from workers.compute.blocks import autograd
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable, add
 from workers.compute.blocks.trees import Tree
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
 from workers.numerics.reduction import combine_below, cover
 from workers.numerics.state import Array
 
@@ -40,6 +42,8 @@ def run_partitions(
     terms = [dict(zip(local, each, strict=True)) for each in zip(*(outputs for outputs, _ in results), strict=True)]
     # This must not depend on which partitions are local.
     requires_grad = autograd.is_recording() and (block.is_trained or any(item.requires_grad for item in inputs))
+    if not requires_grad and any(item.requires_grad for each in terms for item in each.values()):
+        raise ProgramError(Reason.of("blocks_captured_weight", block=block.path))
     sums = [Variable(all_reduce({index: item.array for index, item in each.items()}), requires_grad) for each in terms]
     segments.append(partial(_broadcast_gradients, sums, terms))
     return sums, results[0][1]

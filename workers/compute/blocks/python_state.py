@@ -1,6 +1,6 @@
 """Detection of changes to Python state, which graphs, checkpoints and other ranks would not see."""
 
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator
 from logging import Logger
 from types import ModuleType
 from typing import Any
@@ -8,11 +8,9 @@ from typing import Any
 import numpy as np
 from mindspore import Tensor, nn
 
-from workers.compute.blocks.kinds import CONTENTS, list_attributes
+from workers.compute.blocks.kinds import CONTENTS, Variable, list_attributes
 from workers.program import Context
 
-Variable = tuple[Mapping[str, Any], str]
-"""A module's namespace, and a name in it."""
 IGNORED = CONTENTS - {"_buffers"} | {"_func_graph_flags"}
 MAX_DEPTH, MAX_ITEMS = 3, 64
 """Deeper values are not compared, and of larger containers only the length is."""
@@ -36,13 +34,6 @@ class PythonState:
             found = list_attributes(owner) if isinstance(owner, nn.Cell) else getattr(owner, "__dict__", {}).items()
             yield from (((id(owner), f"{path}.{name}"), value) for name, value in found if name not in IGNORED)
         yield from (((id(namespace), name), namespace.get(name)) for namespace, name in self._variables)
-
-
-def list_globals(function: Any) -> list[Variable]:
-    """Return the global variables that a function outside MindSpore names."""
-    if not hasattr(function, "__globals__") or function.__module__.startswith("mindspore."):
-        return []
-    return [(function.__globals__, name) for name in function.__code__.co_names if name in function.__globals__]
 
 
 def _summarize(value: Any, tensors: list[Any], depth: int = 0) -> Hashable:

@@ -11,8 +11,8 @@ from typing import Any
 from mindspore import Parameter, nn
 
 from workers.compute.blocks.autograd import needs_gradient
-from workers.compute.blocks.kinds import Signature, has_hooks
-from workers.compute.blocks.python_state import PythonState, list_globals
+from workers.compute.blocks.kinds import Signature, has_hooks, list_globals
+from workers.compute.blocks.python_state import PythonState
 from workers.compute.engine.network import Network
 from workers.compute.rng.dropout import Hashing
 from workers.compute.tensor_parallel.sums import Sum
@@ -45,7 +45,7 @@ class Block:
 
     @cached_property
     def is_trained(self) -> bool:
-        """Whether it may read a trained parameter. A function may capture any."""
+        """Whether it registers a trained parameter, or is a function, which may capture any."""
         return not self.cells or any(map(needs_gradient, self.parameters))
 
     @cached_property
