@@ -55,7 +55,7 @@ def test_requirements_that_cannot_be_installed_are_told(muster: Muster, tmp_path
     code = with_requirements(tmp_path, "mindspore>99\n")
     ended = muster.client.wait(muster.submit(code, ranks=ONE, python="requirements.txt"), 200)
     assert ended["phase"] == "FAILED"
-    assert "the requirements cannot be installed" in ended["reason"]
+    assert has_code(ended["reason"], "heard_install_failed")
     assert "mindspore>99" in ended["reason"]
     assert ended["generation"] == 1
 

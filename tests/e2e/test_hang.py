@@ -11,7 +11,7 @@ import pytest
 from service.settings import load_settings
 from tests.e2e.jobs import Json, held, lived, spin, undisturbed, wait_ranks, wait_step
 from tests.eventually import eventually
-from tests.messages import has_code
+from tests.messages import has_code, pattern
 from tests.service_fixture import TINY, Muster, host_of
 from workers.host.process import folder_of
 from workers.wire.activity import Activity, read_activity
@@ -47,7 +47,7 @@ def test_a_rank_that_is_stopped_and_two_at_once_are_replaced(muster: Muster, tmp
     assert ended["steps_redone"] == 0
     assert all(row["is_in_place"] for row in lived(muster, job)[1:])
     causes = [row["cause"] for row in lived(muster, job) if row["outcome"] == "HANG"]
-    assert causes[0] == "rank 0 is stopped by a signal"
+    assert has_code(causes[0], "hangs", rank=0, how=pattern("hangs_stopped"))
     assert "_one_step" in evidence(muster, job)[0], "its stack is told"
     alone = undisturbed(TINY, epochs=125)
     assert {name: ended["result"][name] for name in alone} == alone

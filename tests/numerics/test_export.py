@@ -9,6 +9,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
+from tests.messages import has_code
 from tests.numerics.runs import train
 from workers.local import LocalRun
 from workers.local_spec import LocalFailed, read_spec
@@ -109,7 +110,7 @@ def test_side_inputs_between_sliced_layers_get_whole_gradients(kind, tmp_path, c
     one = train(PROGRAM, 1, tmp_path / "one", params={"kind": kind})
     two = train(PROGRAM, 2, tmp_path / "two", params={"kind": kind}, layout={"tensor": 2})
     assert two.result.weights_sha256 == one.result.weights_sha256
-    assert any("every rank holds all slices" in note for note in two.reports[0].notes)
+    assert any(has_code(note, "heard_note_replicated_slices") for note in two.reports[0].notes)
     check_export(kind, tmp_path / "two")
 
 

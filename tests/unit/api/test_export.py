@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from service.settings import ROOT
+from tests.messages import has_code
 from workers.storage.checkpoint import Save, Saver
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import branch
@@ -54,7 +55,7 @@ def test_slices_are_merged_and_the_loss_has_its_own_file(bench):
 
 def test_a_missing_slice_is_reported(bench):
     job = save(bench, {"fc/w.0": WHOLE[:, :2]}, origins={"fc/w.0": slice_at(0)})
-    assert "lacks slices of fc/w" in bench.user.get(f"/v1/jobs/{job}/weights").json()["detail"]
+    assert has_code(bench.user.get(f"/v1/jobs/{job}/weights").json()["detail"], "export_missing_slices", name="fc/w")
 
 
 def test_each_network_of_a_script_is_complete(bench):

@@ -40,6 +40,8 @@ A code that is part of a longer message is shown in **bold** within a typical on
 | `{wish}` | The spec field that requires something, such as `layout.stages`. |
 | `{entry}` | The program's entry point, such as `program:build`. |
 | `{key}` | A file's path within the checkpoint storage. |
+| `{holds}` | A job that occupies capacity: its name, id and rank count. |
+| `{who}` | The network, loss or cell that has the problem. |
 | `{seen}` | A rank's stack trace or last output. |
 
 ## What happens next
@@ -60,17 +62,18 @@ A job's spec is immutable. To change a field that a message names, submit a new 
 ## Names in messages
 
 Uppercase names are [job phases](../concepts/jobs.md#job-phases), [failure kinds](../concepts/jobs.md#failure-kinds) or
-event kinds. `kill`, `stop`, `drain`, `node`, `partition` and `controller` are
-[drill faults](../guides/jobs.md#injecting-faults).
+event kinds. Lowercase names are activities, states, drill faults or health checks.
 
 | Event kind or generation outcome | Meaning |
 |---|---|
-| `SUBMITTED`, `CANCEL`, `PAUSE`, `RESUME`, `SCALE`, `SAVE`, `PROFILE` | A user made this request. |
+| `SUBMITTED`, `CANCEL`, `PAUSE`, `RESUME` | A user submitted the job, or asked to cancel, pause or resume it. |
+| `SCALE`, `SAVE`, `PROFILE` | A user requested a rank count, a checkpoint or a profiler trace. |
 | `SCALING`, `LAYOUT` | A scaling policy chose a rank count, or a layout change was requested or decided. |
 | `JOINING`, `JOIN_FAILED` | New ranks are starting for a running job, or could not join it. |
 | `LEAVE` | A rank is marked for eviction, and keeps training until it can leave. |
 | `REGROUP`, `REGROUPED` | The next generation is planned, or has started training. |
 | `RESCALE`, `FINISHED` | A generation ended for a change of ranks or layout, or after the last step. |
+| `PAUSED` | A generation ended because a user paused the job. |
 | `SUPERSEDED` | A newer plan replaced a generation before it trained. |
 | `EVIDENCE` | Diagnostics of a failed or hung rank. |
 | `TROUBLE`, `TROUBLE_OVER` | A storage or node problem delays the job, or has ended. |
@@ -99,6 +102,21 @@ event kinds. `kill`, `stop`, `drain`, `node`, `partition` and `controller` are
 | `parked` | Waiting for the next generation, with its state in memory. |
 | `finished`, `stopped`, `failed` | Done with all steps, stopped on request, or stopped by an error. |
 | `ending`, `ended`, `dead` | Being terminated, terminated, or lost with its host. |
+
+| [Drill fault](../guides/jobs.md#injecting-faults) | What `muster drill` does |
+|---|---|
+| `kill` | Crashes a rank with SIGKILL. |
+| `stop` | Freezes a rank with SIGSTOP, to simulate a hang. |
+| `drain` | Sends a rank SIGTERM, to simulate a preemption notice. The rank is evicted between steps. |
+| `node` | Kills a node's raylet, to simulate a node failure. |
+| `partition` | Cuts a node off from the other nodes for 15 s (a network partition). |
+| `controller` | Kills the controller. Training continues while another one takes over. |
+
+| Node state | The node accepts no new ranks, because |
+|---|---|
+| `cordoned` | An operator closed it. Its ranks keep running. |
+| `draining` | An operator drained it, or it received a preemption notice. Its ranks are evicted. |
+| `quarantined` | Muster closed it for an hour, after a failed health check or repeated failures. |
 
 | Node health check | What is timed before a rank starts |
 |---|---|
@@ -157,6 +175,7 @@ NESTED = {
     "refused_node.why": "computes_wrong storage_mismatch peer_unreachable",
     "refused_pipeline.why": "refused_(has|filter|buckets|padded|sync|after_batch|repeat)",
     "saved_and_waits.why": "parked_long only_rank_leaves only_holders no_successor places_go",
+    "starting_progress.progress": "progress_.*",
     "train.source": "beginning from_checkpoint",
     "unsliced_layers.layers": "and_more",
     "without.why": "lost",
@@ -164,7 +183,7 @@ NESTED = {
 """Space-separated regexes of the codes that appear in each `code.argument`."""
 CONTEXTS = {
     "*A damaged checkpoint is skipped in favor of an earlier one:* {}": "heard_skipped",
-    "*A drill skips a fault that would lose state, because* {}": "only_rank last_holder one_node",
+    "*A drill skips a fault:* {}": "only_rank last_holder one_node",
     "*A hang is detected:* {}": "hangs",
     "*A node is quarantined:* {}": "slow_node unreachable_node deadly_node",
     "*A rank lost a peer:* rank {rank}: {}": (
@@ -175,14 +194,23 @@ CONTEXTS = {
     "*A job waits for capacity:* needs {ranks} × …; {}": "free closed whole_cluster kept_for",
     "*An error if the limit is the node's memory, a note if it is `resources.memory`:* {}": "memory_graph",
     "*Only from older releases:* {}": "refused_few_shares refused_positions",
-    "*Autoscaling:* {}": "asked_back room_lost no_faster no_gain no_time grows",
-    "*A rank or job failed:* {}": "failed failed_last of_rank counted evidence",
+    "*Autoscaling:* {}": "grows",
+    "*A failure's kind and cause:* {}": "failed",
+    "*The job failed and has no retries left:* {}": "failed_last",
+    "*A rank failed, followed by the retries used:* {}": "counted",
+    "*A failure, followed by the rank's stack trace or last output:* {}": "evidence",
+    "*An error that concerns one rank:* {}": "of_rank",
+    "*A submitted job's name and size:* {}": "described described_script",
+    "*The status of a job that has not been scheduled yet:* {}": "submitted",
+    "*A running job waits for capacity to scale up:* {}": "missing",
+    "*A planned regroup is abandoned:* {}": "too_few",
+    "*Several messages, joined by semicolons:* {}": "all",
+    "*A node's state, followed by its reason:* {}": "because",
+    "*An error, followed by the Python exception that caused it:* {}": "caused",
     "*Why a generation started:* {}": "first_start resumed",
     "*`muster plan` lists only data parallelism:* {}": "heard_optimizer_on_gradients",
 }
 """The same for codes whose context is an event kind, a column or surrounding code rather than a template."""
-UNLISTED = re.compile(r"name_.*|all|because|caused")
-"""Translations of single words, and templates that only join other messages."""
 
 
 def errors_page() -> str:
@@ -190,7 +218,7 @@ def errors_page() -> str:
     page = ERRORS_HEAD
     names = dict.fromkeys([*ERROR_SECTIONS, *CATALOGS])
     for name in sorted(names, key=lambda name: name in ("events.json", "fragments.json")):
-        codes = sorted(code for code in CATALOGS[name] if not UNLISTED.fullmatch(code))
+        codes = sorted(code for code in CATALOGS[name] if not code.startswith("name_"))
         rows = "".join(f'| <a id="{code}"></a>`{code}` | {render_in_context(code)} |\n' for code in codes)
         page += (
             f"\n## {ERROR_SECTIONS.get(name, Path(name).stem.capitalize())}\n\n| Code | Message |\n|---|---|\n{rows}"

@@ -7,9 +7,9 @@ import pytest
 
 from api import VERSION
 from service.settings import ROOT
-from tests.unit.docs.errors_page import render_in_context
+from tests.unit.docs.errors_page import ERRORS_HEAD, render_in_context
 from tests.unit.docs.pages import PAGES
-from workers.messages.reason import Reason
+from workers.messages.reason import SENTENCES, Reason
 
 DOCS = ROOT / "docs"
 MANUAL = [
@@ -32,6 +32,12 @@ def test_a_fragment_is_shown_within_its_enclosing_messages():
     cause = Reason.of("heard_optimizer_untraceable", what=f"**{Reason.of('heard_optimizer_loop')}**")
     message = Reason.of("heard_optimizer_layout", fields="{fields}", why=cause)
     assert render_in_context("heard_optimizer_loop") == message
+
+
+def test_every_name_in_messages_is_defined_in_a_table():
+    tables = ERRORS_HEAD + (DOCS / "concepts" / "jobs.md").read_text("utf-8")
+    defined = re.findall(r"`(\w+)`", "".join(re.findall(r"^\|[^|]*", tables, re.MULTILINE)))
+    assert {english for code, (english, _) in SENTENCES.items() if code.startswith("name_")} <= set(defined)
 
 
 def test_relative_links_resolve():

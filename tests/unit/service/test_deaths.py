@@ -32,7 +32,7 @@ FULL = """OOM kill reason: Memory usage 7441809408B exceeded threshold of 740109
     ("text", "wanted"),
     [
         (DIED, "The actor is dead because its worker process has died. Worker exit type: SYSTEM_ERROR"),
-        (FULL, "7.4 of 25.3 GB were in use"),
+        (FULL, Reason.of("heard_full", used="7.4", total="25.3")),
         ("The actor is not there.", "The actor is not there."),
     ],
     ids=["died", "memory full", "one line"],
@@ -43,7 +43,7 @@ def test_the_reason_is_found(text: str, wanted: str) -> None:
 
 @pytest.mark.parametrize(
     ("first", "why"),
-    [(GetTimeoutError("no answer"), Reason.of("node_unresponsive")), (False, "its processes cannot be killed")],
+    [(GetTimeoutError("no answer"), Reason.of("node_unresponsive")), (False, Reason.of("processes_unkillable"))],
     ids=["starts no process", "storage hangs there"],
 )
 def test_a_node_is_away_that_cannot_end_a_host(

@@ -402,7 +402,8 @@ def test_a_start_that_takes_too_long_is_given_up() -> None:
     decision = turn(job(Phase.LAUNCHING, generation=1), generation(), two_hosts(), {1: Starting()}, now=at(301))
     assert decision.generation is not None
     assert decision.generation.outcome == "STARTUP"
-    assert "host 1 starting; host 2 not found" in decision.generation.cause
+    assert has_code(decision.generation.cause, "host_is", host=1, state="starting")
+    assert has_code(decision.generation.cause, "host_is", host=2, state=pattern("not_there"))
 
 
 def test_a_last_save_that_takes_too_long_is_given_up() -> None:

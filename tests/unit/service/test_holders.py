@@ -34,17 +34,21 @@ def holder(ranks: int, pinned: int | None = None, job: str = "a", least: int = 1
     return Holder(job, "digits", ranks, pinned, 2, least)
 
 
+def describe(remedy, code, count, name="digits", job="a", **arguments):
+    return Reason.of(remedy, holds=Reason.of(code, name=name, job=job, ranks=f"{count} ranks"), job=job, **arguments)
+
+
 @pytest.mark.parametrize(
     ("found", "said"),
     [
-        (holder(3, pinned=3), "digits (a): 3 ranks, pinned (`muster scale a auto` releases 1 rank)"),
-        (holder(2, pinned=2), "digits (a): 2 ranks, pinned (`muster scale a 1` releases 1 rank)"),
-        (holder(3), "digits (a): 3 ranks (`muster scale a 1` releases 2 ranks)"),
-        (holder(2, least=2), "digits (a): 2 ranks (`muster pause a` frees it)"),
+        (holder(3, pinned=3), describe("gives_back", "holds_pinned", 3, to="auto", ranks="1 rank")),
+        (holder(2, pinned=2), describe("gives_back", "holds_pinned", 2, to=1, ranks="1 rank")),
+        (holder(3), describe("gives_back", "holds", 3, to=1, ranks="2 ranks")),
+        (holder(2, least=2), describe("pause_frees", "holds", 2)),
     ],
 )
 def test_the_command_that_gives_room_back_is_named(found: Holder, said: str) -> None:
-    assert held_by(NEEDS, "mine", [found]) == f"needs 1 × {{cpu 1}}; held by {said}"
+    assert held_by(NEEDS, "mine", [found]) == Reason.of("held", why=NEEDS, holders=said)
 
 
 def test_a_few_jobs_are_named_and_never_the_one_that_asks() -> None:
@@ -82,7 +86,8 @@ def test_the_api_names_them_to_a_job_that_waits(tmp_path: Path, database: str | 
     store.commit(before, Decision(started, generation(), (host(1), host(2))), NOW)
     before = store.load("waits")
     store.commit(before, Decision(replace(before.snapshot.job, reason=NEEDS), None, ()), NOW)
-    reason = "needs 1 × {cpu 1}; held by busy (busy): 2 ranks (`muster scale busy 1` releases 1 rank)"
+    busy = describe("gives_back", "holds", 2, "busy", "busy", to=1, ranks="1 rank")
+    reason = Reason.of("held", why=NEEDS, holders=busy)
     assert queries.job("waits")["reason"] == reason
     (row, _), _ = queries.jobs(Listing(sort="-name"))
     assert (row["reason"], row["reason_parts"]["kind"]) == (reason, "held")

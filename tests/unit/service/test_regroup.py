@@ -277,7 +277,7 @@ def test_a_rank_that_was_told_to_go_leaves_as_if_its_operator_had_asked() -> Non
     seen = trains(1, 3) | {2: report(2, notice="told to go by SIGTERM")}
     leaving = again(turn(running(), of_three(), three(), seen), seen)
     assert leaving.next is not None
-    assert (leaving.next.hosts, leaving.next.why) == ((1, 3), "rank 1 leaves: told to go by SIGTERM")
+    assert (leaving.next.hosts, leaving.next.why) == ((1, 3), Reason.of("leaves", rank=1, why="told to go by SIGTERM"))
     newcomer = trains(1, 2, 3) | {4: report(4, "compiling", told=0, notice="told to go by SIGTERM")}
     refused = again(turn(running(), of_three(), (*three(), host(4)), newcomer), newcomer)
     assert states(refused)[4] == "DOOMED"
@@ -310,7 +310,7 @@ def test_a_change_that_cannot_happen_in_place_goes_by_checkpoint_and_says_so() -
     assert (live_one.next, again(live_one, saving).next) == (None, None)
     stopped = again(live_one, saving | {3: report(3, "stopped", generation=2)})
     assert (stopped.job.phase, stopped.job.ending) == (Phase.DRAINING, Phase.WAITING)
-    assert "saved at step 7" in stopped.job.reason
+    assert has_code(stopped.job.reason, "saved_and_waits", step=7)
 
 
 def test_where_all_are_to_leave_one_stays_until_a_newcomer_holds_the_state() -> None:

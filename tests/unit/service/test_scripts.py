@@ -98,7 +98,7 @@ def test_ranks_that_have_saved_give_their_hosts_back() -> None:
     said = {number: report(number, "stopped", told=2, step=9, lived=2, entered=9) for number in (1, 2)}
     decision = turn(running(desired_ranks=1), said, closing(), now=3)
     assert (decision.job.phase, decision.job.ending, decision.job.step) == (Phase.DRAINING, Phase.WAITING, 9)
-    assert "saved at step 9" in decision.job.reason
+    assert has_code(decision.job.reason, "saved_and_waits", step=9)
     assert decision.closed[0].outcome == "RESCALE"
 
 

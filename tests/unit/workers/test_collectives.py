@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 from tests.eventually import eventually
+from tests.messages import pattern
 from workers.collectives.exchange import HostGroup
 from workers.collectives.group import Outgoing
 from workers.collectives.links import AbortSignal, Listener, listen
@@ -228,7 +229,7 @@ def test_a_look_between_shards_sees_a_closed_end_behind_what_was_sent() -> None:
             group.poll()
             group.exchange({0: Outgoing(b"last words")}, {})
             return "left"
-        with pytest.raises(PeerLost, match="closed its connection"):
+        with pytest.raises(PeerLost, match=pattern("closed_connection")):
             eventually(lambda: look(group))
         assert group.exchange({}, {1: ()})[1].header == b"last words"
         return "seen"
