@@ -1,4 +1,4 @@
-"""Analytical planning for `muster plan --device`: reads model and device descriptions, and lists layouts."""
+"""`muster plan --device`: estimates layouts from a transformer's config and an accelerator's datasheet."""
 
 import json
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Dependencies of the route handlers: stores, checkpoint storage, clock and id generator."""
+"""FastAPI dependency injection for the route handlers: databases, checkpoint storage, clock and id generator."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field

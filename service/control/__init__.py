@@ -1,1 +1,1 @@
-"""The decision core: pure functions without I/O, clock, Ray or SQL."""
+"""The controller's scheduling and recovery decisions, as pure functions without I/O, clock, Ray or SQL."""

@@ -1,7 +1,7 @@
 """The job state machine: one pure reconciliation step.
 
-Maps committed rows, a capacity offer, observations and the time to new rows and events. Side effects are derived from
-the rows after they are committed (see effects.py).
+Maps a job's stored state, the capacity that the scheduler offers it, its hosts' reports and the time to its new state
+and events. Side effects are derived from that state after it is committed to the database (see effects.py).
 """
 
 from collections.abc import Callable

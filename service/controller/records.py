@@ -1,6 +1,7 @@
 """Collection of rank records (steps, metrics, checkpoints, log lines) with at-least-once delivery.
 
-Hosts buffer records until the controller acknowledges them. Checkpoints also embed them, in case a host is lost first.
+Hosts buffer records until the controller acknowledges them. Checkpoints also embed records, so that they survive the
+loss of a host.
 """
 
 from collections.abc import Callable

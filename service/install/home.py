@@ -1,4 +1,4 @@
-"""Initialization of the home directory, access tokens and ports."""
+"""Initialization of an installation's directory (MUSTER_HOME), access tokens and ports."""
 
 import contextlib
 import errno

@@ -1,4 +1,4 @@
-"""Conversion of a Hugging Face `config.json` to the planner's model.
+"""Parsing of a Hugging Face `config.json` into the transformer dimensions that `muster plan` needs.
 
 Only the tested families of families.py are accepted, unless the caller allows an approximation.
 """

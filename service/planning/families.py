@@ -1,6 +1,7 @@
-"""Model families whose parameter count is tested against Hugging Face transformers.
+"""The Hugging Face model families whose `config.json` the planner can read, and their architectural differences.
 
-After adding one, regenerate the reference counts with tests/unit/service/parameter_counts.py.
+Their parameter counts are tested against transformers. After adding one, regenerate the reference counts with
+tests/unit/service/parameter_counts.py.
 """
 
 from collections.abc import Mapping

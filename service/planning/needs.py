@@ -1,4 +1,4 @@
-"""Memory breakdown of a rank (estimated by layouts.py) or an accelerator (estimated by spread.py)."""
+"""The planner's data type for estimated memory per rank or accelerator, by use: weights, gradients and so on."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-"""Pipeline schedule simulation, using the same pass order as the ranks (workers/numerics/schedules.py)."""
+"""Prediction of a pipeline's step time by simulating the ranks' schedule (workers/numerics/schedules.py)."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

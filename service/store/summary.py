@@ -1,4 +1,7 @@
-"""Aggregate metrics over all jobs, for monitoring. The result size does not depend on the number of jobs."""
+"""Database queries for service-wide job statistics, which the Prometheus endpoint exports.
+
+The result size does not depend on the number of jobs.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,12 +1,13 @@
 """Gradient bucketing, which overlaps the all-reduce with the backward pass.
 
-The flat buffer is split into buckets, and each gets an ordinary all-reduce (tree.py, grid_reduce.py) on the
-communication thread once its slots are final. All ranks reduce the buckets in one agreed order, so a rank that produces
-them in another order only overlaps less. The last bucket carries the step's headers. These hold the loss weight, so the
-other buckets are normalized afterwards. All operations are element-wise: bucketing does not change the result.
+The flat gradient buffer is split into buckets. Each is all-reduced (tree.py, grid_reduce.py) on the communication
+thread once its gradients are complete. All ranks reduce the buckets in one agreed order, so a rank that produces them
+in another order only overlaps less. The step headers, which hold the divisor of the mean loss, travel with the last
+bucket, so earlier buckets are divided afterwards. All operations are element-wise: bucketing does not change the
+result.
 
-Within one node there is no transfer to hide, and that extra pass would only cost CPU time. The buckets then follow the
-headers, and serve to bound the result buffer.
+Within one node there is no transfer to hide, and that extra pass would only cost CPU time. There, the headers are
+exchanged first, and buckets only bound the size of the result buffer.
 """
 
 import time

@@ -1,4 +1,4 @@
-"""Memory model of gradient accumulation and the all-reduce."""
+"""Estimate of the buffer memory that a rank needs for gradient accumulation and the all-reduce."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,7 @@
 """Random access to the samples of a mindspore.dataset pipeline.
 
-Each sample is read from the source and transformed individually. The pipeline's shuffle, batch and repeat operations
-are skipped, because Muster's sampler replaces them.
+Each sample is read from the source and transformed individually. The pipeline's shuffle and batch operations are
+skipped, because Muster's sampler replaces them. Operations that prevent random access, such as filter, are refused.
 """
 
 from collections.abc import Callable, Sequence

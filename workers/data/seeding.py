@@ -1,7 +1,7 @@
 """Per-sample RNG seeding for reproducible data loading.
 
 The global generators of NumPy, random, MindSpore and mindspore.dataset are seeded from (seed, epoch, index) before each
-sample. Generators that the program creates are monitored for use.
+sample. Generators that the program creates itself are not reseeded, so their use during loading is detected.
 """
 
 import gc

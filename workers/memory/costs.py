@@ -1,4 +1,7 @@
-"""Conversion of a block profile to the planner's cost table, with one cell per call."""
+"""Conversion of the per-block measurements of blocks and eager mode to the cost profile that the planner reads.
+
+Each call of a block becomes one entry.
+"""
 
 from workers.memory.estimate import BlockProfile, get_remote_share, list_partitions
 from workers.numerics.mesh import Mesh

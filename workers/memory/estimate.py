@@ -1,4 +1,4 @@
-"""A model of a rank's peak RSS in blocks and eager mode, computed from the startup trace and a placement.
+"""Estimate of a rank's peak RSS in blocks and eager mode, from the startup trace and the blocks assigned to it.
 
 See docs/decisions/planner.md for the terms.
 """

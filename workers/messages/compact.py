@@ -1,4 +1,4 @@
-"""Message codes of resume decisions, in the compact form `code:argument`.
+"""String encoding (`code:argument`) of the messages that explain whether a script can resume from a checkpoint.
 
 Ranks exchange these plain strings through collectives and store them in snapshots, where truncation must not lose the
 code. The argument may be another such string. The templates are in `workers/messages/catalogs`.

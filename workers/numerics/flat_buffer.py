@@ -1,4 +1,4 @@
-"""Layout of the flat buffer that holds all gradients and module buffers for the all-reduce.
+"""Memory layout of the flat array that packs all gradients and buffers (batch norm statistics) for the all-reduce.
 
 Every tensor is 64-byte aligned, so kernels see the same alignment on every rank.
 """

@@ -1,4 +1,7 @@
-"""Migration of optimizer state from releases in which the optimizer factory saw only one rank's parameters."""
+"""Mapping of the optimizer state in checkpoints of earlier releases to the current optimizer's tensors.
+
+Those releases built each optimizer from one rank's parameters only, so the stored names can differ.
+"""
 
 from collections.abc import Mapping
 

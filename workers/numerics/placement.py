@@ -1,4 +1,4 @@
-"""Placement of a traced network's blocks and parameters on the ranks of a layout, for the block executor."""
+"""Assignment of a network's blocks and parameters to pipeline stages and ranks, in blocks and eager mode."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,4 +1,7 @@
-"""Bindings of parameters to named tensors, which weight loading and exports follow. See `Context.bind_weight`."""
+"""`ctx.bind_weight`: maps parameters to a tensor name in weight files, or to slices of that tensor.
+
+Both the loading of pretrained weights and the export use this mapping.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,4 +1,9 @@
-"""Checkpoint restore: a rank reads only its own tensors, straight into its state, whichever layout wrote them."""
+"""Loading of the latest valid checkpoint into a rank's weights and optimizer state, when a job restarts.
+
+The checkpoint must match the program's tensors and sampler settings, but may come from any layout. A rank loads only
+the tensors that it holds, in place. It can also verify the checksums of the others, so that all ranks skip the same
+damaged checkpoints.
+"""
 
 from collections.abc import Mapping
 from functools import partial

@@ -1,4 +1,4 @@
-"""A rank's session: builds the model once, then joins each generation with a new process group."""
+"""The lifecycle of a rank process: builds the model once, then joins each generation with a new process group."""
 
 import time
 import traceback

@@ -1,4 +1,7 @@
-"""An undo log on local disk, which makes an in-place state transfer atomic without a second copy in memory."""
+"""An undo log on local disk, which restores a rank's tensors if a state transfer fails while overwriting them.
+
+This makes the transfer atomic without a second copy in memory.
+"""
 
 import io
 import logging

@@ -1,4 +1,4 @@
-"""Delta snapshots of an object graph.
+"""Delta snapshots of a script's Python objects, from which the script resumes after a restart.
 
 A breadth-first traversal gives each reachable object a path and records a baseline of its state. A snapshot pickles
 only what differs from the baseline, and refers to the original objects by path. Another process that built the same

@@ -1,4 +1,4 @@
-"""Conversion of a job spec to the startup message of a rank."""
+"""Conversion of a job spec to the configuration (`Work`) that a rank process receives at startup."""
 
 from typing import Any
 

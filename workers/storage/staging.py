@@ -1,6 +1,7 @@
-"""Lazy snapshots: a checkpoint is written from live memory, with a bounded staging buffer.
+"""Asynchronous checkpointing without a full copy: tensors are written directly from training memory.
 
-The trainer detaches the snapshot before it modifies the state. See docs/decisions/checkpoints.md.
+Before the trainer modifies the state, it waits until the unwritten remainder fits a bounded staging buffer, and copies
+it there. See docs/decisions/checkpoints.md.
 """
 
 import threading

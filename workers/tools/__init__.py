@@ -1,1 +1,1 @@
-"""Helper processes of the CLI and the API."""
+"""Diagnostic tools: the device self-test and the dump of compiled graphs."""

@@ -1,4 +1,4 @@
-"""Index from checkpoint tensors to the parameters of the user's cells."""
+"""Checkpoint metadata for weight export: which parameter of the user's network each stored tensor belongs to."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

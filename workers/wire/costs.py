@@ -1,4 +1,4 @@
-"""The cost profile of a program: measured times and memory sizes for the parallelism planner (service/planning)."""
+"""Data types of a program's cost profile: measured times and memory sizes for the planner (service/planning)."""
 
 import msgspec
 

@@ -1,4 +1,4 @@
-"""The control headers that ranks all-gather in every step and at the start of a generation."""
+"""Control data, such as the applied step and losses, that ranks all-gather in every step and after a rendezvous."""
 
 import msgspec
 

@@ -1,4 +1,4 @@
-"""Startup progress of a rank process.
+"""Reporting of a rank's startup progress, such as compiling graphs or loading weights.
 
 As with logging, any code may report progress, and the process installs one handler. Without a handler, reports are
 dropped. Each report restarts the startup timeout, so report completed work only, never the passing of time.

@@ -1,4 +1,4 @@
-"""Endpoint that submits a bundled example as an ordinary job."""
+"""Endpoint that submits one of the example programs shipped with Muster as an ordinary job."""
 
 from typing import Literal
 

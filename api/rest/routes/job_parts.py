@@ -1,4 +1,4 @@
-"""Read-only endpoints for a job's list resources, such as ranks, events, metrics and logs."""
+"""Read-only endpoints that list a job's ranks, generations, events, metrics, logs and checkpoints."""
 
 from typing import Annotated
 

@@ -1,4 +1,4 @@
-"""Startup status and deadline, derived from the progress that ranks report."""
+"""The status message and the startup deadline of a launching job, derived from its ranks' progress reports."""
 
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta

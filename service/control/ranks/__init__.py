@@ -1,1 +1,1 @@
-"""Joining, leaving and standby ranks."""
+"""Controller decisions that add ranks to a running job, evict them, and prepare them for another layout."""

@@ -1,4 +1,4 @@
-"""Degraded layouts for when capacity is insufficient for a full replica.
+"""Selection of a layout with fewer ranks when capacity is insufficient for a full replica.
 
 `layout.min` is the minimum replica size. Each rank of a degraded replica holds a larger partition.
 """

@@ -1,4 +1,4 @@
-"""The memory budget against which a new rank checks its layout."""
+"""The memory budget sent to a new rank for its admission check: the spec's limit and the rank count on its node."""
 
 from service.control.state.job import HostState, Snapshot
 from workers.wire.protocol import MemoryBudget

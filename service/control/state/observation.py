@@ -1,4 +1,7 @@
-"""Immutable observations of hosts, nodes and storage. A host that has not reported is not considered dead."""
+"""Immutable data types for what the controller observes of hosts, nodes and storage.
+
+A host that has not reported is not considered dead.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,8 @@
-"""Compiled blocks: one graph per kind of block and input signature, run with the weights of any block of that kind.
+"""Graph compilation of blocks (layers). Structurally identical blocks share one graph per input signature.
 
-A graph refers to the parameters of the first such block, the template. For a run, these alias the caller's memory.
-MindSpore keeps the first run's addresses in some graphs, so the weights of those are copied to staging tensors.
+A graph refers to the parameters of the first such block, the template. To run another block, the template's parameters
+alias that block's memory. MindSpore keeps the first run's addresses in some graphs, so the weights of those are copied
+to staging tensors.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

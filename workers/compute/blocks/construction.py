@@ -1,4 +1,4 @@
-"""Construction of block executors: a program is traced once, and then placed for any layout without compiling."""
+"""Construction of a rank's block executor. The program is traced once; another layout needs no recompilation."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace

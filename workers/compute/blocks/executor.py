@@ -1,4 +1,7 @@
-"""The block executor. A stage keeps its activations on the tape, and frees each gradient once it is accumulated."""
+"""The executor of blocks and eager mode: runs a pipeline stage's forward and backward passes block by block.
+
+Activations stay on the autograd tape between the passes. Each gradient is freed once it is accumulated.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

@@ -1,6 +1,7 @@
-"""Structural signatures of cells. Cells with equal signatures compute the same function of their parameters.
+"""Structural signatures of cells, which decide whether two blocks can share a compiled graph.
 
-A signature covers every attribute, including constants such as a layer index. Unknown objects compare by identity.
+Cells with equal signatures compute the same function of their parameters. A signature covers every attribute, including
+constants such as a layer index. Unknown objects compare by identity.
 """
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence

@@ -1,4 +1,7 @@
-"""Measurement of a block's activation memory and of its tensor-parallel share, during the startup trace."""
+"""Measurement of a block's time and activation memory during the startup trace.
+
+The fraction spent in `ctx.Sum` partitions is recorded separately, because tensor parallelism divides it among ranks.
+"""
 
 import time
 from collections.abc import Iterator

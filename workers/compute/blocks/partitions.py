@@ -1,4 +1,7 @@
-"""Tensor parallelism on the tape: the local partitions of a `ctx.Sum`, and all-reduces in both directions."""
+"""Tensor parallelism in blocks and eager mode: runs this rank's partitions of a `ctx.Sum`.
+
+Outputs are all-reduced in the forward pass, and input gradients in the backward pass.
+"""
 
 import zlib
 from collections.abc import Callable, Mapping, Sequence

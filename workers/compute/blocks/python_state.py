@@ -1,4 +1,7 @@
-"""Detection of changes to Python state, which graphs, checkpoints and other ranks would not see."""
+"""Detection of cell attributes and Python globals that a forward pass modifies.
+
+Compiled graphs, checkpoints and other ranks would not see such changes.
+"""
 
 from collections.abc import Hashable, Iterable, Iterator
 from logging import Logger

@@ -1,7 +1,8 @@
 """Reverse-mode differentiation across blocks, with a fixed order of gradient additions.
 
-MindSpore's tape is cut at the inputs and outputs of every block. Each segment is differentiated on its own, in reverse
-order, and gradients that meet are added in that order. The segments are the same in every layout, so the bits are too.
+MindSpore's autograd graph is detached at the inputs and outputs of every block. Each segment is differentiated on its
+own, in reverse order, and the gradients of a tensor with several uses are added in that order. The segments are the
+same in every layout, so the gradients are bitwise identical.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence

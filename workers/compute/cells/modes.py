@@ -1,6 +1,8 @@
-"""Switching between training and evaluation mode.
+"""Switching a network between training and evaluation mode with `set_train`.
 
-Cells that `build` left in evaluation mode, such as a frozen backbone, stay in it during training.
+Cells on which the user's `build` called `set_train(False)`, such as a frozen backbone, stay in evaluation mode during
+training. The exception is a network with all its trainable cells in evaluation mode: `build` is then assumed to have
+only run an evaluation, and the whole network is switched to training mode.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""The operators and optimizers that the determinism check covers."""
+"""Test cases for the determinism check of `muster doctor --device`: operators, their inputs, and optimizers."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""The reproducibility probe, which verifies that a rank computes the same results as the job's first rank.
+"""The startup probe, whose digests show whether a rank computes the same results as the job's first ranks.
 
 It computes and applies the first micro-batch and then rolls the state back, which also compiles all graphs. The numeric
 class lists the software, hardware, code and data that determine bitwise results.

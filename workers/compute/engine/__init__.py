@@ -1,1 +1,1 @@
-"""The training step: compiled graphs, gradient accumulation and evaluation."""
+"""The training step that all execution modes share: gradient accumulation, optimizer update and evaluation."""

@@ -1,4 +1,4 @@
-"""Gradient accumulation over a rank's micro-batches, in the fixed tree order.
+"""Gradient accumulation over a rank's micro-batches, in a fixed binary-tree order for bitwise reproducibility.
 
 Gradients are merged as they arrive, so only about log2(micro-batches) partial sums are kept.
 """

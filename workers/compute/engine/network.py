@@ -1,4 +1,4 @@
-"""The cells that a program trains, with their training modes and random number generators."""
+"""A wrapper of a program's network and loss cells that controls their train/eval mode and their dropout RNGs."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

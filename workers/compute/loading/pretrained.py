@@ -1,4 +1,4 @@
-"""Matching of a program's parameters to the tensors in `Program.weights`."""
+"""Matching of a program's parameters to the pretrained tensors in the files that `Program.weights` names."""
 
 import os
 from collections import Counter, defaultdict

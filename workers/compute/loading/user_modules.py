@@ -1,7 +1,8 @@
 """Import path of user code: the job's PYTHONPATH, and precedence over Muster's packages.
 
-If user code has a package such as `workers`, Muster's modules are renamed and its folder is removed from sys.path. An
-import inside a function of Muster's that runs after that must be a relative one.
+If user code has a package with the same name as one of Muster's, such as `workers`, Muster's modules are renamed in
+sys.modules and Muster's folder is removed from sys.path. Function-level imports in Muster that run later must therefore
+be relative.
 """
 
 import contextlib

@@ -1,1 +1,1 @@
-"""Optimizer sharding, verified against the data flow of the unsharded optimizer."""
+"""Optimizers: construction, `ctx.AdamW`, and sharding that is verified against the unsharded optimizer."""

@@ -1,4 +1,4 @@
-"""Symbolic execution of a compiled update graph (MindIR).
+"""Symbolic execution of a compiled optimizer step (MindIR), used to verify that sharding does not change it.
 
 It gives the value of each parameter after one update as an expression. Both branches of every condition are executed,
 so the result holds for all steps and all gradients.

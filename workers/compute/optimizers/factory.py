@@ -1,4 +1,4 @@
-"""Validation of a program's optimizer: its parameters, its loss scale and the length of its schedule."""
+"""Construction and validation of a program's optimizer: its parameters, loss scale and learning rate schedule."""
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any

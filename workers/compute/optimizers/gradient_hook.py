@@ -1,4 +1,4 @@
-"""Whole-tensor semantics for `on_gradients` under `ctx.slice`.
+"""Execution of the `on_gradients` hook as if on whole gradients, although `ctx.slice` has split the parameters.
 
 A hook whose data flow is the same on slices, such as clipping by value or by the global norm, runs on the slices. That
 avoids a copy and keeps the rounding of earlier releases. Any other hook gets the concatenated gradients.

@@ -1,4 +1,4 @@
-"""Properties of MindSpore primitives for data-flow analysis.
+"""Tables of which MindSpore operators are elementwise or write their inputs, for verifying optimizer sharding.
 
 An unlisted primitive is assumed to mix all elements of its inputs and, if it has side effects, to write all of them.
 An omission can therefore refuse a valid layout, but cannot accept an invalid one.

@@ -1,7 +1,7 @@
 """Restriction of an optimizer to one rank's parameters, by intercepting the arguments of its constructor.
 
-The factory sees the whole parameter list, so its groups and learning rates are those of a single rank. Nothing here
-guarantees a correct result: equivalence.py checks it.
+The user's optimizer factory sees the whole parameter list, so it creates the same parameter groups and learning rates
+as in a single-rank job. Nothing here guarantees a correct result: equivalence.py checks it.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,4 +1,4 @@
-"""A snapshot of the network as `build` returned it, before it is sliced or partitioned across ranks.
+"""A record of the network's structure as `build` returned it, before it is sliced or partitioned across ranks.
 
 It lets the optimizer factory see the same cells, parameter names and shapes in every layout.
 """

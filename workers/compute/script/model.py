@@ -1,4 +1,4 @@
-"""Interception of the training loop behind `Model.train` and `Model.fit`.
+"""Interception of a script's `Model.train` and `Model.fit` loops, to checkpoint and resume them.
 
 The loop always starts with the script's own arguments. To resume, it is left after `on_train_begin` and entered again
 at the checkpoint's epoch with the same callback parameters, so callbacks cannot tell the difference.

@@ -1,4 +1,4 @@
-"""Detection of seeded random operators, whose generator is inside the kernel and cannot be saved.
+"""Detection of a script's seeded random operators, whose RNG state is inside the kernel and prevents an exact resume.
 
 Such an operator is a primitive with a nonzero seed attribute. An unseeded one gives other numbers in every run, so
 resuming loses nothing.

@@ -1,4 +1,7 @@
-"""Mapping of a rank's state tensors to the user's parameters, which checkpoints record for exports."""
+"""Mapping of a rank's tensors, including tensor-parallel slices, to the parameters of the user's network.
+
+Checkpoints record this mapping, so that an export can restore the original names and shapes.
+"""
 
 from collections.abc import Collection, Mapping
 

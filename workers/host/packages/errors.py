@@ -1,4 +1,4 @@
-"""Permanent and transient errors of a job's Python environment."""
+"""Exception types for a job's Python environment: permanent failures, and transient ones that are retried."""
 
 from workers.errors import WorkerError
 

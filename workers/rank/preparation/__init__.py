@@ -1,4 +1,4 @@
-"""Preparation of a rank: builds the user's program, and creates the executor for its execution mode."""
+"""Rank startup: builds the user's program, and creates the executor for its execution mode."""
 
 from collections.abc import Callable
 from pathlib import Path

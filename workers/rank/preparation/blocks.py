@@ -1,4 +1,4 @@
-"""Preparation for `execution: blocks` and `eager`: the rank traces the model, and then allocates only its own part."""
+"""Rank startup for `execution: blocks` and `eager`: traces the model, and allocates only this rank's parameters."""
 
 import gc
 from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""Preparation for `execution: graph`: the rank builds the whole model, and keeps its own part."""
+"""Rank startup for `execution: graph`: builds the whole model, and keeps this rank's stages and partitions."""
 
 from collections.abc import Callable
 from dataclasses import replace

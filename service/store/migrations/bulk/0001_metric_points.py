@@ -1,4 +1,4 @@
-"""Create the metric points table."""
+"""Schema migration: create the metric points table."""
 
 import sqlalchemy as sa
 from alembic import op

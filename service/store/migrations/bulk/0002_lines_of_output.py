@@ -1,4 +1,4 @@
-"""Add rank logs."""
+"""Schema migration: add rank logs."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Add block aggregates and timestamps for metric points."""
+"""Schema migration: add block aggregates and timestamps for metric points."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Create the initial schema."""
+"""Schema migration: create the initial schema."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Add regrouping: generations that continue from the ranks' memory, without a restart."""
+"""Schema migration: add regrouping: generations that continue from the ranks' memory, without a restart."""
 
 import sqlalchemy as sa
 from alembic import op

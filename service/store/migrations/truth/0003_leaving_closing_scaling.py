@@ -1,4 +1,4 @@
-"""Add host eviction, generations that only save and stop, autoscaling and load balancing."""
+"""Schema migration: add host eviction, generations that only save and stop, autoscaling and load balancing."""
 
 import sqlalchemy as sa
 from alembic import op

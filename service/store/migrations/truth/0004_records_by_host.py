@@ -1,4 +1,4 @@
-"""Track acknowledged records per host, including hosts outside any generation."""
+"""Schema migration: track acknowledged records per host, including hosts outside any generation."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Add pause, on-demand checkpoints, idempotency keys and web UI sign-in links."""
+"""Schema migration: add pause, on-demand checkpoints, idempotency keys and web UI sign-in links."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Add metrics export status, and an index for active jobs."""
+"""Schema migration: add metrics export status, and an index for active jobs."""
 
 import sqlalchemy as sa
 from alembic import op

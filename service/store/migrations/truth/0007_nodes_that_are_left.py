@@ -1,4 +1,4 @@
-"""Add node cordons, eviction deadlines and host failure kinds."""
+"""Schema migration: add node cordons, eviction deadlines and host failure kinds."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Add fault injection drills."""
+"""Schema migration: add fault injection drills."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Add message arguments for translation. Existing messages keep only their text."""
+"""Schema migration: add message arguments for translation. Existing messages keep only their text."""
 
 import sqlalchemy as sa
 from alembic import op

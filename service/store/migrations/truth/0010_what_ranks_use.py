@@ -1,4 +1,4 @@
-"""Add per-job resource usage to nodes."""
+"""Schema migration: add per-job resource usage to nodes."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Store each host's node name, which outlives the cluster."""
+"""Schema migration: store each host's node name, which outlives the cluster."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Allow status rows for joining ranks, which have no rank number or micro-batches yet."""
+"""Schema migration: allow status rows for joining ranks, which have no rank number or micro-batches yet."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Add each host's rank index within its replica. Existing jobs have one rank per replica."""
+"""Schema migration: add each host's rank index within its replica. Existing jobs have one rank per replica."""
 
 import sqlalchemy as sa
 from alembic import op

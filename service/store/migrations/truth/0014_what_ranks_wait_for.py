@@ -1,4 +1,4 @@
-"""Add all-reduce time, pipeline bubble and memory use to the rank status."""
+"""Schema migration: add all-reduce time, pipeline bubble and memory use to the rank status."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Add a job's requested, current and rejected layouts."""
+"""Schema migration: add a job's requested, current and rejected layouts."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Add standby ranks for layout changes."""
+"""Schema migration: add standby ranks for layout changes."""
 
 import sqlalchemy as sa
 from alembic import op

@@ -1,4 +1,4 @@
-"""Record whether a generation uses hierarchical all-reduce."""
+"""Schema migration: record whether a generation uses hierarchical all-reduce."""
 
 import sqlalchemy as sa
 from alembic import op

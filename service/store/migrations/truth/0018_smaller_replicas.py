@@ -1,4 +1,4 @@
-"""Add the full layout that a degraded job returns to, and the layout of a generation's degraded replica."""
+"""Schema migration: add the full layout that a degraded job returns to, and the layout of a generation's degraded replica."""
 
 import sqlalchemy as sa
 from alembic import op

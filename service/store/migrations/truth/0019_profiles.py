@@ -1,4 +1,4 @@
-"""Add profiling requests."""
+"""Schema migration: add profiling requests."""
 
 import sqlalchemy as sa
 from alembic import op

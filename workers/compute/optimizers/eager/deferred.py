@@ -1,4 +1,7 @@
-"""Deferred initialization of optimizer state: a state tensor records its initial value and takes no memory."""
+"""Deferred initialization of optimizer state, so that a rank allocates only the state of its own parameters.
+
+Until then, a state tensor records its initial value and takes no memory.
+"""
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager

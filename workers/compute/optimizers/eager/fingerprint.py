@@ -1,4 +1,4 @@
-"""Structural hashing of the Python values that an optimizer can reach.
+"""Hashing of the Python values that an optimizer can reach, to compare optimizers and to detect hidden state.
 
 It follows containers and cells, and the attributes, closures and globals of user code. Other objects of installed
 libraries, such as loggers, are opaque.

@@ -1,4 +1,4 @@
-"""Binding of parameters to NumPy memory."""
+"""Zero-copy binding of MindSpore parameters, such as optimizer state, to NumPy arrays that Muster allocates."""
 
 import mmap
 import os

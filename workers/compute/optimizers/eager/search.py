@@ -1,4 +1,8 @@
-"""The search for a rank's optimizer, with deferred state and without runnable graphs."""
+"""Search for a sharded optimizer in blocks and eager mode: one that updates only a rank's parameters.
+
+As in optimizers/search.py, each candidate must match the unsharded optimizer. Here candidates allocate no state, and
+are compiled only for analysis.
+"""
 
 import gc
 import logging

@@ -1,4 +1,4 @@
-"""Optimizer sharding for a process that can change its layout."""
+"""Construction of a rank's sharded optimizer in blocks and eager mode, at startup and on each layout change."""
 
 from collections.abc import Sequence
 from functools import cached_property

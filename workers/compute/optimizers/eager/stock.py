@@ -1,4 +1,4 @@
-"""Verification of a sharded stock optimizer without compilation.
+"""Verification, without compilation, that a built-in optimizer gives the same updates when it is sharded.
 
 These classes update each parameter from its own gradient, state and settings, so it suffices to compare those. The
 tests check every class with the data-flow analysis.

@@ -1,4 +1,7 @@
-"""The optimizer step in PyNative mode. Every step that runs user code is checked for hidden state."""
+"""The optimizer step in PyNative mode.
+
+A step that runs user code is checked for randomness and for changes to state that checkpoints would miss.
+"""
 
 import os
 from collections.abc import Collection, Iterator, Mapping
