@@ -21,7 +21,23 @@ SentenceParts = dict[str, Any]
 """Message code (`kind`) and arguments (`values`). GET /v1/sentences returns the templates in each language."""
 
 
-class Result(TypedDict):
+class Best(TypedDict):
+    """The checkpoint with the best value of the monitored metric."""
+
+    step: int
+    metric: str
+    value: float
+    weights_sha256: str
+
+
+class _Monitored(TypedDict, total=False):
+    stopped_early: bool
+    """Present if `early_stopping` ended the job before its last step."""
+    best: Best
+    """Present with `keep_best` or `early_stopping`, unless no evaluation was finite."""
+
+
+class Result(_Monitored):
     """The result of a succeeded job."""
 
     steps: int

@@ -17,6 +17,7 @@ import numpy as np
 from .asset import Asset
 from .errors import ProgramError
 from .messages.reason import Reason
+from .numerics.lr_schedule import compute_learning_rates
 
 if TYPE_CHECKING:
     from .pretrained.hub import ModelSource, PretrainedModel
@@ -32,16 +33,20 @@ class Evaluation:
 
     `sums(outputs, *labels)` is compiled with the network in evaluation mode and returns one scalar sum over the batch
     per name. Each reported metric is the total divided by the number of samples.
+
+    Without `names` and `sums`, the only metric is the program's loss: its total sum divided by its total weight.
     """
 
     dataset: Any
-    names: tuple[str, ...]
-    sums: Callable[..., Any]
+    names: tuple[str, ...] = ("loss",)
+    sums: Callable[..., Any] | None = None
 
     def __post_init__(self) -> None:
         """Validate the names. A missing comma turns a one-element tuple into a string."""
         if isinstance(self.names, str):  # type: ignore[unreachable]
             raise ProgramError(Reason.of("refused_names", names=repr(self.names), wanted=repr((self.names,))))
+        if self.sums is None and tuple(self.names) != ("loss",):
+            raise ProgramError(Reason.of("evaluation_no_sums", names=repr(self.names)))
         for name in self.names:
             refuse_name(name)
 
@@ -59,6 +64,7 @@ class Program:
     - `drop_remainder` drops the last incomplete micro-batch of each epoch.
     - `on_gradients(gradients)` transforms the all-reduced gradients inside the optimizer's graph, in parameter order.
     - `clip_norm` clips gradients by their global norm.
+    - `count_tokens(*columns)` counts the tokens in one micro-batch's NumPy columns, for the throughput metrics.
     - `buffers` gives the reduction for each non-trainable parameter that the forward pass modifies. Batch normalization
       statistics are declared automatically.
     - `weights` gives the network's initial weights: a safetensors or .ckpt file, a shard index, a folder, or a list of
@@ -79,6 +85,7 @@ class Program:
     clip_norm: float | None = None
     weights: str | Path | Sequence[str | Path] | None = None
     new_parameters: Sequence[str] = ()
+    count_tokens: Callable[..., int] | None = None
 
     def __post_init__(self) -> None:
         """Reject a non-positive `clip_norm`."""
@@ -139,6 +146,13 @@ class Context:
             raise ProgramError(Reason.of("refused_rate", batch=per_batch, warmup=warmup))
         full = base * self.batch / per_batch
         return [full * min(1.0, (step + 1) / max(1, warmup)) for step in range(self.steps)]
+
+    def lr_schedule(self, peak: float, warmup: float = 0, decay: str = "cosine", floor: float = 0.0) -> list[float]:
+        """Return per-step learning rates that rise linearly from 0 to `peak` and then decay towards `floor`.
+
+        `warmup` is a number of steps, or a fraction of `steps` if below 1. `decay` is cosine, linear or constant.
+        """
+        return compute_learning_rates(self.steps, peak, warmup, decay, floor)
 
     def AdamW(  # noqa: N802 - it makes an optimizer, as MindSpore's classes do
         self,

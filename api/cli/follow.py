@@ -24,6 +24,15 @@ from api.connection import MusterError, NotReachable, is_transient
 from service.control.state.job import TERMINAL
 
 Json = Any
+METRIC_PRIORITY = {
+    "loss": -2,
+    "tokens_per_second": -1,
+    "best_step": 1,
+    "gradient_norm": 2,
+    "learning_rate": 2,
+    "tokens": 3,
+}
+"""The progress bar shows the metrics with the lowest values. The program's own metrics have 0."""
 DRILL_POLL_SECONDS = 1.0
 REFRESH_SECONDS = 5.0
 """Refresh interval for an unchanged job, which reveals a controller outage."""
@@ -145,7 +154,7 @@ def progress_items(job: Json, states: Sequence[str] = ()) -> list[str]:
     shown += [f"{joins}{state}" for state in sorted(set(states))]
     if job.get("seconds_left") is not None and job["phase"] not in TERMINAL:
         shown.append(f"{format_duration(job.get('seconds_left'))} left")
-    metrics = sorted(job["metrics"].items(), key=lambda item: (item[0] != "loss", item[0]))
+    metrics = sorted(job["metrics"].items(), key=lambda item: (METRIC_PRIORITY.get(item[0], 0), item[0]))
     return shown + [f"{name} {format_cell(value)}" for name, value in metrics[:3]]
 
 

@@ -132,7 +132,7 @@ def format_cell(value: Any) -> str:
         case None:
             return "-"
         case float():
-            return f"{value:.4g}"
+            return f"{value:.0f}" if 1e4 <= abs(value) < 1e10 else f"{value:.4g}"
         case list():
             return ",".join(str(item) for item in value)
         case dict():
@@ -279,10 +279,20 @@ def job_text(job: Json) -> str:
         ranks = (job["spec"].get("ranks") or {}).get("initial") or 1
         lines.append(f"`muster plan {job['id']} --ranks {ranks}` lists its layouts")
     elif job["result"]:
+        lines += _format_best(job["result"])
         lines.append(f"weights_sha256 {job['result']['weights_sha256'] or '–'}")
     if job["failure"] and job["failure"].get("traceback"):
         lines.append(job["failure"]["traceback"])
     return sanitize("\n".join(lines))
+
+
+def _format_best(result: Json) -> list[str]:
+    """Return the lines about early stopping and the best checkpoint."""
+    lines = [f"stopped early at step {result['steps']}"] if result.get("stopped_early") else []
+    if best := result.get("best"):
+        value, digest = format_cell(best["value"]), format_cell(best["weights_sha256"])
+        lines.append(f"best checkpoint: step {best['step']}  {best['metric']} {value}  weights {digest}")
+    return lines
 
 
 def format_epoch(job: Json) -> str:
@@ -297,7 +307,8 @@ def result_text(done: Json) -> str:
     numbers = (
         f"step {done['steps']}  samples {done['samples']}  ranks {done['ranks']}  {format_duration(done['seconds'])}"
     )
-    return sanitize("\n".join([numbers, *filter(None, [metrics]), f"weights_sha256 {done['weights_sha256']}"]))
+    lines = [numbers, *filter(None, [metrics]), *_format_best(done), f"weights_sha256 {done['weights_sha256']}"]
+    return sanitize("\n".join(lines))
 
 
 def summarize_trace(events: list[Json]) -> list[Json]:

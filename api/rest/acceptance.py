@@ -87,6 +87,8 @@ def _find_source_checkpoint(start: StartFrom, back: Backend) -> Checkpoint | Jso
         return field_error("start_from.job", start.job, "there is no such job")
     found = find(back.storage, start.job, start.step)
     there = "`muster checkpoints` lists the available steps"
+    if start.step == "best":
+        there = f"a best checkpoint needs keep_best or early_stopping, and a finite evaluation. {there}"
     text = f"job {start.job} has no matching valid checkpoint; {there}"
     return found or field_error("start_from.step", start.step, text)
 

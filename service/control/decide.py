@@ -259,7 +259,7 @@ def _update_progress(draft: Draft, reports: list[RankReport]) -> None:
     # Map NaN to None, as the database does. NaN != NaN would otherwise rewrite the row in every iteration.
     metrics = {name: value if isfinite(value) else None for name, value in newest.metrics.items()}
     draft.job = replace(
-        job, step=newest.step, epoch=newest.epoch, samples=newest.samples, metrics=metrics or job.metrics,
+        job, step=newest.step, epoch=newest.epoch, samples=newest.samples, metrics=job.metrics | metrics,
         replaying_from=None, steps_total=newest.steps_total or job.steps_total,
     )  # fmt: skip
 

@@ -1,7 +1,7 @@
 """Checkpoint retention (`checkpoint.keep`).
 
 An old checkpoint is deleted only after a newer one has been verified, and the metrics that the old one embeds have been
-written to the database.
+written to the database. The best checkpoint (`keep_best`) is never deleted.
 """
 
 from collections.abc import Collection
@@ -72,9 +72,12 @@ class Retention:
             return
         entries = {item.number: item for item in _checkpoints(self._stores.storage, job.id)}
         started_from = snapshot.generation.from_step if snapshot.generation is not None else None
+        # A restart may fall back to any kept checkpoint, and then needs the best step as of that one.
+        surplus = {number for number, _ in old if number < whole}
+        best = {entry.best_step for number, entry in entries.items() if number not in surplus}
         for number, step in old:
             # A rank may still read the checkpoint from which the generation started.
-            if number < whole and step != started_from:
+            if number in surplus and step != started_from and step not in best:
                 if number in entries:  # after a host failure, this may be the only copy of its records
                     store_embedded_records(self._stores, job, entries[number], now)
                 self._stores.bulk.forget_checkpoint(job.id, number)

@@ -98,7 +98,7 @@ def test_an_archive_holds_story_and_weights(muster: Muster) -> None:
     data = muster.client._send("GET", f"/v1/jobs/{job}/export", params={"ckpt": True}, timeout=120).content
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
         assert json.loads(archive.read("job.json"))["result"] == ended["result"]
-        assert len(archive.read("metrics.csv").splitlines()) == 1 + ended["result"]["steps"]
+        assert archive.read("metrics.csv").count(b"loss") == ended["result"]["steps"]
         weights = safetensors.numpy.load(archive.read("weights.safetensors"))
         assert set(weights) == {"dense1.weight", "dense1.bias", "dense2.weight", "dense2.bias"}
         assert len(archive.read("weights.ckpt")) > sum(value.nbytes for value in weights.values())

@@ -24,9 +24,14 @@ def square_sum(gradient: Floats) -> float:
     return total
 
 
+def compute_norm(squares: Mapping[str, float], scale: float) -> float:
+    """Return the global gradient norm without the loss scale `scale`."""
+    return math.sqrt(tree_sum([squares[name] for name in sorted(squares)])) / scale
+
+
 def compute_clip_factor(squares: Mapping[str, float], limit: float | None, scale: float) -> np.float32:
     """Return the clipping coefficient (at most 1) for maximum norm `limit` and loss scale `scale`."""
-    norm = math.sqrt(tree_sum([squares[name] for name in sorted(squares)])) / scale
+    norm = compute_norm(squares, scale)
     return np.float32(limit / norm if limit is not None and norm > limit else 1.0)
 
 

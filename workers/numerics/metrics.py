@@ -11,6 +11,21 @@ from workers.numerics.reduction import tree_sum
 from workers.wire.headers import Header, ShardRecord
 from workers.wire.protocol import Plan
 
+EVALUATION_PREFIX = "eval_"
+GRADIENT_NORM_INTERVAL = 50
+"""Steps between gradient norms that only the metric needs. Each takes a pass over all gradients."""
+
+
+def is_norm_due(index: int) -> bool:
+    """Return whether the step with this zero-based index reports its gradient norm even without clipping."""
+    return index == 0 or (index + 1) % GRADIENT_NORM_INTERVAL == 0
+
+
+def sum_tokens(records: tuple[ShardRecord, ...]) -> float | None:
+    """Return the number of tokens in a step, or None if the program does not count them."""
+    counts = [record.tokens for record in records if record.tokens is not None]
+    return float(sum(counts)) if counts else None
+
 
 def collect_records(headers: tuple[Header, ...]) -> tuple[ShardRecord, ...]:
     """Return all micro-batch records, sorted by index."""
@@ -23,6 +38,8 @@ def aggregate_metrics(records: tuple[ShardRecord, ...], prefix: str = "") -> dic
     if not prefix and records:
         loss, weight = tree_sum([item.loss for item in records]), tree_sum([item.weight for item in records])
         found["loss"] = loss / weight if weight else math.nan
+    if (tokens := sum_tokens(records)) is not None:
+        found["tokens"] = tokens
     for name in sorted({name for record in records for name in record.metrics}):
         pairs = [record.metrics[name] for record in records if name in record.metrics]
         total, weight = tree_sum([pair[0] for pair in pairs]), tree_sum([pair[1] for pair in pairs])

@@ -13,7 +13,7 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 def map_stored_tensors(stored: Shapes, state: State) -> tuple[dict[str, Array], set[str]]:
     """Return the views of the state to fill, by their names in a checkpoint, and the stored names to ignore."""
-    ignored = _find_renumbered_rates(stored, state)
+    ignored = _find_renumbered_rates(stored, state) | _find_resized_schedules(stored, state)
     targets: dict[str, Array] = {}
     for name in sorted(set(state.names) - ignored):
         array = state.arrays[name]
@@ -27,6 +27,14 @@ def _find_renumbered_rates(stored: Shapes, state: State) -> set[str]:
     found = {name for name in stored if name.startswith(GROUP_RATE)}
     expected = {name for name in state.unsharded_optimizer if name.startswith(GROUP_RATE)}
     return found | expected if found and expected and found != expected else set()
+
+
+def _find_resized_schedules(stored: Shapes, state: State) -> set[str]:
+    """Return the per-step learning rates that were stored for another number of steps: the program's apply."""
+    shapes = {name: state.arrays[name].shape for name in state.names if name.startswith("optimizer/learning_rate")}
+    return {
+        name for name, shape in shapes.items() if len(shape) == len(stored.get(name, ())) == 1 and shape != stored[name]
+    }
 
 
 def _split_into_slices(stored: Shapes, name: str, array: Array) -> dict[str, Array]:

@@ -14,6 +14,7 @@ from workers.rank.step_times import StepTimes
 from workers.wire.headers import Header
 from workers.wire.reports import Record
 
+METRIC_KINDS = "metric", "reading"
 MAX_REPORTERS = 16
 """Maximum number of ranks that report each step's metrics. The redundancy covers rank failures."""
 
@@ -56,11 +57,11 @@ class Reporting:
         step = committed(headers)
         self._saving.take_published(max(header.saved for header in headers))
         due = [record for at, record in self._pending if at <= step]
-        self._channel.record(*(record for record in due if self._tells or record.kind != "metric"))
+        self._channel.record(*(record for record in due if self._tells or record.kind not in METRIC_KINDS))
         # Reporters may die before sending, so keep the metrics until the next step shows that they survived.
         kept = [item for item in self._pending if item[0] == step and item[1].kind == "metric" and not self._tells]
         self._pending = kept + [item for item in self._pending if item[0] > step]
-        metrics = {record.name: record.value for record in due if record.kind == "metric"}
+        metrics = {record.name: record.value for record in due if record.kind in METRIC_KINDS}
         self._channel.say(state="training", generation=generation, applied=applied,
                           metrics=self._channel.report.metrics | metrics, saved_step=self._saving.published,
                           **self.position(step), **self.times.told())  # fmt: skip

@@ -17,6 +17,7 @@ from workers.numerics.state import Array, State
 from workers.rank.host_channel import HostChannel
 from workers.storage.checkpoint import Save, Saver
 from workers.storage.folder import Storage
+from workers.storage.lineage import Json
 from workers.weights.index import Origins
 from workers.wire.activity import Activity, ActivityPage
 from workers.wire.protocol import Cadence, Plan, Work
@@ -108,13 +109,14 @@ class SaveScheduler:
         All members have started the saves of earlier steps, but not necessarily that of step `start`.
         """
         begun = self._begun
-        if begun is None or begun.step <= self._agreed:
+        if begun is None:
             return
         counted_on = {member.host for member in plan.members} | set(plan.leaving)
         if begun.step >= start or not counted_on.issuperset(begun.hosts):
             # Mark all writers as lost, since a later failure among them would go unnoticed.
             self._saver.lose(range(len(begun.hosts)))
-            self._begun, self._is_owed = None, True
+            if begun.step > self._agreed:  # otherwise it is done, or repeats a published step
+                self._begun, self._is_owed = None, True
 
     def is_due(self) -> bool:
         """Return whether the interval has elapsed or a save was abandoned. The rank with micro-batch 0 acts on it."""
@@ -202,17 +204,15 @@ class Checkpointing:
         finally:
             self.blocked_seconds += time.perf_counter() - began
 
-    def begin(self, state: State, roles: TensorRoles, evaluation: dict[str, float], plan: Plan, group: Group) -> None:
-        """Begin a save of the state, with the metrics of its last evaluation, unless it was begun before."""
-        if self.saving.has(state.step):
-            return
+    def begin(self, state: State, roles: TensorRoles, extras: Json, plan: Plan, group: Group) -> None:
+        """Begin a save of the state. `extras` are added to the manifest's metadata."""
         began = time.perf_counter()
         roles = TensorRoles() if self._is_legacy else roles
         head = {
             "samples": self._sampling.samples_before(state.step),
             "ledger": state.ledger.hex(),
             "epoch_ledger": state.epoch_ledger.hex(),
-            "evaluation": evaluation,
+            **extras,
             "sampling": asdict(self._sampling),
             "class": self.numeric_class,
             "records": msgspec.to_builtins(self.saving.records()),

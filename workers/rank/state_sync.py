@@ -14,6 +14,7 @@ from workers.collectives.group import Group, Outgoing
 from workers.collectives.reduce import Reduce
 from workers.errors import DivergenceError
 from workers.messages.reason import Reason
+from workers.numerics.early_stopping import MonitorState
 from workers.numerics.flat_buffer import slices
 from workers.numerics.grid import peers_of
 from workers.numerics.mesh import find_groups
@@ -40,6 +41,7 @@ class StateExtras(msgspec.Struct, frozen=True, array_like=True):
     """Unreported records, each with the step whose commit releases it."""
     unsaved: tuple[Record, ...]
     """Records that are in no checkpoint yet."""
+    monitor: MonitorState = MonitorState()
 
 
 def synchronize_state(

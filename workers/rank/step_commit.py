@@ -7,7 +7,7 @@ generation's headers show whether any rank applied the step. If so, all complete
 import msgspec
 
 from workers.collectives.reduce import Reduce
-from workers.compute.engine.step import Step
+from workers.compute.engine.step import UpdateStats
 from workers.rank.regroup import find_partial_step
 from workers.wire.headers import Header, ShardRecord
 
@@ -15,28 +15,27 @@ from workers.wire.headers import Header, ShardRecord
 class StepCommit:
     """One rank's state in the two-phase commit of a step."""
 
-    def __init__(self, step: Step) -> None:
-        self._step = step
-        self._mine: dict[str, float] = {}
-        """Squared norms of the local gradients. Kept until the next step, since recovering peers may need them."""
+    def __init__(self) -> None:
+        self._mine = UpdateStats({})
+        """This rank's statistics. Kept until the next step, since recovering peers may need them."""
         self._index = -1
         """The step that they belong to."""
         self.records: tuple[ShardRecord, ...] = ()
         """The records of the step that is reduced but not yet applied."""
         self.is_begun = False
         """Whether this rank has updated its ZeRO-1 shard but may lack the other ranks' updates."""
-        self.squares: dict[str, float] = {}
-        """Squared gradient norms of all partitions."""
+        self.stats = UpdateStats({})
+        """The statistics of all partitions."""
 
-    def agree(self, header: Header, tree: Reduce, records: tuple[ShardRecord, ...]) -> None:
+    def agree(self, header: Header, tree: Reduce, records: tuple[ShardRecord, ...], mine: UpdateStats) -> None:
         """Wait until all members have their reduced gradients."""
-        self.records, self._mine, self._index = records, self._step.squares(), header.applied
+        self.records, self._mine, self._index = records, mine, header.applied
         self._take(tree.gather_headers(self.told(header)))
 
     def told(self, header: Header) -> Header:
-        """Add this rank's commit status and squared norms to a header."""
-        told = {"is_summed": bool(self.records), "is_begun": self.is_begun}
-        return msgspec.structs.replace(header, **told, squares=self._mine, squares_of=self._index)
+        """Add this rank's commit status and statistics to a header."""
+        told = {"is_summed": bool(self.records), "is_begun": self.is_begun, "learning_rate": self._mine.learning_rate}
+        return msgspec.structs.replace(header, **told, squares=self._mine.squares, squares_of=self._index)
 
     def must_follow(self, headers: tuple[Header, ...], applied: int) -> bool:
         """Return whether this rank, at step `applied`, must complete its pending step."""
@@ -50,5 +49,8 @@ class StepCommit:
         self.records, self.is_begun = (), False
 
     def _take(self, headers: tuple[Header, ...]) -> None:
-        mine = [header.squares for header in headers if header.squares_of == self._index]
-        self.squares = {name: value for squares in mine for name, value in squares.items()}
+        current = [header for header in headers if header.squares_of == self._index]
+        self.stats = UpdateStats(
+            {name: value for header in current for name, value in header.squares.items()},
+            next((header.learning_rate for header in current if header.learning_rate is not None), None),
+        )

@@ -14,10 +14,19 @@ from workers.collectives.reduce import Reduce, create_all_reduce
 from workers.collectives.tree import TreeReduce
 from workers.compute.device.transfer import CopyTransfer
 from workers.compute.engine.evaluation import evaluate
-from workers.compute.engine.step import Step
+from workers.compute.engine.step import Step, UpdateStats
+from workers.numerics.early_stopping import MonitorState, observe, should_stop
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.mesh import RankGroups, find_groups
-from workers.numerics.metrics import aggregate_metrics, check_finite_losses, check_nonzero_weight, collect_records
+from workers.numerics.metrics import (
+    EVALUATION_PREFIX,
+    aggregate_metrics,
+    check_finite_losses,
+    check_nonzero_weight,
+    collect_records,
+    is_norm_due,
+    sum_tokens,
+)
 from workers.numerics.state import Array, State
 from workers.rank.deduplication import announce_keys, find_duplicates
 from workers.rank.handover import Transfer, transfer_state
@@ -43,9 +52,10 @@ from workers.rank.step_times import StepWatch
 from workers.rank.weights_hash import weights_sha256
 from workers.storage.folder import Storage
 from workers.storage.lineage import number_of
+from workers.storage.verifying import find_best_step
 from workers.wire.activity import Activity, ActivityPage
 from workers.wire.headers import Header, ShardRecord
-from workers.wire.protocol import Plan, Work
+from workers.wire.protocol import Monitor, Plan, Work
 from workers.wire.reports import Record, Restored, Result
 
 
@@ -67,8 +77,10 @@ class Trainer:
         self._reporting = Reporting(channel, self._saving, step.sampling)
         self.profiling = Profiling(work, channel, storage, page)
         self._holds_state = False
-        self._step_commit = StepCommit(step)
+        self._step_commit = StepCommit()
         self._evaluation: dict[str, float] = {}
+        self._evaluate_every = work.evaluate_every or (0 if work.monitor is None else step.sampling.steps_per_epoch)
+        self._monitor = MonitorState()
         self.moved_at = time.monotonic()
         """When the last step was applied, or a generation began."""
 
@@ -84,6 +96,7 @@ class Trainer:
         loaded = restore(self.state, self.storage, plan, self.step.sampling, origins, verify_all=verify_all)
         if loaded.number:
             self._saving.note_restored(loaded.step)
+            self._monitor = msgspec.convert(loaded.head.get("monitor", {}), MonitorState)
         self._holds_state = True
         seconds = self.channel.report.seconds | {"load": time.monotonic() - began}
         restored = Restored(loaded.number, loaded.step, loaded.skipped)
@@ -102,7 +115,7 @@ class Trainer:
             return self._close(plan, group, tree)
         # The previous generation may have ended during this step's evaluation or save, so repeat them.
         self._after_step(plan, group, tree, groups, is_called=False)
-        while self.state.step < self.steps_total:
+        while not self._is_done():
             before_step()
             match self._one_step(plan, group, tree, groups):
                 case LeaveFor():
@@ -111,6 +124,9 @@ class Trainer:
                 case Continue(save):
                     self._after_step(plan, group, tree, groups, is_called=save)
         return self._finish(plan, group, tree, groups)
+
+    def _is_done(self) -> bool:
+        return self.state.step >= self.steps_total or should_stop(self._monitor, self.work.monitor)
 
     def end(self, plan: Plan, poll: Callable[[], None] = lambda: None) -> None:
         """Finish this rank's checkpoint shard before leaving. `poll` is polled and may raise."""
@@ -122,7 +138,7 @@ class Trainer:
         self._holds_state &= state.step >= self.state.step
         step.clock = self.step.clock
         self.step, self.state = step, state
-        self._step_commit = StepCommit(step)
+        self._step_commit = StepCommit()
 
     def hand_over(self, transfer: Transfer, group: Group, target: State) -> None:
         """Take part in a state transfer (handover.py). A receiver fills `target`, which may be its current state."""
@@ -172,6 +188,7 @@ class Trainer:
         seconds = self.channel.report.seconds | {"copy": time.monotonic() - began}
         self.channel.say(state="training", generation=plan.generation, lived=plan.generation, applied=self.state.step,
                       entered=self.state.step, steps_total=self.steps_total, seconds=seconds,
+                      metrics=self.channel.report.metrics | self._monitor.metrics,
                       **self._reporting.position(self.state.step), **self._reporting.times.told())  # fmt: skip
 
     def _reconcile(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> None:
@@ -211,7 +228,7 @@ class Trainer:
 
     def _adopt_extras(self, received: StateExtras, applied: int) -> None:
         """Adopt another rank's evaluation, and its records for the steps after `applied`."""
-        self._evaluation = received.evaluation
+        self._evaluation, self._monitor = received.evaluation, received.monitor
         self._reporting.take_over(received.pending, applied)
         for record in received.unsaved:
             if record.step > applied:
@@ -227,24 +244,31 @@ class Trainer:
     def _extras(self) -> StateExtras:
         state = self.state
         pending, unsaved = self._reporting.pending(), self._saving.records()
-        return StateExtras(state.step, state.ledger, state.epoch_ledger, self._evaluation, pending, unsaved)
+        return StateExtras(
+            state.step, state.ledger, state.epoch_ledger, self._evaluation, pending, unsaved, self._monitor
+        )
 
     def _after_step(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups, *, is_called: bool) -> None:
         """Evaluate and save if due. All members decide identically, and the call is safe to repeat."""
-        every = self.work.evaluate_every
+        every = self._evaluate_every
         if every > 0 and self.state.step % every == 0 and 0 < self.state.step < self.steps_total:
-            self._evaluate(plan, tree, groups)
+            self._evaluate(plan, group, tree, groups)
         # The last step's state is saved by _finish, together with its evaluation.
-        if self.state.step < self.steps_total and (is_called or self._saving.is_due_after(self.state.step)):
+        if not self._is_done() and (is_called or self._saving.is_due_after(self.state.step)):
             self._save(plan, group)
 
     def _save(self, plan: Plan, group: Group) -> None:
+        if not self._saving.has(self.state.step):
+            self._begin_save(plan, group)
+
+    def _begin_save(self, plan: Plan, group: Group) -> None:
         model = self.step.model
         stable = frozenset(self.state.names).difference(model.buffers)
         frozen = stable.intersection(self.state.weights).difference(item.name for item in model.weights)
         # An accelerator's state does not compete for host memory, so a snapshot is cheaper than waiting for storage.
         roles = TensorRoles(frozenset() if isinstance(model.transfer, CopyTransfer) else stable, frozen)
-        self.checkpointing.begin(self.state, roles, self._evaluation, plan, group)
+        extras = {"evaluation": self._evaluation, "monitor": msgspec.to_builtins(self._monitor)}
+        self.checkpointing.begin(self.state, roles, extras, plan, group)
 
     def _one_step(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> Verdict:
         index, watch = self.state.step, StepWatch(self.step.clock, tree, group)
@@ -266,7 +290,7 @@ class Trainer:
             tree.finish(totals, self.step.model.reduced)
             self.step.sum_tied(group, groups)
             if plan.layout.ranks > 1:
-                self._step_commit.agree(self._header(plan), tree, records)
+                self._step_commit.agree(self._header(plan), tree, records, self._measure_update())
         finally:
             self.step.release(list(mine.values()))
         self.page.enter(Activity.APPLY, index)
@@ -274,13 +298,19 @@ class Trainer:
         self.page.enter(Activity.IDLE, self.state.step)
         spent = watch.end()
         self._reporting.times.add(spent)
+        if (tokens := sum_tokens(records)) is not None:
+            self._buffer_record(plan, "reading", "tokens_per_second", tokens / spent.whole)
         self.profiling.after(self.state.step, spent, plan)
         return after_step(plan.generation, totals.headers)
+
+    def _measure_update(self) -> UpdateStats:
+        # Ranks of earlier releases would not send their part of the norm.
+        return self.step.measure_update(needs_norm=is_norm_due(self.state.step) and not self.work.legacy_numerics)
 
     def _apply(self, plan: Plan, records: tuple[ShardRecord, ...], share: Callable[[], None] = lambda: None) -> None:
         sampling, index = self.step.sampling, self.state.step
         if not self._step_commit.is_begun:
-            self.step.apply(index, self._step_commit.squares if plan.layout.ranks > 1 else None)
+            self.step.apply(index, self._step_commit.stats if plan.layout.ranks > 1 else self._measure_update())
             self._step_commit.is_begun = self.step.shares_weights
         share()
         self._step_commit.end()
@@ -288,7 +318,7 @@ class Trainer:
         epoch = self.state.feed(fed, sampling.ends_epoch(index))
         self.state.step = index + 1
         self.moved_at = time.monotonic()
-        for name, value in (self.step.model.metrics() | aggregate_metrics(records)).items():
+        for name, value in (self.step.model.metrics() | self.step.update_metrics | aggregate_metrics(records)).items():
             self._buffer_record(plan, "metric", name, value)
         if epoch is not None:
             self._buffer_record(plan, "epoch", epoch.hex(), float(sampling.epoch_of(index)))
@@ -329,7 +359,7 @@ class Trainer:
         # Barrier: no member exits before rank 0 has published the checkpoint.
         self._gather_headers(plan, tree)
 
-    def _evaluate(self, plan: Plan, tree: Reduce, groups: RankGroups) -> None:
+    def _evaluate(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> None:
         if self.step.model.program.evaluate is None:
             return
         self.page.enter(Activity.EVALUATE, self.state.step)
@@ -338,14 +368,45 @@ class Trainer:
         self.step.end_exchanges()
         self.step.drop_metrics()
         headers = self._gather_headers(plan, tree, records if groups.reports_loss else ())
-        self._evaluation = aggregate_metrics(collect_records(headers), prefix="eval_")
+        self._evaluation = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
         for name, value in self._evaluation.items():
             self._buffer_record(plan, "metric", name, value)
         self._commit(headers, plan)
+        if self.work.monitor is not None:
+            self._track_best(self.work.monitor, plan, group, tree)
+
+    def _track_best(self, monitor: Monitor, plan: Plan, group: Group, tree: Reduce) -> None:
+        """Count the evaluation, and publish a checkpoint if it is the best so far. Safe to repeat."""
+        state = observe(self._monitor, monitor, self.state.step, self._evaluation)
+        if is_best := state.is_best(self.state.step):
+            state = state.with_digest(self._hash_weights(plan, group, tree))
+        self._monitor = state
+        for name, value in state.metrics.items():
+            self._buffer_record(plan, "metric", name, value)
+        # Training must wait: if a writer died after the next update, these weights could not be saved again.
+        if is_best and not self._is_saved_as_best(plan, group, tree):
+            self._begin_save(plan, group)
+            self._saving.wait(self.state.step, group.poll)
+        self._commit(self._gather_headers(plan, tree), plan)
+
+    def _is_saved_as_best(self, plan: Plan, group: Group, tree: Reduce) -> bool:
+        """Agree on whether this step's checkpoint is marked as best. One from a pause may predate the evaluation."""
+        if not self._saving.has(self.state.step):
+            return False
+        self.page.enter(Activity.SAVE, self.state.step)
+        is_missing = group.rank == 0 and find_best_step(self.storage, self.work.job) != self.state.step
+        self.page.enter(Activity.SEND, self.state.step)
+        return not tree.gather_headers(msgspec.structs.replace(self._header(plan), save=is_missing))[0].save
+
+    def _hash_weights(self, plan: Plan, group: Group, tree: Reduce) -> str:
+        header, is_legacy = self._header(plan), self.work.legacy_numerics
+        return weights_sha256(self.state, group, tree, header, plan.layout.network, is_legacy=is_legacy)
 
     def _finish(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> Finished:
         self._commit(self._gather_headers(plan, tree), plan)
-        self._evaluate(plan, tree, groups)
+        stopped_early = self.state.step < self.steps_total
+        if not stopped_early:  # otherwise this step has just been evaluated
+            self._evaluate(plan, group, tree, groups)
         self.channel.say(state="saving")
         began, saves = time.perf_counter(), self.checkpointing
         self.channel.book(checkpoint_blocked=saves.blocked_seconds, checkpoint_count=float(saves.count))
@@ -354,11 +415,10 @@ class Trainer:
         self.channel.book(
             checkpoint_final=time.perf_counter() - began, **self._reporting.times.summary(self.step.clock)
         )
-        header, is_legacy = self._header(plan), self.work.legacy_numerics
-        digest = weights_sha256(self.state, group, tree, header, plan.layout.network, is_legacy=is_legacy)
+        digest = self._hash_weights(plan, group, tree)
         result = Result(
             self.state.step, self.step.sampling.samples_before(self.state.step), self._evaluation,
             digest, self.state.ledger.hex(),
-            number_of(self.storage, self.work.job, self.state.step),
+            number_of(self.storage, self.work.job, self.state.step), stopped_early, self._monitor.best,
         )  # fmt: skip
         return Finished(result)

@@ -61,6 +61,14 @@ def to_int(value: Any) -> Any:
     return value if found is None or found % 1 else int(found)
 
 
+def to_checkpoint_step(value: Any) -> Any:
+    """Convert a step number or `best`. Raises ValueError for anything else."""
+    step = to_int(value)
+    if step != "best" and not (type(step) is int and 0 <= step < MAX_NUMBER):
+        raise ValueError("must be the step of a checkpoint, or best")
+    return step
+
+
 def _parse_decimal(value: str | float) -> Decimal | None:
     """Return the exact value, or None unless it is a finite number below 10^20. Raises ValueError for a comma."""
     if isinstance(value, str) and "," in value:
@@ -206,6 +214,18 @@ Positive = Annotated[float, Field(gt=0, lt=MAX_NUMBER, allow_inf_nan=False), Bef
 Seconds = Annotated[NonNegative, BeforeValidator(to_seconds), _duration_schema(minimum=0)]
 Timeout = Annotated[Positive, BeforeValidator(to_seconds), _duration_schema(exclusiveMinimum=0)]
 Count = Annotated[int, Field(ge=0, lt=MAX_NUMBER), BeforeValidator(to_int)]
+CheckpointStep = Annotated[
+    int | Literal["best"],
+    BeforeValidator(to_checkpoint_step),
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "integer", "minimum": 0, "exclusiveMaximum": MAX_NUMBER},
+                {"type": "string", "pattern": "^best$"},
+            ]
+        }
+    ),
+]
 PositiveInt = Annotated[int, Field(gt=0, lt=MAX_NUMBER), BeforeValidator(to_int)]
 Shards = Annotated[int, Field(gt=0, le=1 << 16), BeforeValidator(to_int)]
 """A micro-batch count. The bound also applies to ranks, because each needs a micro-batch."""

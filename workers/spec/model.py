@@ -15,6 +15,7 @@ from workers.spec.coercion import (
     HIDDEN,
     MAX_NUMBER,
     Bytes,
+    CheckpointStep,
     Count,
     LossScale,
     Name,
@@ -250,6 +251,30 @@ class CheckpointPolicy(Section):
     """Number of most recent checkpoints to keep."""
 
 
+class KeepBest(Section):
+    """Selection of the best checkpoint by an evaluation metric."""
+
+    metric: Text
+    """Evaluation metric to monitor, such as eval_loss. The prefix eval_ is optional."""
+    mode: Literal["min", "max"] | None = None
+    """Whether the lowest or the highest value is best. Required unless the name ends in loss, which implies min."""
+
+    @model_validator(mode="after")
+    def _require_mode(self) -> Self:
+        if self.mode is None and not self.metric.lower().endswith("loss"):
+            raise ValueError(f"keep_best.mode is required for the metric {self.metric!r}; set it to min or max")
+        return self
+
+
+class EarlyStopping(Section):
+    """Early stopping when the monitored metric no longer improves."""
+
+    patience: PositiveInt
+    """Number of consecutive evaluations without improvement after which training stops."""
+    min_delta: NonNegative = 0
+    """Amount by which an evaluation must beat the best value so far to count as an improvement."""
+
+
 class Backoff(Section):
     """Exponential backoff before a restart."""
 
@@ -264,8 +289,8 @@ class StartFrom(Section):
 
     job: Text
     """Id of the source job."""
-    step: Count | None = None
-    """Step of the checkpoint. Default: the latest checkpoint."""
+    step: CheckpointStep | None = None
+    """Step of the checkpoint, or `best`. Default: the latest checkpoint."""
 
 
 class Scaling(Section):
@@ -310,7 +335,7 @@ SCRIPT_ARGUMENT_FIELDS = ("params", "epochs", "steps", "seed", "evaluate_every")
 """Settings that a script takes from its own command line."""
 PROGRAM_ONLY_FIELDS = (
     "program", "layout", "redundancy", "precision", "compress", "recompute", "shards", "shard_batch", "balance",
-    "pace_ms", "execution",
+    "pace_ms", "execution", "keep_best", "early_stopping",
 )  # fmt: skip
 """Features that require Muster to run the training loop."""
 
@@ -388,7 +413,11 @@ class JobFields(Section):
     """How a script continues after a restart. auto: from Muster's checkpoint if all its state can be restored,
     otherwise it is rerun. muster: from the checkpoint, even if some state is lost. script: it is always rerun."""
     evaluate_every: Count = 0
-    """Evaluation interval, in steps. 0: evaluate only at the end."""
+    """Evaluation interval, in steps. 0: only at the end, or after each epoch with `keep_best` or `early_stopping`."""
+    keep_best: KeepBest | None = None
+    """Save a checkpoint whenever an evaluation is the best so far, and keep the best in addition to checkpoint.keep."""
+    early_stopping: EarlyStopping | None = None
+    """Stop when the metric of `keep_best` no longer improves. Implies `keep_best`, by default with eval_loss."""
     budgets: dict[FailureKind, Count | None] = {}
     """Retry budget: the number of failures of each kind that the job tolerates. null: unlimited."""
     backoff: dict[FailureKind, Backoff] = {}

@@ -4,8 +4,8 @@ from typing import Any
 
 import msgspec
 
-from workers.spec.model import JobFields
-from workers.wire.protocol import Cadence, MemoryBudget, Precision, Work
+from workers.spec.model import JobFields, KeepBest
+from workers.wire.protocol import Cadence, MemoryBudget, Monitor, Precision, Work
 
 
 def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: Any) -> Work:
@@ -20,7 +20,14 @@ def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: 
         evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000, patience=spec.limits.step,
         threads=spec.threads, npu=spec.resources.npu, environment=spec.environment, legacy_numerics=False,
         layout=spec.layout.told, execution=spec.execution, recompute=spec.recompute,
-        memory=MemoryBudget(spec.resources.memory),
+        memory=MemoryBudget(spec.resources.memory), monitor=_build_monitor(spec),
         precision=Precision(compute, spec.precision.loss_scale, compress.activations, compress.gradients),
     )  # fmt: skip
     return msgspec.structs.replace(work, **overrides)
+
+
+def _build_monitor(spec: JobFields) -> Monitor | None:
+    best, stopping = spec.keep_best or KeepBest(metric="eval_loss"), spec.early_stopping
+    if stopping is not None:
+        return Monitor(best.metric, best.mode or "min", stopping.patience, stopping.min_delta)
+    return None if spec.keep_best is None else Monitor(best.metric, best.mode or "min")

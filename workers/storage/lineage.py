@@ -26,6 +26,12 @@ class Checkpoint:
     step: int
     manifest: Json
 
+    @property
+    def best_step(self) -> int | None:
+        """The job's best step when this checkpoint was saved, if it had one."""
+        best = self.manifest.get("head", {}).get("monitor", {}).get("best")
+        return None if best is None else int(best["step"])
+
 
 @dataclass(frozen=True, slots=True)
 class Seal:
@@ -226,8 +232,8 @@ def branch(storage: Storage, start: Checkpoint, job: str) -> None:
         pieces.append(piece | {"key": name})
     for pin in storage.list(revisions_folder(start.manifest["job"])):
         storage.copy(pin, f"{revisions_folder(job)}/{pin.rpartition('/')[2]}")
-    # The records in it belong to the other job.
-    head = start.manifest["head"] | {"records": []}
+    # The records and the early stopping state belong to the other job.
+    head = start.manifest["head"] | {"records": [], "monitor": {}}
     publish(storage, job, start.manifest | {"job": job, "generation": 0, "pieces": pieces, "head": head})
 
 

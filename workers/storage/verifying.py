@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Literal
 
 from workers.errors import CorruptFile, StorageError
 from workers.messages.reason import Reason
@@ -55,8 +56,17 @@ def why_broken(storage: Storage, checkpoint: Checkpoint) -> str | None:
     return None
 
 
-def find(storage: Storage, job: str, step: int | None) -> Checkpoint | None:
-    """Return the latest valid, verified checkpoint, optionally of a given step, or None."""
+def find_best_step(storage: Storage, job: str) -> int | None:
+    """Return the step of the job's best checkpoint, or None if it keeps none."""
+    # The best step never decreases, and a late writer may have published an older one last.
+    steps = (entry.best_step for entry in counting(read_lineage(storage, job)) if isinstance(entry, Checkpoint))
+    return max(filter(None, steps), default=None)
+
+
+def find(storage: Storage, job: str, step: int | Literal["best"] | None) -> Checkpoint | None:
+    """Return the latest valid, verified checkpoint, optionally of a given step or the best one, or None."""
+    if step == "best" and (step := find_best_step(storage, job)) is None:
+        return None
     for entry in reversed(counting(read_lineage(storage, job))):
         if isinstance(entry, Checkpoint) and step in (None, entry.step) and why_broken(storage, entry) is None:
             return entry

@@ -16,6 +16,7 @@ class ShardRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The digest of the sample ids that were actually loaded."""
     metrics: dict[str, tuple[float, float]]
     """A sum and its weight, by metric."""
+    tokens: int | None = None
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -47,3 +48,5 @@ class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The tensors that it can checkpoint, when a generation begins (workers/rank/deduplication.py)."""
     bucket_order: tuple[int, ...] = ()
     """The order in which its gradient buckets became ready, in a generation's first step (collectives/buckets.py)."""
+    learning_rate: float | None = None
+    """The learning rate of step `squares_of`, from the ranks that update the optimizer's first weight."""

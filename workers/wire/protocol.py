@@ -169,6 +169,16 @@ class Cadence(msgspec.Struct, frozen=True):
     every_seconds: float
 
 
+class Monitor(msgspec.Struct, frozen=True):
+    """The spec's `keep_best` and `early_stopping` (workers/numerics/early_stopping.py)."""
+
+    metric: str
+    mode: Literal["min", "max"]
+    patience: int | None = None
+    """None disables early stopping."""
+    min_delta: float = 0.0
+
+
 Execution = Literal["graph", "blocks", "eager"]
 """The unit of compilation: the whole network, each kind of block, or none (PyNative mode)."""
 
@@ -207,6 +217,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     threads: int
     checkpoint: Cadence
     evaluate_every: int
+    monitor: Monitor | None = None
     pace_seconds: float
     storage: str
     listen: str

@@ -48,7 +48,16 @@ class Restored(msgspec.Struct, frozen=True):
     """Newer checkpoints that did not verify, each with the reason."""
 
 
-class Result(msgspec.Struct, frozen=True):
+class Best(msgspec.Struct, frozen=True):
+    """The step with the best value of the monitored metric."""
+
+    step: int
+    metric: str
+    value: float
+    weights_sha256: str = ""
+
+
+class Result(msgspec.Struct, frozen=True, omit_defaults=True):
     """The result of a finished job, also stored as its end record."""
 
     steps: int
@@ -57,6 +66,8 @@ class Result(msgspec.Struct, frozen=True):
     weights_sha256: str
     ledger: str
     checkpoint: int
+    stopped_early: bool = False
+    best: Best | None = None
 
 
 class RankReport(msgspec.Struct, frozen=True):
@@ -121,7 +132,7 @@ class Record(msgspec.Struct, frozen=True, tag="record", omit_defaults=True):
     """An entry for the persistent store. The meaning of `name` and `value` depends on `kind`.
 
     - 'metric': the metric's name and value.
-    - 'reading': a script's metric, whose value may change when a step is repeated.
+    - 'reading': a throughput or a script's metric, whose value may change when a step is repeated.
     - 'epoch': the epoch's ledger digest and number.
     - 'checkpoint': no name, and the lineage number.
     - 'resume', 'rerun': the text of an event about how a script continues after a restart.

@@ -73,6 +73,7 @@ export function progressLine(job, generations) {
   const spent = (new Date(isOver ? job.changed : job.as_of) - new Date(first.live_at)) / 1000;
   const parts = [
     job.steps_total && !isOver ? percent(job.step / job.steps_total) : null,
+    job.result?.stopped_early ? words.stopped_early : null,
     fill(isOver ? words.took : words.since, { time: formatDuration(Math.max(0, spent)) }),
     !isOver && job.seconds_left !== null ? fill(words.left, { time: formatDuration(job.seconds_left) }) : null,
   ];

@@ -22,6 +22,7 @@ let lastLogId = 0, searches = 0, isReading = false, adviceKey = "[]";
 const fact = (name, value, className = "") => el("div", { className }, el("span", {}, name), el("strong", {}, value));
 const isScript = () => job.spec.script?.length > 0;
 const isOver = () => TERMINAL.includes(job.phase);
+const bestStep = () => job.result?.best?.step ?? job.metrics.best_step;
 
 function ranksOf() {
   const asked = job.desired_ranks !== null && job.desired_ranks !== job.ranks ? el("small", {}, fill(words.asked_for, { ranks: job.desired_ranks })) : null;
@@ -40,6 +41,7 @@ function showSummary() {
     job.goodput === null ? null : el("div", { title: fill(words.stalled, { seconds: job.stalled_seconds.toFixed(2), redone: job.steps_redone }) },
       el("span", {}, words.goodput), el("strong", {}, percent(job.goodput))),
     ...Object.entries(job.metrics).sort().map(([name, value]) => fact(name, formatNumber(value))),
+    job.result?.best ? fact(words.best_checkpoint, fill(words.best_at, { ...job.result.best, value: formatNumber(job.result.best.value) }), "wide") : null,
     ...(job.result?.weights_sha256 ? [fact("weights_sha256", job.result.weights_sha256, "wide")] : []),
   ]);
 }
@@ -134,7 +136,7 @@ async function refreshDetails() {
   byId("ranked").hidden = !ranks.items.length;
   const kept = checkpoints.items.filter((item) => !item.is_deleted).reverse();
   hasCheckpoint = kept.length > 0;
-  rows("checkpoints", kept.map((item) => [number(item.number), number(item.step), cell(timestamp(item.at))]));
+  rows("checkpoints", kept.map((item) => [number(item.number), number(item.step === bestStep() ? fill(words.best_step, item) : item.step), cell(timestamp(item.at))]));
   byId("saved").hidden = !hasCheckpoint;
   showDrills();
   drawTimeline(byId("timeline"), generations, new Date(job.as_of).getTime());

@@ -50,7 +50,7 @@ export function el(name, properties = {}, ...children) {
 export const statusOf = (job) => (job.phase === "WAITING" && job.desired_paused ? "PAUSED" : job.phase);
 export const statusBadge = (job) => el("span", { className: `pill ${statusOf(job)}` }, words[statusOf(job)]);
 export const percent = (share) => (share === null ? "–" : `${(100 * share).toFixed(1)} %`);
-export const formatNumber = (value) => (value === null || value === undefined ? "–" : Number(value.toPrecision(4)).toString());
+export const formatNumber = (value) => (value === null || value === undefined ? "–" : (Number.isSafeInteger(value) ? value : Number(value.toPrecision(4))).toString());
 
 const clock = new Intl.DateTimeFormat(document.documentElement.lang, { dateStyle: "short", timeStyle: "medium" });
 export const timestamp = (text) => el("time", { datetime: text }, clock.format(new Date(text)));

@@ -10,7 +10,7 @@ const GROUPS = {
   training: ["epochs", "steps", "shard_batch", "shards", "seed", "execution"],
   ranks: ["ranks", "layout", "redundancy", "compress", "recompute", "precision"],
   resources: ["resources", "threads", "python", "environment"],
-  saving: ["checkpoint", "resume", "evaluate_every"],
+  saving: ["checkpoint", "resume", "evaluate_every", "keep_best", "early_stopping"],
   growth: ["scaling", "balance"],
   failure: ["budgets", "backoff", "limits"],
   more: [],

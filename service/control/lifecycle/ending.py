@@ -67,7 +67,8 @@ def _finish(draft: Draft, result: Mapping[str, Any]) -> None:
             seconds = first.report.rank.seconds
             clock = {name: value for name, value in seconds.items() if name.startswith(("step_", "checkpoint_"))}
             draft.generation = replace(draft.live, seconds=draft.live.seconds | clock)
-        drain(draft, Phase.SUCCEEDED, "FINISHED", Reason.of("done"), **result_of(result))
+        reason = Reason.of("stopped_early", step=result["steps"]) if result.get("stopped_early") else Reason.of("done")
+        drain(draft, Phase.SUCCEEDED, "FINISHED", reason, **result_of(result))
 
 
 def _grace_deadline(draft: Draft) -> datetime:

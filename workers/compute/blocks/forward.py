@@ -64,6 +64,9 @@ class ForwardPass:
     def __init__(self, blocks: BlockNetwork, batch: MicroBatch, tp_group: TensorParallelGroup, tape: Tape) -> None:
         self.blocks, self.batch, self.tape, self._tp_group = blocks, batch, tape, tp_group
         self.is_training = batch.key[1] >= 0
+        evaluation = blocks.network.program.evaluate
+        self._sums = None if self.is_training or evaluation is None else evaluation.sums
+        """The function that replaces the loss in this pass."""
         self.results = list[Variable]()
         """The loss sum and weight, or the evaluation's sums."""
         self._position = [0]
@@ -74,7 +77,7 @@ class ForwardPass:
         """Run the network and its loss, or in an evaluation the user's sums."""
         program, store = self.blocks.network.program, self.blocks.store
         columns = [autograd.make_input(array.copy()) for array in self.batch.arrays]
-        inputs, labels = (columns, []) if self.is_training and program.loss is None else (columns[:-1], columns[-1:])
+        inputs, labels = (columns, []) if self._sums is program.loss is None else (columns[:-1], columns[-1:])
         small = (store.parameters[name] for name, array in store.arrays.items() if array.size <= MAX_WATCHED_SIZE)
         self.watch([item for item in small if not autograd.needs_gradient(item)])
         with self.intercepting(), _restoring_modes(self.blocks.structure.cells):
@@ -193,12 +196,12 @@ class ForwardPass:
         if self.blocks.precision.compute == "fp16":
             tensors, tree = flatten(outputs)
             outputs = unflatten(tree, (item.float() if item.dtype == ms.float16 else item for item in tensors))
-        function = program.loss if self.is_training else program.evaluate and program.evaluate.sums
+        function = program.loss if self._sums is None else self._sums
         if function is not None:
             block = self.blocks.structure.blocks[id(function)]
             self.tape.records[-1].uses.update(self.blocks.structure.list_uses(block))
             outputs = self._call(block, (outputs, *labels), {})
-        return weigh_loss(outputs, self.batch.samples, describe_loss(program)) if self.is_training else outputs
+        return weigh_loss(outputs, self.batch.samples, describe_loss(program)) if self._sums is None else outputs
 
     def watch(self, parameters: Sequence[Parameter]) -> None:
         """Have `check_side_effects` verify that these parameters keep their values, unless they are buffers."""

@@ -140,7 +140,7 @@ def _updater(program: Program, optimizer: nn.Optimizer, scale: float) -> Callabl
 
 
 class Evaluate(nn.Cell):  # type: ignore[misc]
-    """The user's sums over one evaluation batch."""
+    """The user's sums over one evaluation batch, or the loss's sum and weight."""
 
     def __init__(self, program: Program) -> None:
         super().__init__()
@@ -154,8 +154,10 @@ class Evaluate(nn.Cell):  # type: ignore[misc]
 def _evaluator(program: Program) -> Callable[..., Any]:
     network = outputs_of(program.network)
     sums = program.evaluate.sums if program.evaluate is not None else None
+    if sums is None:
+        return make_loss_function(program, 1.0)
 
     def run(*batch: Tensor) -> Any:
-        return sums(network(*batch[:-1]), batch[-1])  # type: ignore[misc]
+        return sums(network(*batch[:-1]), batch[-1])
 
     return run

@@ -37,7 +37,7 @@ def batches_of_each_size(program: Program, batch: int) -> Iterator[Sequence[Arra
 
 
 def evaluate(step: Step, shards: int, batch: int, mine: tuple[int, int]) -> tuple[ShardRecord, ...]:
-    """Evaluate this rank's evaluation shards; each record's metrics are (sum, samples) by name."""
+    """Evaluate this rank's evaluation shards; each record's metrics are (sum, weight) by name."""
     wanted = step.model.program.evaluate
     if wanted is None:
         return ()
@@ -45,13 +45,14 @@ def evaluate(step: Step, shards: int, batch: int, mine: tuple[int, int]) -> tupl
     dealt = split_evenly(_batches(step.model.program, feed, batch), shards)
     records = []
     for shard in range(*mine):
-        sums, samples = [0.0] * len(wanted.names), 0
+        sums, samples = [0.0] * _count_sums(wanted), 0
         for number in range(*dealt[shard]):
             values, used = _one_batch(step, wanted, feed, number, batch)
             sums = [total + value for total, value in zip(sums, values, strict=True)]
             samples += used
         if samples:
-            metrics = {name: (value, float(samples)) for name, value in zip(wanted.names, sums, strict=True)}
+            weight = sums.pop() if wanted.sums is None else float(samples)
+            metrics = {name: (value, weight) for name, value in zip(wanted.names, sums, strict=True)}
             digest = hashlib.sha256(f"evaluation|{shard}".encode()).digest()
             records.append(ShardRecord(shard, samples, 0.0, 0.0, digest, metrics))
     return tuple(records)
@@ -67,15 +68,20 @@ def _one_batch(step: Step, wanted: Evaluation, feed: Feed, number: int, batch: i
     arrays = feed.fetch(ids, 0).arrays
     values = step.evaluate(arrays, number)
     if values is None:
-        values = (0.0,) * len(wanted.names)
+        values = (0.0,) * _count_sums(wanted)
     check_sums(wanted, values)
     return values, len(ids)
 
 
 def check_sums(wanted: Evaluation, values: Sequence[float]) -> None:
     """Raise ProgramError unless there is one sum for each metric."""
-    if len(values) != len(wanted.names):
+    if len(values) != _count_sums(wanted):
         raise ProgramError(Reason.of("refused_sums", count=len(values), names=str(wanted.names)))
+
+
+def _count_sums(wanted: Evaluation) -> int:
+    """Return the number of values per batch. The program's own loss has a sum and a weight."""
+    return 2 if wanted.sums is None else len(wanted.names)
 
 
 def _ids(feed: Feed, number: int, batch: int) -> Ids:

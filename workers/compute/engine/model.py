@@ -13,6 +13,7 @@ from workers.compute.cells.parameters import buffers
 from workers.compute.device.transfer import create_transfer
 from workers.compute.engine.network import Network
 from workers.compute.engine.notes import notes_of
+from workers.compute.optimizers.learning_rate import create_rate_reader
 from workers.compute.optimizers.sharding import RankOptimizer
 from workers.compute.rng.dropout import keys
 from workers.numerics.flat_buffer import Floats, Kind, lay_out
@@ -75,6 +76,7 @@ class Model:
         """The parameters of the training state, by their keys in it."""
         self.transfer = create_transfer(self.parameters, [cell.key for cell in network.generators])
         self.views = self.transfer.views
+        self.read_learning_rate = create_rate_reader(update, self.parameters, self.views)
         self._gradients = self.transfer.inputs([self.gradients[item.name] for item in update.updated])
 
     @property

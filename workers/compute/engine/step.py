@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from numbers import Real
 
 import numpy as np
 
@@ -22,8 +23,9 @@ from workers.collectives.tied import sum_tied_gradients
 from workers.compute.engine.accumulation import GradientAccumulator, Pool
 from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
 from workers.data.feed import Feed
+from workers.errors import ProgramError
 from workers.messages.reason import Reason
-from workers.numerics.clipping import compute_clip_factor, overflows, square_sum
+from workers.numerics.clipping import compute_clip_factor, compute_norm, overflows, square_sum
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import RankGroups
 from workers.numerics.reduction import Subtree, count_partial_sums, cover
@@ -45,6 +47,15 @@ class Computed:
 
     sums: Mapping[Subtree, Floats]
     records: tuple[ShardRecord, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateStats:
+    """What model-parallel ranks exchange before an optimizer update."""
+
+    squares: dict[str, float]
+    """The sum of squares of each reduced gradient. Empty if the step needs no norm."""
+    learning_rate: float | None = None
 
 
 @dataclass(slots=True)
@@ -107,6 +118,8 @@ class Step:
         self.clock = Clock()
         self.last_batch: Sequence[Array] = ()
         """Kept for error messages."""
+        self.update_metrics = dict[str, float]()
+        """The learning rate and gradient norm of the latest update, where known."""
         self._stages, self._last_stage = model.mesh.virtual_stages, model.mesh.stage_count - 1
         self._pace = pace / len(self._stages)
         self._context = context
@@ -208,18 +221,20 @@ class Step:
         """Discard metrics that user code recorded outside a step, such as during evaluation."""
         self._context.take_metrics()
 
-    def squares(self) -> dict[str, float]:
-        """Return the sum of squares of each reduced gradient, if these are clipped, or the loss is scaled."""
-        if self.model.program.clip_norm is None and self.model.scaler is None:
-            return {}
-        return {name: square_sum(gradient) for name, gradient in self.model.gradients.items()}
+    def measure_update(self, *, needs_norm: bool = False) -> UpdateStats:
+        """Return this rank's statistics for the next update. Clipping and loss scaling always need the norm."""
+        model = self.model
+        needs_norm |= model.program.clip_norm is not None or model.scaler is not None
+        squares = {name: square_sum(gradient) for name, gradient in model.gradients.items()} if needs_norm else {}
+        return UpdateStats(squares, model.read_learning_rate())
 
-    def apply(self, step: int = 0, squares: Mapping[str, float] | None = None) -> None:
-        """Apply the reduced buffers and gradients.
-
-        `squares` holds the squared norms of all gradients if some are on other ranks.
-        """
-        if not self._adjust(self.squares() if squares is None else squares):
+    def apply(self, step: int = 0, stats: UpdateStats | None = None) -> None:
+        """Apply the reduced buffers and gradients. `stats` covers all partitions, and defaults to this rank's."""
+        stats = stats or self.measure_update()
+        self.update_metrics = {} if stats.learning_rate is None else {"learning_rate": stats.learning_rate}
+        if stats.squares:
+            self.update_metrics["gradient_norm"] = compute_norm(stats.squares, self.model.loss_scale)
+        if not self._adjust(stats.squares):
             return
         for slot in self.model.layout.buffers:
             view, value = self.model.views[slot.name], slot.view(self.model.reduced)
@@ -240,6 +255,7 @@ class Step:
             return True
         if model.scaler is not None and overflows(squares):
             model.update_loss_scale(overflows=True)
+            self.update_metrics = {}
             return False
         by = compute_clip_factor(squares, model.program.clip_norm, model.loss_scale) * np.float32(
             model.scale / model.loss_scale
@@ -328,6 +344,15 @@ class Step:
 
     def _make_record(self, batch: MicroBatch, result: BackwardResult) -> ShardRecord:
         _, step, shard = batch.key
-        ids = ids_digest(self.sampling.ids(step, shard))
+        ids, tokens = ids_digest(self.sampling.ids(step, shard)), self._count_tokens(batch)
         metrics = self._context.take_metrics(is_first=(step, shard) == (0, 0))
-        return ShardRecord(shard, batch.samples, result.loss, result.weight, ids, metrics)
+        return ShardRecord(shard, batch.samples, result.loss, result.weight, ids, metrics, tokens)
+
+    def _count_tokens(self, batch: MicroBatch) -> int | None:
+        count_tokens = self.model.program.count_tokens
+        if count_tokens is None or self._stages[-1] != self._last_stage:
+            return None
+        count: object = count_tokens(*batch.arrays)
+        if not (isinstance(count, Real) and float(count).is_integer() and float(count) >= 0):
+            raise ProgramError(Reason.of("token_count", value=repr(count)[:60]))
+        return int(float(count))

@@ -55,6 +55,8 @@ class RankOptimizer:
     """The user's names of the trained parameters of all ranks."""
     unsharded_state: set[str]
     """The names of the unsharded optimizer's own parameters."""
+    first_weight: str
+    """The user's name of the unsharded optimizer's first parameter."""
     scratch: Sequence[Parameter] = ()
     """Parameters of the graph that are not state: see JoinedApply."""
 
@@ -91,7 +93,8 @@ def shard_optimizer(
     weights = updated if layout.optimizer == 1 else select(search.trained)
     _unlink_clones([*network.trainable, *all_stages])
     state = {item.name for item in search.whole.get_parameters()} - trained
-    return RankOptimizer(optimizer, graph, search.scale, weights, updated, shares, trained, state, scratch)
+    first = search.trained[0].name
+    return RankOptimizer(optimizer, graph, search.scale, weights, updated, shares, trained, state, first, scratch)
 
 
 def _split_frozen(parameters: Sequence[Parameter], trained: frozenset[str]) -> tuple[list[Parameter], list[Parameter]]:

@@ -24,6 +24,8 @@ from workers.data.feed import Feed
 from workers.errors import ProgramError, WorkerError
 from workers.jobfolder.misspelling import notes_of
 from workers.messages.reason import Reason
+from workers.numerics.early_stopping import resolve_metric
+from workers.numerics.metrics import EVALUATION_PREFIX
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
 from workers.pretrained.hub import ModelSource
@@ -90,6 +92,9 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
         program = build(work.entry, code, context, tp_group)
     if work.execution == "graph":
         refuse_parallel_loss(program)
+    if work.monitor is not None:
+        names = () if program.evaluate is None else program.evaluate.names
+        resolve_metric(work.monitor, [EVALUATION_PREFIX + name for name in names])
     notes = [*notes_of(work.params, code), *reset_modes(work.execution)]
     if not (work.legacy_numerics or work.npu):
         notes += describe_thread_limit(work.threads)

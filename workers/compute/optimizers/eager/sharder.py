@@ -66,7 +66,8 @@ class OptimizerSharder:
         optimizer, updated = found.optimizer, list(found.optimizer.parameters)
         self._allocate(optimizer, previous)
         update = self.make_update(optimizer) if updated else None
-        return RankOptimizer(optimizer, update, self.scale, weights, updated, shares, self.trained, self._state_names)
+        state, first = self._state_names, self.search.trained[0].name
+        return RankOptimizer(optimizer, update, self.scale, weights, updated, shares, self.trained, state, first)
 
     def release_except(self, current: RankOptimizer) -> None:
         """Free the state of all other optimizers. Dropping them is not enough, because they are cached."""

@@ -1,0 +1,101 @@
+"""Training metrics match a NumPy implementation, and are bitwise identical in every layout."""
+
+import math
+from collections import defaultdict
+
+import numpy as np
+import pytest
+
+from service.settings import ROOT
+from tests.messages import pattern
+from tests.numerics.runs import train
+from tests.programs.monitored.regression import TRAIN, VALIDATION, WEIGHTS
+from workers.local_spec import LocalFailed
+from workers.numerics.sampling import Sampling
+
+pytestmark = [pytest.mark.mindspore]
+MONITORED = ROOT / "tests" / "programs" / "monitored"
+SAMPLING, STEPS = Sampling(33, 4, 3, 0, False), 50
+
+
+def compute_reference(clip=None, warmup=3):
+    """Train the program in float64, and return each metric by step."""
+    first, left, right, last = weights = [item.astype(np.float64) for item in WEIGHTS]
+    found = defaultdict(dict)
+    for index in range(STEPS):
+        ids = np.concatenate([SAMPLING.ids(index, shard) for shard in range(SAMPLING.occupied(index))])
+        x, y, middle = 1.25 * TRAIN[0][ids], TRAIN[1][ids], left + right
+        error = (x @ (last @ middle @ first).T - y) * (y != 0)
+        outer = 2 * error.T @ x / np.count_nonzero(y)
+        gradients = [(last @ middle).T @ outer, *[last.T @ outer @ first.T] * 2, outer @ (middle @ first).T]
+        norm = math.hypot(*map(np.linalg.norm, gradients))
+        decay = math.cos(math.pi / 2 * (index - warmup) / (STEPS - warmup)) ** 2
+        rate = 0.03 * (index / warmup if index < warmup else decay)
+        for weight, gradient, each in zip(weights, gradients, [0.02, 0.02, 0.02, rate], strict=True):
+            weight[...] -= each * min(1, (clip or norm) / norm) * gradient
+        step = index + 1
+        found["loss"][step], found["tokens"][step] = np.mean(error[y != 0] ** 2), np.count_nonzero(y)
+        found["learning_rate"][step] = rate
+        if clip or step in (1, 50):
+            found["gradient_norm"][step] = norm
+        if step % 2 == 0:
+            x, y = VALIDATION
+            found["eval_loss"][step] = np.mean((x @ (last @ (left + right) @ first).T - y)[y != 0] ** 2)
+    return found
+
+
+def collect_metrics(records):
+    found = defaultdict(dict)
+    for record in records:
+        if record.kind == "metric":
+            assert found[record.name].setdefault(record.step, record.value) == record.value, record
+    return found
+
+
+def assert_close(found, expected):
+    assert found.keys() == expected.keys()
+    for name, values in expected.items():
+        assert found[name] == pytest.approx(values, rel=1e-3, abs=1e-8), name
+
+
+def endurance(*values):
+    return pytest.param(*values, marks=pytest.mark.endurance)
+
+
+@pytest.mark.parametrize(
+    ("execution", "layout", "params"),
+    [
+        ("eager", {"stages": 2, "optimizer": 2}, {}),
+        ("graph", {"stages": 2}, {"clip": 2.0, "cell": True}),
+        endurance("graph", {"tensor": 2, "optimizer": 2}, {"fused": True}),
+        endurance("blocks", {"tensor": 2, "stages": 2}, {"clip": 2.0, "cell": True}),
+        endurance("blocks", {"optimizer": 2}, {"fused": True}),
+    ],
+)
+def test_metrics_match_numpy_in_any_layout(tmp_path, execution, layout, params):
+    spec = {"execution": execution, "params": params}
+    alone = collect_metrics(train(MONITORED, 1, tmp_path / "one", **spec).records)
+    assert_close(alone, compute_reference(params.get("clip"), 0 if params.get("cell") else 3))
+    parallel = train(MONITORED, math.prod(layout.values()), tmp_path / "many", layout=layout, **spec)
+    assert collect_metrics(parallel.records) == alone
+
+
+def test_throughput_covers_the_global_batch(tmp_path):
+    ended = train(MONITORED, 2, tmp_path, steps=5, pace_ms=100, params={"tokens": 1000})
+    rates = [record.value for record in ended.records if record.name == "tokens_per_second"]
+    assert 4000 / 0.4 < np.median(rates) < 4000 / 0.2
+    assert ended.reports[0].metrics["tokens_per_second"] in rates
+
+
+def test_skipped_updates_do_not_advance_the_learning_rate(tmp_path):
+    found = collect_metrics(train(MONITORED, 1, tmp_path, precision={"compute": "fp16"}).records)
+    rates, expected = found["learning_rate"], [*compute_reference()["learning_rate"].values()]
+    assert 0 < len(rates) < STEPS
+    assert [*rates.values()] == pytest.approx(expected[: len(rates)])
+    assert found["gradient_norm"].keys() == rates.keys()
+    assert max(found["gradient_norm"].values()) < 100
+
+
+def test_an_invalid_token_count_is_refused(tmp_path):
+    with pytest.raises(LocalFailed, match=pattern("token_count", value="1.5")):
+        train(MONITORED, 1, tmp_path, params={"tokens": 1.5})

@@ -1,0 +1,31 @@
+"""Generator of lr_schedules.json, the learning rates of transformers. Run it with PyTorch installed."""
+
+import json
+from pathlib import Path
+
+import torch
+from transformers import TrainingArguments, get_scheduler
+
+STEPS, PEAK = 11, 0.3
+CASES = [
+    *((warmup, "cosine", 0, "cosine", {}) for warmup in (0, 1, 3, 0.1, 11, 20)),
+    (3, "cosine", 0.05, "cosine_with_min_lr", {"min_lr": 0.05}),
+    (3, "linear", 0, "linear", {}),
+    (3, "linear", 0.05, "polynomial", {"lr_end": 0.05}),
+    (3, "constant", 0, "constant_with_warmup", {}),
+]
+
+
+def record_rates(warmup, name, options):
+    optimizer = torch.optim.SGD([torch.zeros(1)], PEAK)
+    steps = TrainingArguments(warmup_steps=warmup, use_cpu=True).get_warmup_steps(STEPS)
+    scheduler = get_scheduler(name, optimizer, steps, STEPS, options)
+    for _ in range(STEPS):
+        yield optimizer.param_groups[0]["lr"]
+        optimizer.step()
+        scheduler.step()
+
+
+if __name__ == "__main__":
+    rows = [json.dumps([[PEAK, *case[:3]], [*record_rates(case[0], *case[3:])]]) for case in CASES]
+    Path(__file__).with_suffix(".json").write_text("[\n" + ",\n".join(rows) + "\n]\n")

@@ -1,0 +1,31 @@
+"""`ctx.lr_schedule` equals the schedules of transformers, which lr_schedules.py recorded."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.messages import pattern
+from workers.errors import ProgramError
+from workers.program import Context
+
+
+def test_rates_equal_those_of_transformers():
+    for arguments, rates in json.loads(Path(__file__).with_name("lr_schedules.json").read_text()):
+        assert Context(0, {}, Path(), len(rates)).lr_schedule(*arguments) == pytest.approx(rates, rel=1e-14, abs=0)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code"),
+    [
+        ({"peak": "1e-4"}, "schedule_rates"),
+        ({"peak": float("nan")}, "schedule_rates"),
+        ({"floor": 0.2}, "schedule_rates"),
+        ({"warmup": -1}, "schedule_warmup"),
+        ({"warmup": 2.5}, "schedule_warmup"),
+        ({"decay": "cos"}, "schedule_decay"),
+    ],
+)
+def test_invalid_arguments_are_refused(arguments, code):
+    with pytest.raises(ProgramError, match=pattern(code)):
+        Context(0, {}, Path(), 10).lr_schedule(**{"peak": 0.1} | arguments)

@@ -1,0 +1,67 @@
+"""The `learning_rate` metric, read from the state of the optimizer that applies it."""
+
+import logging
+from collections.abc import Callable, Mapping
+
+from mindspore import Parameter, Tensor, nn
+from mindspore.nn.optim.optimizer import _ConvertToCell, _IteratorLearningRate
+
+from workers.compute.optimizers.eager.fingerprint import Fingerprint
+from workers.compute.optimizers.eager.update import without_jit
+from workers.compute.optimizers.restriction import get_user_name
+from workers.compute.optimizers.sharding import RankOptimizer
+from workers.numerics.state import Array
+
+log = logging.getLogger(__name__)
+Reader = Callable[[], float | None]
+
+
+def create_rate_reader(update: RankOptimizer, state: Mapping[str, Parameter], views: Mapping[str, Array]) -> Reader:
+    """Return a function that reads the learning rate of the first weight's next update.
+
+    It returns None on the ranks that do not update that weight, and if the rate cannot be read without side effects.
+    """
+    keys = {id(item): key for key, item in state.items()}
+    rate, counter = _find_rate(update)
+    if isinstance(rate, _ConvertToCell):
+        rate = rate.learning_rate
+    if id(rate) in keys and rate.size == 1:
+        return lambda: float(views[keys[id(rate)]].item())
+    if id(counter) not in keys or not isinstance(rate, nn.Cell):
+        return lambda: None
+    step = keys[id(counter)]
+    if isinstance(rate, _IteratorLearningRate):
+        table = keys[id(rate.learning_rate)]
+        return lambda: float(views[table].take(views[step].item(), mode="clip"))
+    schedule = _Schedule(rate, {*keys, *map(id, update.scratch)})
+    return lambda: schedule.evaluate(views[step])
+
+
+def _find_rate(update: RankOptimizer) -> tuple[Parameter | nn.Cell, Parameter]:
+    """Return the first weight's rate and step counter in the innermost optimizer that has it, or (None, None)."""
+    for _, cell in reversed([*update.optimizer.cells_and_names()]):
+        names = [*map(get_user_name, cell.parameters)] if isinstance(cell, nn.Optimizer) else []
+        # With relative_step, AdaFactor ignores its learning rate.
+        if update.first_weight in names and not (isinstance(cell, nn.AdaFactor) and cell.relative_step):
+            rate = cell.learning_rate
+            is_grouped = isinstance(rate, tuple | list | nn.CellList) and len(rate) == len(names)
+            return rate[names.index(update.first_weight)] if is_grouped else rate, cell.global_step
+    return None, None
+
+
+class _Schedule:
+    """Evaluates a schedule cell outside the update, unless it has parameters, which an extra call might change."""
+
+    def __init__(self, cell: nn.Cell, known: set[int]) -> None:
+        fingerprint = Fingerprint(known)
+        fingerprint.add(cell)
+        self._cell = None if fingerprint.parameters else cell
+
+    def evaluate(self, step: Array) -> float | None:
+        try:
+            with without_jit():
+                return None if self._cell is None else float(self._cell(Tensor(step)).asnumpy().item())
+        except Exception:  # a custom optimizer may call its schedule differently, and a metric must not fail the job
+            log.warning("learning_rate is not reported: the schedule fails outside the optimizer", exc_info=True)
+            self._cell = None
+            return None

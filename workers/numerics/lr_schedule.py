@@ -1,0 +1,31 @@
+"""Learning rate schedules with linear warmup, equal to transformers' `get_*_schedule_with_warmup`."""
+
+import math
+from collections.abc import Callable, Mapping
+from numbers import Real
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+
+DECAYS: Mapping[str, Callable[[float], float]] = {
+    "cosine": lambda progress: (1 + math.cos(math.pi * progress)) / 2,
+    "linear": lambda progress: 1 - progress,
+    "constant": lambda progress: 1.0,
+}
+
+
+def compute_learning_rates(steps: int, peak: float, warmup: float, decay: str, floor: float) -> list[float]:
+    """See Context.lr_schedule."""
+    if not (_is_non_negative(peak) and _is_non_negative(floor) and floor <= peak):
+        raise ProgramError(Reason.of("schedule_rates", peak=repr(peak), floor=repr(floor)))
+    if not _is_non_negative(warmup) or (warmup > 1 and warmup % 1):
+        raise ProgramError(Reason.of("schedule_warmup", value=repr(warmup)))
+    if decay not in list(DECAYS):
+        raise ProgramError(Reason.of("schedule_decay", value=repr(decay), names=", ".join(DECAYS)))
+    rising = math.ceil(warmup * steps if warmup < 1 else warmup)
+    rates = [peak * step / rising for step in range(min(rising, steps))]
+    return rates + [floor + (peak - floor) * DECAYS[decay](step / (steps - rising)) for step in range(steps - rising)]
+
+
+def _is_non_negative(value: object) -> bool:
+    return isinstance(value, Real) and value is not True and 0 <= float(value) < math.inf
