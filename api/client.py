@@ -15,6 +15,7 @@ from workers.jobfolder.jobfile import changed, of_script, read_spec, with_field
 from workers.jobfolder.packing import Selection, select_files
 
 from .connection import LONG_POLL_SECONDS, Connection, MusterError, NotReachable, is_transient
+from .model_folder import fill_folder
 
 # Editors can resolve relative imports both in a checkout and in the installed package.
 from .responses import (
@@ -231,6 +232,10 @@ class Client(Connection):
         """Write a job's archive to a file. With `raw`, the weights are as stored, with slices not merged."""
         query = {"ckpt": ckpt} | ({"raw": True} if raw else {})  # older servers reject unknown parameters
         self._download(f"{_job_path(job)}/export", target, **query)
+
+    def export_model(self, job: str, folder: Path | str, format: Literal["hf", "peft"] = "hf") -> None:
+        """Write a Hugging Face model with LoRA merged ("hf") or a LoRA adapter ("peft") to a new or empty folder."""
+        fill_folder(Path(folder), lambda path: self._download(f"{_job_path(job)}/export", path, format=format))
 
     def weights(self, job: str, target: Path, network: int | None = None) -> None:
         """Write a job's newest weights as safetensors. `network` selects one of a script's networks, from 0."""

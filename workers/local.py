@@ -36,7 +36,9 @@ from workers.numerics.sampling import split_evenly
 from workers.spec.model import JobFields
 from workers.storage.folder import FolderStorage
 from workers.storage.verifying import find
-from workers.weights.reading import read_weights
+from workers.weights.huggingface.folder import encode_folder
+from workers.weights.huggingface.metadata import load_metadata
+from workers.weights.reading import read_weights, write_files
 from workers.wire.forks import VISIBLE
 from workers.wire.frames import read_frame, send_frame, unpack
 from workers.wire.protocol import Layout, Member, MemoryBudget, Plan, Restore, encode
@@ -289,11 +291,16 @@ def _archive_previous_run(scratch: Path) -> None:
         os.renames(path, place / path.name)
 
 
-def _export_weights(scratch: Path) -> None:
+def _export_weights(scratch: Path, spec: dict[str, Any]) -> None:
     """Write the final weights to the scratch folder, as `muster export` would."""
     storage = FolderStorage(scratch / "storage")
-    if (checkpoint := find(storage, "local", None)) is not None:
+    if (checkpoint := find(storage, "local", None)) is None:
+        return
+    if (metadata := load_metadata(storage, "local")) is None:
         read_weights(storage, checkpoint).save(scratch / EXPORT_FOLDER)
+        return
+    for format in metadata.list_formats():
+        write_files(scratch / EXPORT_FOLDER / format, encode_folder(storage, checkpoint, spec, format))
 
 
 def train(path: Path, ranks: int, changes: Sequence[str] = (), scratch: Path | None = None) -> dict[str, Any]:
@@ -312,7 +319,7 @@ def train(path: Path, ranks: int, changes: Sequence[str] = (), scratch: Path | N
         ended = run_local(fields, folder, ranks, scratch or Path(temporary), Progress().show,
                           lambda rank, line: print(f"[{rank}] {line}", file=sys.stderr))  # fmt: skip
     if scratch is not None:
-        _export_weights(scratch)
+        _export_weights(scratch, fields)
     body: dict[str, Any] = msgspec.to_builtins(ended.result)
     return body | {
         "metrics": ended.reports[0].metrics, "seconds": round(time.monotonic() - began, 2), "ranks": ranks,

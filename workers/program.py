@@ -18,6 +18,7 @@ from .asset import Asset
 from .errors import ProgramError
 from .messages.reason import Reason
 from .numerics.lr_schedule import compute_learning_rates
+from .weights.huggingface.declaration import HuggingFace
 
 if TYPE_CHECKING:
     from .pretrained.hub import ModelSource, PretrainedModel
@@ -69,6 +70,7 @@ class Program:
       statistics are declared automatically.
     - `weights` gives the network's initial weights: a safetensors or .ckpt file, a shard index, a folder, or a list of
       these. Every parameter must be in them, except those that match a pattern in `new_parameters`, such as "*.lora_*".
+    - `export` enables exports as a Hugging Face model folder.
     """
 
     network: Any
@@ -86,6 +88,7 @@ class Program:
     weights: str | Path | Sequence[str | Path] | None = None
     new_parameters: Sequence[str] = ()
     count_tokens: Callable[..., int] | None = None
+    export: HuggingFace | None = None
 
     def __post_init__(self) -> None:
         """Reject a non-positive `clip_norm`."""
@@ -98,6 +101,7 @@ class Context:
 
     Program = Program
     Evaluation = Evaluation
+    HuggingFace = HuggingFace
 
     def __init__(
         self, seed: int, params: Mapping[str, Any], code: Path, steps: int | None = None, batch: int = 1

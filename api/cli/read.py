@@ -6,7 +6,7 @@ import time
 import webbrowser
 from csv import writer
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import typer
 from rich.console import Group
@@ -217,14 +217,25 @@ def nodes(as_json: AsJson = False) -> None:
 @command
 def export(
     job: Job,
-    target: Annotated[Path | None, typer.Argument(help="the archive to write (default: JOB.zip)")] = None,
+    target: Annotated[
+        Path | None, typer.Argument(help="the archive (default: JOB.zip), or a new folder (default: JOB-FORMAT)")
+    ] = None,
+    format: Annotated[
+        Literal["hf", "peft"] | None,
+        typer.Option(help="write a folder: hf is a Hugging Face model with LoRA merged, peft is a LoRA adapter"),
+    ] = None,
     ckpt: Annotated[bool, typer.Option(help="include weights.ckpt in MindSpore's format")] = False,
     raw: Annotated[bool, typer.Option(help="weights as stored in the checkpoint, with slices not merged")] = False,
 ) -> None:
-    """Export a job's spec, events, metrics and latest weights as a zip archive."""
-    path = target or Path(f"{job}.zip")
+    """Export a job's spec, events, metrics and weights as a zip archive, or its model as a folder."""
+    if format and (ckpt or raw):
+        raise ValueError(f"--format {format} cannot be combined with --ckpt or --raw; remove one")
+    path = target or Path(f"{job}-{format}" if format else f"{job}.zip")
     with connect() as client:
-        client.export(job, path, ckpt, raw)
+        if format:
+            client.export_model(job, path, format)
+        else:
+            client.export(job, path, ckpt, raw)
     out.print(str(path), soft_wrap=True)
 
 

@@ -1,7 +1,8 @@
 """Streaming consolidation of checkpoint shards into one weight file per cell, without loading MindSpore."""
 
+import hashlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import msgspec
 
 from workers.errors import ExportError, StorageError
 from workers.messages.reason import Reason
+from workers.numerics.state import encode_hash_prefix
 from workers.storage.folder import Chunk, Storage
 from workers.storage.index import StoredTensor, locate_tensors
 from workers.storage.lineage import Checkpoint, Json
@@ -33,22 +35,22 @@ class Weights:
         files = {"weights": index.networks[index.main]} | ({"loss": index.loss} if index.loss else {})
         return files | {f"networks/{at}": network for at, network in enumerate(index.networks) if at != index.main}
 
-    def encode(self, origins: Origins, *, ckpt: bool = False) -> Iterator[Chunk]:
-        """Return the chunks of one cell's safetensors or .ckpt file. Each is valid until the next is requested."""
+    def open_cell(self, origins: Origins) -> dict[str, LazyTensor]:
+        """Return one cell's whole parameters by name."""
         parameters = defaultdict[str, dict[str, Origin]](dict)
         for key, origin in origins.items():
             parameters[origin.name][key] = origin
-        tensors = {name: self._merge(name, parts) for name, parts in parameters.items()}
-        return _explain_errors(encode_ckpt(tensors) if ckpt else encode_safetensors(tensors, self.metadata))
+        return {name: self._merge(name, parts) for name, parts in parameters.items()}
+
+    def encode(self, origins: Origins, *, ckpt: bool = False) -> Iterator[Chunk]:
+        """Return the chunks of one cell's safetensors or .ckpt file. Each is valid until the next is requested."""
+        tensors = self.open_cell(origins)
+        return explain_errors(encode_ckpt(tensors) if ckpt else encode_safetensors(tensors, self.metadata))
 
     def save(self, folder: Path, *, ckpt: bool = False) -> None:
         """Write the files of an export to a folder."""
-        for name, origins in self.list_files().items():
-            chunks = self.encode(origins, ckpt=ckpt)
-            path = folder / f"{name}.{'ckpt' if ckpt else 'safetensors'}"
-            path.parent.mkdir(parents=True, exist_ok=True)
-            with path.open("wb") as file:
-                file.writelines(chunks)
+        suffix, cells = "ckpt" if ckpt else "safetensors", self.list_files()
+        write_files(folder, {f"{name}.{suffix}": self.encode(origins, ckpt=ckpt) for name, origins in cells.items()})
 
     def _merge(self, name: str, parts: Origins) -> LazyTensor:
         """Return a whole parameter. A tied one may be stored both whole and in slices."""
@@ -79,7 +81,26 @@ def read_weights(storage: Storage, checkpoint: Checkpoint, *, raw: bool = False)
     return Weights(storage, index, tensors, {"job": manifest["job"], "step": str(checkpoint.step)})
 
 
-def _explain_errors(chunks: Iterator[Chunk]) -> Iterator[Chunk]:
+def hash_weights(storage: Storage, checkpoint: Checkpoint) -> str:
+    """Return the `weights_sha256` of a program's checkpoint."""
+    total = hashlib.sha256()
+    for key, tensor in sorted(read_weights(storage, checkpoint, raw=True).tensors.items()):
+        total.update(encode_hash_prefix(key, tensor.spec.dtype, tensor.spec.shape))
+        for chunk in explain_errors(open_tensor(storage, tensor).read_chunks()):
+            total.update(chunk)
+    return total.hexdigest()
+
+
+def write_files(folder: Path, files: Mapping[str, Iterable[Chunk]]) -> None:
+    """Stream files into a folder."""
+    for name, chunks in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        with (folder / name).open("wb") as file:
+            file.writelines(chunks)
+
+
+def explain_errors(chunks: Iterator[Chunk]) -> Iterator[Chunk]:
+    """Yield the chunks, and add a remedy to storage errors."""
     try:
         yield from chunks
     except StorageError as error:

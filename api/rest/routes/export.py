@@ -1,4 +1,4 @@
-"""Job export: an archive of the spec, events, metrics and newest weights, or the weights alone.
+"""Job export: an archive of the spec, events, metrics and weights, a Hugging Face folder, or the weights alone.
 
 Each export is streamed into a temporary file and sent from there, so that retention may delete the checkpoint during
 a slow download.
@@ -11,7 +11,7 @@ import json
 import tempfile
 import time
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any
@@ -24,12 +24,15 @@ from starlette.types import Receive, Scope, Send
 
 from api.rest.backend import Back, Backend
 from api.rest.problems import Problem, describe_response
+from api.rest.schemas import Rows
 from service.store.metrics import Series
 from workers.errors import ExportError, StorageError
 from workers.jobfolder import bundle
 from workers.storage.folder import Chunk
-from workers.storage.lineage import files_folder
+from workers.storage.lineage import Checkpoint, files_folder
 from workers.storage.verifying import find
+from workers.weights.huggingface.folder import encode_folder
+from workers.weights.huggingface.metadata import ModelFormat, load_metadata
 from workers.weights.reading import Weights, read_weights
 
 router = APIRouter()
@@ -45,12 +48,29 @@ def export(
     back: Back,
     ckpt: Annotated[bool, Query(description="include weights.ckpt in MindSpore's format")] = False,
     raw: Annotated[bool, Query(description="weights as stored in the checkpoint, with slices not merged")] = False,
+    format: Annotated[
+        ModelFormat | None, Query(description="instead, a Hugging Face model with LoRA merged, or a peft adapter")
+    ] = None,
 ) -> FileResponse:
     """Download a zip with the job's spec, generations, events, epochs, metrics, weights and script output files."""
     shown = jsonable_encoder(back.queries.job(job))
+    if format and (ckpt or raw):
+        raise Problem(409, f"format is {format}, which cannot be combined with ckpt or raw; remove one")
     with _export_lock(back), _create_temporary(job) as made:
-        _write_archive(made, back, job, shown, has_ckpt=ckpt, raw=raw)
-    return TemporaryResponse(made, media_type="application/zip", filename=f"{shown['name']}-{job}.zip")
+        if format is None:
+            _write_archive(made, back, job, shown, has_ckpt=ckpt, raw=raw)
+        else:
+            _write_folder(made, encode_folder(back.storage, _require_checkpoint(back, job), shown["spec"], format))
+    name = "-".join(filter(None, (shown["name"], job, format)))
+    return TemporaryResponse(made, media_type="application/zip", filename=f"{name}.zip")
+
+
+@router.get("/v1/jobs/{job}/export/formats")
+def export_formats(job: str, back: Back) -> Rows:
+    """List the values of `format` that the job's export supports."""
+    back.queries.job(job)  # raises for an unknown job
+    metadata = load_metadata(back.storage, job)
+    return Rows(items=[{"format": name} for name in metadata.list_formats()] if metadata else [])
 
 
 @router.get("/v1/jobs/{job}/weights", response_class=Response, responses=WEIGHTS)
@@ -63,9 +83,7 @@ def weights(
     """Download the weights of the job's latest checkpoint, as safetensors by default."""
     shown = back.queries.job(job)
     with _export_lock(back), _create_temporary(job) as made:
-        found = _read_newest(back, job)
-        if found is None:
-            raise Problem(404, f"job {job} has saved no weights yet; `muster checkpoint {job}` requests a checkpoint")
+        found = read_weights(back.storage, _require_checkpoint(back, job))
         count = len(found.index.networks)
         if network is not None and network >= count:
             raise Problem(404, f"network is {network}, but the networks of job {job} are numbered 0 to {count - 1}")
@@ -131,9 +149,15 @@ def _write_archive(target: Path, back: Backend, job: str, shown: Any, *, has_ckp
             archive.write(path, f"files/{name}")
 
 
-def _add_stream(archive: zipfile.ZipFile, name: str, chunks: Iterator[Chunk], compression: int) -> None:
+def _write_folder(target: Path, files: dict[str, Iterable[Chunk]]) -> None:
+    with zipfile.ZipFile(target, "w") as archive:
+        for name, chunks in files.items():
+            _add_stream(archive, name, chunks, zipfile.ZIP_STORED)
+
+
+def _add_stream(archive: zipfile.ZipFile, name: str, chunks: Iterable[Chunk], compression: int) -> None:
     entry = zipfile.ZipInfo(name, time.localtime()[:6])
-    entry.compress_type = compression
+    entry.compress_type, entry.external_attr = compression, 0o644 << 16
     with archive.open(entry, "w", force_zip64=True) as file:
         file.writelines(chunks)
 
@@ -183,6 +207,12 @@ def _add_weights(archive: zipfile.ZipFile, found: Weights, *, has_ckpt: bool) ->
         _add_stream(archive, f"{name}.safetensors", found.encode(origins), zipfile.ZIP_STORED)
         if has_ckpt:
             _add_stream(archive, f"{name}.ckpt", found.encode(origins, ckpt=True), zipfile.ZIP_STORED)
+
+
+def _require_checkpoint(back: Backend, job: str) -> Checkpoint:
+    if (found := find(back.storage, job, None)) is None:
+        raise Problem(404, f"job {job} has saved no weights yet; `muster checkpoint {job}` requests a checkpoint")
+    return found
 
 
 def _read_newest(back: Backend, job: str, *, raw: bool = False) -> Weights | None:

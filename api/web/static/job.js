@@ -17,7 +17,7 @@ const path = `/v1/jobs/${encodeURIComponent(id)}`;
 const MAX_LINES = 2000;
 const MAX_EVENTS = 1000;
 let job = null, isQuiet = false, lastEventId = 0, generations = [], drills = [], profiles = [], hasCheckpoint = false;
-let lastLogId = 0, searches = 0, isReading = false, adviceKey = "[]";
+let lastLogId = 0, searches = 0, isReading = false, adviceKey = "[]", formatsKey = null;
 
 const fact = (name, value, className = "") => el("div", { className }, el("span", {}, name), el("strong", {}, value));
 const isScript = () => job.spec.script?.length > 0;
@@ -137,6 +137,7 @@ async function refreshDetails() {
   const kept = checkpoints.items.filter((item) => !item.is_deleted).reverse();
   hasCheckpoint = kept.length > 0;
   rows("checkpoints", kept.map((item) => [number(item.number), number(item.step === bestStep() ? fill(words.best_step, item) : item.step), cell(timestamp(item.at))]));
+  if (hasCheckpoint) await showExportFormats(kept[0].number);
   byId("saved").hidden = !hasCheckpoint;
   showDrills();
   drawTimeline(byId("timeline"), generations, new Date(job.as_of).getTime());
@@ -144,6 +145,13 @@ async function refreshDetails() {
   byId("lived").hidden = !generations.some((item) => item.live_at);
   show(job);
   return wasOver && !drills.some(isPending) && events.items.length < MAX_EVENTS ? "done" : null;
+}
+
+/** Show the model download links. They can appear only together with a new checkpoint. */
+async function showExportFormats(checkpoint) {
+  if (checkpoint === formatsKey || !byId("export-hf").hidden) return;
+  formatsKey = checkpoint;
+  for (const { format } of (await request(`${path}/export/formats`)).items) byId(`export-${format}`).hidden = false;
 }
 
 /** Refetch the performance advice only when the rank timings have changed. */

@@ -41,12 +41,17 @@ def list_parameters(program: Program) -> list[Parameter]:
     return list({id(item): item for item in found if isinstance(item, Parameter)}.values())
 
 
+def list_weight_paths(program: Program) -> list[Path]:
+    """Return the files and folders in `Program.weights`."""
+    paths = [program.weights] if isinstance(program.weights, str | os.PathLike) else program.weights or ()
+    return [Path(str(path)).expanduser() for path in paths]
+
+
 def find_file_sources(program: Program) -> dict[int, FileSource]:
     """Return the source of each pretrained parameter by id. Raises ProgramError unless the files match the program."""
     if program.weights is None:
         return {}
-    paths = [program.weights] if isinstance(program.weights, str | os.PathLike) else program.weights
-    tensors = index_weights(Path(str(path)).expanduser() for path in paths)
+    tensors = index_weights(list_weight_paths(program))
     candidates = _drop_new_parameters(_list_candidate_names(program), program.new_parameters)
     names = {key: next((name for name in each if name in tensors), each[0]) for key, each in candidates.items()}
     _refuse_missing(list(dict.fromkeys(names.values())), tensors)

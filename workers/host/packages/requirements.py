@@ -9,6 +9,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from workers.host.packages.pip_config import option_lines, read_settings, uv_environment
+from workers.redaction import MASK, USER_INFO, redact_urls
 
 SHORT_OPTIONS = {"-r": "requirement", "-c": "constraint", "-i": "index-url", "-f": "find-links"}
 FLAGS = frozenset({"no-index", "pre", "prefer-binary", "require-hashes"})
@@ -16,8 +17,6 @@ REPEATABLE = frozenset({"extra-index-url", "find-links", "trusted-host", "no-bin
 EDITABLE = re.compile(r"^(-e|--editable)[\s=]*")
 """Editable requirements are installed normally, because the environment outlives the code folder."""
 VARIABLE = re.compile(r"\$\{([A-Z0-9_]+)\}")
-USER_INFO = re.compile(r"(?<=://)[^/\s]+(?=@)")
-QUERY = re.compile(r"(://[^\s?]+\?)[^\s`)]+")
 MIN_SECRET_CHARACTERS = 4
 """Shorter values, such as the user `git`, are masked only within URLs."""
 
@@ -33,9 +32,9 @@ class Requirements:
 
     def redact(self, text: str) -> str:
         """Mask URL credentials, URL queries and the values of expanded variables."""
-        text = QUERY.sub(r"\1****", USER_INFO.sub("****", text))
+        text = redact_urls(text)
         for secret in sorted(self.secrets, key=len, reverse=True):
-            text = text.replace(secret, "****")
+            text = text.replace(secret, MASK)
         return text
 
 

@@ -15,6 +15,7 @@ from workers.compute.engine.executor import Executor
 from workers.compute.engine.step import Step
 from workers.compute.loading.building import build
 from workers.compute.loading.error_hints import Given, of_build, of_graph
+from workers.compute.loading.export_checks import resolve_export
 from workers.compute.loading.initialization import defer_initialization
 from workers.compute.optimizers.factory import compare_schedule
 from workers.compute.optimizers.lr_checks import compare_rate
@@ -32,6 +33,7 @@ from workers.pretrained.hub import ModelSource
 from workers.program import Context, Program
 from workers.rank.resharding import Partitioner
 from workers.storage.folder import open_storage
+from workers.weights.huggingface.metadata import PendingMetadata
 from workers.weights.index import Origins
 from workers.wire.activity import ActivityPage
 from workers.wire.protocol import Work
@@ -49,6 +51,7 @@ class LoadedProgram:
     device: Mapping[str, str]
     loss_names: Mapping[int, str]
     notes: list[str]
+    export: PendingMetadata | None
 
     def read_numeric_class(self) -> dict[str, str]:
         """Return the properties that determine bitwise results. This reads samples."""
@@ -73,6 +76,7 @@ class Prepared:
     """With `for_planning`: why the program supports data parallelism only, if so."""
     partitioner: "Partitioner[Prepared] | None" = None
     """Builds this program for other layouts. None in graph mode, where that takes another process."""
+    export: PendingMetadata | None = None
 
     def probe(self, page: ActivityPage) -> dict[str, str]:
         """Run the reproducibility probe, and return the digests on which ranks must agree."""
@@ -101,7 +105,8 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     feed = Feed(program.dataset, program, work.seed)
     sampling = Sampling(feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder)
     context.steps = sampling.steps_total(work.steps, work.epochs)
-    return LoadedProgram(work, program, context, feed, sampling, device, record_loss_names(program), notes)
+    export = resolve_export(program)
+    return LoadedProgram(work, program, context, feed, sampling, device, record_loss_names(program), notes, export)
 
 
 def assemble(
@@ -120,7 +125,7 @@ def assemble(
     notes += [*compare_schedule(model.optimizer, context.steps), *compare_rate(model.optimizer, context.batch)]
     state = State(model.views, model.weight_names(), others=model.others, unsharded_optimizer=model.unsharded_optimizer)
     origins = find_origins(model.program, model.views, loaded.loss_names)
-    return Prepared(step, state, numerics, [*notes, *model.notes], origins, probe)
+    return Prepared(step, state, numerics, [*notes, *model.notes], origins, probe, export=loaded.export)
 
 
 @contextmanager

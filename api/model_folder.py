@@ -1,0 +1,37 @@
+"""Extraction of a downloaded model archive into a folder, without replacing or mixing with existing files."""
+
+import tempfile
+import zipfile
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+
+def fill_folder(folder: Path, download: Callable[[Path], None]) -> None:
+    """Extract the archive that `download` writes. Raises FileExistsError unless the folder is new or empty."""
+    _require_empty(folder)
+    is_new = not folder.exists()
+    folder.mkdir(parents=True, exist_ok=True)
+    try:
+        with tempfile.TemporaryDirectory(".partial", ".muster-", folder) as name:
+            staging = Path(name)
+            download(staging / "model.zip")
+            with zipfile.ZipFile(staging / "model.zip") as archive:
+                archive.extractall(staging / "files")
+            _require_empty(folder)
+            # The weights come last, so that an incomplete folder does not load.
+            for path in sorted((staging / "files").iterdir(), key=lambda path: path.suffix == ".safetensors"):
+                path.rename(folder / path.name)
+    except BaseException:
+        if is_new:
+            with suppress(OSError):  # another process has added files
+                folder.rmdir()
+        raise
+
+
+def _require_empty(folder: Path) -> None:
+    """Allow only hidden files, such as .git. Any other, such as an old adapter, may change what transformers loads."""
+    if folder.is_file():
+        raise FileExistsError(f"{folder} is a file; export to a new or empty folder")
+    if found := sorted(folder.glob("[!.]*")):
+        raise FileExistsError(f"{folder} already contains {found[0].name}; export to a new or empty folder")

@@ -1,0 +1,163 @@
+"""Hugging Face and peft exports, from a stored checkpoint through REST, the SDK and the CLI."""
+
+import json
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import httpx
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+from typer.testing import CliRunner
+
+import api.cli.__main__  # noqa: F401 - registers the commands
+from api.cli.shell import app
+from api.client import Client, MusterError
+from tests.messages import has_code, pattern
+from workers.errors import ProgramError
+from workers.numerics.state import sha256_of
+from workers.storage.checkpoint import Save, Saver
+from workers.storage.index import TensorSpec
+from workers.weights.formats import LazyTensor
+from workers.weights.huggingface.declaration import HuggingFace
+from workers.weights.huggingface.lora import check_shapes, extract_adapter, merge_adapter
+from workers.weights.huggingface.metadata import resolve_metadata
+
+RNG = np.random.default_rng(0)
+WEIGHT, DOWN, UP = (RNG.random(shape, np.float32) for shape in ((3, 5), (2, 5), (3, 2)))
+TENSORS = {"0.q.weight": WEIGHT, "0.q.lora_A.weight": DOWN, "0.q.lora_B.weight": UP}
+STORED = {"w": WEIGHT, "a0": DOWN[:, :2], "a1": DOWN[:, 2:], "b": UP}
+ORIGINS = {"w": {"name": "0.q.weight"}, "b": {"name": "0.q.lora_B.weight"}} | {
+    key: {"name": "0.q.lora_A.weight", "slice": {"name": "", "shape": [2, 5], "axis": 1, "offset": offset}}
+    for key, offset in (("a0", 0), ("a1", 2))
+}
+CONFIG = {"architectures": ["LlamaForCausalLM"], "torch_dtype": "bfloat16", "eos_token_id": 2}
+
+
+@pytest.fixture
+def base(tmp_path):
+    (folder := tmp_path / "base").mkdir()
+    (folder / "config.json").write_text(json.dumps(CONFIG), encoding="utf-8-sig")
+    for name in ("tokenizer.json", "model.safetensors.index.json", "adapter_config.json", "chat_template.jinja"):
+        (folder / name).write_text("{}")
+    return SimpleNamespace(folder=folder, name="owner/model", revision="abc")
+
+
+@pytest.fixture
+def client(bench):
+    def forward(request):
+        answer = bench.user.get(str(request.url))
+        return httpx.Response(answer.status_code, content=answer.content)
+
+    client = Client.__new__(Client)
+    client._http = httpx.Client(base_url="http://muster", transport=httpx.MockTransport(forward))
+    return client
+
+
+def save(bench, job, step=4, **head):
+    saver = Saver(bench.storage, lambda *_: None)
+    saver.begin(Save(job, step, 1, 0, 1, head, origins=ORIGINS), STORED | {"optimizer/moment": UP})
+    saver.wait()
+
+
+def create_job(bench, declared, changed=(), names=TENSORS, **spec):
+    job = bench.submit(**spec).json()["id"]
+    save(bench, job)
+    if declared:
+        resolve_metadata(declared, names, changed).store(bench.storage, job)
+    return job
+
+
+def read_json(folder, name):
+    return json.loads((folder / f"{name}.json").read_text())
+
+
+def open_lazily(array, size=4):
+    data = array.tobytes()
+    chunks = [data[begin : begin + 4 * size] for begin in range(0, len(data), 4 * size)]
+    return LazyTensor(TensorSpec("float32", array.shape), lambda: iter(chunks))
+
+
+def test_a_model_folder_is_merged_complete_and_free_of_secrets(bench, client, base, tmp_path):
+    params = {"max_tokens": 7, "hub": {"apiKey": "s3cr3t"}, "urls": ["https://me:s3cr3t@host/a?sig=s3cr3t"]}
+    declared = HuggingFace(base, lora_alpha=3, chat_template="问", stop_tokens=np.array([9, 2]), data_digest="d")
+    job = create_job(bench, declared, params=params, environment={"ANY": "s3cr3t"})
+    client.export_model(job, folder := tmp_path / "new" / "model")
+    expected = "chat_template config generation_config model muster tokenizer tokenizer_config"
+    assert sorted(path.stem for path in folder.iterdir()) == expected.split()
+    assert load_file(folder / "model.safetensors") == {"0.q.weight": pytest.approx(WEIGHT + 1.5 * UP @ DOWN)}
+    assert read_json(folder, "config") == CONFIG | {"dtype": "float32", "torch_dtype": "float32"}
+    assert read_json(folder, "generation_config")["eos_token_id"] == [2, 9]
+    assert (folder / "chat_template.jinja").read_bytes().decode() == "问"
+    assert read_json(folder, "tokenizer_config") == {"chat_template": "问"}
+    record = read_json(folder, "muster")
+    assert (record["base"], record["data_digest"]) == ({"name": "owner/model", "revision": "abc"}, "d")
+    assert (record["weights_sha256"], record["spec"]["params"]["max_tokens"]) == (sha256_of(STORED), 7)
+    assert "s3cr3t" not in str(record)
+
+
+@pytest.mark.slow
+def test_the_cli_writes_an_adapter_and_never_mixes_exports(bench, client, base, tmp_path, monkeypatch):
+    monkeypatch.setattr("api.cli.read.connect", lambda: nullcontext(client))
+    job, folder = create_job(bench, HuggingFace(base, lora_alpha=3), ["0.q.lora_A.weight"]), tmp_path / "out"
+    assert bench.user.get(f"/v1/jobs/{job}/export/formats").json()["items"] == [{"format": "hf"}, {"format": "peft"}]
+    (folder / ".git").mkdir(parents=True)
+    assert CliRunner().invoke(app, ["export", job, str(folder), "--format", "peft"]).exit_code == 0
+    expected = {f"base_model.model.{name}": value for name, value in TENSORS.items() if "lora" in name}
+    np.testing.assert_equal(load_file(folder / "adapter_model.safetensors"), expected)
+    config = read_json(folder, "adapter_config")
+    assert [config[key] for key in ("r", "lora_alpha", "target_modules", "revision")] == [2, 3, ["q"], "abc"]
+    before = set(folder.iterdir())
+    assert folder / "config.json" not in before
+    assert "new or empty folder" in CliRunner().invoke(app, ["export", job, str(folder), "--format", "hf"]).output
+    assert set(folder.iterdir()) == before
+
+
+@pytest.mark.slow
+def test_a_refused_export_leaves_no_folder(bench, client, base, tmp_path):
+    for job, code in (
+        (create_job(bench, None), "export_undeclared"),
+        (create_job(bench, HuggingFace(base, lora_alpha=3), names=["0.q.weight"]), "export_no_adapter"),
+        (create_job(bench, HuggingFace(base, lora_alpha=3), ["norm.weight"]), "export_incomplete_adapter"),
+        (create_job(bench, HuggingFace(base, {"num_hidden_layers": 1}, 3)), "export_incomplete_adapter"),
+    ):
+        with pytest.raises(MusterError, match=pattern(code)):
+            client.export_model(job, tmp_path / "out", "peft")
+        assert not (tmp_path / "out").exists()
+        assert {"format": "peft"} not in bench.user.get(f"/v1/jobs/{job}/export/formats").json()["items"]
+
+
+@pytest.mark.parametrize("size", [1, 4, 7, 15])
+def test_merging_handles_chunks_that_split_rows(size):
+    merged = merge_adapter({name: open_lazily(value, size) for name, value in TENSORS.items()}, 3.0)
+    values = np.frombuffer(b"".join(merged["0.q.weight"].read_chunks()), np.float32)
+    assert values.reshape(3, 5) == pytest.approx(WEIGHT + 1.5 * UP @ DOWN)
+
+
+def test_an_adapter_lists_partial_targets_and_other_ranks():
+    more = {"1.q.weight": WEIGHT, "2.q.weight": WEIGHT, "2.q.lora_A.weight": DOWN[:1], "2.q.lora_B.weight": UP[:, :1]}
+    _, config = extract_adapter({name: open_lazily(value) for name, value in (TENSORS | more).items()}, 3.0)
+    assert (config["target_modules"], config["r"], config["rank_pattern"]) == (["0.q", "2.q"], 2, {"2.q": 1})
+
+
+@pytest.mark.parametrize("change", [{"0.q.lora_A.weight": (5, 2)}, {"0.q.lora_B.bias": (3,)}, {"1.q.lora_a": (2, 5)}])
+def test_lora_weights_that_would_be_ignored_are_refused(change):
+    shapes = {name: value.shape for name, value in TENSORS.items()}
+    assert check_shapes(shapes) is None
+    assert has_code(check_shapes(shapes | change), "export_lora_shapes")
+
+
+def test_the_exported_tokenizer_follows_tokenizer_json(base):
+    (base.folder / "tokenizer_config.json").write_text('{"tokenizer_class": "GPT2Tokenizer", "eos_token": "e"}')
+    config = json.loads(resolve_metadata(HuggingFace(base), (), ()).metadata.files["tokenizer_config.json"])
+    assert (config["tokenizer_class"], config["eos_token"]) == ("PreTrainedTokenizerFast", "e")
+
+
+def test_an_invalid_declaration_is_refused(base, tmp_path):
+    for declared, code in (
+        (HuggingFace(base), "export_lora_alpha"),
+        (HuggingFace(tmp_path, lora_alpha=1), "export_base_file"),
+        (HuggingFace(base, {"labels": {"a"}}, 1), "export_config"),
+    ):
+        with pytest.raises(ProgramError, match=pattern(code)):
+            resolve_metadata(declared, TENSORS, ())

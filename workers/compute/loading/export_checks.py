@@ -1,0 +1,51 @@
+"""Validation of `Program.export` against the program's parameters, so that mistakes fail before training."""
+
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from mindspore import Parameter
+
+from workers.compute.loading.pretrained import list_parameters, list_weight_paths
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.pretrained.binding import get_binding
+from workers.program import Program
+from workers.weights.huggingface.declaration import HuggingFace
+from workers.weights.huggingface.lora import check_shapes
+from workers.weights.huggingface.metadata import PendingMetadata, resolve_metadata
+
+
+def resolve_export(program: Program) -> PendingMetadata | None:
+    """Return the model metadata that a program declares. Call this before the network is partitioned."""
+    declared: object = program.export
+    if declared is None:
+        return None
+    if not isinstance(declared, HuggingFace):
+        raise ProgramError(Reason.of("export_type", type=type(declared).__name__))
+    in_network = {id(item) for item in program.network.get_parameters()}
+    exported = [item for item in list_parameters(program) if id(item) in in_network or get_binding(item)]
+    shapes = {_get_name(item): _get_whole_shape(item) for item in exported}
+    if reason := check_shapes(shapes):
+        raise ProgramError(reason)
+    is_from_base = _loads_from(program, declared.locate_base()[0])
+    changed = {_get_name(item) for item in exported if not is_from_base or _may_change(item, program)}
+    return resolve_metadata(declared, shapes, changed)
+
+
+def _get_name(parameter: Parameter) -> str:
+    return bound.name if (bound := get_binding(parameter)) else str(parameter.name)
+
+
+def _get_whole_shape(parameter: Parameter) -> tuple[int, ...]:
+    return bound.slice.shape if (bound := get_binding(parameter)) and bound.slice else tuple(parameter.shape)
+
+
+def _loads_from(program: Program, folder: Path) -> bool:
+    return any(folder.resolve() in (path.resolve(), path.parent.resolve()) for path in list_weight_paths(program))
+
+
+def _may_change(parameter: Parameter, program: Program) -> bool:
+    """Return whether a parameter is trained, is a buffer, or is not loaded from the weight files."""
+    new = [program.new_parameters] if isinstance(program.new_parameters, str) else program.new_parameters
+    is_buffer = parameter.name in program.buffers or parameter.name.endswith(("moving_mean", "moving_variance"))
+    return bool(parameter.requires_grad or is_buffer or any(fnmatchcase(_get_name(parameter), item) for item in new))

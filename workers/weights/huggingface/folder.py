@@ -1,0 +1,64 @@
+"""Streaming assembly of a model or adapter folder from a checkpoint and the job's model metadata."""
+
+from collections.abc import Iterable
+
+from workers.errors import ExportError
+from workers.messages.reason import Reason
+from workers.redaction import redact_spec
+from workers.storage.folder import Chunk, Storage
+from workers.storage.index import TensorSpec
+from workers.storage.lineage import Checkpoint, Json
+from workers.weights.formats import LazyTensor, encode_safetensors
+from workers.weights.huggingface.lora import Tensors, extract_adapter, merge_adapter
+from workers.weights.huggingface.metadata import ModelFormat, ModelMetadata, encode_json, is_causal_lm, load_metadata
+from workers.weights.reading import explain_errors, hash_weights, read_weights
+
+FILE_NAMES = {"hf": ("config.json", "model.safetensors"), "peft": ("adapter_config.json", "adapter_model.safetensors")}
+"""An adapter folder has no config.json, so that transformers fails without peft instead of ignoring the adapter."""
+MAX_NAMED = 3
+
+
+def encode_folder(
+    storage: Storage, checkpoint: Checkpoint, spec: Json, format: ModelFormat
+) -> dict[str, Iterable[Chunk]]:
+    """Return the chunks of each file by name. Raises ExportError if the job does not support the format."""
+    job = checkpoint.manifest["job"]
+    if (metadata := load_metadata(storage, job)) is None:
+        raise ExportError(Reason.of("export_undeclared", job=job))
+    weights = read_weights(storage, checkpoint)
+    convert = _build_adapter if format == "peft" else _build_model
+    tensors, config = convert(weights.open_cell(weights.index.networks[weights.index.main]), metadata)
+    record = {
+        "job": job,
+        "step": checkpoint.step,
+        "base": {"name": metadata.base, "revision": metadata.revision},
+        "data_digest": metadata.data_digest,
+        "weights_sha256": hash_weights(storage, checkpoint),
+        "spec": redact_spec(spec),
+    }
+    config_name, weights_name = FILE_NAMES[format]
+    small = metadata.files | {config_name: encode_json(config), "muster.json": encode_json(record)}
+    files: dict[str, Iterable[Chunk]] = {name: [data] for name, data in small.items()}
+    return files | {weights_name: explain_errors(encode_safetensors(tensors, {"format": "pt"}))}
+
+
+def _build_model(tensors: Tensors, metadata: ModelMetadata) -> tuple[Tensors, Json]:
+    if metadata.lora_alpha is not None:
+        tensors = merge_adapter(tensors, metadata.lora_alpha)
+    # PyTorch's batch normalization has a counter that MindSpore's lacks. It has no effect when momentum is set.
+    zero = LazyTensor(TensorSpec("int64", ()), lambda: iter([bytes(8)]))
+    norms = [name.removesuffix(".running_var") for name in tensors if name.endswith(".running_var")]
+    counters = {f"{name}.num_batches_tracked": zero for name in norms}
+    # transformers casts to the configured dtype. The base's bfloat16 would round away small updates.
+    dtype = max((item.spec.dtype for item in tensors.values() if "float" in item.spec.dtype), default="float32")
+    return {**counters, **tensors}, metadata.config | {"dtype": dtype, "torch_dtype": dtype}
+
+
+def _build_adapter(tensors: Tensors, metadata: ModelMetadata) -> tuple[Tensors, Json]:
+    if metadata.lora_alpha is None:
+        raise ExportError(Reason.of("export_no_adapter"))
+    if metadata.changes:
+        raise ExportError(Reason.of("export_incomplete_adapter", names=", ".join(metadata.changes[:MAX_NAMED])))
+    adapter, config = extract_adapter(tensors, metadata.lora_alpha)
+    base = {"base_model_name_or_path": metadata.base, "revision": metadata.revision}
+    return adapter, config | base | {"task_type": "CAUSAL_LM" if is_causal_lm(metadata.config) else None}

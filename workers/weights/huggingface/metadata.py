@@ -1,0 +1,164 @@
+"""Everything in a model folder except the weights. Ranks store it with the job, since the API may lack the model."""
+
+import json
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+
+from workers.errors import ProgramError, StorageError
+from workers.messages.reason import Reason
+from workers.storage import lineage
+from workers.storage.folder import Storage
+from workers.storage.lineage import Json
+from workers.weights.huggingface.declaration import HuggingFace
+from workers.weights.huggingface.lora import find_modules
+
+ModelFormat = Literal["hf", "peft"]
+COPIED_FILES = (
+    "added_tokens.json",
+    "chat_template.jinja",
+    "generation_config.json",
+    "merges.txt",
+    "preprocessor_config.json",
+    "sentencepiece.bpe.model",
+    "special_tokens_map.json",
+    "spiece.model",
+    "tokenizer.json",
+    "tokenizer.model",
+    "tokenizer_config.json",
+    "vocab.json",
+    "vocab.txt",
+    "additional_chat_templates/*.jinja",
+    "LICENSE*",
+    "NOTICE*",
+)
+"""An allowlist, because a shard index or an adapter configuration of the base would change what loads."""
+REBUILT_TOKENIZERS = {"GPT2Tokenizer": "right", "LlamaTokenizer": "left"}
+"""Classes for which transformers 5 ignores the pre-tokenizer that training used, with their default padding sides."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelMetadata:
+    """A resolved `HuggingFace` declaration. The storage keeps these fields, so new ones need defaults."""
+
+    base: str
+    revision: str | None
+    config: Json
+    data_digest: str | None
+    lora_alpha: float | None
+    """None if the model has no LoRA weights."""
+    changes: tuple[str, ...]
+    """The weights and settings that differ from the base and that an adapter cannot hold."""
+    files: dict[str, bytes] = field(default_factory=dict)
+
+    def list_formats(self) -> list[ModelFormat]:
+        """Return the formats in which the model can be exported."""
+        return ["hf"] if self.lora_alpha is None or self.changes else ["hf", "peft"]
+
+
+@dataclass(frozen=True, slots=True)
+class PendingMetadata:
+    """Validated metadata, and the base's files to add. Only a rank that stores them reads them."""
+
+    metadata: ModelMetadata
+    folder: Path
+
+    def store(self, storage: Storage, job: str) -> None:
+        """Store the metadata with the job, unless another rank has done so."""
+        if storage.size(_get_key(job)) is None:
+            paths = [path for pattern in COPIED_FILES for path in self.folder.glob(pattern) if path.is_file()]
+            files = {path.relative_to(self.folder).as_posix(): path.read_bytes() for path in paths}
+            complete = replace(self.metadata, files=files | self.metadata.files)
+            storage.put(_get_key(job), msgspec.msgpack.encode(complete))
+
+
+def resolve_metadata(declared: HuggingFace, names: Collection[str], changed: Collection[str]) -> PendingMetadata:
+    """Validate a declaration, given the names of all weights and of those that differ from the base."""
+    folder, base, revision = declared.locate_base()
+    modules = find_modules(names)
+    if modules and declared.lora_alpha is None:
+        raise ProgramError(Reason.of("export_lora_alpha", module=modules[0]))
+    original = _read_json(folder / "config.json")
+    config = _override_config(original, declared)
+    changes = [f"config.{key}" for key, value in config.items() if original.get(key) != value]
+    changes += sorted(name for name in changed if not find_modules([name]))
+    files = _build_generation_config(folder, config, declared.stop_tokens)
+    files |= _build_tokenizer_files(folder, declared.chat_template)
+    alpha = float(declared.lora_alpha or 0) if modules else None
+    digest = None if declared.data_digest is None else str(declared.data_digest)
+    return PendingMetadata(ModelMetadata(str(base), revision, config, digest, alpha, tuple(changes), files), folder)
+
+
+def load_metadata(storage: Storage, job: str) -> ModelMetadata | None:
+    """Return the job's metadata, or None if its program declares none or has not started."""
+    data = storage.read(_get_key(job))
+    try:
+        return None if data is None else msgspec.msgpack.decode(data, type=ModelMetadata)
+    except msgspec.DecodeError as error:
+        raise StorageError(Reason.of("refused_read", key=_get_key(job), why=error)) from error
+
+
+def is_causal_lm(config: Json) -> bool:
+    """Return whether a configuration describes a decoder that generates text."""
+    return any(name.endswith("ForCausalLM") for name in config.get("architectures") or ())
+
+
+def encode_json(value: Any) -> bytes:
+    """Return the content of a JSON file."""
+    return f"{json.dumps(value, indent=2)}\n".encode()
+
+
+def _get_key(job: str) -> str:
+    return f"{lineage.folder(job)}/huggingface.msgpack"
+
+
+def _read_json(path: Path, default: Json | None = None) -> Json:
+    if default is not None and not path.exists():
+        return default
+    try:
+        return msgspec.convert(json.loads(path.read_bytes()), Json)
+    except (OSError, ValueError, msgspec.ValidationError) as error:
+        raise ProgramError(Reason.of("export_base_file", path=path, why=error)) from error
+
+
+def _override_config(original: Json, declared: HuggingFace) -> Json:
+    try:
+        overrides: Json = json.loads(encode_json(dict(declared.config)))
+    except (TypeError, ValueError) as error:
+        raise ProgramError(Reason.of("export_config", why=error)) from error
+    config = original | overrides
+    # transformers repeats these settings in other fields, which must agree.
+    if "num_hidden_layers" in overrides and config.get("layer_types"):
+        config["layer_types"] = config["layer_types"][: config["num_hidden_layers"]]
+    if "rope_theta" in overrides and config.get("rope_parameters"):
+        config["rope_parameters"] = config["rope_parameters"] | {"rope_theta": config["rope_theta"]}
+    return config
+
+
+def _build_tokenizer_files(folder: Path, chat_template: str | None) -> dict[str, bytes]:
+    config, files = _read_json(folder / "tokenizer_config.json", {}), {}
+    padding_side = REBUILT_TOKENIZERS.get(str(config.get("tokenizer_class")).removesuffix("Fast"))
+    if padding_side and config.get("eos_token") and (folder / "tokenizer.json").exists():
+        defaults = {"padding_side": padding_side, "model_input_names": ["input_ids", "attention_mask"]}
+        config = defaults | config | {"tokenizer_class": "PreTrainedTokenizerFast"}
+    if chat_template is not None:
+        files["chat_template.jinja"] = chat_template.encode()
+        config["chat_template"] = chat_template  # earlier versions of transformers read only this
+    return files | {"tokenizer_config.json": encode_json(config)} if config else files
+
+
+def _build_generation_config(folder: Path, config: Json, stop_tokens: Sequence[int]) -> dict[str, bytes]:
+    added = [int(token) for token in stop_tokens]
+    if not (added or is_causal_lm(config)):
+        return {}
+    derived = {key: config.get(key) for key in ("bos_token_id", "eos_token_id", "pad_token_id")}
+    generation = _read_json(folder / "generation_config.json", derived)
+    eos = generation.get("eos_token_id", derived["eos_token_id"])
+    known = [eos] if isinstance(eos, int) else list(eos or ())
+    if set(added) - set(known):
+        generation["eos_token_id"] = list(dict.fromkeys(known + added))
+        generation.pop("_from_model_config", None)  # it lets transformers derive the file from config.json again
+    return {"generation_config.json": encode_json(generation)}
