@@ -43,6 +43,7 @@ nav:
   - Reference:
       - reference/job-spec.md
       - reference/program.md
+      - reference/data-formats.md
       - reference/cli.md
       - reference/sdk.md
       - reference/rest.md

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from .pretrained.hub import ModelSource, PretrainedModel
 
 BufferKind = Literal["mean", "sum", "max"]
+Files = str | Path | Sequence[str | Path]
 METRIC_NAME_CHARACTERS = 100
 """Maximum length of a metric name."""
 
@@ -121,6 +122,10 @@ class Context:
         """The module that implements the vocabulary-parallel layers, set by the rank."""
         self.models: ModelSource | None = None
         """The source behind `pretrained`, set by the rank."""
+        self.text_loader: Any = None
+        """The module behind `text_dataset` and `records`, set by the rank."""
+        self.notes: list[str] = []
+        """Messages from `build` that become job events."""
         self.marked: list[tuple[Any, int]] = []
         """The cells passed to `slice`, with their partition counts."""
         self._metrics: dict[str, tuple[float, float]] = {}
@@ -231,6 +236,33 @@ class Context:
         if not path.is_relative_to(self._code.resolve()) or not path.exists():
             raise ProgramError(Reason.of("refused_asset", name=repr(name)))
         return Asset(path)
+
+    def text_dataset(  # noqa: PLR0913 - keyword-only options
+        self,
+        files: Files,
+        tokenizer: Any = None,
+        *,
+        length: int,
+        pack: bool = True,
+        validation: float = 0.0,
+        template: str | Path | None = None,
+        vocab_size: int | None = None,
+        shrink: bool = False,
+    ) -> Any:
+        """Tokenize conversations or text once per node, and return an object with `train` and `validation` datasets.
+
+        A sample is (ids, positions, labels), with shifted labels and loss on the answers only. `files` are asset names
+        or absolute paths, and `tokenizer` is a folder or a pretrained model. See the data format reference.
+        """
+        options = self.text_loader.TextOptions(length, pack, validation, str(template or ""), vocab_size, shrink)
+        return self.text_loader.load_for_program(self, files, tokenizer, options)
+
+    def records(self, files: Files, fields: Sequence[str] = ()) -> Iterator[Any]:
+        """Stream the records of JSON Lines, JSON, CSV, TSV, Parquet or text files as dicts.
+
+        A record without one of `fields` raises ProgramError with its file and line.
+        """
+        return iter(self.text_loader.read_for_program(self, files, fields))
 
     def metric(self, name: str, value: float, weight: float = 1.0) -> None:
         """Add a value to a metric of the current micro-batch. Each step reports the weighted mean.

@@ -14,7 +14,7 @@ import msgspec
 
 from workers.messages.reason import Reason
 
-Phase = Literal["building", "downloading", "compiling", "loading", "checking", "restoring"]
+Phase = Literal["building", "downloading", "compiling", "loading", "tokenizing", "checking", "restoring"]
 MIN_INTERVAL_SECONDS = 0.2
 """Minimum interval between two reports of one phase."""
 
@@ -41,6 +41,8 @@ class Progress(msgspec.Struct, frozen=True):
                 return Reason.of("progress_compiling", number=self.done)
             case "loading":
                 return Reason.of("progress_loading", done=done, total=total)
+            case "tokenizing":
+                return Reason.of("progress_tokenizing", done=done, total=total)
             case "checking":
                 return Reason.of("progress_checking")
             case "restoring":

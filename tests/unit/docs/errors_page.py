@@ -176,6 +176,8 @@ NESTED = {
     "refused_pipeline.why": "refused_(has|filter|buckets|padded|sync|after_batch|repeat)",
     "saved_and_waits.why": "parked_long only_rank_leaves only_holders no_successor places_go",
     "starting_progress.progress": "progress_.*",
+    "text_field.expected": "text_expects_.*",
+    "text_in_record.where": "text_line text_row",
     "train.source": "beginning from_checkpoint",
     "unsliced_layers.layers": "and_more",
     "without.why": "lost",

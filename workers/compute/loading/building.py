@@ -22,6 +22,7 @@ from workers.errors import HubUnavailable, ProgramError
 from workers.messages.reason import Reason
 from workers.pretrained.binding import bind_weight
 from workers.program import Context, Program
+from workers.text import loader
 from workers.wire.protocol import Layout
 
 
@@ -57,6 +58,7 @@ def build(entry: str, code: Path, context: Context, tp_group: TensorParallelGrou
     function = load(entry, code)
     seed_everything(context.seed)
     context.make_binding = bind_weight
+    context.text_loader = loader
     context.vocabulary = vocabulary
     context.make_adamw = AdamW
     context.make_sum = partial(Sum, tp_group=tp_group)

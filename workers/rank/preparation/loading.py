@@ -99,7 +99,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     if work.monitor is not None:
         names = () if program.evaluate is None else program.evaluate.names
         resolve_metric(work.monitor, [EVALUATION_PREFIX + name for name in names])
-    notes = [*notes_of(work.params, code), *reset_modes(work.execution)]
+    notes = [*context.notes, *notes_of(work.params, code), *reset_modes(work.execution)]
     if not (work.legacy_numerics or work.npu):
         notes += describe_thread_limit(work.threads)
     feed = Feed(program.dataset, program, work.seed)

@@ -1,0 +1,167 @@
+"""Record schemas, chat templates and loss masks. Expected texts enclose the trained tokens in «»."""
+
+import json
+
+import pytest
+
+from tests.messages import has_code, pattern
+from tests.unit.text.conftest import GENERATION_PROMPT, TEMPLATE, chat, write_records
+from workers.errors import ProgramError
+from workers.text import sandbox
+from workers.text.dataset import TextOptions, preview
+from workers.text.readers.record import Record
+from workers.text.schemas import Conversation, parse_record
+
+pytestmark = pytest.mark.slow
+SYSTEM = {"role": "system", "content": "S"}
+MESSAGES = chat("a", "b", "c\nd", "4")["messages"]
+CALL = {"name": "f", "arguments": '{"q": "<é>"}'}
+TOOL_TURNS = [
+    {"role": "user", "content": "a"},
+    {"role": "assistant", "content": None, "tool_calls": [{"type": "function", "function": CALL}]},
+    {"role": "tool", "content": "7"},
+    {"role": "assistant", "content": "b"},
+]
+
+
+def render(model, record, template=None):
+    spans = preview([write_records(model.parent, record)], model, TextOptions(256, template=template)).spans
+    return "".join(f"«{text}»" if is_trained else text for text, is_trained in spans)
+
+
+def parse(fields):
+    return parse_record(Record(fields, "a.jsonl", 1))
+
+
+def sharegpt(speakers, values):
+    return {"conversations": [{"from": name, "value": value} for name, value in zip(speakers, values, strict=True)]}
+
+
+def set_template(model, entry):
+    path = model / "tokenizer_config.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"chat_template": entry}))
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"messages": [SYSTEM, *MESSAGES], "prompt": "a", "tools": " "},
+        {"messages": repr([SYSTEM, *MESSAGES]), "tools": "[]"},
+        chat("a", "b", [{"type": "text", "text": "c\n"}, {"type": "text", "text": "d"}], 4) | {"system": "S"},
+        sharegpt(["system", "Human", "gpt", "user", "assistant"], ["S", "a", "b", "c\nd", "4"]),
+        {"instruction": "c", "input": "d", "output": 4, "system": "S", "history": [["a", "b"]], "text": "unused"},
+        {"prompt": "c\nd", "input": float("nan"), "completion": "4", "system": "S", "history": '[["a", "b"]]'},
+    ],
+)
+def test_schemas_give_the_same_conversation(fields):
+    assert parse(fields) == Conversation([SYSTEM, *MESSAGES], [True, True])
+
+
+@pytest.mark.parametrize(
+    ("fields", "code", "field"),
+    [
+        ({"input": "", "output": "b"}, "text_missing", "instruction"),
+        ({"instruction": None, "input": "a", "output": "b"}, "text_missing", "instruction"),
+        ({"instruction": "a"}, "text_missing", "output"),
+        ({"prompt": "a", "chosen": "b", "rejected": "c"}, "text_missing", "completion"),
+        ({"prompt": "a", "completion": {"b": 1}}, "text_field", "completion"),
+        ({"prompt": "a", "completion": "b\ud83d"}, "text_surrogate", "completion"),
+        ({"prompt": "a", "completion": "b", "history": [["a"]]}, "text_field", r"history\[0\]"),
+        (chat("a", None), "text_field", r"messages\[1\].content"),
+        (chat([{"type": "image_url"}], "b"), "text_field", r"messages\[0\].content\[0\].type"),
+        (chat("a", "b") | {"images": ["a.png"]}, "text_field", "images"),
+        (sharegpt(["narrator"], ["a"]), "text_field", r"conversations\[0\].from"),
+        (sharegpt(["function_call"], ['{"name": "f", "arguments": "{"}']), "text_field", r".*\[0\].arguments"),
+    ],
+)
+def test_invalid_records_name_the_field(fields, code, field):
+    with pytest.raises(ProgramError, match=pattern(code, field=field)):
+        parse(fields)
+
+
+def test_answers_and_end_of_turn_tokens_are_trained_with_one_bos(model):
+    assert render(model, chat("好", "好", "<assistant>x<end>", " 😀 <end> ", "unanswered")) == (
+        "<s><user>好<end>\n<assistant>«好<end>»\n<user><assistant>x<end><end>\n<assistant>« 😀 <end> <end>»\n"
+        "<user>unanswered<end>\n"
+    )
+
+
+def test_answers_in_a_prompt_or_with_weight_zero_are_context(model):
+    expected = "<s><user>a<end>\n<assistant>b<end>\n<user>c\nd<end>\n<assistant>«4<end>»\n"
+    assert render(model, {"prompt": MESSAGES[:3], "completion": MESSAGES[3:]}) == expected
+    assert render(model, {"messages": [MESSAGES[0], MESSAGES[1] | {"weight": 0}, *MESSAGES[2:]]}) == expected
+
+
+@pytest.mark.parametrize(
+    ("prefill", "last"), [("", "«<think>y</think>d<end>»"), ("<think>", "<think>«y</think>d<end>»")]
+)
+def test_a_template_that_rewrites_earlier_turns(model, prefill, last):
+    template = (
+        "{% for m in messages %}<{{ m.role }}>{% if loop.last and m.role == 'assistant' %}"
+        "<think>{{ m.reasoning_content }}</think>{% endif %}{{ m.content | trim }}<end>{% endfor %}"
+    ) + GENERATION_PROMPT.replace("<assistant>", f"<assistant>{prefill}")
+    record = {"messages": [item | {"reasoning": "y"} for item in chat("a", " b ", "c", "d")["messages"]]}
+    assert render(model, record, template) == f"<user>a<end><assistant>«b<end>»<user>c<end><assistant>{last}"
+    notes = preview([write_records(model.parent, record)], model, TextOptions(256)).notes
+    assert has_code(notes[1], "text_reasoning_omitted", count=1)
+
+
+def test_generation_tags_define_the_mask_and_gain_the_end_of_turn_token(model):
+    template = (
+        "{% for m in messages %}\n  {% if m.role == 'user' %}{{ m.content }}{% continue %}{% endif %}\n"
+        "fixed{% generation %}{{ m.content }}{% endgeneration %}<end>{% endfor %}"
+    )
+    assert render(model, chat("a", "b", "c", "d"), template) == "afixed«b<end>»cfixed«d<end>»"
+
+
+def test_tool_calls_are_trained_and_tool_results_are_not(model):
+    tool_use = (
+        "{{ tools[0].function.name if tools }}{% for m in messages %}<{{ m.role }}>{% if m.tool_calls %}"
+        "{{ m.tool_calls[0].function | tojson }}<wait>{% else %}{{ m.content }}<end>{% endif %}{% endfor %}"
+    ) + GENERATION_PROMPT
+    set_template(model, [{"name": "default", "template": TEMPLATE}, {"name": "tool_use", "template": tool_use}])
+    record = {"messages": TOOL_TURNS, "tools": '[{"name": "f"}]'}
+    assert render(model, record) == (
+        'f<user>a<end><assistant>«{"name": "f", "arguments": {"q": "<é>"}}<wait>»<tool>7<end><assistant>«b<end>»'
+    )
+    other = sharegpt(["human", "function_call", "observation", "gpt"], ["a", json.dumps(CALL), "7", "b"])
+    assert parse(other).messages == parse(record).messages
+    for fields, feature in ((record, "tools"), (other, "tool_calls")):
+        why = pattern("text_template_omits", field=feature)
+        with pytest.raises(ProgramError, match=pattern("text_in_record", where=pattern("text_line", line=1), why=why)):
+            render(model, fields, "default")
+
+
+def test_a_template_file_takes_precedence_and_sees_a_fixed_date(model):
+    (model / "chat_template.jinja").write_text("{{ strftime_now('%d %b %Y') }}" + TEMPLATE, "utf-8-sig")
+    assert render(model, chat("a", "b")).startswith("26 Jul 2024<s>")
+
+
+def test_base_models_need_an_explicit_template(model):
+    set_template(model, None)
+    record = {"prompt": "Answer: ", "completion": "yes"}
+    with pytest.raises(ProgramError, match=pattern("text_no_template")):
+        render(model, record)
+    assert render(model, record, "plain") == "<s>Answer:« yes</s>»"  # one token spans the boundary
+    assert render(model, record, "alpaca") == "<s>### Instruction:\nAnswer: \n\n### Response:\n«yes</s>»"
+
+
+@pytest.mark.parametrize(
+    ("template", "code"),
+    [
+        ("llama", "text_template_unknown"),
+        ("chatml", "text_template_stop"),
+        ("{% if %}", "text_template_failed"),
+        ("{{ raise_exception('roles must alternate') }}", "text_template_failed"),
+        ("{{ messages.__class__.__name__ }}" + TEMPLATE, "text_template_failed"),
+        ("{{ [1, 2] | random }}" + TEMPLATE, "text_template_failed"),
+        ("{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}", "text_template_limit"),
+        ("{{ 'a'.ljust(2 ** 31) | length }}", "text_template_limit"),
+        ("{{ 'a' * 2 ** 21 }}", "text_template_limit"),
+        ("{{ messages[-1].content | length }}" + TEMPLATE, "text_template_mask"),
+    ],
+)
+def test_unusable_templates_are_refused(model, monkeypatch, template, code):
+    monkeypatch.setattr(sandbox, "MAX_CPU_SECONDS", 0.3)
+    with pytest.raises(ProgramError, match=pattern(code)):
+        render(model, chat("a", "bc"), template)

@@ -1,0 +1,146 @@
+"""Samples, packing, the validation split, counts and caching of `ctx.text_dataset`."""
+
+import hashlib
+
+import numpy as np
+import pytest
+from tokenizers import Tokenizer
+
+from tests.messages import has_code, pattern
+from tests.unit.text.conftest import TEMPLATE, chat, write_records
+from workers.errors import ProgramError
+from workers.program import Context
+from workers.text import loader, packing, tokenizer
+from workers.text.dataset import TextOptions, preview
+from workers.wire import progress
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def ctx(tmp_path):
+    context = Context(0, {}, tmp_path)
+    context.text_loader = loader
+    return context
+
+
+def test_a_packed_sample_has_no_label_across_documents(ctx, tmp_path):
+    masked = {"input_ids": [5, 0, 7], "labels": [-100, -100, 7]}
+    padded = {"input_ids": [1, 8, 0, 9], "attention_mask": [0, 1, 1, 1]}
+    (sample,) = ctx.text_dataset(write_records(tmp_path, masked, padded), length=7).train
+    assert {column.dtype for column in sample} == {np.dtype(np.int32)}
+    assert np.array(sample).tolist() == [
+        [5, 0, 7, 8, 0, 9, 0],
+        [0, 1, 2, 0, 1, 2, 0],
+        [-100, 7, -100, 0, 9, -100, -100],
+    ]
+
+
+def test_every_document_is_in_exactly_one_split(ctx, tmp_path, monkeypatch):
+    monkeypatch.setattr(packing, "PACKING_WINDOW", 100)
+    sizes = np.random.default_rng(0).integers(2, 39, 333).tolist()
+    path = write_records(tmp_path, *({"input_ids": [index] * size} for index, size in enumerate(sizes)))
+    packed, padded = (ctx.text_dataset(path, length=37, validation=0.1, pack=pack) for pack in (True, False))
+    train, held_out, unpacked = (
+        [label for _, _, labels in samples for label in labels if label >= 0]
+        for samples in (packed.train, packed.validation, padded.validation)
+    )
+    assert np.bincount(train + held_out).tolist() == [size - 1 for size in sizes]
+    assert not set(train) & set(held_out)
+    assert (sorted(held_out), len(padded.validation), len(padded.train)) == (unpacked, 33, 300)
+    assert len(packed.train) + len(packed.validation) < 1.1 * sum(sizes) / 37
+
+
+def test_small_data_keeps_a_training_sample_and_can_shrink(ctx, tmp_path):
+    for count in (1, 2):
+        path = write_records(tmp_path, *[{"input_ids": [1] * 9}] * count)
+        data = ctx.text_dataset(path, length=99, validation=0.01, shrink=True)
+        assert (len(data.train), len(data.train[0][0]), data.validation is None) == (1, 24, count == 1)
+
+
+def test_truncated_and_dropped_records_become_notes(ctx, model, tmp_path):
+    records = (
+        chat("a", "b" * 8),
+        chat("a", "b" * 9),
+        chat("a" * 9999, "b"),
+        chat("a", " "),
+        chat("a"),
+        chat("a" * 10, "b"),
+    )
+    counts = ctx.text_dataset(write_records(tmp_path, *records).name, "model", length=10, template="plain").counts
+    assert (counts.records, counts.documents, counts.trained_tokens) == (6, 2, 18)
+    assert has_code(ctx.notes[0], "text_summary", truncated=1, dropped=4)
+    expected = ("text_truncated", 1, 2), ("text_dropped_long", 2, 3), ("text_dropped_empty", 2, 4)
+    for note, (code, count, line) in zip(ctx.notes[1:], expected, strict=True):
+        assert has_code(note, code, count=count, where=pattern("text_line", line=line))
+
+
+def test_plain_text_predicts_every_token_once(ctx, model, tmp_path, monkeypatch):
+    monkeypatch.setattr(tokenizer, "SEGMENT_CHARACTERS", 17)
+    text = "you say yes\nyet 你好 you yawn  yearly and yell\n\n" * 9
+    (tmp_path / "a.txt").write_text(text, "gb18030", newline="\r\n")
+    reference = Tokenizer.from_file(str(model / "tokenizer.json"))
+    reference.no_truncation()
+    reference.no_padding()
+    for path in ("a.txt", write_records(tmp_path, {"text": f"<s>{text}</s>"})):
+        ids, _, labels = np.concatenate(list(ctx.text_dataset(path, model, length=13).train), axis=1)
+        assert [ids[0], *labels[labels >= 0]] == reference.encode(text + "</s>").ids
+
+
+def test_a_flat_array_is_cut_into_complete_windows(ctx, tmp_path):
+    np.save(tmp_path / "a.npy", np.arange(11, dtype=np.uint16))
+    samples = np.array(list(ctx.text_dataset("a.npy", length=3).train))
+    assert samples.tolist() == [[[0, 1, 2], [0, 1, 2], [1, 2, 3]], [[4, 5, 6], [0, 1, 2], [5, 6, 7]]]
+
+
+def test_tokenization_is_repeated_only_if_its_inputs_change(ctx, model, tmp_path, monkeypatch):
+    reports, path = [], write_records(tmp_path, chat("a", "b"))
+    monkeypatch.setattr(progress.STARTUP, "handler", reports.append)
+    monkeypatch.setattr(progress, "MIN_INTERVAL_SECONDS", 0)
+
+    def is_tokenized(**options):
+        reports.clear()
+        data = ctx.text_dataset(path, model, length=64, **options)
+        assert (data.digest, data.stop_tokens) == (hashlib.sha256(path.read_bytes()).hexdigest(), (259,))
+        return any(item and item.phase == "tokenizing" and item.done >= item.total for item in reports)
+
+    assert is_tokenized()
+    assert not is_tokenized(pack=False, validation=0.5)
+    write_records(tmp_path, chat("a", "c"))
+    assert is_tokenized()
+    (model / "chat_template.jinja").write_text(TEMPLATE)
+    assert is_tokenized()
+    for prefix in "ab":
+        (tmp_path / "own.jinja").write_text(prefix + TEMPLATE)
+        assert is_tokenized(template="own.jinja")
+
+
+@pytest.mark.parametrize(
+    ("record", "options", "code"),
+    [
+        ({"input_ids": [1, 2], "labels": [2, -100]}, {}, "text_labels"),
+        ({"input_ids": [1, 2], "labels": [1]}, {}, "text_field"),
+        ({"input_ids": [1, 9]}, {"vocab_size": 9}, "text_token_id"),
+        ({"input_ids": [1]}, {}, "text_no_samples"),
+        ({"input_ids": [1, 2]}, {"validation": 5}, "text_option"),
+        ({"text": "a"}, {}, "text_no_tokenizer"),
+        ({"title": "a"}, {}, "text_schema"),
+    ],
+)
+def test_invalid_input_is_refused(ctx, tmp_path, record, options, code):
+    with pytest.raises(ProgramError, match=pattern(code)):
+        ctx.text_dataset(write_records(tmp_path, record), length=8, **options)
+
+
+def test_a_preview_reports_whether_it_read_all_records(tmp_path):
+    path = write_records(tmp_path, *[{"input_ids": [1, 2, 3]}] * 3)
+    for limit in (2, 3):
+        result = preview([path], None, TextOptions(8), limit)
+        assert (result.counts.records, result.is_complete) == (limit, limit == 3)
+        assert result.spans == [("1", False), (" 2 3", True)]
+
+
+def test_records_are_read_from_assets(ctx, tmp_path):
+    write_records(tmp_path, {"Label": 1})
+    (tmp_path / "b.csv").write_text("label\n2\n")
+    assert [record.text("label") for record in ctx.records(["data.jsonl", ctx.asset("b.csv")], ["label"])] == ["1", "2"]

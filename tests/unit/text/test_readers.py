@@ -1,0 +1,119 @@
+"""File formats, encodings, error locations and memory use of the record readers."""
+
+import csv
+import gzip
+import io
+import json
+import tracemalloc
+
+import pytest
+
+from tests.messages import pattern
+from workers.errors import ProgramError
+from workers.text.readers import decoding
+from workers.text.readers.files import read_records
+
+pytestmark = pytest.mark.slow
+ROWS = [{"text": '你好，世界; "a", b\n\tc\u2028d 😀', "label": "007"}, {"text": " 这是第二行 ", "label": "NA"}]
+LINES = "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in ROWS)
+
+
+def format_table(delimiter):
+    text = io.StringIO()
+    csv.writer(text, delimiter=delimiter, lineterminator="\n").writerows([ROWS[0], *map(dict.values, ROWS)])
+    return text.getvalue()
+
+
+def read(folder, name, content):
+    (folder / name).write_bytes(content if isinstance(content, bytes) else content.encode())
+    return list(read_records([folder / name], ("text", "label")))
+
+
+FILES = {
+    "lines.jsonl": LINES,
+    "blank.jsonl": "\n" + LINES.replace("}\n", "}\n \n\ufeff"),
+    "notepad.jsonl.txt": LINES.rstrip(),
+    "array.JSON": json.dumps(ROWS, indent=2, ensure_ascii=False),
+    "comma.csv": format_table(","),
+    "semicolon.csv": "sep=;\n" + format_table(";") + ";\n",
+    "title.csv": "Reviews,\n\n" + format_table(",").replace("text,label", "Text ,LABEL"),
+    "tab.tsv": format_table("\t"),
+    "excel.txt": format_table("\t"),
+}
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_encodings_and_line_endings_give_the_same_records(tmp_path, name):
+    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32", "gb18030"):
+        for ending in ("\n", "\r\n", "\r"):
+            assert read(tmp_path, name, FILES[name].replace("\n", ending).encode(encoding)) == ROWS, encoding
+    assert read(tmp_path, f"{name}.gz", gzip.compress(FILES[name].encode())) == ROWS
+
+
+def test_chunk_boundaries_change_neither_records_nor_lines(tmp_path, monkeypatch):
+    rows = [row | {"other": [True, None, -1.5e-7]} for row in ROWS * 3]
+    for size in range(4, 60):
+        monkeypatch.setattr(decoding, "CHUNK_BYTES", size)
+        records = read(tmp_path, "a.json", json.dumps(rows, indent=1, ensure_ascii=size % 2).replace("\n", "\r\n"))
+        assert (records, [record.number for record in records]) == (rows, list(range(2, 56, 9)))
+
+
+def test_gb18030_is_detected_after_a_long_ascii_start(tmp_path):
+    content = json.dumps({"text": "a" * 200_000, "label": 1}) + "\n" + LINES
+    assert read(tmp_path, "a.jsonl", content.encode("gb18030"))[1:] == ROWS
+
+
+def test_unquoted_tsv_keeps_its_quotes(tmp_path):
+    texts = ['"Yes"', '"No," she said', '"unclosed', '5" disk']
+    records = read(tmp_path, "a.tsv", "text\tlabel\n" + "".join(f"{text}\t1\n" for text in texts))
+    assert [record["text"] for record in records] == texts
+
+
+def test_parquet_structs_keep_only_their_own_fields(tmp_path):
+    import pyarrow.parquet
+
+    rows = [ROWS[0] | {"calls": [{"a": 1}]}, ROWS[1] | {"calls": [{"b": "x"}]}, {"text": "no label"}]
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), tmp_path / "a.parquet", row_group_size=2)
+    records = read_records([tmp_path / "a.parquet"], ["label"])
+    assert [next(records), next(records)] == rows[:2]
+    with pytest.raises(ProgramError, match=pattern("text_missing", where=pattern("text_row", row=3), field="label")):
+        next(records)
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "code", "line"),
+    [
+        ("a.jsonl", LINES + '\n{"text": "a"\n' + LINES, "text_json", 4),
+        ("a.jsonl", LINES + '{"text": "a', "text_json", 3),
+        ("a.jsonl", LINES + '{"text": "a"}', "text_missing", 3),
+        ("a.jsonl", LINES + '"a"', "text_not_object", 3),
+        ("a.jsonl", LINES.encode() + b'{"text": "\xe4\xbd"}', "text_encoding", 3),
+        ("a.json", json.dumps(ROWS)[:-1], "text_json_unclosed", 1),
+        ("a.csv", format_table(",") + "a,b,c\n", "text_cells", 5),
+        ("a.csv", format_table(",") + '"a,b\nc,d\n', "text_csv", 5),
+        ("a.csv", "text,text,label\n", "text_duplicate_column", 1),
+        ("a.csv", "review,stars\ntext,label\na,b\n", "text_missing", 2),
+        ("a.csv", "text,label\nGröße für Käse,1".encode("cp1252"), "text_encoding", 2),
+        ("a.csv", "text,label\nこれは日本語です,1".encode("shift_jis"), "text_encoding", 2),
+        ("a.csv", "text,label\n안녕하세요 오늘 날씨가 좋습니다,1".encode("euc_kr"), "text_encoding", 2),
+        ("a.csv", "text,label\n這是一個中文的句子，不是簡體,1".encode("big5"), "text_encoding", 2),
+        ("a.csv", "text,label\n", "text_empty", None),
+        ("a.csv", b"PK\x03\x04", "text_format", None),
+        ("a.parquet", b"PAR1 truncated", "text_unreadable", None),
+        ("a.jsonl.gz", gzip.compress(LINES.encode(), mtime=0)[:-12], "text_unreadable", None),
+    ],
+)
+def test_errors_name_the_file_and_line(tmp_path, name, content, code, line):
+    arguments = {"where": pattern("text_line", file=name, line=line)} if line else {"file": name}
+    with pytest.raises(ProgramError, match=pattern(code, **arguments)):
+        read(tmp_path, name, content)
+
+
+def test_a_json_array_on_one_line_is_streamed(tmp_path):
+    (path := tmp_path / "a.json").write_text(json.dumps([{"text": "a" * 5000}] * 2000))
+    tracemalloc.start()
+    try:
+        assert sum(1 for _ in read_records([path])) == 2000
+        assert tracemalloc.get_traced_memory()[1] < path.stat().st_size / 10
+    finally:
+        tracemalloc.stop()

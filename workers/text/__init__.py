@@ -1,0 +1,1 @@
+"""Text datasets for language models: record readers, chat templates, tokenization and packing."""

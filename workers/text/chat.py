@@ -1,0 +1,126 @@
+"""Chat rendering with the character spans of the answers, from which the loss mask is derived.
+
+Without `{% generation %}` tags, a conversation is rendered twice: unchanged, and with a placeholder for each answer.
+The text that both renderings share is the context. Unlike rendering prefixes, this takes linear time and works for
+templates that format a turn differently once another follows it, such as Qwen3's.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from itertools import accumulate, compress
+from os.path import commonprefix
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.text.sandbox import GENERATION_END, GENERATION_START, Sandbox
+from workers.text.schemas import Conversation, Message
+
+Span = tuple[int, int]
+ANSWER, PROMPT = "\udc03", "\udc04"
+ANSWER_PLACEHOLDER = {"role": "assistant", "content": ANSWER}
+GENERATION_MARKER = re.compile(f"[{GENERATION_START}{GENERATION_END}]")
+
+
+class ChatRenderer:
+    """A chat template, and what a probe conversation reveals about its turn boundaries."""
+
+    def __init__(self, sandbox: Sandbox, added_tokens: Mapping[str, int]) -> None:
+        self._sandbox = sandbox
+        self._verified: set[str] = set()
+        turn = [{"role": "user", "content": PROMPT}, ANSWER_PLACEHOLDER]
+        calls = {"messages": turn[:1], "add_generation_prompt": True}, {"messages": turn * 2}
+        prompt, chat = map(_strip_markers, sandbox.render(*calls))
+        *contexts, tail = chat.split(ANSWER)
+        if len(contexts) != 2 or not all(PROMPT in context for context in contexts):
+            raise ProgramError(Reason.of("text_template_omits", field="messages"))
+        header, *gaps = (text.rpartition(PROMPT)[2] for text in (prompt, *contexts))
+        openings = [gap.removeprefix(commonprefix([gap, header])) for gap in gaps]  # noqa: RUF071 - not paths
+        self._openings = sorted(openings, key=len, reverse=True)
+        """What the model generates between the generation prompt and the content, such as an empty think block."""
+        stops = [token for token in added_tokens if token.strip() and token in tail]
+        if not stops:
+            raise ProgramError(Reason.of("text_template_stop", value=ascii(tail[:40])))
+        stop = min(stops, key=lambda token: (tail.index(token), -len(token)))
+        self._closing = tail[: tail.index(stop) + len(stop)]
+        self.stop_token = added_tokens[stop]
+
+    def render(self, conversation: Conversation) -> tuple[str, list[Span]]:
+        """Return the rendered text and the spans to train on, each including its end-of-turn token."""
+        messages, trained = conversation.messages, conversation.trained
+        call = {"messages": messages, "tools": conversation.tools}
+        blanked = [ANSWER_PLACEHOLDER if message["role"] == "assistant" else message for message in messages]
+        marked, skeleton = self._sandbox.render(call, call | {"messages": blanked})
+        for feature, change in _vary_features(conversation, self._verified):
+            if self._sandbox.render(call | change) == [marked]:
+                raise ProgramError(Reason.of("text_template_omits", field=feature))
+            self._verified.add(feature)
+        text = _strip_markers(marked)
+        spans = self._read_tags(marked, text)
+        if spans and all(trained):
+            return text, spans
+        if len(spans) != len(trained):
+            spans = self._align(text, _strip_markers(skeleton))
+        if len(spans) != len(trained):
+            raise ProgramError(Reason.of("text_template_mask"))
+        return text, list(compress(spans, trained))
+
+    def _read_tags(self, marked: str, text: str) -> list[Span]:
+        """Return the spans of generation blocks, extended over an end-of-turn token that directly follows."""
+        offsets = list(accumulate(map(len, GENERATION_MARKER.split(marked))))
+        return [
+            (start, end + len(self._closing) * text.startswith(self._closing, end))
+            for start, end in zip(offsets[::2], offsets[1::2], strict=False)
+        ]
+
+    def _align(self, text: str, skeleton: str) -> list[Span]:
+        """Return the gaps between the skeleton's contexts in `text`, or no spans if a context differs."""
+        *contexts, tail = skeleton.split(ANSWER)
+        if not contexts:
+            return []
+        head, *between = map(self._strip_opening, contexts)
+        tail = tail.removeprefix(self._closing)
+        if not (text.startswith(head) and text.endswith(tail)):
+            return []
+        spans, start, limit = [], len(head), len(text) - len(tail)
+        for context in between:
+            # The end-of-turn token prevents a match inside the answer, but a tool call may end with another token.
+            bare = context.removeprefix(self._closing)
+            for candidate in (context, bare):
+                if (found := text.find(candidate, start, limit)) >= 0:
+                    break
+            else:
+                return []
+            following = found + len(candidate)
+            spans.append((start, following - len(bare)))
+            start = following
+        return [*spans, (start, limit)]
+
+    def _strip_opening(self, context: str) -> str:
+        return next((context.removesuffix(text) for text in self._openings if context.endswith(text)), context)
+
+
+def omits_reasoning(conversation: Conversation, text: str) -> bool:
+    """Return whether the template removed the reasoning of the last message. It may remove that of earlier turns."""
+    last = conversation.messages[-1]
+    inline = last["content"].rpartition("</think>")[0].rpartition("<think>")[2]
+    return last.get("reasoning_content", inline).strip() not in text
+
+
+def _strip_markers(text: str) -> str:
+    return text.replace(GENERATION_START, "").replace(GENERATION_END, "")
+
+
+def _vary_features(conversation: Conversation, verified: set[str]) -> Iterator[tuple[str, Message]]:
+    """Yield a change to each unverified feature. If the output stays the same, the template drops that feature."""
+    messages = conversation.messages
+    if conversation.tools and "tools" not in verified:
+        yield "tools", {"tools": None}
+    for index, message in enumerate(messages):
+        change: Message
+        if calls := message.get("tool_calls"):
+            renamed = [call | {"function": call["function"] | {"name": PROMPT}} for call in calls]
+            feature, change = "tool_calls", {"tool_calls": renamed}
+        else:
+            feature, change = f"role: {message['role']}", {"content": PROMPT}
+        if feature not in verified:
+            yield feature, {"messages": [*messages[:index], message | change, *messages[index + 1 :]]}

@@ -1,0 +1,208 @@
+"""Fixed-length training samples over a memory-mapped cache of tokenized documents, and their preview."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass, replace
+from itertools import groupby
+from os.path import commonprefix
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import msgspec
+import numpy as np
+
+from workers.data.cache import cached_folder, digest_files
+from workers.data.ragged import RaggedArray, RaggedWriter
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.text.documents import IGNORE_INDEX, DocumentEncoder, Summary
+from workers.text.documents import TextOptions as TextOptions
+from workers.text.packing import pack_documents, select_training, select_validation
+from workers.text.readers.files import detect_format
+from workers.text.schemas import FIELDS
+from workers.text.templates import is_template_file, read_source
+from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, unmask
+from workers.wire.progress import STARTUP
+
+CACHE_VERSION = 1
+"""Increment when the same input would give different cache files."""
+SHRINK_MULTIPLE = 8
+
+
+class Samples:
+    """A map-style dataset of (ids, positions, labels), each an int32 vector of `length`.
+
+    Labels are shifted. Positions restart with each document, and padding has position 0.
+    """
+
+    def __init__(self, documents: RaggedArray, index: RaggedArray, length: int) -> None:
+        self._documents, self._index, self.length = documents, index, length
+
+    def __len__(self) -> int:
+        return len(self._index)
+
+    def __getitem__(self, sample: int) -> tuple[Tokens, Tokens, Tokens]:
+        ids, positions = np.zeros(self.length, np.int32), np.zeros(self.length, np.int32)
+        labels, start = np.full(self.length, IGNORE_INDEX, np.int32), 0
+        for document in self._index[sample]:
+            tokens = self._documents[document]
+            inputs, targets = tokens[: self.length], tokens[1:]
+            ids[start : start + len(inputs)] = unmask(inputs)
+            positions[start : start + len(inputs)] = np.arange(len(inputs))
+            labels[start : start + len(targets)] = np.where(targets < 0, IGNORE_INDEX, targets)
+            start += len(inputs)
+        return ids, positions, labels
+
+
+@dataclass(frozen=True, slots=True)
+class Counts:
+    """The size of a dataset. `truncated` and `dropped` count records; `length` is the sample length in tokens."""
+
+    records: int
+    documents: int
+    tokens: int
+    trained_tokens: int
+    truncated: int
+    dropped: int
+    train_samples: int
+    validation_samples: int
+    length: int
+
+
+@dataclass(frozen=True, slots=True)
+class TextData:
+    """The result of `ctx.text_dataset`."""
+
+    train: Samples
+    validation: Samples | None
+    digest: str
+    """SHA-256 of the data files."""
+    counts: Counts
+    chat_template: str | None
+    """The Jinja source that the `template` option selected, if a record used it."""
+    stop_tokens: tuple[int, ...]
+    """Ids of the tokens that end an answer."""
+    notes: tuple[Reason, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """The first document as (text, is_trained) spans. Unless `is_complete`, the counts cover only the first records."""
+
+    spans: list[tuple[str, bool]]
+    counts: Counts
+    notes: tuple[Reason, ...]
+    is_complete: bool
+
+
+def load_dataset(paths: Sequence[Path], tokenizer: Path | None, options: TextOptions) -> TextData:
+    """Tokenize and pack the files, or open this node's cached result. Raise ProgramError for invalid data."""
+    options = _prepare_inputs(paths, options)
+
+    def tokenize(folder: Path) -> None:
+        size = sum(path.stat().st_size for path in paths)
+        with STARTUP.track("tokenizing", size), DocumentEncoder(tokenizer, options) as encoder:
+            _write_documents(folder, encoder.encode_files(paths), encoder.summary)
+        _require_documents(encoder.summary, options)
+
+    files = [*paths, *(list_tokenizer_files(tokenizer) if tokenizer else ())]
+    key = {"version": CACHE_VERSION, "names": [path.name for path in files]}
+    tokens_key = key | {"length": options.length, "template": options.template, "vocab_size": options.vocab_size}
+    tokens = cached_folder("tokens", files, tokens_key, tokenize)
+    index = cached_folder("samples", files, key | asdict(options), lambda folder: _write_index(folder, tokens, options))
+    return _open_dataset(tokens, index, options, digest_files(paths))
+
+
+def preview(
+    paths: Sequence[Path], tokenizer: Path | None, options: TextOptions, max_records: int | None = None
+) -> Preview:
+    """Process the files as `load_dataset` does, without the cache, up to `max_records` records of each file."""
+    options = _prepare_inputs(paths, options)
+    with TemporaryDirectory() as name, DocumentEncoder(tokenizer, options) as encoder:
+        folder = Path(name)
+        _write_documents(folder, encoder.encode_files(paths, max_records), encoder.summary)
+        _require_documents(encoder.summary, options)
+        _write_index(folder, folder, options)
+        data = _open_dataset(folder, folder, options, digest="")
+        has_tokenizer = tokenizer is not None and (tokenizer / "tokenizer.json").is_file()
+        spans = _decode_spans(_open_documents(folder)[0], encoder.tokenizer if has_tokenizer else None)
+    return Preview(spans, data.counts, data.notes, encoder.is_complete)
+
+
+def _prepare_inputs(paths: Sequence[Path], options: TextOptions) -> TextOptions:
+    """Check all files before the first is tokenized, and replace a template's file name with its source."""
+    if not paths:
+        raise ProgramError(Reason.of("text_option", field="files", value="[]", expected='["chats.jsonl", ...]'))
+    for path in paths:
+        detect_format(path, FIELDS)
+    if not (options.template and is_template_file(options.template)):
+        return options
+    if not (source := read_source(Path(options.template))):
+        raise ProgramError(Reason.of("text_template_omits", field="messages"))
+    return replace(options, template=source)
+
+
+def _write_documents(folder: Path, documents: Iterable[Tokens], summary: Summary) -> None:
+    with RaggedWriter(folder / "documents", np.int32) as writer:
+        for tokens in documents:
+            writer.append(tokens)
+    (folder / "summary.json").write_bytes(msgspec.json.encode(summary))
+
+
+def _require_documents(summary: Summary, options: TextOptions) -> None:
+    if not summary.documents:
+        raise ProgramError(Reason.of("text_no_samples", why=summary.describe_warnings(options.length)))
+
+
+def _open_documents(folder: Path) -> RaggedArray:
+    return RaggedArray(folder / "documents", np.int32)
+
+
+def _read_summary(folder: Path) -> Summary:
+    return msgspec.json.decode((folder / "summary.json").read_bytes(), type=Summary)
+
+
+def _choose_length(summary: Summary, options: TextOptions) -> int:
+    needed = summary.longest * (2 if options.pack else 1)  # packing saves little unless two documents fit
+    return min(needed + -needed % SHRINK_MULTIPLE, options.length) if options.shrink else options.length
+
+
+def _write_index(folder: Path, tokens: Path, options: TextOptions) -> None:
+    """Write the document indices of each training and validation sample."""
+    documents, length = _open_documents(tokens), _choose_length(_read_summary(tokens), options)
+    for name, select in (("train", select_training), ("validation", select_validation)):
+        sizes = ((index, min(len(documents[index]), length)) for index in select(len(documents), options.validation))
+        with RaggedWriter(folder / name, np.int64) as writer:
+            for sample in pack_documents(sizes, length) if options.pack else ([index] for index, _ in sizes):
+                writer.append(sample)
+
+
+def _open_dataset(tokens: Path, index: Path, options: TextOptions, digest: str) -> TextData:
+    documents, summary = _open_documents(tokens), _read_summary(tokens)
+    length, warnings = _choose_length(summary, options), summary.warnings
+    train, validation = (
+        Samples(documents, RaggedArray(index / name, np.int64), length) for name in ("train", "validation")
+    )
+    counts = Counts(
+        records=summary.records,
+        documents=summary.documents,
+        tokens=summary.tokens,
+        trained_tokens=summary.trained_tokens,
+        truncated=warnings.get("text_truncated", 0),
+        dropped=warnings.get("text_dropped_long", 0) + warnings.get("text_dropped_empty", 0),
+        train_samples=len(train),
+        validation_samples=len(validation),
+        length=length,
+    )
+    notes = (Reason.of("text_summary", **asdict(counts)), *summary.describe_warnings(options.length))
+    return TextData(train, validation or None, digest, counts, summary.chat_template, tuple(summary.stop_tokens), notes)
+
+
+def _decode_spans(tokens: Tokens, tokenizer: Tokenizer | None) -> list[tuple[str, bool]]:
+    """Decode growing prefixes, because a token's text can depend on the tokens before it."""
+    ids, spans, end, previous = unmask(tokens).tolist(), [], 0, ""
+    for is_trained, run in groupby([False, *(tokens[1:] >= 0).tolist()]):
+        end += len(list(run))
+        text = tokenizer.decode(ids[:end]) if tokenizer else " ".join(map(str, ids[:end]))
+        spans.append((text[len(commonprefix([previous, text])) :], is_trained))  # noqa: RUF071 - not paths
+        previous = text
+    return spans

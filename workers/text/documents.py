@@ -1,0 +1,227 @@
+"""Conversion of data files to documents: masked token sequences of at most `length` + 1 tokens.
+
+The additional token is only a label. Conversations are truncated, while plain text continues in the next document.
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.text.chat import ChatRenderer, omits_reasoning
+from workers.text.readers.decoding import read_chunks
+from workers.text.readers.files import detect_format, read_file, reading
+from workers.text.readers.record import Record
+from workers.text.sandbox import Sandbox
+from workers.text.schemas import FIELDS, Conversation, find_field, parse_list, parse_record
+from workers.text.templates import select_template
+from workers.text.tokenizer import Tokenizer, Tokens, unmask
+from workers.wire.progress import STARTUP
+
+IGNORE_INDEX = -100
+MAX_TOKEN_CHARACTERS = 512
+"""Upper bound on the mean token length, used to skip text that truncation would discard."""
+
+
+@dataclass(frozen=True, slots=True)
+class TextOptions:
+    """The options of `ctx.text_dataset`."""
+
+    length: int
+    pack: bool = True
+    validation: float = 0.0
+    template: str | None = None
+    vocab_size: int | None = None
+    shrink: bool = False
+
+    def __post_init__(self) -> None:
+        """Validate the values, which usually come from a job's untyped `params`."""
+        checks = {
+            "length": (type(self.length) is int and self.length >= 1, "1, 2, 3, ..."),
+            "pack": (self.pack in (True, False), "true | false"),
+            "validation": (type(self.validation) in (int, float) and 0 <= self.validation < 1, "0 <= validation < 1"),
+        }
+        for name, (is_valid, expected) in checks.items():
+            if not is_valid:
+                value = repr(getattr(self, name))
+                raise ProgramError(Reason.of("text_option", field=name, value=value, expected=expected))
+
+
+@dataclass(slots=True)
+class Summary:
+    """The outcome of tokenization. `warnings` counts records by message code, and `examples` locates the first."""
+
+    records: int = 0
+    documents: int = 0
+    tokens: int = 0
+    trained_tokens: int = 0
+    longest: int = 0
+    warnings: dict[str, int] = field(default_factory=dict)
+    examples: dict[str, tuple[str, int, bool]] = field(default_factory=dict)
+    chat_template: str | None = None
+    stop_tokens: list[int] = field(default_factory=list)
+
+    def count_document(self, record: Record, tokens: Tokens, length: int) -> bool:
+        """Count a document, and return whether it has a token to train on after truncation."""
+        is_trained = tokens[1:] >= 0
+        kept = int(np.count_nonzero(is_trained[:length]))
+        if is_trained[length:].any():
+            self.warn("text_truncated" if kept else "text_dropped_long", record)
+        elif not kept:
+            self.warn("text_dropped_empty", record)
+        if kept:
+            self.documents += 1
+            self.tokens += min(len(tokens), length)
+            self.trained_tokens += kept
+            self.longest = max(self.longest, len(tokens))
+        return kept > 0
+
+    def warn(self, code: str, record: Record) -> None:
+        """Count a record that is not trained on in full."""
+        self.warnings[code] = self.warnings.get(code, 0) + 1
+        self.examples.setdefault(code, (record.file, record.number, record.is_row))
+
+    def describe_warnings(self, length: int) -> list[Reason]:
+        """Return one message per kind of warning."""
+        places = {code: Record({}, *example).location for code, example in self.examples.items()}
+        return [
+            Reason.of(code, count=count, total=self.records, length=length, where=places[code])
+            for code, count in self.warnings.items()
+        ]
+
+
+class DocumentEncoder(ExitStack):
+    """Tokenizes files. As a context manager, it stops its template processes on exit."""
+
+    def __init__(self, folder: Path | None, options: TextOptions) -> None:
+        super().__init__()
+        self._folder, self._options = folder, options
+        self._renderers: dict[str, ChatRenderer] = {}
+        self.summary = Summary()
+        self.is_complete = True
+
+    @cached_property
+    def tokenizer(self) -> Tokenizer:
+        """The tokenizer, loaded on first use: pre-tokenized data needs none."""
+        return Tokenizer(self._folder)
+
+    def encode_files(self, paths: Iterable[Path], limit: int | None = None) -> Iterator[Tokens]:
+        """Yield the documents of all files. Leave a file after `limit` candidates, once any document was kept."""
+        summary = self.summary
+        for path in paths:
+            previous = None
+            for index, (record, tokens) in enumerate(self._encode_file(path)):
+                if limit is not None and index >= limit and summary.documents:
+                    self.is_complete = False
+                    break
+                summary.records += record is not previous
+                previous = record
+                if self._options.vocab_size is not None:
+                    self._check_ids(record, unmask(tokens))
+                if summary.count_document(record, tokens, self._options.length):
+                    yield tokens[: self._options.length + 1]
+
+    def _encode_file(self, path: Path) -> Iterator[tuple[Record, Tokens]]:
+        match detect_format(path, FIELDS):
+            case "npy":
+                yield from self._read_array(path)
+            case "text":
+                record = Record({}, path.name, 1)
+                with reading(path):
+                    yield from ((record, tokens) for tokens in self._encode_text(read_chunks(path)))
+            case _:
+                for record in read_file(path, FIELDS):
+                    yield from ((record, tokens) for tokens in self._encode_record(record))
+
+    def _encode_record(self, record: Record) -> Iterable[Tokens]:
+        if record.get("input_ids") not in (None, ""):
+            return [self._read_tokens(record)]
+        content = parse_record(record)
+        return self._encode_text([content]) if isinstance(content, str) else [self._encode_chat(record, content)]
+
+    def _encode_text(self, chunks: Iterable[str]) -> Iterator[Tokens]:
+        """Yield windows that overlap by one token, so that every token after the first is a label exactly once."""
+        length, pending = self._options.length, np.empty(0, np.int32)
+        for ids in self.tokenizer.encode_text(chunks):
+            pending = np.concatenate([pending, np.array(ids, np.int32)])
+            while len(pending) > length + 1:
+                yield pending[: length + 1]
+                pending = pending[length:]
+        yield pending
+
+    def _encode_chat(self, record: Record, conversation: Conversation) -> Tokens:
+        if not any(conversation.trained):
+            return np.empty(0, np.int32)
+        renderer = self._open_renderer(has_tools=bool(conversation.tools))
+        try:
+            text, spans = renderer.render(conversation)
+        except ProgramError as error:
+            raise ProgramError(Reason.of("text_in_record", where=record.location, why=error)) from error
+        if omits_reasoning(conversation, text):
+            self.summary.warn("text_reasoning_omitted", record)
+        limit = MAX_TOKEN_CHARACTERS * (self._options.length + 2)
+        if spans[-1][1] > limit:
+            spans.append((limit - 1, limit))  # stands for the skipped answers, so that they count as truncated
+        return self.tokenizer.encode_chat(text[:limit], spans)
+
+    def _open_renderer(self, has_tools: bool) -> ChatRenderer:
+        tokenizer, template = self.tokenizer, self._options.template
+        source = select_template(template, tokenizer.templates, has_tools, adds_bos=bool(tokenizer.prefix))
+        if source not in self._renderers:
+            defaults = {"tools": None, "documents": None, "add_generation_prompt": False}
+            sandbox = self.enter_context(closing(Sandbox(source, {**tokenizer.special_tokens, **defaults})))
+            self._renderers[source] = ChatRenderer(sandbox, tokenizer.added_tokens)
+            self.summary.stop_tokens = sorted({renderer.stop_token for renderer in self._renderers.values()})
+            self.summary.chat_template = source if template else None
+        return self._renderers[source]
+
+    def _read_tokens(self, record: Record) -> Tokens:
+        """Read a pre-tokenized record. As in transformers, its labels are not shifted."""
+        ids = self._check_ids(record, _read_integers(record, "input_ids"))
+        trained = np.ones(len(ids), bool)
+        if find_field(record, ("labels",)):
+            labels = _read_integers(record, "labels", len(ids))
+            trained = labels != IGNORE_INDEX
+            for index in np.flatnonzero(trained & (labels != ids))[:1]:
+                raise ProgramError(Reason.of("text_labels", where=record.location, index=index, value=labels[index]))
+        for name in ("completion_mask", "assistant_masks", "loss_mask"):
+            if find_field(record, (name,)):
+                trained &= _read_integers(record, name, len(ids)) != 0
+        tokens: Tokens = np.where(trained, ids, ~ids)
+        if find_field(record, ("attention_mask",)):
+            tokens = tokens[_read_integers(record, "attention_mask", len(ids)) != 0]
+        return tokens
+
+    def _read_array(self, path: Path) -> Iterator[tuple[Record, Tokens]]:
+        """Yield the rows of a matrix, or the complete windows of `length` + 1 tokens of a flat array."""
+        with reading(path, ValueError):
+            array = np.asarray(np.load(path, mmap_mode="r"))
+        shape, width = str(array.shape), self._options.length + 1
+        if array.ndim == 1 or array.shape[:-1] == (1,):
+            array = array.ravel()[: array.size - array.size % width].reshape(-1, width)
+        if array.dtype.kind not in "iu" or array.ndim != 2 or not array.size:
+            raise ProgramError(Reason.of("text_array", file=path.name, dtype=str(array.dtype), shape=shape, size=width))
+        for number, row in enumerate(array, 1):
+            STARTUP.advance("tokenizing", row.nbytes)
+            record = Record({}, path.name, number, is_row=True)
+            yield record, self._check_ids(record, row)
+
+    def _check_ids(self, record: Record, ids: Any) -> Tokens:
+        size = self._options.vocab_size or 2**31
+        if len(invalid := ids[(ids < 0) | (ids >= size)]):
+            raise ProgramError(Reason.of("text_token_id", where=record.location, value=invalid[0], limit=size - 1))
+        return np.asarray(ids, np.int32)
+
+
+def _read_integers(record: Record, name: str, count: int | None = None) -> Any:
+    values = parse_list(record, name, record[name])
+    count = len(values) if count is None else count
+    if len(values) != count or not all(isinstance(value, int) and abs(value) < 2**63 for value in values):
+        raise record.reject(name, values, Reason.of("text_expects_integers", count=count))
+    return np.array(values, np.int64)

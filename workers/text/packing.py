@@ -1,0 +1,47 @@
+"""Deterministic validation split and best-fit-decreasing sequence packing, in constant memory."""
+
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
+import xxhash
+
+PACKING_WINDOW = 4096
+"""Number of consecutive documents that are packed together."""
+
+
+def select_validation(count: int, fraction: float) -> Iterator[int]:
+    """Yield ascending document indices, one pseudo-random index from each of `count` × `fraction` equal ranges.
+
+    A positive fraction selects at least one document, and always leaves one for training.
+    """
+    size = min(count - 1, max(1, round(count * fraction))) if fraction else 0
+    for index in range(size):
+        start, end = index * count // size, (index + 1) * count // size
+        yield start + xxhash.xxh64_intdigest(index.to_bytes(8, "little")) % (end - start)
+
+
+def select_training(count: int, fraction: float) -> Iterator[int]:
+    """Yield the indices that `select_validation` omits."""
+    start = 0
+    for held_out in select_validation(count, fraction):
+        yield from range(start, held_out)
+        start = held_out + 1
+    yield from range(start, count)
+
+
+def pack_documents(sizes: Iterable[tuple[int, int]], length: int) -> Iterator[list[int]]:
+    """Group (index, size) pairs into samples of at most `length` tokens. No document is split."""
+    remaining = iter(sizes)
+    while window := list(islice(remaining, PACKING_WINDOW)):
+        samples: list[list[int]] = []
+        capacities: list[tuple[int, int]] = []
+        for index, size in sorted(window, key=lambda item: -item[1]):
+            if (best := bisect_left(capacities, (size, 0))) < len(capacities):
+                free, sample = capacities.pop(best)
+            else:
+                free, sample = length, len(samples)
+                samples.append([])
+            samples[sample].append(index)
+            insort(capacities, (free - size, sample))
+        yield from sorted(map(sorted, samples))

@@ -1,0 +1,116 @@
+"""CSV and TSV parsing, with detection of the header row, the delimiter and the quoting."""
+
+import csv
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from pathlib import Path
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.text.readers.decoding import read_lines
+from workers.text.readers.record import MAX_RECORD_CHARACTERS, Record, locate
+
+DELIMITERS = ",\t;|，"
+HEADER_SEARCH_LINES = 30
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    """A table's header row. With `is_padded`, a space follows each delimiter."""
+
+    line: int
+    delimiter: str
+    names: list[str]
+    is_padded: bool
+
+
+def read_table(path: Path, known: Collection[str]) -> Iterator[Record]:
+    """Yield the rows below the header, which is recognized by the `known` column names in lowercase."""
+    csv.field_size_limit(max(csv.field_size_limit(), MAX_RECORD_CHARACTERS))
+    if (header := _find_header(path, known)) is None:
+        return
+    names = header.names
+    if repeated := [name for name in names if name and names.count(name) > 1]:
+        raise ProgramError(Reason.of("text_duplicate_column", where=locate(path.name, header.line), field=repeated[0]))
+    width = max(index for index, name in enumerate(names, 1) if name)
+    for line, cells in _read_rows(path, header):
+        stripped = _strip_cells(cells)
+        if not any(stripped) or stripped == names:  # concatenated files repeat the header
+            continue
+        if len(cells) < width or any(stripped[width:]):
+            where, delimiter = locate(path.name, line), repr(header.delimiter)
+            raise ProgramError(Reason.of("text_cells", where=where, found=len(cells), count=width, delimiter=delimiter))
+        yield Record({name: cell for name, cell in zip(names, cells, strict=False) if name}, path.name, line)
+
+
+def _find_header(path: Path, known: Collection[str]) -> Header | None:
+    """Return the first row with a known name, so that titles are skipped. The default is the first row."""
+
+    def count_known(header: Header) -> int:
+        return sum(name.lower() in known for name in header.names)
+
+    delimiters = "\t" + DELIMITERS if ".tsv" in path.name.lower() else DELIMITERS
+    rows = []
+    for number, line in enumerate(islice(read_lines(path, is_probe=True), HEADER_SEARCH_LINES), 1):
+        if line.lower().startswith("sep=") and len(line) == len("sep=;\n"):  # Excel's declaration
+            delimiters = line[4]
+            continue
+        candidates = [_parse_header(number, line, delimiter) for delimiter in delimiters]
+        row = max(candidates, key=lambda header: (count_known(header), len(header.names)))
+        if any(row.names):
+            rows.append(row)
+    # A data row may contain a known name by chance, so only a narrower row or a comment can be a title.
+    for index, row in enumerate(rows):
+        if count_known(row) and all(_is_title(above, row) for above in rows[:index]):
+            return row
+    return rows[0] if rows else None
+
+
+def _is_title(row: Header, header: Header) -> bool:
+    width = sum(map(bool, row.names))
+    return width < max(2, len(header.names)) or row.names[0].startswith("#") or row.delimiter != header.delimiter
+
+
+def _parse_header(number: int, line: str, delimiter: str) -> Header:
+    names = _strip_cells(next(csv.reader([line], delimiter=delimiter, skipinitialspace=True)))
+    return Header(number, delimiter, names, 0 < line.count(delimiter) == line.count(f"{delimiter} "))
+
+
+def _strip_cells(cells: list[str]) -> list[str]:
+    return [cell.strip().strip("\ufeff\u200b\x1a") for cell in cells]
+
+
+def _read_rows(path: Path, header: Header) -> Iterator[tuple[int, list[str]]]:
+    """Yield each row with its first line."""
+    reader = csv.reader(
+        islice(read_lines(path), header.line, None),
+        delimiter=header.delimiter,
+        skipinitialspace=header.is_padded,
+        quoting=csv.QUOTE_NONE if _has_literal_quotes(path, header) else csv.QUOTE_MINIMAL,
+        strict=True,
+    )
+    line = header.line + 1
+    try:
+        for cells in reader:
+            yield line, cells
+            line = header.line + reader.line_num + 1
+    except csv.Error as error:
+        raise ProgramError(Reason.of("text_csv", where=locate(path.name, line), why=error)) from None
+
+
+def _has_literal_quotes(path: Path, header: Header) -> bool:
+    """Return whether a TSV file was written without quoting, as `"\\t".join(cells)` does.
+
+    The first cell with a quote inside decides: a quoting writer encloses that cell and doubles the quote.
+    """
+    if header.delimiter != "\t":
+        return False
+    for line in islice(read_lines(path, is_probe=True), header.line, None):
+        for cell in _strip_cells(line.split("\t")) if '"' in line else ():
+            inner = cell[1:-1]
+            if '"' in cell and (cell[0] != '"' or '"' in cell[1:].replace('""', "").removesuffix('"')):
+                return True
+            if cell.startswith('"') and ('""' in inner or cell.count('"') % 2):
+                return False
+    return False

@@ -1,0 +1,130 @@
+"""File format detection, and one record iterator for all formats."""
+
+import re
+import zlib
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.text.libraries import import_library
+from workers.text.readers.decoding import read_chunks, read_lines
+from workers.text.readers.delimited import read_table
+from workers.text.readers.json_stream import read_json
+from workers.text.readers.record import Record
+from workers.wire.progress import STARTUP
+
+SIGNATURES = {b"PAR1": "parquet", b"\x93NUMPY": "npy"}
+UNSUPPORTED_SIGNATURES = {
+    b"PK\x03\x04": "ZIP/XLSX",
+    b"\xd0\xcf\x11\xe0": "XLS",
+    b"%PDF-": "PDF",
+    b"\x28\xb5\x2f\xfd": "Zstandard",
+    b"\xfd7zXZ": "XZ",
+    b"\xff\xff\xff\xff": "Arrow",
+    b"version https://git-lfs": "Git LFS pointer",
+}
+SUFFIXES = {
+    **dict.fromkeys((".json", ".jsonl", ".ndjson"), "json"),
+    **dict.fromkeys((".csv", ".tsv"), "table"),
+    **dict.fromkeys((".txt", ".text", ".md"), "text"),
+    ".parquet": "parquet",
+}
+JSON_START = re.compile(r'\s*(\[\s*)?\{\s*"')
+PARQUET_BATCH_ROWS = 128
+
+
+@contextmanager
+def reading(path: Path, *errors: type[Exception]) -> Iterator[None]:
+    """Convert I/O and decompression errors, and a parser's `errors`, to a ProgramError that names the file."""
+    errors += (OSError, EOFError, zlib.error)
+    try:
+        yield
+    except errors as error:
+        raise ProgramError(Reason.of("text_unreadable", file=path.name, why=error)) from error
+
+
+def detect_format(path: Path, known: Collection[str] = ()) -> str:
+    """Return "json", "table", "parquet", "npy" or "text", from the content and the file extension."""
+    with reading(path), path.open("rb") as file:
+        head = file.read(32)
+    for signature, name in (SIGNATURES | UNSUPPORTED_SIGNATURES).items():
+        if head.startswith(signature):
+            if signature in SIGNATURES:
+                return name
+            raise ProgramError(Reason.of("text_format", file=path.name, format=name))
+    suffix = Path(path.name.lower().removesuffix(".gz")).suffix
+    if SUFFIXES.get(suffix, "text") != "text":
+        return SUFFIXES[suffix]
+    # Notepad appends .txt to any name, and Excel saves tab-separated tables as .txt.
+    with reading(path):
+        start = next(read_chunks(path, is_probe=True), "")
+    if JSON_START.match(start):
+        return "json"
+    if sum(name.strip('" ') in known for name in re.split("[\t,;]", start.partition("\n")[0].lower())) >= 2:
+        return "table"
+    if suffix not in SUFFIXES:
+        raise ProgramError(Reason.of("text_format", file=path.name, format=repr(suffix)))
+    return "text"
+
+
+def read_records(paths: Sequence[Path], fields: Sequence[str] = ()) -> Iterator[Record]:
+    """Yield the records of several files. Raise ProgramError for a record that lacks one of `fields`."""
+    for path in paths:
+        for record in read_file(path, fields):
+            for field in fields:
+                record.require(field)
+            yield record
+
+
+def read_file(path: Path, fields: Collection[str]) -> Iterator[Record]:
+    """Yield a file's records. Names that differ from one of `fields` only in case or padding are normalized."""
+    known, record = {field.lower(): field for field in fields}, None
+    with reading(path):
+        for record in _open_reader(path, known):
+            for name in [name for name in record if name not in fields]:
+                if (field := known.get(name.strip().lower())) and field not in record:
+                    record[field] = record.pop(name)
+            yield record
+    if record is None:
+        raise ProgramError(Reason.of("text_empty", file=path.name))
+
+
+def _open_reader(path: Path, known: Collection[str]) -> Iterator[Record]:
+    match detect_format(path, known):
+        case "json":
+            return read_json(path)
+        case "table":
+            return read_table(path, known)
+        case "parquet":
+            return _read_parquet(path)
+        case "text":
+            lines = enumerate(read_lines(path), 1)
+            return (Record({"text": line.rstrip("\n")}, path.name, number) for number, line in lines if line.strip())
+        case other:
+            raise ProgramError(Reason.of("text_format", file=path.name, format=other))
+
+
+def _read_parquet(path: Path) -> Iterator[Record]:
+    arrow, parquet, number = import_library("pyarrow"), import_library("pyarrow.parquet"), 0
+    # Without a buffer size, Arrow loads whole column chunks, and one row group may span the file.
+    with (
+        reading(path, arrow.ArrowException, UnicodeDecodeError),
+        parquet.ParquetFile(path, buffer_size=1 << 20, pre_buffer=False) as file,
+    ):
+        row_bytes = path.stat().st_size / max(1, file.metadata.num_rows)
+        for batch in file.iter_batches(PARQUET_BATCH_ROWS, use_threads=False):
+            STARTUP.advance("tokenizing", max(1, round(row_bytes * len(batch))))
+            STARTUP.advance("building")
+            for row in batch.to_pylist():
+                number += 1
+                yield Record({name: _drop_nulls(value) for name, value in row.items()}, path.name, number, is_row=True)
+
+
+def _drop_nulls(value: Any) -> Any:
+    """Remove null struct fields: Parquet gives each struct the fields of all others in its column."""
+    if isinstance(value, dict):
+        return {name: _drop_nulls(item) for name, item in value.items() if item is not None}
+    return [_drop_nulls(item) for item in value] if isinstance(value, list) else value

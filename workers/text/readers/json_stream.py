@@ -1,0 +1,94 @@
+"""Incremental parsing of JSON Lines, concatenated JSON objects and JSON arrays of objects."""
+
+import json
+import re
+import reprlib
+from collections.abc import Iterator
+from pathlib import Path
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.text.readers.decoding import check_record_size, read_chunks
+from workers.text.readers.record import Record, locate
+
+CONTENT = re.compile(r"[^\s,\ufeff\x1a]")
+"""The end of a separator. Concatenated files have byte-order marks and DOS end-of-file marks between records."""
+DECODER = json.JSONDecoder()
+MAX_LITERAL_CHARACTERS = 16
+"""A syntax error this close to the end of the buffer may be an incomplete literal or escape sequence."""
+
+
+def read_json(path: Path) -> Iterator[Record]:
+    """Yield the objects at the top level of a file, and those in its top-level arrays."""
+    stream, in_array = JsonStream(path), False
+    while character := stream.peek():
+        if character == ("]" if in_array else "["):
+            in_array = not in_array
+            stream.advance(stream.position + 1)
+        else:
+            yield stream.read_record()
+    if in_array:
+        raise ProgramError(Reason.of("text_json_unclosed", where=stream.location))
+
+
+class JsonStream:
+    """A sliding window over a file, with the line number of the current position."""
+
+    def __init__(self, path: Path) -> None:
+        self._file, self._chunks = path.name, read_chunks(path)
+        self._buffer, self.position, self._line = "", 0, 1
+
+    @property
+    def location(self) -> Reason:
+        """The file and the current line."""
+        return locate(self._file, self._line)
+
+    def peek(self) -> str:
+        """Skip separators, and return the next character, or "" at the end of the file."""
+        while not (match := CONTENT.search(self._buffer, self.position)):
+            self.advance(len(self._buffer))
+            if not self._refill():
+                return ""
+        self.advance(match.start())
+        return match[0]
+
+    def advance(self, position: int) -> None:
+        """Move forward to a position in the buffer."""
+        self._line += self._buffer.count("\n", self.position, position)
+        self.position = position
+
+    def read_record(self) -> Record:
+        """Parse the object at the current position."""
+        value, end = self._decode()
+        if not isinstance(value, dict):
+            raise ProgramError(Reason.of("text_not_object", where=self.location, value=reprlib.repr(value)))
+        record = Record(value, self._file, self._line)
+        self.advance(end)
+        return record
+
+    def _decode(self) -> tuple[object, int]:
+        while True:
+            try:
+                return DECODER.raw_decode(self._buffer, self.position)
+            except json.JSONDecodeError as error:
+                is_at_end = error.pos + MAX_LITERAL_CHARACTERS >= len(self._buffer)
+                if not ((is_at_end or error.msg.startswith("Unterminated")) and self._refill()):
+                    raise self._reject(error.msg.removesuffix(" at"), error.pos) from None
+            except (RecursionError, ValueError) as error:
+                raise self._reject(str(error), self.position) from None
+
+    def _refill(self) -> bool:
+        """At least double the unread text, so that parsing a long record takes linear time. False at the end."""
+        parts, added = [self._buffer[self.position :]], 0
+        check_record_size(len(parts[0]), self._file, self._line)
+        while added <= len(parts[0]) and (chunk := next(self._chunks, "")):
+            parts.append(chunk)
+            added += len(chunk)
+        if added:
+            self._buffer, self.position = "".join(parts), 0
+        return added > 0
+
+    def _reject(self, why: str, position: int) -> ProgramError:
+        line = self._line + self._buffer.count("\n", self.position, position)
+        near = repr(self._buffer[max(self.position, position - 20) : position + 20])
+        return ProgramError(Reason.of("text_json", where=self.location, why=why, line=line, near=near))

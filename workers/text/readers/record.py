@@ -1,0 +1,64 @@
+"""Records with their source location, so that errors name the file, line and field."""
+
+import math
+import re
+import reprlib
+from collections.abc import Mapping
+from typing import Any
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+
+MAX_RECORD_CHARACTERS = 64 << 20
+SURROGATE = re.compile("[\ud800-\udfff]")
+
+
+def locate(file: str, line: int) -> Reason:
+    """Return a position in a text file as a message."""
+    return Reason.of("text_line", file=file, line=line)
+
+
+def is_missing(value: Any) -> bool:
+    """Return whether a value is null, or the NaN that pandas writes for an empty cell."""
+    return value is None or (isinstance(value, float) and math.isnan(value))
+
+
+class Record(dict[str, Any]):
+    """The fields of one record. `number` is its first line or, with `is_row`, its row in a binary file."""
+
+    def __init__(self, fields: Mapping[str, Any], file: str, number: int, is_row: bool = False) -> None:
+        super().__init__(fields)
+        self.file, self.number, self.is_row = file, number, is_row
+
+    @property
+    def location(self) -> Reason:
+        """The file and the line or row, counted from 1."""
+        return Reason.of("text_row", file=self.file, row=self.number) if self.is_row else locate(self.file, self.number)
+
+    def require(self, field: str) -> Any:
+        """Return a field's value. Raise ProgramError if it is absent or null."""
+        if is_missing(self.get(field)):
+            raise ProgramError(Reason.of("text_missing", where=self.location, field=field, found=self.list_fields()))
+        return self[field]
+
+    def text(self, field: str) -> str:
+        """Return a required field as a string. Numbers and booleans are converted."""
+        return self.convert_text(field, self.require(field))
+
+    def convert_text(self, field: str, value: Any) -> str:
+        """Return a possibly nested field's value as a string that a tokenizer accepts."""
+        if is_missing(value) or not isinstance(value, str | int | float):
+            raise self.reject(field, value, Reason.of("text_expects_string"))
+        text = str(value)
+        if not text.isascii() and (match := SURROGATE.search(text)):
+            raise ProgramError(Reason.of("text_surrogate", where=self.location, field=field, value=ascii(match[0])))
+        return text
+
+    def reject(self, field: str, value: Any, expected: str) -> ProgramError:
+        """Return the error for an invalid field value."""
+        shown = "null" if value is None else reprlib.repr(value)
+        return ProgramError(Reason.of("text_field", where=self.location, field=field, value=shown, expected=expected))
+
+    def list_fields(self) -> str:
+        """Return the first field names, for messages."""
+        return f"[{', '.join(map(reprlib.repr, list(self)[:12]))}]"

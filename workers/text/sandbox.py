@@ -1,0 +1,65 @@
+"""Client of the resource-limited process that renders chat templates."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.text.libraries import import_library
+
+MAX_CPU_SECONDS = 10
+MAX_MEMORY_BYTES = 1 << 30
+MAX_ADDED_CHARACTERS = 1 << 20
+"""Output allowed in addition to a multiple of the input size."""
+GENERATION_START, GENERATION_END = "\udc01", "\udc02"
+"""Markers around `{% generation %}` blocks. Validated records contain no lone surrogates."""
+
+
+class Sandbox:
+    """Renders one template, with `variables` defined in every call."""
+
+    def __init__(self, source: str, variables: Mapping[str, Any]) -> None:
+        import_library("jinja2")
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", Path(__file__).with_name("render_process.py")],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env=os.environ | {"PYTHONHASHSEED": "0", "TZ": "UTC"},
+        )
+        limits = {"seconds": MAX_CPU_SECONDS, "bytes": MAX_MEMORY_BYTES, "characters": MAX_ADDED_CHARACTERS}
+        self._send({"source": source, "variables": variables, "markers": [GENERATION_START, GENERATION_END], **limits})
+
+    def render(self, *calls: Mapping[str, Any]) -> list[str]:
+        """Render the template once for each set of variables. Raise ProgramError if it fails or exceeds a limit."""
+        assert self._process.stdout is not None
+        self._send(calls)
+        line = self._process.stdout.readline()
+        if line.endswith(b"\n"):
+            reply = json.loads(line)
+        else:
+            code = self._process.wait()
+            reply = {} if code == -signal.SIGPROF else {"error": f"exit code {code}"}
+        if "error" in reply:
+            why = reply["error"][:300].encode(errors="replace").decode()
+            raise ProgramError(Reason.of("text_template_failed", why=why))
+        if not reply:
+            raise ProgramError(Reason.of("text_template_limit", seconds=MAX_CPU_SECONDS, size=MAX_MEMORY_BYTES >> 20))
+        return list(reply["texts"])
+
+    def close(self) -> None:
+        """Stop the process."""
+        with suppress(BrokenPipeError), self._process:
+            self._process.kill()
+
+    def _send(self, value: object) -> None:
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):  # `render` reports the exit code
+            self._process.stdin.write(json.dumps(value).encode() + b"\n")
+            self._process.stdin.flush()

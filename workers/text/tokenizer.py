@@ -1,0 +1,125 @@
+"""A Hugging Face tokenizer folder, loaded without transformers."""
+
+import json
+import re
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.text.libraries import import_library
+from workers.text.readers.files import reading
+from workers.text.templates import find_template_files, load_templates, read_source
+
+Tokens = NDArray[np.int32]
+"""Token ids with their loss mask: a token that is not trained on is stored as `~id`, which is negative."""
+SEGMENT_CHARACTERS = 1 << 16
+"""Long text is tokenized in segments, because an encoding needs about 100 times the memory of its text."""
+SEGMENT_ENDS = (re.compile(r".*\S\n(?=\S)", re.DOTALL), re.compile(r".*\S(?= \S)", re.DOTALL))
+"""Positions that byte-level pre-tokenizers never merge across, in order of preference."""
+
+
+def list_tokenizer_files(folder: Path) -> list[Path]:
+    """Return the files that tokenization depends on."""
+    names = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json")
+    return [*(folder / name for name in names if (folder / name).is_file()), *find_template_files(folder).values()]
+
+
+def unmask(tokens: Tokens) -> Tokens:
+    """Return the plain token ids."""
+    return np.where(tokens < 0, ~tokens, tokens)
+
+
+class Tokenizer:
+    """The pipeline in tokenizer.json, with the model's special tokens and chat templates."""
+
+    def __init__(self, folder: Path | None) -> None:
+        if folder is None or not (path := folder / "tokenizer.json").is_file():
+            raise ProgramError(Reason.of("text_no_tokenizer", folder=str(folder)))
+        library, source = import_library("tokenizers"), read_source(path)
+        if not library.__version__.startswith("0."):  # 1.0 has no character offsets
+            why = f"tokenizers=={library.__version__}"
+            raise ProgramError(Reason.of("text_library", package="tokenizers<1", why=why))
+        with reading(path, Exception):  # the library raises no narrower type
+            self._backend = library.Tokenizer.from_str(source)
+        with reading(path := folder / "tokenizer_config.json", KeyError, TypeError, ValueError, AttributeError):
+            config = _read_config(path)
+            self.templates = load_templates(folder, config)
+            self.special_tokens = _read_special_tokens(folder, config)
+            for _, token in sorted(config.get("added_tokens_decoder", {}).items(), key=lambda item: int(item[0])):
+                if self._backend.token_to_id(token["content"]) is None:
+                    self._backend.add_tokens([library.AddedToken(**token)])
+        self.added_tokens = {token.content: index for index, token in self._backend.get_added_tokens_decoder().items()}
+        self._backend.no_padding()
+        self._backend.no_truncation()
+        if getattr(self._backend.model, "dropout", None):
+            self._backend.model.dropout = None
+        probe = self._backend.encode("a")
+        self.prefix: list[int] = probe.ids[: len(list(takewhile(bool, probe.special_tokens_mask)))]
+        """The BOS token, if the tokenizer adds one to plain text."""
+        self._backend.post_processor = None  # it would add a second BOS, and trim whitespace from the offsets
+
+    def encode_chat(self, text: str, spans: Sequence[tuple[int, int]]) -> Tokens:
+        """Tokenize a rendered conversation. A token is trained on if it overlaps one of the character spans."""
+        encoding = self._backend.encode(text)
+        ids, indices = np.array(encoding.ids, np.int32), range(len(encoding))
+        tokens = ~ids
+        for start, end in spans:
+            first = bisect_right(indices, start, key=lambda index: encoding.token_to_chars(index)[1])
+            last = bisect_left(indices, end, key=lambda index: encoding.token_to_chars(index)[0])
+            tokens[first:last] = ids[first:last]
+        return tokens
+
+    def encode_text(self, chunks: Iterable[str]) -> Iterator[list[int]]:
+        """Tokenize a document incrementally, and add BOS and EOS unless it has them. Blank text has no tokens."""
+        eos = self._backend.token_to_id(self.special_tokens.get("eos_token", ""))
+        context, last = "", None
+        for segment in _split_segments(chunks):
+            # The preceding newline absorbs the space that SentencePiece tokenizers prepend to their input.
+            encoding = self._backend.encode(context + segment)
+            skipped = bisect_right(encoding.offsets, 1, key=lambda offset: offset[1]) if context else 0
+            ids = encoding.ids[skipped:]
+            if last is None and ids[: len(self.prefix)] != self.prefix:
+                yield self.prefix
+            yield ids
+            context, last = "\n" if segment.endswith("\n") else "", ids[-1] if ids else last
+        if eos is not None and last not in (None, eos):
+            yield [eos]
+
+    def decode(self, ids: Sequence[int]) -> str:
+        """Return the text of token ids, including special tokens."""
+        return str(self._backend.decode(ids, skip_special_tokens=False))
+
+
+def _split_segments(chunks: Iterable[str]) -> Iterator[str]:
+    """Regroup text into segments whose boundaries do not depend on the chunks, and thus on the file's encoding."""
+    pending = ""
+    for chunk in chunks:
+        pending, start = pending + chunk, 0
+        while len(pending) > (limit := start + SEGMENT_CHARACTERS):
+            matches = (pattern.match(pending, start, limit) for pattern in SEGMENT_ENDS)
+            end = next((match.end() for match in matches if match), limit)
+            yield pending[start:end]
+            start = end
+        pending = pending[start:]
+    if pending.strip():
+        yield pending
+
+
+def _read_config(path: Path) -> dict[str, Any]:
+    with reading(path, ValueError, TypeError):
+        return dict(json.loads(read_source(path))) if path.is_file() else {}
+
+
+def _read_special_tokens(folder: Path, config: dict[str, Any]) -> dict[str, str]:
+    """Return template variables such as `eos_token`. special_tokens_map.json takes precedence in older folders."""
+    legacy = _read_config(folder / "special_tokens_map.json")
+    entries = legacy | config if "added_tokens_decoder" in config else config | legacy
+    texts = {name: value.get("content") if isinstance(value, dict) else value for name, value in entries.items()}
+    return {name: text for name, text in texts.items() if name.endswith("_token") and isinstance(text, str)}
