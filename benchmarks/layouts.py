@@ -4,6 +4,7 @@ The GPT has four blocks of width 256, and a step has eight micro-batches of 8 ×
 thread per rank; PyTorch uses DTensor and 1F1B. Every tensor-parallel rank repeats the replicated layers (norms,
 embedding, head and loss), which limits the speedup. In graph mode, the first pipeline stage runs its forward pass
 twice, and a single rank also uses the idle core for part of each matmul. Rows without a mode are for graph mode.
+PyTorch and blocks mode alternate for three rounds on one rank and on two stages; `--full` repeats the other rows too.
 
 The paced runs use tiny cells and report fractions of a step. Pipeline efficiency is compared with the theoretical bound
 in two settings. `sleep only` counts just a fixed 240 ms sleep as useful time. `paced` is easier: it sleeps for the
@@ -14,6 +15,7 @@ import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from itertools import product
 from pathlib import Path
 from statistics import mean
 from typing import Any
@@ -34,11 +36,12 @@ SPEC: dict[str, Any] = {
     "program": "program:build",
     "shards": 8,
     "shard_batch": 8,
-    "steps": 12 if IS_FULL else 6,
+    "steps": 12 if IS_FULL else 5,
 }
 LAYOUTS: dict[str, dict[str, int]] = {"one rank": {}, "tensor 2": {"tensor": 2}, "stages 2": {"stages": 2}}
 PEERS = {"one rank": ("whole", 1), "tensor 2": ("whole", 2), "stages 2": ("staged", 2)}
 GOALS = {"tensor 2": 1.35, "stages 2": 1.3}
+ROUNDS = 3
 MAX_REDUCE_SHARE = 0.05
 FIXED_SLEEP_MS = 240
 
@@ -58,7 +61,8 @@ def ours(code: Path, layout: dict[str, Any], **changes: Any) -> float:
 
 def peers(how: str, ranks: int) -> float:
     """Return PyTorch's step time, in seconds."""
-    found = run_torch(PEER, ranks, ["--how", how, "--count", str(SPEC["shards"])], timedelta(minutes=5))
+    arguments = [f"--how={how}", f"--count={SPEC['shards']}", f"--steps={SPEC['steps']}"]
+    found = run_torch(PEER, ranks, arguments, timedelta(minutes=5))
     return median(found["seconds"])
 
 
@@ -75,12 +79,18 @@ def by_itself(report: Report, parts: int, name: str) -> float:
     return seconds
 
 
-def compare_with_torch(report: Report, rounds: int, execution: str, theirs: dict[str, float]) -> float:
+def measure_layouts() -> dict[str, dict[str, float]]:
+    """Return median step times by execution mode or "PyTorch", and by layout. Alternation evens out machine drift."""
+    runs = {side: {name: list[float]() for name in LAYOUTS} for side in ("PyTorch", "blocks", "graph")}
+    for number, side, name in product(range(ROUNDS), runs, LAYOUTS):
+        if number == 0 or IS_FULL or (side != "graph" and name != "tensor 2"):
+            seconds = peers(*PEERS[name]) if side == "PyTorch" else ours(GPT, LAYOUTS[name], execution=side)
+            runs[side][name].append(seconds)
+    return {side: {name: median(each) for name, each in layouts.items()} for side, layouts in runs.items()}
+
+
+def compare_with_torch(report: Report, execution: str, mine: dict[str, float], theirs: dict[str, float]) -> float:
     """Compare two-rank speedups with PyTorch's step times. Return the single-rank micro-batch time, in seconds."""
-    mine = {
-        name: median([ours(GPT, layout, execution=execution) for _ in range(rounds)])
-        for name, layout in LAYOUTS.items()
-    }
     for name, seconds in mine.items():
         gain, peer_gain = mine["one rank"] / seconds, theirs["one rank"] / theirs[name]
         ours_ms, peer_ms = (1000 * each / SPEC["shards"] for each in (seconds, theirs[name]))
@@ -89,7 +99,7 @@ def compare_with_torch(report: Report, rounds: int, execution: str, theirs: dict
         report.figures[label] = {"ms": ours_ms, "gain": gain, "torch_ms": peer_ms, "torch_gain": peer_gain}
         report.compare(f"GPT micro-batch, {label}", "ms", ours_ms, {"PyTorch": peer_ms})
         if label == "one rank" and IS_FULL:  # these runs explain the speedups, but decide no goal
-            most = 2 * seconds / apart(rounds)
+            most = 2 * seconds / apart(ROUNDS)
             report.row("two independent one-rank jobs", 1000 * seconds / SPEC["shards"] * 2 / most, most, "-", "-")
             report.figures["apart"] = most
             report.figures["without exchange"] = seconds / by_itself(report, 1, "one tensor partition, no all-reduce")
@@ -144,10 +154,9 @@ def main() -> int:
     report = Report(
         "layouts", ("layout", "ms per micro-batch", "speedup or fraction", "PyTorch, ms", "PyTorch speedup or bound")
     )
-    rounds = 3 if chosen.full else 1
-    theirs = {name: median([peers(*how) for _ in range(rounds)]) for name, how in PEERS.items()}
-    compare_with_torch(report, rounds, "blocks", theirs)
-    pause = compare_with_torch(report, rounds, "graph", theirs)
+    seconds = measure_layouts()
+    compare_with_torch(report, "blocks", seconds["blocks"], seconds["PyTorch"])
+    pause = compare_with_torch(report, "graph", seconds["graph"], seconds["PyTorch"])
     reduces(report, pause)
     for stages in (2, 4):
         for shards in (4, 8, 16):

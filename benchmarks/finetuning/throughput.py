@@ -6,7 +6,7 @@ from benchmarks.service import Service
 
 CORES = 2
 BATCH = Batch(8, 256)
-MICRO_BATCH = 2
+MICRO_BATCH = 4
 """Muster's micro-batch size, with one data-parallel rank per core."""
 SHRINK = 10
 """PyTorch is tuned on a model with a tenth of the layers and of the vocabulary."""
@@ -15,7 +15,7 @@ MIN_RATIO = 1.1
 
 def compare_throughput(service: Service, workload: Workload, report: Report) -> None:
     """Report tokens per second at the median step time."""
-    steps = 7 if workload.is_full else 3
+    steps = 7 if workload.is_full else 5
     trials = tune_baseline(workload)
     _, ranks, size = min(trials)
     arguments = f"--threads={CORES // ranks}", f"--micro-batch={size}"
