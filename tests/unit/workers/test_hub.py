@@ -1,0 +1,144 @@
+"""Model lookup, revision pinning and the node cache, against a hub on loopback."""
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from service.install.commands import service_environment
+from service.settings import Settings
+from tests.eventually import eventually
+from tests.messages import pattern
+from tests.mock_hub import serve_hub
+from workers.errors import HubUnavailable, ProgramError
+from workers.pretrained.hub import ModelSource
+from workers.pretrained.hub_access import read_hub_access
+from workers.pretrained.snapshots import Snapshot
+from workers.storage.folder import FolderStorage
+from workers.storage.lineage import Checkpoint, branch
+from workers.wire.progress import STARTUP, Progress
+
+pytestmark = pytest.mark.slow
+MODEL, WEIGHTS = "acme/tiny", "model.safetensors"
+FILES = {"chat_template.jinja": b"t", "config.json": b"{}", WEIGHTS: b"first"}
+UNUSED = {name: name.encode() for name in ("modeling.py", "pytorch_model.bin", "onnx/config.json", "x.safetensors")}
+
+
+@pytest.fixture
+def hub():
+    with serve_hub() as server:
+        yield server
+
+
+@pytest.fixture
+def source(hub, tmp_path):
+    def create(node="a", job="job", **variables):
+        access = read_hub_access({"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / node)} | variables)
+        return ModelSource(access, tmp_path, FolderStorage(tmp_path / "storage"), job)
+
+    return create
+
+
+def read_files(model):
+    return {path.name: path.read_bytes() for path in model.folder.iterdir()}
+
+
+def test_a_job_and_its_continuation_keep_their_commit_when_the_branch_moves(hub, source):
+    first = hub.push(MODEL, FILES | UNUSED)
+    assert source().fetch(MODEL).revision == first
+    second = hub.push(MODEL, FILES | {WEIGHTS: b"second"})
+    assert read_files(source(node="b").fetch(MODEL)) == FILES
+    assert source(job="new").fetch(MODEL).revision == second
+
+    hub.requests.clear()
+    manifest = {"job": "job", "step": 1, "pieces": [], "head": {}}
+    branch(source().storage, Checkpoint(1, 1, 1, manifest), "resumed")
+    assert source(job="resumed").fetch(MODEL).revision == first
+    assert hub.requests == []
+
+
+@pytest.mark.endurance
+def test_concurrent_ranks_download_each_file_once(hub, source):
+    hub.push(MODEL, FILES, "refs/pr/1")
+    with ThreadPoolExecutor() as pool:
+        models = list(pool.map(lambda _: source().fetch(MODEL, "refs/pr/1"), range(3)))
+    assert [read_files(model) for model in models] == [FILES] * 3
+    assert hub.downloads == list(FILES)
+
+
+def test_a_gated_model_needs_a_token_and_its_download_is_startup_progress(hub, source, monkeypatch):
+    hub.push(MODEL, FILES)
+    hub.tokens[MODEL] = "granted"
+    with pytest.raises(ProgramError, match=pattern("hub_gated", model=MODEL)):
+        source().fetch(MODEL)
+    reports, halfway = [], Progress("downloading", 3, 8)
+    monkeypatch.setattr(STARTUP, "handler", reports.append)
+    hub.before_download = lambda file: file != WEIGHTS or eventually(lambda: halfway in reports, 5)
+    assert read_files(source(HF_TOKEN="granted").fetch(MODEL)) == FILES
+    assert halfway in reports
+
+
+def test_without_the_hub_only_complete_cached_models_load(hub, source):
+    commit = hub.push(MODEL, FILES)
+    source().fetch(MODEL, weights=False)
+    assert WEIGHTS not in hub.downloads
+    hub.requests.clear()
+    for job in ("job", "unpinned"):
+        with pytest.raises(ProgramError, match=pattern("hub_offline", model=MODEL)):
+            source(job=job, HF_HUB_OFFLINE="1").fetch(MODEL)
+    assert hub.requests == []
+
+    source().fetch(MODEL)
+    hub.outages = 100
+    assert source(job="banned", HF_HUB_OFFLINE="1").fetch(MODEL).revision == commit
+    assert source(job="outage").fetch(MODEL).revision == commit
+    with pytest.raises(HubUnavailable, match=pattern("hub_unavailable", why="HTTP 503")):
+        source(node="b", job="uncached").fetch(MODEL)
+
+
+@pytest.mark.parametrize(
+    ("model", "revision", "code"),
+    [
+        ("acme/absent", None, "hub_no_model"),
+        ("acme/pickled", None, "hub_pickle_only"),
+        pytest.param("acme/pickled", "v9", "hub_no_revision", marks=pytest.mark.endurance),
+        pytest.param("acme/gguf", None, "hub_no_weights", marks=pytest.mark.endurance),
+        ("acme/pickled", "my branch", "hub_bad_revision"),
+    ],
+)
+def test_an_unusable_repository_is_refused_before_any_download(hub, source, model, revision, code):
+    hub.push("acme/pickled", {"config.json": b"{}", "pytorch_model.bin": b"p"})
+    hub.push("acme/gguf", {"model.gguf": b"g"})
+    with pytest.raises(ProgramError, match=pattern(code)):
+        source().fetch(model, revision)
+    assert hub.downloads == []
+
+
+def test_folders_never_reach_the_hub(hub, source, tmp_path):
+    folder = tmp_path / "models" / "my 模型"
+    folder.mkdir(parents=True)
+    (folder / "config.json").touch()
+    assert source().fetch("models/my 模型").folder == source().fetch(folder).folder == folder
+    for mistake in (f"{folder}s", "./models/my 模", folder / "config.json"):
+        with pytest.raises(ProgramError, match=pattern("hub_similar_folder", folder=re.escape(str(folder)))):
+            source().fetch(mistake)
+    with pytest.raises(ProgramError, match=pattern("hub_folder_revision")):
+        source().fetch(folder, "v1")
+    (folder / "pytorch_model.bin").touch()
+    with pytest.raises(ProgramError, match=pattern("hub_pickle_only")):
+        source().fetch(folder)
+    assert hub.requests == []
+
+
+def test_a_sharded_model_needs_all_shards_and_no_second_copy():
+    shards = [f"model-0000{index}-of-00002.safetensors" for index in (1, 2)]
+    whole = Snapshot("", dict.fromkeys([*shards, "consolidated.safetensors"], 1))
+    assert (whole.weights, whole.has_all_weights) == (shards, True)
+    assert not Snapshot("", {shards[0]: 1}).has_all_weights
+
+
+def test_the_operators_setting_overrides_the_environment(hub, tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_ENDPOINT", f"{hub.url}/other")
+    monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+    mirror, ban = (read_hub_access(service_environment(Settings(home=tmp_path, hub=to))) for to in (hub.url, "off"))
+    assert (mirror.endpoint, mirror.is_offline, ban.is_offline) == (hub.url, False, True)
