@@ -11,10 +11,11 @@ import httpx
 
 from service.control.state.job import TERMINAL
 from service.settings import load_settings, read_token
+from workers.jobfolder.data_files import open_sources, parse_data_field, split_folder
 from workers.jobfolder.jobfile import changed, of_script, read_spec, with_field
 from workers.jobfolder.packing import Selection, select_files
 
-from .connection import LONG_POLL_SECONDS, Connection, MusterError, NotReachable, is_transient
+from .connection import LONG_POLL_SECONDS, MusterError, NotReachable, is_transient
 from .model_folder import fill_folder
 
 # Editors can resolve relative imports both in a checkout and in the installed package.
@@ -46,6 +47,7 @@ from .responses import (
     Strike,
     Submission,
 )
+from .uploading import Uploader, UploadProgress
 
 __all__ = [
     "Advice", "Checkpoint", "Client", "Drill", "DryRun", "Epoch", "Event", "Failure", "Fault", "Generation", "Job",
@@ -60,7 +62,7 @@ AWAY_SECONDS, RETRY_SECONDS = 120.0, 0.5
 """How long `watch` tolerates an unavailable API, and its retry interval."""
 
 
-class Client(Connection):
+class Client(Uploader):
     """A client for one Muster service.
 
     Methods take job ids. They raise MusterError for an error response and NotReachable for a connection failure.
@@ -91,19 +93,36 @@ class Client(Connection):
         return digest
 
     @overload
-    def submit(self, spec: Json, code: Path | None = None, dry_run: Literal[False] = False) -> Submission: ...
+    def submit(
+        self,
+        spec: Json,
+        code: Path | None = None,
+        dry_run: Literal[False] = False,
+        progress: UploadProgress | None = None,
+    ) -> Submission: ...
     @overload
-    def submit(self, spec: Json, code: Path | None = None, dry_run: bool = False) -> Submission | DryRun: ...
-    def submit(self, spec: Json, code: Path | None = None, dry_run: bool = False) -> Any:
+    def submit(
+        self, spec: Json, code: Path | None = None, dry_run: bool = False, progress: UploadProgress | None = None
+    ) -> Submission | DryRun: ...
+    def submit(
+        self, spec: Json, code: Path | None = None, dry_run: bool = False, progress: UploadProgress | None = None
+    ) -> Any:
         """Upload the `code` folder and submit a job. With `dry_run`, only validate the spec.
 
+        The paths in the spec's `data`, and files that do not fit in the bundle, are uploaded as by `upload_data`.
         If the response is lost, the request is retried with an idempotency key, so no duplicate job is created.
         """
-        choice = None if code is None else select_files(code)
-        if choice is not None:
-            spec = spec | {"bundle": self._upload(choice)}
+        paths, digests = parse_data_field(spec.get("data"), code or Path())
+        sources, warnings = open_sources(paths), list[str]()
+        spec = {name: value for name, value in spec.items() if name != "data"} | ({"data": digests} if digests else {})
+        if code is not None:
+            choice, overflow = split_folder(code, paths.values(), [code / str(spec.get("python"))])
+            spec["bundle"], sources, warnings = self._upload(choice), overflow | sources, choice.warnings()
+        if sources and not dry_run:
+            self._call("POST", "/v1/jobs", json=spec, params={"dry_run": True})  # fail before a long upload
+            spec["data"] = digests | self._upload_sources(sources, progress)
         done = self._post_idempotent("/v1/jobs", json=spec, params={"dry_run": dry_run})
-        return done if choice is None else done | {"warnings": [*choice.warnings(), *done["warnings"]]}
+        return done | {"warnings": [*warnings, *done["warnings"]]} if warnings else done
 
     def run(self, script: Path, *arguments: str, ranks: int = 1, code: Path | None = None, **fields: Any) -> Submission:
         """Submit an unmodified MindSpore script. Uploads `code` or the script's folder; `fields` are spec fields."""
@@ -116,6 +135,8 @@ class Client(Connection):
     def clone(self, job: str, changes: Json, dry_run: bool = False) -> Submission | DryRun: ...
     def clone(self, job: str, changes: Json, dry_run: bool = False) -> Any:
         """Resubmit a job's spec with top-level fields replaced by `changes`. None resets a field to its default."""
+        if changes.get("data"):
+            changes = changes | {"data": self.upload_data(changes["data"])}
         return self._post_idempotent(f"{_job_path(job)}/clone", json=changes, params={"dry_run": dry_run})
 
     def jobs(self, limit: int = 100, **filters: Any) -> list[Job]:

@@ -23,6 +23,7 @@ from typing import Any
 
 import msgspec
 
+from workers.data.cache import FOLDER_VARIABLE, find_cache_root
 from workers.errors import ForkFailed, WorkerError
 from workers.host.environment import environment
 from workers.host.forking import ForkServers
@@ -129,7 +130,8 @@ class LocalRun:
         work = work_of(self.spec, self.folder, host, str(self.scratch / "storage"))
         work = msgspec.structs.replace(work, layout=layout, seat=seat, memory=self._memory)
         device = {VISIBLE: npu_of(host, work.npu, os.environ.get(VISIBLE, ""))} if work.npu else {}
-        env = environment(os.environ | device, work.environment, self.mark)
+        cache = {FOLDER_VARIABLE: str(find_cache_root())}
+        env = environment(os.environ | device | cache, work.environment, self.mark)
         try:
             process = spawn(self.mark, self.scratch / f"rank-{host}", env, self.servers)
         except ForkFailed:

@@ -12,6 +12,8 @@ from pydantic import ValidationError
 
 from workers.jobfolder import jobfile
 from workers.jobfolder.aliases import AliasError, resolve_aliases
+from workers.jobfolder.bundle import BundleError
+from workers.jobfolder.data_files import parse_data_field
 from workers.pretrained.hub_access import read_hub_access
 from workers.spec.errors import CROSS_FIELD, Json, field_error, format_errors
 from workers.spec.model import JobFields, find_conflicts
@@ -49,6 +51,7 @@ def validate(fields: Json, warn: Callable[[str], None] = lambda text: None) -> J
     if fields.get("script"):
         raise LocalRefused("invalid job spec: script: local runs take programs only; use `python SCRIPT`")
     fields = fields | {name: fields.get(name) or PLACEHOLDERS[name] for name in ("name", "bundle")}
+    data = fields.pop("data", None)  # paths, which `work_of` resolves
     if fields.get("goal") == "plan":  # a local run always trains
         del fields["goal"]
     try:
@@ -64,7 +67,7 @@ def validate(fields: Json, warn: Callable[[str], None] = lambda text: None) -> J
         warn(f"`muster submit` would reject this spec: {format_errors(warnings)}")
     if "every_seconds" not in spec.checkpoint.model_fields_set:  # a local run never restarts
         spec = _replace(spec, ("checkpoint", "every_seconds"), 0)
-    return spec
+    return spec.model_copy(update={"data": data or {}})
 
 
 def _validate_fields(fields: Json) -> tuple[JobFields, list[Json]]:
@@ -133,4 +136,13 @@ def npu_of(rank: int, part: float, visible: str) -> str:
 def work_of(spec: JobFields, folder: Path, host: int, storage: str) -> Work:
     """Build the startup message for one local rank."""
     seat, hub = host % spec.layout.ranks, read_hub_access(os.environ)
-    return build_work(spec, "local", host, storage, code=str(folder), listen="127.0.0.1", seat=seat, hub=hub)
+    files = {"code": str(folder), "data": {}, "data_paths": _locate_data(spec, folder)}
+    return build_work(spec, "local", host, storage, listen="127.0.0.1", seat=seat, hub=hub, **files)
+
+
+def _locate_data(spec: JobFields, folder: Path) -> dict[str, str]:
+    """Return the paths in `data`. For an entry that is a digest, the code folder must have a file of its name."""
+    try:
+        return {name: str(path) for name, path in parse_data_field(spec.data, folder)[0].items()}
+    except BundleError as error:
+        raise LocalRefused(str(error)) from error

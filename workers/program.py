@@ -5,6 +5,7 @@ across rescaling.
 """
 
 import logging
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -118,6 +119,9 @@ class Context:
         self.make_adamw: Callable[..., Any] | None = None
         """The factory behind `AdamW`, set by the rank."""
         self.make_binding: Callable[[str, Sequence[Any], int], None] | None = None
+        self.make_cache: Callable[..., Path] | None = None
+        self.data_paths: Mapping[str, str] = {}
+        """In a local run, the paths of the spec's `data` by name. On the service, the files are in the code folder."""
         self.vocabulary: Any = None
         """The module that implements the vocabulary-parallel layers, set by the rank."""
         self.models: ModelSource | None = None
@@ -231,7 +235,11 @@ class Context:
         self.make_binding(name, parameters if isinstance(parameters, list | tuple) else [parameters], axis)
 
     def asset(self, name: str) -> Asset:
-        """Return the path of a file in the job's code folder. Raise ProgramError if it is missing or outside."""
+        """Return the path of a file or folder in the job's code or `data`. Raise ProgramError if there is none."""
+        wanted = Path(os.path.normpath(name))
+        for prefix in (item for item in (wanted, *wanted.parents) if str(item) in self.data_paths):
+            if (path := self.data_paths[str(prefix)] / wanted.relative_to(prefix)).exists():
+                return Asset(path)
         path = (self._code / name).resolve()
         if not path.is_relative_to(self._code.resolve()) or not path.exists():
             raise ProgramError(Reason.of("refused_asset", name=repr(name)))
@@ -263,6 +271,24 @@ class Context:
         A record without one of `fields` raises ProgramError with its file and line.
         """
         return iter(self.text_loader.read_for_program(self, files, fields))
+
+    def cache(
+        self,
+        name: str,
+        files: Files,
+        write: Callable[[Path], object],
+        options: Mapping[str, Any] | None = None,
+    ) -> Asset:
+        """Return a folder that `write(folder)` fills once per node, for example with arrays to memory-map.
+
+        It is written again if the contents of `files`, the program's Python files or the JSON values in `options`
+        change. `options` defaults to the job's params and seed.
+        """
+        assert self.make_cache is not None, "only a rank calls `build`"
+        names = map(str, [files] if isinstance(files, str | Path) else files)
+        paths = [Path(item if os.path.isabs(item) else str(self.asset(item))) for item in names]
+        options = {"params": self.params, "seed": self.seed} if options is None else options
+        return Asset(self.make_cache(name, paths, write, options))
 
     def metric(self, name: str, value: float, weight: float = 1.0) -> None:
         """Add a value to a metric of the current micro-batch. Each step reports the weighted mean.

@@ -12,6 +12,7 @@ from api.cli.follow import follow, follow_drill
 from api.cli.pausing import pause_warning
 from api.cli.render import drill_text, job_text
 from api.cli.shell import JOB_FAILED, AsJson, Changes, Job, command, connect, err, out
+from api.cli.upload_bar import upload_bar
 from api.client import Client, changed, read_spec
 from service.clock import utc_now
 from workers.jobfolder.aliases import LAYOUT_ALIASES, resolve_aliases
@@ -49,7 +50,8 @@ def submit(
     _note_new_params(body, changes or ())
     fields, folder = changed(body, changes or ()), code or beside
     with connect() as client:
-        done = client.submit(fields, folder, dry_run)
+        with upload_bar() as progress:
+            done = client.submit(fields, folder, dry_run, progress)
         _report_submission(client, done, as_json, follow_it)
     if graphs:
         _dump_graphs(fields, folder)
@@ -93,7 +95,8 @@ def run(
     with connect() as client:
         if lost := find_unbundled_paths(spec["script"][1:], folder):
             err.print(f"note: {', '.join(lost)} {LEFT_BEHIND.format(folder=folder)}", soft_wrap=True)
-        done = client.submit(changed(spec, changes or ()), folder)
+        with upload_bar() as progress:
+            done = client.submit(changed(spec, changes or ()), folder, progress=progress)
         _report_submission(client, done, as_json, not detach)
 
 
@@ -113,6 +116,9 @@ def clone(
         body = resolve_aliases(changed(stored, changes or ()))
         fields = {name: value for name, value in body.items() if value != stored.get(name)}
         fields |= {name: None for name in stored if name not in body}
+        if fields.get("data"):
+            with upload_bar() as progress:
+                fields["data"] = client.upload_data(fields["data"], progress)
         if is_resumed:
             fields = {"start_from": {"job": job}} | fields
         _report_submission(client, client.clone(job, fields, dry_run), as_json, follow_it)

@@ -16,6 +16,7 @@ from workers.spec.errors import field_error
 from workers.spec.model import StartFrom
 from workers.spec.validation import Draft, check_resources
 from workers.storage.lineage import Checkpoint
+from workers.storage.uploads import UploadStore
 from workers.storage.verifying import find
 
 Json = dict[str, Any]
@@ -23,7 +24,7 @@ Json = dict[str, Any]
 
 def check_submission(draft: Draft, back: Backend) -> tuple[Checkpoint | None, list[Json]]:
     """Return the checkpoint to resume from, if any, and all validation errors."""
-    errors = [*draft.errors, *_check_bundle(draft, back), *_check_devices(draft)]
+    errors = [*draft.errors, *_check_bundle(draft, back), *_check_data(draft, back), *_check_devices(draft)]
     if "mlflow" in draft.fields.track and not back.has_mlflow:
         text = "no MLflow server is configured; set one with `muster up --mlflow URL`"
         errors.append(field_error("track", draft.fields.track, text))
@@ -61,6 +62,17 @@ def _check_bundle_files(draft: Draft, data: bytes) -> Iterator[Json]:
             yield field_error("program", program, str(error))
     if python is not None and python.endswith(".txt") and not bundle.has_file(data, python):
         yield field_error("python", python, "is not in the code folder, or is excluded by .musterignore")
+
+
+def _check_data(draft: Draft, back: Backend) -> Iterator[Json]:
+    for name, digest in draft.fields.data.items():
+        try:
+            if name != "./":
+                bundle.check_name(name)
+        except bundle.BundleError as error:
+            yield field_error("data", name, str(error))
+        if UploadStore(back.storage).find(digest) is None:
+            yield field_error(f"data.{name}", digest, f"was not uploaded, or has expired; PUT it to /v1/data/{digest}")
 
 
 def _check_devices(draft: Draft) -> Iterator[Json]:

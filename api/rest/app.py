@@ -21,6 +21,7 @@ from api.rest.routes import (
     prometheus,
     stream,
     submit,
+    uploads,
 )
 
 
@@ -33,7 +34,7 @@ def create_app(backend: Backend, auth: AuthConfig) -> FastAPI:
     install_error_handlers(app)
     app.add_exception_handler(404, pages.nowhere)
     for part in (
-        submit, examples, jobs, job_parts, layouts, nodes, drills, profiles, stream, export, prometheus, pages,
+        submit, uploads, examples, jobs, job_parts, layouts, nodes, drills, profiles, stream, export, prometheus, pages,
     ):  # fmt: skip
         app.include_router(part.router, dependencies=[Depends(known_parameters)], responses=PROBLEMS)
     app.include_router(pages.files, dependencies=[Depends(known_parameters)])

@@ -9,6 +9,7 @@ from workers.spec.errors import field_error
 
 MAX_JSON_BYTES = 4 << 20
 """Maximum size of a JSON body. A spec's params and labels account for at most 2 MiB."""
+BINARY_ROUTES = {"/v1/bundles/": "application/zip", "/v1/data/": "application/octet-stream"}
 
 
 def check_request(request: Request) -> tuple[int, str] | None:
@@ -19,12 +20,12 @@ def check_request(request: Request) -> tuple[int, str] | None:
     is_chunked = "transfer-encoding" in request.headers
     if request.method not in ("POST", "PUT", "PATCH") or (length in (None, "0") and not is_chunked):
         return None
-    is_bundle = request.url.path.startswith("/v1/bundles/")
+    binary = next((kind for prefix, kind in BINARY_ROUTES.items() if request.url.path.startswith(prefix)), None)
     media = request.headers.get("content-type", "").partition(";")[0].strip().lower()
-    wanted = "application/zip" if is_bundle else "application/json"
+    wanted = binary or "application/json"
     if media != wanted:
         return 415, f"Content-Type is {media!r}, it must be {wanted}"
-    if is_bundle:  # the route enforces the size limit while streaming
+    if binary:  # the route enforces the size limit while streaming
         return None
     if is_chunked or length is None or not length.isdecimal():
         return 411, "send a JSON body with its Content-Length, not in chunks"

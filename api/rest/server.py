@@ -1,7 +1,10 @@
 """API server entry point. It needs only the database and storage, so it stays available while Ray is down."""
 
 import secrets
+import threading
+import time
 
+import structlog
 import uvicorn
 
 from api.rest.app import create_app
@@ -16,13 +19,24 @@ from service.store.profiles import ProfileStore
 from service.store.queries import Queries
 from service.store.requests import RequestStore
 from workers.storage.folder import open_storage
+from workers.storage.uploads import UploadStore
 
+SWEEP_SECONDS = 3600
 ID_LETTERS = "abcdefghjkmnpqrstuvwxyz23456789"
 
 
 def new_job_id() -> str:
     """Return a random 10-character id without look-alike characters."""
     return "".join(secrets.choice(ID_LETTERS) for _ in range(10))
+
+
+def _sweep_uploads(uploads: UploadStore) -> None:
+    while True:
+        try:
+            uploads.remove_expired(utc_now())
+        except OSError as error:
+            structlog.get_logger().warning("upload cleanup failed", why=repr(error))
+        time.sleep(SWEEP_SECONDS)
 
 
 def run_api(settings: Settings) -> int:
@@ -33,6 +47,7 @@ def run_api(settings: Settings) -> int:
     backend = Backend(*stores, storage, utc_now, new_job_id, bool(settings.mlflow))
     tokens = {role: read_token(settings.home, role.value) for role in Role}
     app = create_app(backend, AuthConfig(tokens, settings.hosts, utc_now))
+    threading.Thread(target=_sweep_uploads, args=(UploadStore(storage),), name="uploads", daemon=True).start()
     uvicorn.run(
         app,
         host=settings.listen,

@@ -20,6 +20,7 @@ from service.settings import ROOT
 from service.store.jobs import RankRow
 from tests.e2e.served import chromium, enter, served
 from tests.unit.api.bench import Bench
+from tests.unit.api.test_uploads import install, read_tree
 from workers.jobfolder import bundle, packing
 from workers.messages.reason import Reason
 
@@ -270,13 +271,13 @@ def test_a_folder_that_is_too_large_leaves_out_what_git_ignores_or_names_its_lar
     page: Page, tmp_path: Path
 ) -> None:
     code = folder(tmp_path / "mixed")
-    with (code / "images.npy").open("wb") as file:
+    with (code / "images.py").open("wb") as file:
         os.truncate(file.fileno(), bundle.MAX_BYTES)
     page.locator("#folder").set_input_files(code)
-    expect(page.locator("#folder-trouble")).to_contain_text("Largest files: images.npy (64 MiB)")
+    expect(page.locator("#folder-trouble")).to_contain_text("Largest files: images.py (64 MiB)")
     press(page, "Validate")
     expect(page.locator("#answer")).to_contain_text(".musterignore")
-    (code / ".gitignore").write_text("*.npy\n")
+    (code / ".gitignore").write_text("images.*\n")
     page.locator("#folder").set_input_files(code)
     expect(page.locator("#left")).to_contain_text("Excluded by .gitignore")
     expect(page.locator("#folder-trouble")).to_be_hidden()
@@ -334,3 +335,17 @@ def test_the_cluster_page_shows_node_usage_and_waiting_jobs(page: Page, site: tu
     expect(page.locator("#waits li", has=page.locator(f"a[href$='{waits}']"))).to_contain_text("submitted")
     found = Axe().run(page)
     assert found.violations_count == 0, found.generate_report()
+
+
+@pytest.mark.parametrize("size", [1000, pytest.param(bundle.MAX_BYTES, marks=pytest.mark.endurance)])
+def test_data_is_uploaded_separately(size, page, site, tmp_path):
+    code = folder(tmp_path / "mixed", f"{YAML}data: [images]\n")
+    (code / "images" / "猫").mkdir(parents=True)
+    for name, length in {"large": size, f"images/猫/{'x' * 150}": 700, "images/empty": 0}.items():
+        (code / name).write_bytes(os.urandom(length))
+    page.set_default_timeout(120_000)
+    page.locator("#folder").set_input_files(code)
+    page.locator(".send .strong").click()
+    spec = stored(page, site[0])
+    assert spec["data"].keys() == ({"images/", "large"} if size == bundle.MAX_BYTES else {"images/"})
+    assert install(site[0], spec, tmp_path / "installed") == read_tree(code)

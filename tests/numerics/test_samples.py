@@ -218,21 +218,6 @@ def test_a_pipeline_without_samples_by_index_is_refused_with_the_way_out() -> No
             feed(make())
 
 
-def test_a_source_without_an_index_is_read_as_far_as_it_fits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    import mindspore.dataset as ds
-
-    import workers.data.sources
-
-    (tmp_path / "lines").write_text("a line\n" * 100)
-    lines = ds.TextFileDataset(str(tmp_path / "lines"))
-    assert feed(lines).length == 100
-    monkeypatch.setattr(workers.data.sources, "MAX_LOADED_BYTES", 1000)
-    for first in (1000, 10):  # when it is too much, and when that can be foreseen
-        monkeypatch.setattr(workers.data.sources, "SAMPLES_MEASURED", first)
-        with pytest.raises(ProgramError, match=pattern("refused_large")):
-            feed(lines)
-
-
 def test_tensors_are_columns() -> None:
     import mindspore as ms
 

@@ -69,10 +69,12 @@ def _fold(total: "hashlib._Hash", value: Any) -> None:
                 total.update(np.ascontiguousarray(array).tobytes())
 
 
-def code_digest(code: Path) -> str:
+def code_digest(code: Path, pattern: str = "*") -> str:
     """Return a digest over the names and bytes of the code folder's files, without compiled ones."""
     total = hashlib.sha256()
-    for path in sorted(code.rglob("*")):
+    for path in sorted(code.rglob(pattern)):
         if path.is_file() and "__pycache__" not in path.parts:
-            total.update(path.relative_to(code).as_posix().encode() + b"\0" + path.read_bytes())
+            total.update(path.relative_to(code).as_posix().encode() + b"\0")
+            with path.open("rb") as file:
+                hashlib.file_digest(file, lambda: total)
     return total.hexdigest()

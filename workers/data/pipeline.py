@@ -12,6 +12,7 @@ import numpy as np
 from mindspore.dataset.engine import datasets as nodes
 from numpy.typing import NDArray
 
+from workers.data.order import map_permutation
 from workers.data.sources import open_source
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
@@ -102,11 +103,9 @@ def _rows(dataset: Any) -> Rows:
     return source if chosen is None else SubsetNode(source, chosen)
 
 
-def _order(dataset: Any, length: int) -> Ids:
+def _order(dataset: Any, length: int) -> Ids | range:
     """Return the sample order for take() and skip(): a fixed permutation if the input is shuffled."""
-    if not dataset.is_shuffled():
-        return np.arange(length)
-    return np.random.Generator(np.random.Philox(key=length)).permutation(length)
+    return map_permutation(length, 0, length) if dataset.is_shuffled() else range(length)
 
 
 class UnaryNode:
@@ -166,7 +165,7 @@ class RenameNode(UnaryNode):
 class SubsetNode(UnaryNode):
     """The node for take(), skip(), split() and samplers."""
 
-    def __init__(self, below: Rows, ids: Ids) -> None:
+    def __init__(self, below: Rows, ids: Ids | range) -> None:
         super().__init__(below)
         self.ids = ids
 
@@ -175,7 +174,7 @@ class SubsetNode(UnaryNode):
 
     def read_ahead(self, ids: Ids) -> None:
         """See Rows."""
-        self.below.read_ahead(self.ids[ids])
+        self.below.read_ahead(ids + self.ids.start if isinstance(self.ids, range) else self.ids[ids])
 
     def row(self, index: int) -> Row:
         """See Rows."""

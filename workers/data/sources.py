@@ -1,7 +1,7 @@
 """Random access to mindspore.dataset sources.
 
 Python objects and MindRecord files are indexed directly. Other file sources use a persistent iterator fed with indices.
-Sequential-only sources are loaded into memory, up to a size limit.
+Sequential-only sources are indexed by sequential.py.
 """
 
 import atexit
@@ -17,15 +17,12 @@ from mindspore.dataset import config
 from mindspore.dataset.engine import datasets as nodes
 from numpy.typing import NDArray
 
+from workers.data.sequential import SequentialSource
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 
 Row = dict[str, Any]
 Ids = NDArray[np.int64]
-MAX_LOADED_BYTES = 1 << 30
-"""Maximum size of a source that each rank loads into memory."""
-SAMPLES_MEASURED = 1000
-"""Number of samples used to estimate a source's size."""
 FIXED = (ds.SequentialSampler, ds.RandomSampler, ds.SubsetSampler, ds.SubsetRandomSampler, ds.DistributedSampler)
 """Samplers that give the same samples in every epoch, in whatever order."""
 
@@ -166,31 +163,3 @@ class FileSource:
         if index not in self._rows:
             self.read_ahead(np.array([index]))
         return self._rows[index]
-
-
-class SequentialSource:
-    """Text lines, tables and TFRecords, which have no index and are read into memory."""
-
-    def __init__(self, dataset: Any) -> None:
-        plain = copy.copy(dataset)
-        plain.shuffle_flag, plain.num_parallel_workers = 0, 1
-        self.rows: list[Row] = []
-        size, length = 0, plain.get_dataset_size()
-        for row in plain.create_dict_iterator(num_epochs=1, output_numpy=True):
-            size += sum(value.nbytes for value in row.values())
-            # Estimate the size of all samples by the first ones, before the memory is full.
-            if size > MAX_LOADED_BYTES or (
-                len(self.rows) == SAMPLES_MEASURED and size * length > MAX_LOADED_BYTES * SAMPLES_MEASURED
-            ):
-                raise ProgramError(Reason.of("refused_large", type=type(dataset).__name__, most=MAX_LOADED_BYTES >> 30))
-            self.rows.append(row)
-
-    def __len__(self) -> int:
-        return len(self.rows)
-
-    def read_ahead(self, ids: Ids) -> None:
-        """See Rows: all rows are in memory."""
-
-    def row(self, index: int) -> Row:
-        """Return one sample."""
-        return self.rows[index]

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from pathlib import Path
 
+from workers.data.cache import FOLDER_VARIABLE, LIMIT_VARIABLE
 from workers.wire.forks import JOB_PYTHONPATH
 
 MARK = "MUSTER_HOST"
@@ -10,7 +11,7 @@ MARK = "MUSTER_HOST"
 ALLOWED = (
     "PATH", "HOME", "LANG", "LC_ALL", "TZ", "TMPDIR", "LD_LIBRARY_PATH", "OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE",
     "ASCEND_RT_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "ASCEND_HOME_PATH", "ASCEND_OPP_PATH", "ASCEND_TOOLKIT_HOME",
-    "ASCEND_AICPU_PATH", "TOOLCHAIN_HOME", "MUSTER_ROAD",
+    "ASCEND_AICPU_PATH", "TOOLCHAIN_HOME", "MUSTER_ROAD", FOLDER_VARIABLE, LIMIT_VARIABLE,
 )  # fmt: skip
 """Variables inherited from the host. All others, including service secrets, are dropped."""
 QUIET = {"GLOG_v": "3"}
@@ -22,7 +23,7 @@ FIXED = {
 """Variables that reproducibility and Muster's imports depend on. A spec can only extend PYTHONPATH."""
 
 
-LATE = (MARK, "ASCEND_RT_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "MUSTER_ROAD")
+LATE = (MARK, "ASCEND_RT_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "MUSTER_ROAD", FOLDER_VARIABLE, LIMIT_VARIABLE)
 """Variables that may differ between the ranks of one fork server, because importing MindSpore does not read them."""
 
 

@@ -16,8 +16,10 @@ from pathlib import Path
 
 import msgspec
 
+from workers.data.cache import FOLDER_VARIABLE
 from workers.errors import ForkFailed, ProgramError, UnfitNode, WorkerError
 from workers.host.cost_profiler import CostProfiler
+from workers.host.data_setup import install_uploads, locate_cache
 from workers.host.devices import wait_free
 from workers.host.environment import environment
 from workers.host.fault_injection import strike
@@ -214,12 +216,14 @@ class RankHost:
         """Unpack the job's code on this node. Return the localized work, the environment and the interpreter."""
         storage = open_storage(work.storage)
         variables = environment(os.environ, work.environment, self._mark)
+        variables[FOLDER_VARIABLE] = str(locate_cache(self._scratch))
         place = self._folder / f"code-{work.code[:12]}"
         if work.script:
             # A script's ranks share one directory, which preserves files from earlier attempts.
             place = storage.place(files_folder(work.job))
             variables["OMP_NUM_THREADS"] = str(work.threads)
         code = unpack(storage, work.code, place)
+        install_uploads(work, code, self._scratch, lambda report: self._change(rank=report, is_news=False))
         python = job_interpreter(work, code, self._scratch)
         return msgspec.structs.replace(work, code=str(code), hub=read_hub_access(os.environ)), variables, python
 

@@ -67,7 +67,7 @@ def archive(folder: Path, paths: Iterable[Path]) -> tuple[str, bytes]:
     with zipfile.ZipFile(memory, "w", zipfile.ZIP_DEFLATED) as made:
         for path in sorted(paths):
             name = path.relative_to(folder).as_posix()
-            _check_name(name)
+            check_name(name)
             info = zipfile.ZipInfo(name, DATE)
             if path.stat().st_mode & stat.S_IXUSR:
                 info.external_attr = (stat.S_IFREG | 0o700) << 16
@@ -193,7 +193,7 @@ def _check_directory(data: bytes) -> None:
 
 
 def _check_member(info: zipfile.ZipInfo) -> None:
-    _check_name(info.orig_filename)  # `filename` ends at a NUL
+    check_name(info.orig_filename)  # `filename` ends at a NUL
     if info.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
         raise BundleError(f"{info.filename!r} is compressed by method {info.compress_type}; use deflate or none")
     kind = stat.S_IFMT(info.external_attr >> 16)
@@ -203,7 +203,8 @@ def _check_member(info: zipfile.ZipInfo) -> None:
         raise BundleError(f"{info.filename!r} is neither a file nor a folder; remove it")
 
 
-def _check_name(name: str) -> None:
+def check_name(name: str) -> None:
+    """Raise BundleError unless a relative file name is safe to create on any node."""
     path = PurePosixPath(name)
     if UNNAMEABLE.search(name):
         raise BundleError(f"{name!r} contains a control character or is not UTF-8; rename it")

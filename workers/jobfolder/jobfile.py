@@ -28,7 +28,7 @@ from workers.jobfolder.shell_launcher import explain_launcher
 MAX_JOB_FILE_CHARACTERS = 1 << 20
 NAMES = ("job.yaml", "job.yml", "job.json")
 """Job file names, in order of precedence."""
-STRING_FIELDS = frozenset({"name", "program", "bundle", "labels", "environment", "start_from", "script"})
+STRING_FIELDS = frozenset({"name", "program", "bundle", "labels", "environment", "start_from", "script", "data"})
 """Fields whose scalars stay strings, so that `1.10` and `yes` are kept as written."""
 CODING = re.compile(rb"#.*?coding[:=]\s*([-\w.]+)")
 """An encoding declaration in the first two lines (PEP 263)."""
@@ -154,7 +154,7 @@ def changed(spec: dict[str, Any], changes: Iterable[str]) -> dict[str, Any]:
 def with_field(body: dict[str, Any], change: str) -> dict[str, Any]:
     """Return the spec with one KEY=VALUE override applied. The value is parsed as YAML. Raises ValueError."""
     name, separator, text = change.partition("=")
-    names = name.strip().split(".")
+    names = name.strip().split(".", 1 if name.strip().startswith("data.") else -1)  # file names contain dots
     if not (separator and all(names)):
         raise ValueError(f"--set {change}: {EXAMPLE}")
     try:

@@ -4,8 +4,9 @@ Caches, virtual environments and paths in .musterignore are always excluded. Pat
 the bundle would exceed its limits, because programs often read small untracked data files.
 """
 
+import os
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -79,8 +80,9 @@ class Rules:
 class Walk:
     """One walk through a folder, which collects `files`. `left_out` has the paths that only git's rules exclude."""
 
-    def __init__(self, folder: Path, *, uses_gitignore: bool) -> None:
+    def __init__(self, folder: Path, excluded: Collection[Path], *, uses_gitignore: bool) -> None:
         self.folder, self.uses_gitignore = folder, uses_gitignore
+        self._excluded = {folder / os.path.relpath(path, folder.resolve()) for path in excluded}
         self.left_out: list[str] = []
         self.files = tuple(self._files(folder, Rules(MUSTERIGNORE), Rules(GITIGNORE)))
 
@@ -91,7 +93,7 @@ class Walk:
         ours, gits = ours.below(here), gits.below(here)
         for path in paths:
             is_folder = path.is_dir() and not path.is_symlink()
-            if self._is_ignored(path, ours, gits, is_folder=is_folder):
+            if path in self._excluded or self._is_ignored(path, ours, gits, is_folder=is_folder):
                 continue
             if is_folder:
                 yield from self._files(path, ours, gits)
@@ -111,15 +113,24 @@ class Walk:
 
 def select_files(folder: Path) -> Selection:
     """Select the files to bundle. Raises BundleError if they exceed the limits or cannot be bundled."""
+    return require_fit(walk_folder(folder))
+
+
+def require_fit(selection: Selection) -> Selection:
+    """Return the selection. Raises BundleError if it exceeds the limits of a bundle."""
+    if excess := _check_limits(selection):
+        raise BundleError(f"{excess}; list unneeded files in {MUSTERIGNORE}, or keep datasets outside the code folder")
+    return selection
+
+
+def walk_folder(folder: Path, excluded: Collection[Path] = ()) -> Selection:
+    """Select a folder's files, whatever their size, without those at the absolute paths `excluded`."""
     if not folder.is_dir():
         raise BundleError(f"{folder} is not a folder")
     try:
-        walk = Walk(folder, uses_gitignore=False)
+        walk = Walk(folder, excluded, uses_gitignore=False)
         if _check_limits(walk):
-            walk = Walk(folder, uses_gitignore=True)
-        if excess := _check_limits(walk):
-            remedy = f"list unneeded files in {MUSTERIGNORE}, or keep datasets outside the code folder"
-            raise BundleError(f"{excess}; {remedy}")
+            walk = Walk(folder, excluded, uses_gitignore=True)
     except OSError as error:
         raise _no_access(error) from error
     return Selection(folder, walk.files, tuple(walk.left_out))
@@ -130,7 +141,7 @@ def pack(folder: Path) -> tuple[str, bytes]:
     return select_files(folder).pack()
 
 
-def _check_limits(walk: Walk) -> str:
+def _check_limits(walk: Walk | Selection) -> str:
     """Describe the exceeded limit and its largest contributors, or return ""."""
     if len(walk.files) > MAX_FILES:
         folders = Counter(path.relative_to(walk.folder).parent.as_posix() for path in walk.files)

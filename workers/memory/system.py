@@ -11,11 +11,17 @@ from pathlib import Path
 CLEAN_MAPPING = re.compile(
     rb"^(\w+)-(\w+) r-.p \S+ \S+ \d+ +/.*\n(?:(?!Anonymous:).*\n)*Anonymous: +0 kB", re.MULTILINE
 )
+DATA_MAPPING = re.compile(rb"^\w+-\w+ r--s \S+ \S+ \d+ +/(?!memfd:|dev/).*\n(?:.*\n)*?Rss: +(\d+) kB", re.MULTILINE)
 
 
 def read_counters(path: Path) -> dict[str, int]:
     """Return the sizes in a file such as /proc/meminfo, in bytes."""
     return {name.decode(): 1024 * int(size) for name, size in re.findall(rb"(\w+):\s+(\d+) kB", path.read_bytes())}
+
+
+def measure_mapped_data() -> int:
+    """Return the resident bytes of read-only mapped files, such as datasets. The kernel reclaims them on demand."""
+    return 1024 * sum(map(int, DATA_MAPPING.findall(Path("/proc/self/smaps").read_bytes())))
 
 
 def read_node_memory(root: Path = Path("/")) -> int:

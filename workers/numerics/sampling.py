@@ -15,14 +15,15 @@ Ids = NDArray[np.int64]
 MAX_STEPS = (1 << 31) - 1
 
 
+def create_shuffler(seed: int, epoch: int) -> np.random.Generator:
+    """Return the generator that shuffles an epoch. Its key is (seed, epoch), so that no epoch depends on another."""
+    return np.random.Generator(np.random.Philox(key=np.array([seed, epoch], dtype=np.uint64)))
+
+
 @lru_cache(maxsize=4)
 def permutation(seed: int, epoch: int, length: int) -> Ids:
-    """Return the order in which epoch `epoch` uses the samples 0..length-1.
-
-    The random generator has the key (seed, epoch), so that no epoch depends on another.
-    """
-    bits = np.random.Philox(key=np.array([seed, epoch], dtype=np.uint64))
-    order = np.random.Generator(bits).permutation(length).astype(np.int64)
+    """Return the order in which epoch `epoch` uses the samples 0..length-1."""
+    order = create_shuffler(seed, epoch).permutation(length).astype(np.int64, copy=False)
     order.setflags(write=False)
     return order
 
@@ -92,7 +93,11 @@ class Sampling:
         """Return the sample ids of a micro-batch. At most one micro-batch per epoch is incomplete."""
         begin = (step % self.steps_per_epoch) * self.global_batch + shard * self.shard_batch
         end = min(begin + self.shard_batch, self.used)
-        return permutation(self.seed, self.epoch_of(step), self.length)[begin : max(begin, end)]
+        return self.get_order(self.epoch_of(step))[begin : max(begin, end)]
+
+    def get_order(self, epoch: int) -> Ids:
+        """Return all sample ids in the order of an epoch."""
+        return permutation(self.seed, epoch, self.length)
 
     def samples_before(self, step: int) -> int:
         """Return how many samples the first `step` steps have used."""

@@ -6,6 +6,7 @@ damaged checkpoints.
 """
 
 from collections.abc import Mapping
+from dataclasses import astuple
 from functools import partial
 from typing import Never
 
@@ -51,7 +52,7 @@ def _select_targets(
 ) -> dict[str, Array]:
     """Check a checkpoint's index against the program, and return the arrays to fill."""
     theirs = msgspec.convert(checkpoint.manifest["head"]["sampling"], Sampling)
-    if theirs != sampling:
+    if astuple(theirs) != astuple(sampling):
         raise DivergenceError(Reason.of("refused_versions", theirs=theirs, mine=sampling))
     stored = read_specs(checkpoint)
     _check_slicing(state, stored, origins)

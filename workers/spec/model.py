@@ -360,6 +360,10 @@ class JobFields(Section):
     """Entry point in the code folder, as module:function."""
     bundle: str
     """SHA-256 of the uploaded code folder; the CLI fills it in."""
+    data: dict[str, str] = {}
+    """Files and folders that are uploaded separately, up to 64 GiB each, and added to the code folder. In a job file: a
+    list of paths, or a mapping from names to paths. The CLI replaces each path with its SHA-256.
+    """
     labels: dict[str, Text] = {}
     """User-defined key-value pairs for filtering jobs."""
     params: dict[str, Any] = {}
@@ -478,6 +482,14 @@ class JobFields(Section):
         if value is not None and not (value.startswith("/") or value.endswith(".txt")):
             raise ValueError("must be an absolute interpreter path, such as /opt/envs/ms/bin/python, or a file in the "
                              "code folder, such as requirements.txt")  # fmt: skip
+        return value
+
+    @field_validator("data")
+    @classmethod
+    def _data(cls, value: dict[str, str]) -> dict[str, str]:
+        for name, digest in value.items():
+            if not DIGEST.fullmatch(digest):
+                raise ValueError(f"{name!r} must map to the SHA-256 of an upload; `muster submit` uploads local paths")
         return value
 
     @field_validator("bundle")

@@ -14,7 +14,18 @@ import msgspec
 
 from workers.messages.reason import Reason
 
-Phase = Literal["building", "downloading", "compiling", "loading", "tokenizing", "checking", "restoring"]
+Phase = Literal[
+    "copying",
+    "building",
+    "hashing",
+    "indexing",
+    "tokenizing",
+    "downloading",
+    "compiling",
+    "loading",
+    "checking",
+    "restoring",
+]
 MIN_INTERVAL_SECONDS = 0.2
 """Minimum interval between two reports of one phase."""
 
@@ -37,6 +48,12 @@ class Progress(msgspec.Struct, frozen=True):
                 return Reason.of("progress_building")
             case "downloading":
                 return Reason.of("progress_downloading", done=done, total=total)
+            case "copying":
+                return Reason.of("progress_copying", done=self.done // 10**6)
+            case "hashing":
+                return Reason.of("progress_hashing", done=self.done // 10**6)
+            case "indexing":
+                return Reason.of("progress_indexing", done=self.done // 10**6)
             case "compiling":
                 return Reason.of("progress_compiling", number=self.done)
             case "loading":

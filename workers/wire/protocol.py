@@ -203,6 +203,10 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     host: int
     code: str
     """The bundle's digest; the host puts the path of the unpacked folder in its place."""
+    data: dict[str, str] = {}
+    """The digests of the uploads that the host adds to that folder, by name."""
+    data_paths: dict[str, str] = {}
+    """In a local run: the paths of the spec's `data`, by name."""
     entry: str
     script: tuple[str, ...] = ()
     """A script and its arguments, as an alternative to `entry`."""

@@ -26,6 +26,7 @@ from api.rest.backend import Back, Backend
 from api.rest.problems import Problem, describe_response
 from api.rest.schemas import Rows
 from service.store.metrics import Series
+from workers.data.uploaded import list_unchanged_data
 from workers.errors import ExportError, StorageError
 from workers.jobfolder import bundle
 from workers.storage.folder import Chunk
@@ -168,8 +169,11 @@ def _find_output_files(back: Backend, job: str, spec: dict[str, Any]) -> Iterato
     if not spec.get("script") or not place.is_dir():
         return
     came = bundle.files(back.storage.read(bundle.key(spec["bundle"])) or b"")
+    inputs = list_unchanged_data(place)
     for path in sorted(item for item in place.rglob("*") if item.is_file() and item.parent.name != "__pycache__"):
         name = path.relative_to(place).as_posix()
+        if name in inputs:
+            continue
         if name not in came or path.stat().st_size != len(came[name]) or path.read_bytes() != came[name]:
             yield name, path
 

@@ -20,6 +20,7 @@ from workers.spec.coercion import MIN_MEMORY_BYTES, check_storable, find_param_w
 from workers.spec.model import DIGEST, JobSpec
 from workers.spec.validation import Draft
 from workers.storage.lineage import Checkpoint, abandon, branch
+from workers.storage.uploads import UploadStore
 
 router = APIRouter()
 IdempotencyKey = Annotated[str | None, Header(min_length=1, max_length=255)]
@@ -64,7 +65,7 @@ async def put_bundle(digest: str, request: Request, back: Back) -> Bundle:
     async for piece in request.stream():
         body += piece
         if len(body) > bundle.MAX_ARCHIVE:
-            raise Problem(413, f"the bundle exceeds {bundle.MAX_ARCHIVE} bytes; leave data out of the code folder")
+            raise Problem(413, f"the bundle exceeds {bundle.MAX_ARCHIVE} bytes; upload data to /v1/data instead")
     await run_in_threadpool(store_bundle, back, digest, bytes(body))
     return Bundle(digest=digest, size=len(body))
 
@@ -87,6 +88,8 @@ def submit(
     if dry_run:
         response.status_code = 200
         return Submitted(id=None, spec=spec, warnings=_collect_warnings(spec, back))
+    for digest in spec.data.values():
+        UploadStore(back.storage).retain(digest)
     return _create_job(spec, back, response, key, start)
 
 

@@ -11,8 +11,9 @@ const INSTALLED = /^(.+?\/)(?:pyvenv\.cfg|conda-meta)(?:\/|$)/;
 const MAX_FILES = 2000, MAX_BYTES = 64 * 2 ** 20, MAX_FILES_NAMED = 5;
 
 const folderOf = (name) => name.slice(0, name.lastIndexOf("/") + 1);
+export const isSkipped = (name) => name.split("/").some((part) => SKIPPED.includes(part));
 const bytes = (files) => files.reduce((sum, { file }) => sum + file.size, 0);
-const isTooLarge = (files) => files.length > MAX_FILES || bytes(files) > MAX_BYTES;
+export const isTooLarge = (files) => files.length > MAX_FILES || bytes(files) > MAX_BYTES;
 
 /** Return the size of all files ({name, file}) as text. */
 export function size(files) {
@@ -34,15 +35,14 @@ async function applyIgnoreFiles(files, names) {
 /** Return the files to bundle, and in `left` those that .gitignore excluded to meet the size limit. */
 export async function selectFiles(files) {
   const installed = files.map(({ name }) => name.match(INSTALLED)?.[1]).filter(Boolean);
-  const own = files.filter(({ name }) =>
-    !name.split("/").some((part) => SKIPPED.includes(part)) && !installed.some((folder) => name.startsWith(folder)));
+  const own = files.filter(({ name }) => !isSkipped(name) && !installed.some((folder) => name.startsWith(folder)));
   const wanted = await applyIgnoreFiles(own, [".musterignore"]);
   if (!isTooLarge(wanted)) return { files: wanted, left: [] };
-  const kept = await applyIgnoreFiles(own, [".musterignore", ".gitignore"]);
-  return { files: kept, left: wanted.filter((each) => !kept.includes(each)) };
+  const kept = new Set(await applyIgnoreFiles(own, [".musterignore", ".gitignore"]));
+  return { files: [...kept], left: wanted.filter((each) => !kept.has(each)) };
 }
 
-const largest = (files) => [...files].sort((one, other) => other.file.size - one.file.size);
+export const largest = (files) => [...files].sort((one, other) => other.file.size - one.file.size);
 const named = (files) => files.slice(0, MAX_FILES_NAMED).map((each) => `${each.name} (${size([each])})`).join(", ");
 
 /** Describe the files that .gitignore excluded, or return "". */

@@ -82,7 +82,7 @@ async function read() {
 }
 
 async function send(spec, isDry) {
-  const bundle = code.isChosen() ? { bundle: await code.upload() } : {};
+  const bundle = code.isChosen() ? await code.upload(spec, isDry) : {};
   const key = idempotencyHeader();
   if (!origin) return call(`/v1/jobs?dry_run=${isDry}`, { ...spec, ...bundle }, key);
   const dropped = Object.keys(origin.spec).filter((name) => name !== "bundle").map((name) => [name, null]);

@@ -5,7 +5,6 @@ class lists the software, hardware, code and data that determine bitwise results
 """
 
 import hashlib
-from pathlib import Path
 
 import numpy as np
 
@@ -15,7 +14,7 @@ from workers.compute.engine.model import Model, versions
 from workers.compute.engine.side_effects import refuse_undeclared
 from workers.compute.engine.step import Clock, Step
 from workers.compute.graph.executor import GraphExecutor
-from workers.data.digests import code_digest, columns_digest, data_digest
+from workers.data.digests import columns_digest, data_digest
 from workers.data.feed import Feed
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
@@ -112,7 +111,7 @@ def _refuse_detached(model: Model) -> None:
         raise ProgramError(Reason.of("refused_detached", names=", ".join(detached)))
 
 
-def numeric_class(code: Path, feed: Feed, sampling: Sampling, threads: int) -> dict[str, str]:
+def numeric_class(code_digest: str, feed: Feed, sampling: Sampling, threads: int) -> dict[str, str]:
     """Return the properties that determine this job's bitwise results."""
     fingerprint = getattr(feed.dataset, "fingerprint", None)
     return {
@@ -120,7 +119,7 @@ def numeric_class(code: Path, feed: Feed, sampling: Sampling, threads: int) -> d
         **versions(),
         "threads": str(threads),
         "rules": RULES,
-        "code": code_digest(code),
+        "code": code_digest,
         "data": str(fingerprint()) if callable(fingerprint) else data_digest(feed, sampling.seed),
         **({"rows": digest} if (digest := columns_digest(feed)) else {}),
     }

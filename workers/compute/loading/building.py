@@ -18,6 +18,7 @@ from workers.compute.tensor_parallel import vocabulary
 from workers.compute.tensor_parallel.sums import Sum
 from workers.data.dataset import as_indexable
 from workers.data.seeding import install_seeding
+from workers.data.user_cache import open_user_cache
 from workers.errors import HubUnavailable, ProgramError
 from workers.messages.reason import Reason
 from workers.pretrained.binding import bind_weight
@@ -59,6 +60,7 @@ def build(entry: str, code: Path, context: Context, tp_group: TensorParallelGrou
     seed_everything(context.seed)
     context.make_binding = bind_weight
     context.text_loader = loader
+    context.make_cache = partial(open_user_cache, code)
     context.vocabulary = vocabulary
     context.make_adamw = AdamW
     context.make_sum = partial(Sum, tp_group=tp_group)

@@ -21,7 +21,9 @@ from workers.compute.optimizers.factory import compare_schedule
 from workers.compute.optimizers.lr_checks import compare_rate
 from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
 from workers.compute.tensor_parallel.vocabulary import refuse_parallel_loss
+from workers.data.digests import code_digest
 from workers.data.feed import Feed
+from workers.data.order import MappedSampling
 from workers.errors import ProgramError, WorkerError
 from workers.jobfolder.misspelling import notes_of
 from workers.messages.reason import Reason
@@ -55,7 +57,9 @@ class LoadedProgram:
 
     def read_numeric_class(self) -> dict[str, str]:
         """Return the properties that determine bitwise results. This reads samples."""
-        found = numeric_class(Path(self.work.code), self.feed, self.sampling, self.work.threads)
+        # Data is not read again for this: the host has verified uploads against their digests.
+        code = code_digest(Path(self.work.code), "*.py" if self.work.data or self.work.data_paths else "*")
+        found = numeric_class(code, self.feed, self.sampling, self.work.threads)
         return {**found, "mode": self.work.execution, **self.device}
 
 
@@ -92,6 +96,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     code = Path(work.code)
     context = Context(work.seed, work.params, code, work.steps, work.shards * work.shard_batch)
     context.models = ModelSource(work.hub, code.absolute(), open_storage(work.storage), work.job)
+    context.data_paths = work.data_paths
     with nullcontext() if work.execution == "graph" else defer_initialization():
         program = build(work.entry, code, context, tp_group)
     if work.execution == "graph":
@@ -103,7 +108,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     if not (work.legacy_numerics or work.npu):
         notes += describe_thread_limit(work.threads)
     feed = Feed(program.dataset, program, work.seed)
-    sampling = Sampling(feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder)
+    sampling = MappedSampling(feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder)
     context.steps = sampling.steps_total(work.steps, work.epochs)
     export = resolve_export(program)
     return LoadedProgram(work, program, context, feed, sampling, device, record_loss_names(program), notes, export)

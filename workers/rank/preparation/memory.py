@@ -12,7 +12,7 @@ from workers.errors import ProgramError, RestartRequired, StorageError
 from workers.memory.admission import check_layout, check_resharding
 from workers.memory.estimate import BlockProfile, ProcessMemory
 from workers.memory.fitting import fit_stages
-from workers.memory.system import read_counters, read_node_memory
+from workers.memory.system import measure_mapped_data, read_counters, read_node_memory
 from workers.messages.reason import Reason
 from workers.numerics.mesh import Mesh
 from workers.numerics.stage_partition import StageRanges
@@ -72,6 +72,7 @@ class MemoryPlanner:
 
 def _measure_process(initial_bytes: int) -> ProcessMemory:
     status, pool = read_counters(Path("/proc/self/status")), read_pool(HIGH_WATER_MARK)
-    libraries = status.get("RssFile", 0)
-    resident = max(libraries, status["VmRSS"] - pool - initial_bytes)
-    return ProcessMemory(resident, libraries, pool, status.get("VmHWM", 0), initial_bytes)
+    mapped = min(measure_mapped_data(), status.get("RssFile", 0))
+    libraries = status.get("RssFile", 0) - mapped
+    resident = max(libraries, status["VmRSS"] - mapped - pool - initial_bytes)
+    return ProcessMemory(resident, libraries, pool, max(0, status.get("VmHWM", 0) - mapped), initial_bytes)

@@ -1,0 +1,59 @@
+"""Endpoints for resumable data uploads."""
+
+from typing import Annotated
+
+from fastapi import APIRouter, Path, Query, Request
+from fastapi.concurrency import run_in_threadpool
+from pydantic import BaseModel
+from starlette.requests import ClientDisconnect
+
+from api.rest.backend import Back
+from api.rest.problems import Problem
+from workers.storage.uploads import MAX_CHUNK_BYTES, MAX_UPLOAD_BYTES, UploadRejected, UploadStore
+
+router = APIRouter()
+Digest = Annotated[str, Path(pattern="^[0-9a-f]{64}$")]
+ByteCount = Annotated[int, Query(ge=0)]
+CHUNK = {"content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}
+
+
+class UploadStatus(BaseModel):
+    """The state of a data upload. The next chunk starts at byte `received`."""
+
+    received: int
+    is_complete: bool
+
+
+@router.get("/v1/data/{digest}")
+def get_upload(digest: Digest, back: Back) -> UploadStatus:
+    """Get the number of bytes received of the data with this SHA-256."""
+    received, is_complete = UploadStore(back.storage).read_status(digest)
+    return UploadStatus(received=received, is_complete=is_complete)
+
+
+@router.put("/v1/data/{digest}", openapi_extra={"requestBody": CHUNK})
+async def put_chunk(
+    digest: Digest, size: ByteCount, request: Request, back: Back, offset: ByteCount = 0
+) -> UploadStatus:
+    """Upload up to 16 MiB of a file or tar archive of `size` bytes.
+
+    A chunk is ignored unless `offset` equals the bytes received so far. The last chunk verifies the SHA-256.
+    """
+    if size > MAX_UPLOAD_BYTES:
+        raise Problem(
+            413, f"size is {size}, above the limit of {MAX_UPLOAD_BYTES >> 30} GiB per upload; split the data"
+        )
+    chunk = bytearray()
+    try:
+        async for piece in request.stream():
+            chunk += piece
+            if len(chunk) > MAX_CHUNK_BYTES:
+                raise Problem(413, f"the chunk exceeds {MAX_CHUNK_BYTES} bytes; send smaller chunks")
+        if offset + len(chunk) > size:
+            raise Problem(422, f"the chunk ends at byte {offset + len(chunk)}, but size is {size}")
+        await run_in_threadpool(UploadStore(back.storage).append, digest, size, offset, bytes(chunk))
+    except ClientDisconnect as error:
+        raise Problem(400, "the chunk is incomplete; send it again") from error
+    except UploadRejected as error:
+        raise Problem(422, str(error)) from error
+    return await run_in_threadpool(get_upload, digest, back)

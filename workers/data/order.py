@@ -1,0 +1,47 @@
+"""Memory-mapped permutations, so that shuffling a large dataset takes no private memory."""
+
+import logging
+import weakref
+from functools import lru_cache, partial
+from pathlib import Path
+
+import numpy as np
+
+from workers.data.cache import Cache, make_key
+from workers.data.ragged import map_array
+from workers.errors import StorageError
+from workers.numerics.sampling import Ids, Sampling, create_shuffler, permutation
+
+MIN_MAPPED_SAMPLES = 1 << 17
+
+
+class MappedSampling(Sampling):
+    """A Sampling whose large permutations are computed once per node. The order is the same."""
+
+    def get_order(self, epoch: int) -> Ids:
+        """See Sampling.get_order."""
+        return map_permutation(self.seed, epoch, self.length)
+
+
+@lru_cache(maxsize=2)
+def map_permutation(seed: int, epoch: int, length: int) -> Ids:
+    """Return the same as `permutation`, from the cache if it is large."""
+    if length < MIN_MAPPED_SAMPLES:
+        return permutation(seed, epoch, length)
+    key = make_key("order", (seed, epoch, length, np.__version__))
+    try:
+        entry = Cache().open(key, partial(_write_permutation, seed, epoch, length), keep=False)
+    except StorageError as error:
+        logging.getLogger(__name__).warning("shuffling in memory: %s", error)
+        return permutation(seed, epoch, length)
+    order = map_array(entry.folder / "order", np.int64)
+    weakref.finalize(order, entry.release)
+    return order
+
+
+def _write_permutation(seed: int, epoch: int, length: int, folder: Path) -> None:
+    # On a full disk, a write raises an error, whereas a store to a sparse mapping would raise SIGBUS.
+    with (folder / "order").open("wb") as file:
+        for begin in range(0, length, MIN_MAPPED_SAMPLES):
+            file.write(np.arange(begin, min(begin + MIN_MAPPED_SAMPLES, length), dtype=np.int64).tobytes())
+    create_shuffler(seed, epoch).shuffle(np.asarray(np.memmap(folder / "order", np.int64, "r+")))

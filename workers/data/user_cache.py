@@ -1,0 +1,25 @@
+"""The implementation of `ctx.cache`: a program behaves the same on a cache hit and on a miss."""
+
+import random
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from workers.data.cache import Writer, cached_folder
+from workers.data.digests import code_digest
+from workers.data.seeding import GENERATOR_MONITOR, seed_sample
+
+
+def open_user_cache(code: Path, name: str, files: Sequence[Path], write: Writer, options: Mapping[str, Any]) -> Path:
+    """Return the folder that `write` fills. The program's source is part of the key, so edits take effect."""
+
+    def write_isolated(folder: Path) -> None:
+        seed_sample(0)
+        with GENERATOR_MONITOR.aside():
+            write(folder)
+
+    next_seed = random.getrandbits(64)
+    key = {"code": code_digest(code, "*.py"), "names": [file.name for file in files], "options": dict(options)}
+    folder = cached_folder(name, files, key, write_isolated)
+    seed_sample(next_seed)
+    return folder

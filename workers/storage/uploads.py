@@ -1,0 +1,112 @@
+"""Storage of data uploads: content-addressed files that arrive in chunks.
+
+An upload grows as `uploads/DIGEST.partial`, becomes `uploads/DIGEST` once it is verified, and moves to `data/DIGEST`
+when a job uses it. Only `uploads/` expires. The database has no part in this, so restoring a backup loses no data.
+"""
+
+import fcntl
+import hashlib
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import datetime, timedelta
+from pathlib import Path
+
+from workers.errors import StorageError, WorkerError
+from workers.messages.reason import Reason
+from workers.storage.folder import Storage
+
+MAX_UPLOAD_BYTES = 64 << 30
+MAX_CHUNK_BYTES = 16 << 20
+RESERVED_BYTES = 256 << 20
+"""Disk space that an upload must leave free."""
+EXPIRY = timedelta(days=3)
+
+
+class UploadRejected(WorkerError):
+    """An upload does not match its digest, or does not fit in the storage."""
+
+
+def data_key(digest: str) -> str:
+    """Return the storage key of an upload that a job uses."""
+    return f"data/{digest}"
+
+
+class UploadStore:
+    """The uploads in a storage. Several processes may work on the same upload."""
+
+    def __init__(self, storage: Storage) -> None:
+        self._storage, self._pending = storage, storage.place("uploads")
+
+    def find(self, digest: str) -> Path | None:
+        """Return the file of a complete upload, and postpone its expiry."""
+        with _reporting_errors(digest), suppress(FileNotFoundError):
+            os.utime(self._pending / digest)
+            return self._pending / digest
+        return None if self._storage.size(data_key(digest)) is None else self._storage.place(data_key(digest))
+
+    def read_status(self, digest: str) -> tuple[int, bool]:
+        """Return the number of bytes received, and whether the upload is complete."""
+        # Look in the order in which the file is renamed, so that a concurrent rename cannot hide it.
+        received = self._storage.size(f"uploads/{digest}.partial") or 0
+        if self.find(digest) is None:
+            return received, False
+        return self._storage.size(f"uploads/{digest}") or self._storage.size(data_key(digest)) or 0, True
+
+    def append(self, digest: str, size: int, offset: int, chunk: bytes) -> None:
+        """Append a chunk if it continues the upload, and verify the file once it has `size` bytes."""
+        path = self._pending / f"{digest}.partial"
+        with _reporting_errors(digest):
+            self._pending.mkdir(parents=True, exist_ok=True)
+            with path.open("a+b") as file:
+                fcntl.flock(file, fcntl.LOCK_EX)
+                if self.find(digest) is not None:
+                    path.unlink(missing_ok=True)
+                    return
+                if not (path.exists() and os.path.samestat(os.fstat(file.fileno()), path.stat())):
+                    return  # discarded while this request waited for the lock
+                if file.seek(0, os.SEEK_END) == offset:
+                    self._check_space(size - offset)
+                    file.write(chunk)
+                    file.flush()
+                    os.fsync(file.fileno())
+                if file.tell() >= size:
+                    file.seek(0)
+                    _publish(path, digest, hashlib.file_digest(file, "sha256").hexdigest())
+
+    def _check_space(self, needed: int) -> None:
+        if needed > (free := max(0, shutil.disk_usage(self._pending).free - RESERVED_BYTES)):
+            raise UploadRejected(f"the upload needs {needed} more bytes, but the storage has {free}; free disk space")
+
+    def retain(self, digest: str) -> None:
+        """Keep a complete upload permanently. Idempotent."""
+        target = self._storage.place(data_key(digest))
+        with _reporting_errors(digest):
+            target.parent.mkdir(exist_ok=True)
+            with suppress(FileNotFoundError):
+                (self._pending / digest).rename(target)
+            with target.open("rb") as file:
+                os.fsync(file.fileno())
+
+    def remove_expired(self, now: datetime) -> None:
+        """Delete incomplete and unused uploads that have been idle for EXPIRY."""
+        for path in self._pending.glob("*"):
+            with suppress(FileNotFoundError):
+                if path.stat().st_mtime < (now - EXPIRY).timestamp():
+                    path.unlink()
+
+
+def _publish(path: Path, digest: str, found: str) -> None:
+    if found != digest:
+        path.unlink()
+        raise UploadRejected(f"the data's SHA-256 is {found}, not {digest}; if it changed meanwhile, upload it again")
+    path.rename(path.with_name(digest))
+
+
+@contextmanager
+def _reporting_errors(digest: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StorageError(Reason.of("refused_write", key=data_key(digest), why=error)) from error
