@@ -19,7 +19,6 @@ from workers.compute.optimizers.sharding import Placement, shard_optimizer
 from workers.data.feed import Feed
 from workers.numerics.mesh import Mesh
 from workers.numerics.sampling import Sampling
-from workers.numerics.schedules import count_virtual_stages
 from workers.numerics.state import Array
 from workers.program import Program
 from workers.storage.folder import open_storage
@@ -33,7 +32,7 @@ def plan_stages(work: Work, program: Program, feed: Feed, sampling: Sampling) ->
     if layout.stages == 1:
         return (WHOLE,)
     # Cell costs depend on the tensor-parallel degree.
-    words = ("cut-into", layout.stages * count_virtual_stages(layout.schedule), layout.tensor, *layout.speeds)
+    words = ("cut-into", work.mesh.stage_count, layout.tensor, *layout.speeds)
     key = f"{folder(work.job)}/{'-'.join(map(str, words))}.json"
     batches = [*_fetch_each_size(program, feed, sampling)]
     return find_stages(program, batches, Mesh(layout, work.seat), open_storage(work.storage), key)

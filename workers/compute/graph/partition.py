@@ -71,7 +71,7 @@ def find_stages(
     cells = list(chain_of(program, "layout.stages").values())
     has_weights = [bool([*cell.get_parameters()]) for cell in cells]
     layout = mesh.layout
-    count = layout.stages * count_virtual_stages(layout.schedule)
+    count = mesh.stage_count
     if sum(has_weights) < count:
         raise ProgramError(Reason.of("refused_few_cells", stages=count, learning=sum(has_weights), cells=len(cells)))
     modes = capture_modes(program.network)
