@@ -249,19 +249,25 @@ class Client(Uploader):
         found: list[Any] = self._call("GET", f"{_job_path(job)}/{part}", params=query)["items"]
         return found
 
-    def export(self, job: str, target: Path, ckpt: bool = False, raw: bool = False) -> None:
-        """Write a job's archive to a file. With `raw`, the weights are as stored, with slices not merged."""
-        query = {"ckpt": ckpt} | ({"raw": True} if raw else {})  # older servers reject unknown parameters
-        self._download(f"{_job_path(job)}/export", target, **query)
+    def export(
+        self, job: str, target: Path, ckpt: bool = False, raw: bool = False, checkpoint: int | str | None = None
+    ) -> None:
+        """Write a job's archive to a file. With `raw`, the weights are as stored, with slices not merged.
 
-    def export_model(self, job: str, folder: Path | str, format: Literal["hf", "peft"] = "hf") -> None:
+        `checkpoint` is a step, "best" or "latest". All exports default to the best checkpoint if the job has one.
+        """
+        self._download(f"{_job_path(job)}/export", target, ckpt=ckpt, raw=raw or None, checkpoint=checkpoint)
+
+    def export_model(
+        self, job: str, folder: Path | str, format: Literal["hf", "peft"] = "hf", checkpoint: int | str | None = None
+    ) -> None:
         """Write a Hugging Face model with LoRA merged ("hf") or a LoRA adapter ("peft") to a new or empty folder."""
-        fill_folder(Path(folder), lambda path: self._download(f"{_job_path(job)}/export", path, format=format))
+        route = f"{_job_path(job)}/export"
+        fill_folder(Path(folder), lambda path: self._download(route, path, format=format, checkpoint=checkpoint))
 
-    def weights(self, job: str, target: Path, network: int | None = None) -> None:
-        """Write a job's newest weights as safetensors. `network` selects one of a script's networks, from 0."""
-        query = {} if network is None else {"network": network}
-        self._download(f"{_job_path(job)}/weights", target, **query)
+    def weights(self, job: str, target: Path, network: int | None = None, checkpoint: int | str | None = None) -> None:
+        """Write a job's weights as safetensors. `network` selects one of a script's networks, from 0."""
+        self._download(f"{_job_path(job)}/weights", target, network=network, checkpoint=checkpoint)
 
     def link(self) -> str:
         """Return a single-use login URL for the web UI, valid for two minutes."""

@@ -80,7 +80,8 @@ class Connection:
         return answer
 
     def _download(self, path: str, target: Path, **query: Any) -> None:
-        """Stream a response into a file."""
+        """Stream a response into a file. Parameters that are None are omitted, since older servers may reject them."""
+        query = {name: value for name, value in query.items() if value is not None}
         with self._translating_errors(), self._http.stream("GET", path, params=query, timeout=None) as answer:
             self._check_status(answer)
             with _replacing(target) as staging, staging.open("wb") as file:

@@ -36,7 +36,7 @@ from workers.numerics.grid import needs_grid
 from workers.numerics.sampling import split_evenly
 from workers.spec.model import JobFields
 from workers.storage.folder import FolderStorage
-from workers.storage.verifying import find
+from workers.storage.verifying import find, find_best_step
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.huggingface.metadata import load_metadata
 from workers.weights.reading import read_weights, write_files
@@ -294,9 +294,9 @@ def _archive_previous_run(scratch: Path) -> None:
 
 
 def _export_weights(scratch: Path, spec: dict[str, Any]) -> None:
-    """Write the final weights to the scratch folder, as `muster export` would."""
+    """Write the best or final weights to the scratch folder, as `muster export` would."""
     storage = FolderStorage(scratch / "storage")
-    if (checkpoint := find(storage, "local", None)) is None:
+    if (checkpoint := find(storage, "local", find_best_step(storage, "local"))) is None:
         return
     if (metadata := load_metadata(storage, "local")) is None:
         read_weights(storage, checkpoint).save(scratch / EXPORT_FOLDER)

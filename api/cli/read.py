@@ -224,6 +224,9 @@ def export(
         Literal["hf", "peft"] | None,
         typer.Option(help="write a folder: hf is a Hugging Face model with LoRA merged, peft is a LoRA adapter"),
     ] = None,
+    checkpoint: Annotated[
+        str | None, typer.Option(help="a step, best or latest (default: best if the job has one, else latest)")
+    ] = None,
     ckpt: Annotated[bool, typer.Option(help="include weights.ckpt in MindSpore's format")] = False,
     raw: Annotated[bool, typer.Option(help="weights as stored in the checkpoint, with slices not merged")] = False,
 ) -> None:
@@ -233,9 +236,9 @@ def export(
     path = target or Path(f"{job}-{format}" if format else f"{job}.zip")
     with connect() as client:
         if format:
-            client.export_model(job, path, format)
+            client.export_model(job, path, format, checkpoint)
         else:
-            client.export(job, path, ckpt, raw)
+            client.export(job, path, ckpt, raw, checkpoint)
     out.print(str(path), soft_wrap=True)
 
 

@@ -19,6 +19,8 @@ from service.settings import ROOT
 
 VENV = ROOT / ".venv-torch"
 WANTED = ("torch==2.13.0", "transformers==5.27.1", "peft==0.22.0", "numpy<2")
+WITHOUT_DEPENDENCIES = ("timm==1.0.32", "pillow==13.0.0")
+"""timm would install torchvision, which does not import beside a CPU build of PyTorch."""
 
 
 def python() -> Path:
@@ -36,6 +38,9 @@ def python() -> Path:
         size = sum(path.lstat().st_size for path in VENV.rglob("*") if path.is_file())
         sys.stdout.write(f"{VENV.name} takes {size / 1e6:.0f} MB on disk\n")
         marker.write_text(wanted)
+    for package in WITHOUT_DEPENDENCIES:
+        if not any(VENV.glob(f"lib/*/site-packages/{package.replace('==', '-')}.dist-info")):
+            subprocess.run([str(found), "-m", "pip", "install", "--quiet", "--no-deps", package], check=True)
     return found
 
 

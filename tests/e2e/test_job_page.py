@@ -13,9 +13,11 @@ from service.control.state.job import Phase
 from service.settings import ROOT
 from service.store.jobs import RankRow
 from tests.e2e.served import chromium, enter, served
+from tests.unit.api.test_model_export import create_job
 from tests.unit.api.test_profiles import end, running
 from workers.rank.trace import Mark, StepSpan, clock_events
 from workers.storage.profiles import put_part
+from workers.weights.huggingface.declaration import HuggingFace
 from workers.wire.activity import Activity
 
 pytestmark = [pytest.mark.browser]
@@ -34,6 +36,20 @@ def test_an_operator_changes_the_layout_on_the_jobs_page(tmp_path: Path) -> None
         expect(page.locator("#events")).to_contain_text("tensor=2, stages=2")
         wished = bench.user.get(f"/v1/jobs/{job}").json()["desired_layout"]
         assert (wished["tensor"], wished["stages"]) == (2, 2)
+
+
+def test_only_supported_model_formats_have_links(tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text("{}")
+    with served(tmp_path) as (bench, url), chromium() as browser:
+        page = enter(browser.new_page(locale="en"), bench.user, url)
+        job = create_job(bench, HuggingFace(tmp_path, lora_alpha=1), changed=["norm.weight"])
+        checkpoints = {"items": [{"number": 1, "step": 4, "at": utc_now().isoformat()}]}
+        page.route("**/checkpoints", lambda route: route.fulfill(json=checkpoints))
+        page.goto(f"{url}/jobs/{job}")
+        with page.expect_download() as download:
+            page.get_by_role("link", name="Hugging Face model").click()
+        assert download.value.suggested_filename == f"job-{job}-hf.zip"
+        expect(page.locator("#export-peft")).to_be_hidden()
 
 
 def test_a_paused_job_is_shown_as_paused(tmp_path: Path) -> None:

@@ -7,10 +7,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from api.client import Client
 from tests.e2e.served import NAME, served
 from workers.storage.checkpoint import Save, Saver
+from workers.weights.huggingface.declaration import HuggingFace
+from workers.weights.huggingface.metadata import resolve_metadata
 
 ROWS, COLUMNS = 50_001, 2000
 
@@ -54,3 +57,22 @@ def test_an_export_grows_the_process_by_at_most_200_mb(count, form, tmp_path, re
         growth = read_peak_bytes() - before
     assert growth <= 200e6
     assert sizes == pytest.approx([4 * ROWS * COLUMNS * count] * (1 + ("ckpt" in form)), rel=1e-4)
+
+
+@pytest.mark.endurance
+def test_merging_lora_grows_the_process_by_at_most_200_mb(tmp_path, request):
+    request.addfinalizer(lambda: shutil.rmtree(tmp_path))
+    (tmp_path / "config.json").write_text("{}")
+    shapes = {"q.weight": (ROWS, COLUMNS), "q.lora_A.weight": (8, COLUMNS), "q.lora_B.weight": (ROWS, 8)}
+    with served(tmp_path) as (bench, url), Client(url.replace(NAME, "127.0.0.1"), "u" * 64) as client:
+        client._http.headers["host"] = bench.host
+        job, state = bench.submit().json()["id"], {name: np.ones(shape, np.float32) for name, shape in shapes.items()}
+        saver = Saver(bench.storage, lambda *_: None)
+        saver.begin(Save(job, 4, 1, 0, 1, {}, stable=frozenset(state)), state)
+        saver.wait()
+        resolve_metadata(HuggingFace(tmp_path, lora_alpha=2), shapes, ()).store(bench.storage, job)
+        Path("/proc/self/clear_refs").write_text("5")
+        before = read_peak_bytes()
+        client.export_model(job, tmp_path / "model")
+        assert read_peak_bytes() - before <= 200e6
+    assert (load_file(tmp_path / "model" / "model.safetensors")["q.weight"] == 3).all()

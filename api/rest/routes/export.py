@@ -31,7 +31,7 @@ from workers.errors import ExportError, StorageError
 from workers.jobfolder import bundle
 from workers.storage.folder import Chunk
 from workers.storage.lineage import Checkpoint, files_folder
-from workers.storage.verifying import find
+from workers.storage.verifying import find, find_best_step
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.huggingface.metadata import ModelFormat, load_metadata
 from workers.weights.reading import Weights, read_weights
@@ -41,6 +41,10 @@ PAGE = 50_000
 BINARY = "application/octet-stream"
 DESCRIBED = describe_response("application/zip", "A zip archive")
 WEIGHTS = describe_response(BINARY, "safetensors, or a MindSpore checkpoint")
+Choice = Annotated[
+    str | None,
+    Query(pattern="^(best|latest|[0-9]{1,15})$", description="a step, best or latest (default: best, if there is one)"),
+]
 
 
 @router.get("/v1/jobs/{job}/export", response_class=FileResponse, responses=DESCRIBED)
@@ -52,6 +56,7 @@ def export(
     format: Annotated[
         ModelFormat | None, Query(description="instead, a Hugging Face model with LoRA merged, or a peft adapter")
     ] = None,
+    checkpoint: Choice = None,
 ) -> FileResponse:
     """Download a zip with the job's spec, generations, events, epochs, metrics, weights and script output files."""
     shown = jsonable_encoder(back.queries.job(job))
@@ -59,9 +64,12 @@ def export(
         raise Problem(409, f"format is {format}, which cannot be combined with ckpt or raw; remove one")
     with _export_lock(back), _create_temporary(job) as made:
         if format is None:
-            _write_archive(made, back, job, shown, has_ckpt=ckpt, raw=raw)
+            entry = _select_checkpoint(back, job, checkpoint)
+            found = None if entry is None else read_weights(back.storage, entry, raw=raw)
+            _write_archive(made, back, job, shown, found, has_ckpt=ckpt)
         else:
-            _write_folder(made, encode_folder(back.storage, _require_checkpoint(back, job), shown["spec"], format))
+            entry = _require_checkpoint(back, job, checkpoint)
+            _write_folder(made, encode_folder(back.storage, entry, shown["spec"], format))
     name = "-".join(filter(None, (shown["name"], job, format)))
     return TemporaryResponse(made, media_type="application/zip", filename=f"{name}.zip")
 
@@ -80,11 +88,12 @@ def weights(
     back: Back,
     ckpt: Annotated[bool, Query(description="as MindSpore's .ckpt")] = False,
     network: Annotated[int | None, Query(ge=0, description="which of a script's networks, counted from 0")] = None,
+    checkpoint: Choice = None,
 ) -> Response:
-    """Download the weights of the job's latest checkpoint, as safetensors by default."""
+    """Download the weights of the job's best or latest checkpoint, as safetensors by default."""
     shown = back.queries.job(job)
     with _export_lock(back), _create_temporary(job) as made:
-        found = read_weights(back.storage, _require_checkpoint(back, job))
+        found = read_weights(back.storage, _require_checkpoint(back, job, checkpoint))
         count = len(found.index.networks)
         if network is not None and network >= count:
             raise Problem(404, f"network is {network}, but the networks of job {job} are numbered 0 to {count - 1}")
@@ -138,13 +147,13 @@ class TemporaryResponse(FileResponse):
             Path(self.path).unlink()
 
 
-def _write_archive(target: Path, back: Backend, job: str, shown: Any, *, has_ckpt: bool, raw: bool) -> None:
+def _write_archive(target: Path, back: Backend, job: str, shown: Any, found: Weights | None, *, has_ckpt: bool) -> None:
     with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr("job.json", json.dumps(shown, indent=2))
         for part in ("generations", "events", "epochs", "checkpoints"):
             archive.writestr(f"{part}.json", json.dumps(jsonable_encoder(_rows(back, job, part)), indent=2))
         _add_stream(archive, "metrics.csv", map(str.encode, _csv(back, job)), zipfile.ZIP_DEFLATED)
-        if (found := _read_newest(back, job, raw=raw)) is not None:
+        if found is not None:
             _add_weights(archive, found, has_ckpt=has_ckpt)
         for name, path in _find_output_files(back, job, shown["spec"]):
             archive.write(path, f"files/{name}")
@@ -213,13 +222,18 @@ def _add_weights(archive: zipfile.ZipFile, found: Weights, *, has_ckpt: bool) ->
             _add_stream(archive, f"{name}.ckpt", found.encode(origins, ckpt=True), zipfile.ZIP_STORED)
 
 
-def _require_checkpoint(back: Backend, job: str) -> Checkpoint:
-    if (found := find(back.storage, job, None)) is None:
+def _require_checkpoint(back: Backend, job: str, choice: str | None) -> Checkpoint:
+    if (found := _select_checkpoint(back, job, choice)) is None:
         raise Problem(404, f"job {job} has saved no weights yet; `muster checkpoint {job}` requests a checkpoint")
     return found
 
 
-def _read_newest(back: Backend, job: str, *, raw: bool = False) -> Weights | None:
-    """Return the weights of the newest checkpoint, or None if there is no checkpoint."""
-    entry = find(back.storage, job, None)
-    return None if entry is None else read_weights(back.storage, entry, raw=raw)
+def _select_checkpoint(back: Backend, job: str, choice: str | None) -> Checkpoint | None:
+    """Return the chosen checkpoint. Only the latest may be absent: another is never replaced silently."""
+    best = find_best_step(back.storage, job)
+    if choice == "best" and best is None:
+        raise Problem(404, f"job {job} has no best checkpoint; that needs keep_best and a finite evaluation")
+    step = best if choice is None or choice == "best" else None if choice == "latest" else int(choice)
+    if (found := find(back.storage, job, step)) is None and step is not None:
+        raise Problem(404, f"job {job} has no intact checkpoint of step {step}; choose another step, or latest")
+    return found

@@ -127,6 +127,18 @@ def test_a_refused_export_leaves_no_folder(bench, client, base, tmp_path):
         assert {"format": "peft"} not in bench.user.get(f"/v1/jobs/{job}/export/formats").json()["items"]
 
 
+@pytest.mark.slow
+def test_the_best_checkpoint_is_the_default(bench, client, base, tmp_path):
+    job = create_job(bench, HuggingFace(base, lora_alpha=3))
+    for missing in ("best", 5):
+        assert bench.user.get(f"/v1/jobs/{job}/export?checkpoint={missing}").status_code == 404
+    for step in (6, 8):
+        save(bench, job, step, monitor={"best": {"step": 6}})
+    for choice, step in ((None, 6), ("best", 6), ("latest", 8), (4, 4)):
+        client.export_model(job, tmp_path / str(choice), checkpoint=choice)
+        assert read_json(tmp_path / str(choice), "muster")["step"] == step
+
+
 @pytest.mark.parametrize("size", [1, 4, 7, 15])
 def test_merging_handles_chunks_that_split_rows(size):
     merged = merge_adapter({name: open_lazily(value, size) for name, value in TENSORS.items()}, 3.0)
