@@ -97,18 +97,22 @@ def _parse_pair(record: Record) -> list[Message]:
     default = find_field(record, ("input",)) or ("instruction" if "output" in record else "prompt")
     prompt = _select_field(record, PROMPT_FIELDS, default)
     answer = _select_field(record, ANSWER_FIELDS, "completion" if prompt == "prompt" else "output")
-    if _holds_messages(record.require(prompt)):
+    if is_chat := _holds_messages(record.require(prompt), may_be_serialized=True):
         messages = _parse_messages(record, prompt)
         messages = [item | {"weight": 0} if item["role"] == "assistant" else item for item in messages]
     else:
         texts = [record.text(name) for name in PROMPT_FIELDS + INPUT_FIELDS if find_field(record, (name,))]
         messages = [{"role": "user", "content": "\n".join(dict.fromkeys(texts))}]
-    if _holds_messages(record.require(answer)):
+    if _holds_messages(record.require(answer), may_be_serialized=is_chat):
         return messages + _parse_messages(record, answer)
     return [*messages, {"role": "assistant", "content": record.text(answer)}]
 
 
-def _holds_messages(value: Any) -> bool:
+def _holds_messages(value: Any, may_be_serialized: bool) -> bool:
+    """Return whether a value is a list of messages. A table stores such a list as a string."""
+    if may_be_serialized and isinstance(value, str) and value.startswith("[{"):
+        items = _deserialize(value)
+        return _holds_messages(items, False) and all(item.keys() >= {"role", "content"} for item in items)
     return isinstance(value, list) and all(isinstance(item, dict) for item in value)
 
 

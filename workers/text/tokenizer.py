@@ -79,18 +79,21 @@ class Tokenizer:
     def encode_text(self, chunks: Iterable[str]) -> Iterator[list[int]]:
         """Tokenize a document incrementally, and add BOS and EOS unless it has them. Blank text has no tokens."""
         eos = self._backend.token_to_id(self.special_tokens.get("eos_token", ""))
-        context, last = "", None
+        last = None
         for segment in _split_segments(chunks):
-            # The preceding newline absorbs the space that SentencePiece tokenizers prepend to their input.
-            encoding = self._backend.encode(context + segment)
-            skipped = bisect_right(encoding.offsets, 1, key=lambda offset: offset[1]) if context else 0
-            ids = encoding.ids[skipped:]
+            ids = self._backend.encode(segment).ids if last is None else self._encode_continuation(segment)
             if last is None and ids[: len(self.prefix)] != self.prefix:
                 yield self.prefix
             yield ids
-            context, last = "\n" if segment.endswith("\n") else "", ids[-1] if ids else last
+            last = ids[-1] if ids else last
         if eos is not None and last not in (None, eos):
             yield [eos]
+
+    def _encode_continuation(self, segment: str) -> list[int]:
+        """Encode after a temporary newline, which absorbs the space that SentencePiece tokenizers prepend."""
+        newline, ids = self._backend.encode("\n").ids, self._backend.encode("\n" + segment).ids
+        is_separate = ids[: len(newline)] == newline
+        return list(ids[len(newline) :] if is_separate else self._backend.encode(segment).ids)
 
     def decode(self, ids: Sequence[int]) -> str:
         """Return the text of token ids, including special tokens."""

@@ -79,6 +79,13 @@ def test_invalid_records_name_the_field(fields, code, field):
         parse(fields)
 
 
+def test_serialized_messages_are_parsed_but_a_json_answer_stays_text():
+    prompt, completion = json.dumps(MESSAGES[:3]), json.dumps(MESSAGES[3:])
+    assert parse({"prompt": prompt, "completion": completion}) == Conversation(MESSAGES, [False, True])
+    text = '[{"role": "admin"}]'
+    assert parse({"prompt": text, "completion": completion}).messages == chat(text, completion)["messages"]
+
+
 def test_answers_and_end_of_turn_tokens_are_trained_with_one_bos(model):
     assert render(model, chat("好", "好", "<assistant>x<end>", " 😀 <end> ", "unanswered")) == (
         "<s><user>好<end>\n<assistant>«好<end>»\n<user><assistant>x<end><end>\n<assistant>« 😀 <end> <end>»\n"

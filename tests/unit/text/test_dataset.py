@@ -4,7 +4,7 @@ import hashlib
 
 import numpy as np
 import pytest
-from tokenizers import Tokenizer
+from tokenizers import Tokenizer, models, normalizers
 
 from tests.messages import has_code, pattern
 from tests.unit.text.conftest import TEMPLATE, chat, write_records
@@ -85,6 +85,16 @@ def test_plain_text_predicts_every_token_once(ctx, model, tmp_path, monkeypatch)
     for path in ("a.txt", write_records(tmp_path, {"text": f"<s>{text}</s>"})):
         ids, _, labels = np.concatenate(list(ctx.text_dataset(path, model, length=13).train), axis=1)
         assert [ids[0], *labels[labels >= 0]] == reference.encode(text + "</s>").ids
+
+
+def test_segments_get_no_extra_sentencepiece_prefix(tmp_path, monkeypatch):
+    monkeypatch.setattr(tokenizer, "SEGMENT_CHARACTERS", 9)
+    reference = Tokenizer(models.BPE({"▁": 0, "a": 1, "\n": 2, "▁a": 3}, [("▁", "a")]))
+    reference.normalizer = normalizers.Sequence([normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")])
+    reference.save(str(tmp_path / "tokenizer.json"))
+    text = "aa a\n" * 4 + "aa " * 9 + "a" * 20
+    segments = tokenizer.Tokenizer(tmp_path).encode_text([text])
+    assert [token for ids in segments for token in ids] == reference.encode(text).ids
 
 
 def test_a_flat_array_is_cut_into_complete_windows(ctx, tmp_path):

@@ -11,7 +11,7 @@ import pytest
 from tests.messages import pattern
 from workers.errors import ProgramError
 from workers.text.readers import decoding
-from workers.text.readers.files import read_records
+from workers.text.readers.files import detect_format, read_records
 
 pytestmark = pytest.mark.slow
 ROWS = [{"text": '你好，世界; "a", b\n\tc\u2028d 😀', "label": "007"}, {"text": " 这是第二行 ", "label": "NA"}]
@@ -61,6 +61,11 @@ def test_chunk_boundaries_change_neither_records_nor_lines(tmp_path, monkeypatch
 def test_gb18030_is_detected_after_a_long_ascii_start(tmp_path):
     content = json.dumps({"text": "a" * 200_000, "label": 1}) + "\n" + LINES
     assert read(tmp_path, "a.jsonl", content.encode("gb18030"))[1:] == ROWS
+
+
+def test_a_sentence_with_field_names_is_not_a_header(tmp_path):
+    (path := tmp_path / "a.txt").write_text("Each row has an id, text, label, and date.\n")
+    assert detect_format(path, ("text", "label")) == "text"
 
 
 def test_unquoted_tsv_keeps_its_quotes(tmp_path):

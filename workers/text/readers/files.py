@@ -63,7 +63,9 @@ def detect_format(path: Path, known: Collection[str] = ()) -> str:
         start = next(read_chunks(path, is_probe=True), "")
     if JSON_START.match(start):
         return "json"
-    if sum(name.strip('" ') in known for name in re.split("[\t,;]", start.partition("\n")[0].lower())) >= 2:
+    names = [name.strip('" ') for name in re.split("[\t,;]", start.partition("\n")[0].lower())]
+    is_sentence = any(name.count(" ") > 1 for name in names)
+    if sum(name in known for name in names) >= 2 and not is_sentence:
         return "table"
     if suffix not in SUFFIXES:
         raise ProgramError(Reason.of("text_format", file=path.name, format=repr(suffix)))
