@@ -57,6 +57,7 @@ nav:
       - architecture.md
       - decisions/numbers.md
       - decisions/samples.md
+      - decisions/text.md
       - decisions/threads.md
       - decisions/layouts.md
       - decisions/blocks.md
