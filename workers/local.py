@@ -36,6 +36,7 @@ from workers.numerics.grid import needs_grid
 from workers.numerics.sampling import split_evenly
 from workers.spec.model import JobFields
 from workers.storage.folder import FolderStorage
+from workers.storage.lineage import Checkpoint, read_lineage, retire
 from workers.storage.verifying import find, find_best_step
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.huggingface.metadata import load_metadata
@@ -151,11 +152,26 @@ class LocalRun:
                 else:
                     rank.records.extend(message)
                 self.changed.notify_all()
+            if not isinstance(message, RankReport) and any(record.kind == "checkpoint" for record in message):
+                self._retire_checkpoints(rank)
         ended = rank.process.wait()
         self._forward_output(rank, is_over=True)
         with self.changed:
             rank.exit = ended
             self.changed.notify_all()
+
+    def _retire_checkpoints(self, rank: LocalRank) -> None:
+        """Apply `checkpoint.keep` to a job that saves at every improvement. Other local runs keep all checkpoints."""
+        if self.spec.keep_best is self.spec.early_stopping is None:
+            return
+        storage = FolderStorage(self.scratch / "storage")
+        try:
+            saved = [entry for entry in read_lineage(storage, "local") if isinstance(entry, Checkpoint)]
+            for entry in saved[: -self.spec.checkpoint.keep]:
+                if entry.step != saved[-1].best_step:
+                    retire(storage, "local", entry.number)
+        except (OSError, WorkerError) as error:
+            self.wrote(self.ranks.index(rank), f"Muster: cannot delete old checkpoints: {error}")
 
     def _forward_output(self, rank: LocalRank, *, is_over: bool = False) -> None:
         """Forward the rank's new output lines."""

@@ -12,6 +12,7 @@ from service.control.lifecycle.draft import Decision
 from service.control.state.job import Phase
 from service.settings import ROOT
 from service.store.jobs import RankRow
+from tests.builders import live
 from tests.e2e.served import chromium, enter, served
 from tests.unit.api.test_model_export import create_job
 from tests.unit.api.test_profiles import end, running
@@ -19,6 +20,7 @@ from workers.rank.trace import Mark, StepSpan, clock_events
 from workers.storage.profiles import put_part
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.wire.activity import Activity
+from workers.wire.reports import Record
 
 pytestmark = [pytest.mark.browser]
 
@@ -62,6 +64,20 @@ def test_a_paused_job_is_shown_as_paused(tmp_path: Path) -> None:
             expect(page.locator(".pill")).to_have_text("paused")
         page.get_by_role("button", name="Resume").click()
         expect(page.locator(".pill")).to_have_text("waiting")
+
+
+def test_an_early_stop_and_the_best_checkpoint_are_shown(tmp_path):
+    with served(tmp_path) as (bench, url), chromium() as browser:
+        page = enter(browser.new_page(locale="en"), bench.user, url)
+        job, stores = bench.submit(early_stopping={"patience": 2}).json()["id"], bench.lead()
+        result = {"stopped_early": True, "best": {"step": 12345, "metric": "eval_loss", "value": 0.25}}
+        stored = stores.jobs.load(job)
+        ended = replace(stored.snapshot.job, phase=Phase.SUCCEEDED, generation=1, steps_total=20000, result=result)
+        stores.jobs.commit(stored, Decision(ended, live(), ()), utc_now())
+        stores.bulk.keep(job, [Record("checkpoint", 1, 12345, "", 1.0)], utc_now())
+        page.goto(f"{url}/jobs/{job}")
+        expect(page.locator("#facts")).to_contain_text(re.compile("Stopped early.*Step 12345, eval_loss 0.25"))
+        expect(page.locator("#checkpoints")).to_contain_text("12345 (best)")
 
 
 def test_a_profile_is_asked_for_drawn_and_downloaded_on_the_jobs_page(tmp_path: Path) -> None:

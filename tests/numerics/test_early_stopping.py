@@ -18,7 +18,7 @@ from workers.local_spec import LocalFailed, read_spec
 from workers.numerics.audit import expected_ledger
 from workers.numerics.state import sha256_of
 from workers.storage.folder import FolderStorage
-from workers.storage.lineage import seal
+from workers.storage.lineage import read_lineage, seal
 from workers.storage.verifying import find
 from workers.wire.frames import send_frame
 from workers.wire.protocol import Layout, Plan, Restore, encode
@@ -85,11 +85,14 @@ def test_the_job_stops_where_the_reference_does(baseline):
 
 
 def test_keep_best_alone_evaluates_each_epoch_and_trains_to_the_end(tmp_path):
-    ended = train(MONITORED, 1, tmp_path, evaluate_every=0, keep_best={"metric": "loss", "mode": "max"})
+    spec = {"keep_best": {"metric": "loss"}, "checkpoint": {"keep": 1}}
+    ended = train(MONITORED, 1, tmp_path, evaluate_every=0, steps=20, **spec)
     losses = collect_metrics(ended.records)["eval_loss"]
-    assert [*losses] == [*range(3, 50, 3), 50]
+    assert [*losses] == [*range(3, 20, 3), 20]
     assert not ended.result.stopped_early
-    assert ended.result.best.step == ended.reports[0].metrics["best_step"] == max(losses, key=losses.get)
+    assert ended.result.best.step == ended.reports[0].metrics["best_step"] == min(losses, key=losses.get)
+    kept = read_lineage(FolderStorage(tmp_path / "storage"), "local")
+    assert [entry.step for entry in kept] == [ended.result.best.step, 20]
 
 
 def test_an_evaluation_that_only_some_ranks_completed_counts_once(tmp_path, baseline):

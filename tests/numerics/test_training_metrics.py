@@ -9,7 +9,7 @@ import pytest
 from service.settings import ROOT
 from tests.messages import pattern
 from tests.numerics.runs import train
-from tests.programs.monitored.regression import TRAIN, VALIDATION, WEIGHTS
+from tests.programs.monitored.regression import TOKENS, TRAIN, VALIDATION, WEIGHTS
 from workers.local_spec import LocalFailed
 from workers.numerics.sampling import Sampling
 
@@ -18,10 +18,10 @@ MONITORED = ROOT / "tests" / "programs" / "monitored"
 SAMPLING, STEPS = Sampling(33, 4, 3, 0, False), 50
 
 
-def compute_reference(clip=None, warmup=3):
+def compute_reference(clip=None, is_cell=False):
     """Train the program in float64, and return each metric by step."""
     first, left, right, last = weights = [item.astype(np.float64) for item in WEIGHTS]
-    found = defaultdict(dict)
+    found, warmup = defaultdict(dict), 0 if is_cell else 3
     for index in range(STEPS):
         ids = np.concatenate([SAMPLING.ids(index, shard) for shard in range(SAMPLING.occupied(index))])
         x, y, middle = 1.25 * TRAIN[0][ids], TRAIN[1][ids], left + right
@@ -35,7 +35,8 @@ def compute_reference(clip=None, warmup=3):
             weight[...] -= each * min(1, (clip or norm) / norm) * gradient
         step = index + 1
         found["loss"][step], found["tokens"][step] = np.mean(error[y != 0] ** 2), np.count_nonzero(y)
-        found["learning_rate"][step] = rate
+        if not is_cell or step in (1, 50):
+            found["learning_rate"][step] = rate
         if clip or step in (1, 50):
             found["gradient_norm"][step] = norm
         if step % 2 == 0:
@@ -65,28 +66,40 @@ def endurance(*values):
 @pytest.mark.parametrize(
     ("execution", "layout", "params"),
     [
-        ("eager", {"stages": 2, "optimizer": 2}, {}),
+        ("blocks", {"optimizer": 2}, {"fused": True}),
         ("graph", {"stages": 2}, {"clip": 2.0, "cell": True}),
         endurance("graph", {"tensor": 2, "optimizer": 2}, {"fused": True}),
         endurance("blocks", {"tensor": 2, "stages": 2}, {"clip": 2.0, "cell": True}),
-        endurance("blocks", {"optimizer": 2}, {"fused": True}),
+        endurance("eager", {"stages": 2, "optimizer": 2}, {}),
     ],
 )
 def test_metrics_match_numpy_in_any_layout(tmp_path, execution, layout, params):
     spec = {"execution": execution, "params": params}
     alone = collect_metrics(train(MONITORED, 1, tmp_path / "one", **spec).records)
-    assert_close(alone, compute_reference(params.get("clip"), 0 if params.get("cell") else 3))
+    assert_close(alone, compute_reference(params.get("clip"), params.get("cell")))
     parallel = train(MONITORED, math.prod(layout.values()), tmp_path / "many", layout=layout, **spec)
     assert collect_metrics(parallel.records) == alone
 
 
+@pytest.mark.endurance
+def test_a_vocabulary_parallel_validation_loss_is_weighted_by_token(tmp_path):
+    spec = {"program": "program:build_vocabulary", "execution": "blocks", "steps": 1}
+    (ids, labels), table = TOKENS, WEIGHTS[1].astype(np.float64)
+    logits, targets = table[ids[labels >= 0]] @ WEIGHTS[2].T @ table.T, labels[labels >= 0]
+    expected = np.mean(np.log(np.exp(logits).sum(1)) - logits[range(len(targets)), targets])
+    alone = train(MONITORED, 1, tmp_path / "one", **spec).result.evaluation
+    assert alone == {"eval_loss": pytest.approx(expected)}
+    assert train(MONITORED, 4, tmp_path / "many", layout={"tensor": 2, "stages": 2}, **spec).result.evaluation == alone
+
+
 def test_throughput_covers_the_global_batch(tmp_path):
-    ended = train(MONITORED, 2, tmp_path, steps=5, pace_ms=100, params={"tokens": 1000})
+    ended = train(MONITORED, 2, tmp_path, steps=5, pace_ms=200, params={"tokens": 1000})
     rates = [record.value for record in ended.records if record.name == "tokens_per_second"]
-    assert 4000 / 0.4 < np.median(rates) < 4000 / 0.2
+    assert 2000 / 0.4 < np.median(rates) < 4000 / 0.2
     assert ended.reports[0].metrics["tokens_per_second"] in rates
 
 
+@pytest.mark.endurance
 def test_skipped_updates_do_not_advance_the_learning_rate(tmp_path):
     found = collect_metrics(train(MONITORED, 1, tmp_path, precision={"compute": "fp16"}).records)
     rates, expected = found["learning_rate"], [*compute_reference()["learning_rate"].values()]

@@ -12,13 +12,13 @@ from workers.wire.headers import Header, ShardRecord
 from workers.wire.protocol import Plan
 
 EVALUATION_PREFIX = "eval_"
-GRADIENT_NORM_INTERVAL = 50
-"""Steps between gradient norms that only the metric needs. Each takes a pass over all gradients."""
+SAMPLING_INTERVAL = 50
+"""Steps between costly metrics: the norm of unclipped gradients, and the learning rate of a schedule cell."""
 
 
-def is_norm_due(index: int) -> bool:
-    """Return whether the step with this zero-based index reports its gradient norm even without clipping."""
-    return index == 0 or (index + 1) % GRADIENT_NORM_INTERVAL == 0
+def is_sampled_step(index: int) -> bool:
+    """Return whether the step with this zero-based index reports the costly metrics."""
+    return index == 0 or (index + 1) % SAMPLING_INTERVAL == 0
 
 
 def sum_tokens(records: tuple[ShardRecord, ...]) -> float | None:

@@ -24,7 +24,7 @@ from workers.numerics.metrics import (
     check_finite_losses,
     check_nonzero_weight,
     collect_records,
-    is_norm_due,
+    is_sampled_step,
     sum_tokens,
 )
 from workers.numerics.state import Array, State
@@ -305,7 +305,7 @@ class Trainer:
 
     def _measure_update(self) -> UpdateStats:
         # Ranks of earlier releases would not send their part of the norm.
-        return self.step.measure_update(needs_norm=is_norm_due(self.state.step) and not self.work.legacy_numerics)
+        return self.step.measure_update(is_sampled=is_sampled_step(self.state.step) and not self.work.legacy_numerics)
 
     def _apply(self, plan: Plan, records: tuple[ShardRecord, ...], share: Callable[[], None] = lambda: None) -> None:
         sampling, index = self.step.sampling, self.state.step

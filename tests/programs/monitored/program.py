@@ -3,7 +3,7 @@
 import mindspore as ms
 from interruptions import install_faults
 from mindspore import Tensor, nn
-from regression import TRAIN, VALIDATION, WEIGHTS
+from regression import TOKENS, TRAIN, VALIDATION, WEIGHTS
 
 
 class Gain(nn.Cell):
@@ -35,4 +35,17 @@ def build(ctx):
         evaluate=ctx.Evaluation(VALIDATION) if ctx.params.get("evaluate", True) else None,
         clip_norm=ctx.params.get("clip"),
         count_tokens=lambda x, labels: ctx.params.get("tokens", (labels != 0).sum()),
+    )
+
+
+def build_vocabulary(ctx):
+    table = [ms.Parameter(Tensor(rows)) for rows in (WEIGHTS[1][:3], WEIGHTS[1][3:])]
+    return ctx.Program(
+        network=nn.SequentialCell(
+            ctx.VocabEmbedding(table), Gain(), nn.Dense(7, 7, Tensor(WEIGHTS[2]), has_bias=False)
+        ),
+        loss=ctx.VocabCrossEntropy(table),
+        optimizer=lambda parameters: ctx.AdamW(parameters, 0.0),
+        dataset=TOKENS,
+        evaluate=ctx.Evaluation(TOKENS),
     )

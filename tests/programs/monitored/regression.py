@@ -13,3 +13,5 @@ def make_samples(count, slope):
 
 
 TRAIN, VALIDATION = make_samples(33, 1.0), make_samples(17, 0.3)
+TOKENS = random.integers(0, 7, (17, 5), np.int32), random.choice(np.int32([-100, -100, *range(7)]), (17, 5))
+TOKENS[1][3:6] = -100  # a whole micro-batch without labels

@@ -221,12 +221,12 @@ class Step:
         """Discard metrics that user code recorded outside a step, such as during evaluation."""
         self._context.take_metrics()
 
-    def measure_update(self, *, needs_norm: bool = False) -> UpdateStats:
-        """Return this rank's statistics for the next update. Clipping and loss scaling always need the norm."""
+    def measure_update(self, *, is_sampled: bool = False) -> UpdateStats:
+        """Return this rank's statistics for the next update. `is_sampled` adds those that only metrics need."""
         model = self.model
-        needs_norm |= model.program.clip_norm is not None or model.scaler is not None
+        needs_norm = is_sampled or model.program.clip_norm is not None or model.scaler is not None
         squares = {name: square_sum(gradient) for name, gradient in model.gradients.items()} if needs_norm else {}
-        return UpdateStats(squares, model.read_learning_rate())
+        return UpdateStats(squares, model.read_learning_rate(is_sampled))
 
     def apply(self, step: int = 0, stats: UpdateStats | None = None) -> None:
         """Apply the reduced buffers and gradients. `stats` covers all partitions, and defaults to this rank's."""

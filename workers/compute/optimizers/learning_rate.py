@@ -2,7 +2,9 @@
 
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 
+import mindspore as ms
 from mindspore import Parameter, Tensor, nn
 from mindspore.nn.optim.optimizer import _ConvertToCell, _IteratorLearningRate
 
@@ -13,28 +15,29 @@ from workers.compute.optimizers.sharding import RankOptimizer
 from workers.numerics.state import Array
 
 log = logging.getLogger(__name__)
-Reader = Callable[[], float | None]
+Reader = Callable[[bool], float | None]
 
 
 def create_rate_reader(update: RankOptimizer, state: Mapping[str, Parameter], views: Mapping[str, Array]) -> Reader:
     """Return a function that reads the learning rate of the first weight's next update.
 
     It returns None on the ranks that do not update that weight, and if the rate cannot be read without side effects.
+    A schedule cell is slow to call, and is evaluated only if the function's argument `is_sampled` is set.
     """
     keys = {id(item): key for key, item in state.items()}
     rate, counter = _find_rate(update)
     if isinstance(rate, _ConvertToCell):
         rate = rate.learning_rate
     if id(rate) in keys and rate.size == 1:
-        return lambda: float(views[keys[id(rate)]].item())
+        return lambda is_sampled: float(views[keys[id(rate)]].item())
     if id(counter) not in keys or not isinstance(rate, nn.Cell):
-        return lambda: None
+        return lambda is_sampled: None
     step = keys[id(counter)]
     if isinstance(rate, _IteratorLearningRate):
         table = keys[id(rate.learning_rate)]
-        return lambda: float(views[table].take(views[step].item(), mode="clip"))
+        return lambda is_sampled: float(views[table].take(views[step].item(), mode="clip"))
     schedule = _Schedule(rate, {*keys, *map(id, update.scratch)})
-    return lambda: schedule.evaluate(views[step])
+    return lambda is_sampled: schedule.evaluate(views[step]) if is_sampled else None
 
 
 def _find_rate(update: RankOptimizer) -> tuple[Parameter | nn.Cell, Parameter]:
@@ -53,15 +56,18 @@ class _Schedule:
     """Evaluates a schedule cell outside the update, unless it has parameters, which an extra call might change."""
 
     def __init__(self, cell: nn.Cell, known: set[int]) -> None:
-        fingerprint = Fingerprint(known)
-        fingerprint.add(cell)
-        self._cell = None if fingerprint.parameters else cell
+        self._cell, self._known = cell, known
+        self._is_callable: bool | None = None
 
     def evaluate(self, step: Array) -> float | None:
         try:
-            with without_jit():
-                return None if self._cell is None else float(self._cell(Tensor(step)).asnumpy().item())
+            if self._is_callable is None:
+                fingerprint = Fingerprint(self._known)
+                fingerprint.add(self._cell)
+                self._is_callable = not fingerprint.parameters
+            with nullcontext() if ms.get_context("mode") == ms.GRAPH_MODE else without_jit():
+                return float(self._cell(Tensor(step)).asnumpy().item()) if self._is_callable else None
         except Exception:  # a custom optimizer may call its schedule differently, and a metric must not fail the job
             log.warning("learning_rate is not reported: the schedule fails outside the optimizer", exc_info=True)
-            self._cell = None
+            self._is_callable = False
             return None
