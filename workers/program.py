@@ -119,6 +119,7 @@ class Context:
         self.make_adamw: Callable[..., Any] | None = None
         """The factory behind `AdamW`, set by the rank."""
         self.make_binding: Callable[[str, Sequence[Any], int], None] | None = None
+        self.make_digest: Callable[[Sequence[Path]], str] | None = None
         self.make_cache: Callable[..., Path] | None = None
         self.data_paths: Mapping[str, str] = {}
         """In a local run, the paths of the spec's `data` by name. On the service, the files are in the code folder."""
@@ -285,10 +286,17 @@ class Context:
         change. `options` defaults to the job's params and seed.
         """
         assert self.make_cache is not None, "only a rank calls `build`"
-        names = map(str, [files] if isinstance(files, str | Path) else files)
-        paths = [Path(item if os.path.isabs(item) else str(self.asset(item))) for item in names]
         options = {"params": self.params, "seed": self.seed} if options is None else options
-        return Asset(self.make_cache(name, paths, write, options))
+        return Asset(self.make_cache(name, self._locate(files), write, options))
+
+    def digest(self, files: Files) -> str:
+        """Return a SHA-256 of the contents of files or folders. For one file, it equals `sha256sum`."""
+        assert self.make_digest is not None, "only a rank calls `build`"
+        return self.make_digest(self._locate(files))
+
+    def _locate(self, files: Files) -> list[Path]:
+        names = map(str, [files] if isinstance(files, str | Path) else files)
+        return [Path(item if os.path.isabs(item) else str(self.asset(item))) for item in names]
 
     def metric(self, name: str, value: float, weight: float = 1.0) -> None:
         """Add a value to a metric of the current micro-batch. Each step reports the weighted mean.

@@ -16,6 +16,7 @@ from workers.compute.loading.user_modules import apply_python_path, step_aside
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.tensor_parallel import vocabulary
 from workers.compute.tensor_parallel.sums import Sum
+from workers.data.cache import digest_files
 from workers.data.dataset import as_indexable
 from workers.data.seeding import install_seeding
 from workers.data.user_cache import open_user_cache
@@ -60,6 +61,7 @@ def build(entry: str, code: Path, context: Context, tp_group: TensorParallelGrou
     seed_everything(context.seed)
     context.make_binding = bind_weight
     context.text_loader = loader
+    context.make_digest = digest_files
     context.make_cache = partial(open_user_cache, code)
     context.vocabulary = vocabulary
     context.make_adamw = AdamW
