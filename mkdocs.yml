@@ -31,6 +31,7 @@ nav:
       - guides/memory.md
       - guides/planning.md
       - guides/pretrained.md
+      - guides/classifiers.md
       - guides/export.md
       - guides/operations.md
       - guides/cluster.md

@@ -1,0 +1,75 @@
+"""Computes the logits of an exported BERT with transformers, and of a ResNet with timm. Launched by torch_run."""
+
+import argparse
+import importlib
+import json
+import sys
+from pathlib import Path
+from types import ModuleType
+from unittest.mock import MagicMock
+
+import numpy as np
+import torch
+from transformers import AutoModel, AutoModelForSequenceClassification
+
+
+def import_timm() -> ModuleType:
+    """Import timm with a placeholder for torchvision, which its ResNet does not use. Load transformers' models first.
+
+    PyPI's torchvision does not import beside a CPU build of PyTorch.
+    """
+    transforms = MagicMock(ToTensor=object)
+    sys.modules["torchvision"] = MagicMock(transforms=transforms)
+    for name in ("datasets", "models", "models.feature_extraction", "ops", "transforms", "transforms.functional"):
+        sys.modules[f"torchvision.{name}"] = transforms
+    sys.modules["torchvision.ops.misc"] = MagicMock(FrozenBatchNorm2d=type("FrozenBatchNorm2d", (), {}))
+    return importlib.import_module("timm")
+
+
+def read_inputs(folder: Path) -> list[torch.Tensor]:
+    """Return the samples that Muster evaluated."""
+    return [torch.from_numpy(array) for array in np.load(folder / "inputs.npz").values()]
+
+
+def read_base(folder: Path) -> tuple[str, str]:
+    """Return the name and revision of an export's base model."""
+    base = json.loads((folder / "export" / "muster.json").read_bytes())["base"]
+    return base["name"], base["revision"]
+
+
+def find_changed(model: torch.nn.Module, base: torch.nn.Module) -> list[str]:
+    """Return the base model's parameters that differ in the export. All of them were frozen."""
+    return [name for name, value in base.named_parameters() if not value.equal(model.get_parameter(name))]
+
+
+def run_bert(folder: Path) -> dict[str, list]:
+    """Return the logits, and the keys that are missing, unexpected or changed."""
+    model, info = AutoModelForSequenceClassification.from_pretrained(folder / "export", output_loading_info=True)
+    name, revision = read_base(folder)
+    changed = find_changed(model.bert, AutoModel.from_pretrained(name, revision=revision))
+    keys = [*info["missing_keys"], *info["unexpected_keys"], *changed]
+    return {"logits": model(*read_inputs(folder)).logits.ravel().tolist(), "wrong_keys": keys}
+
+
+def run_resnet(folder: Path) -> dict[str, list]:
+    """Return the logits and the changed keys. timm raises for a missing or unexpected key."""
+    timm = import_timm()
+    model = timm.create_model(f"local-dir:{folder / 'export'}", pretrained=True).eval()
+    base = timm.create_model(f"hf-hub:{'@'.join(read_base(folder))}", pretrained=True, num_classes=0)
+    return {"logits": model(*read_inputs(folder)).ravel().tolist(), "wrong_keys": find_changed(model, base)}
+
+
+def main() -> None:
+    """Write the results of both models to --out."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--folder", type=Path, required=True)
+    parser.add_argument("--out", type=Path, required=True)
+    options, _ = parser.parse_known_args()
+    torch.set_num_threads(1)
+    with torch.no_grad():
+        results = {"bert": run_bert(options.folder / "bert"), "resnet": run_resnet(options.folder / "resnet")}
+    options.out.write_text(json.dumps(results), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()
