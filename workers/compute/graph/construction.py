@@ -31,11 +31,12 @@ def plan_stages(work: Work, program: Program, feed: Feed, sampling: Sampling) ->
     layout = work.layout
     if layout.stages == 1:
         return (WHOLE,)
+    mesh = Mesh(layout, work.seat)
     # Cell costs depend on the tensor-parallel degree.
-    words = ("cut-into", work.mesh.stage_count, layout.tensor, *layout.speeds)
+    words = ("cut-into", mesh.stage_count, layout.tensor, *layout.speeds)
     key = f"{folder(work.job)}/{'-'.join(map(str, words))}.json"
     batches = [*_fetch_each_size(program, feed, sampling)]
-    return find_stages(program, batches, Mesh(layout, work.seat), open_storage(work.storage), key)
+    return find_stages(program, batches, mesh, open_storage(work.storage), key)
 
 
 def create_graph_executor(
