@@ -20,6 +20,7 @@ import xxhash
 from mindspore import Parameter, Tensor, nn
 
 SCALARS = (str, int, float, complex, bytes, type(None), np.generic, itertools.count)
+FLOATS = frozenset({float, np.float32, np.float64})
 SEQUENCES = (tuple, list, deque, set, frozenset, nn.CellList)
 GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 ITERATORS: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
@@ -52,7 +53,7 @@ class Fingerprint:
         if isinstance(value, Tensor | np.ndarray):
             return value.name if id(value) in self._known else _describe_array(value)  # type: ignore[union-attr]
         if isinstance(value, SEQUENCES):
-            return tuple(self.add(item, path) for item in value)
+            return _describe_floats(value) or tuple(self.add(item, path) for item in value)
         if isinstance(value, dict):
             return tuple((self.add(key, path), self.add(item, path)) for key, item in value.items())
         if type(value) in (*GENERATORS, *ITERATORS):
@@ -62,6 +63,11 @@ class Fingerprint:
         members = {name: self.add(item, f"{path}.{name}") for name, item in list_members(value).items()}
         self.variables.update((f"{path}.{name}", item) for name, item in members.items())
         return type(value).__name__, *members.items()
+
+
+def _describe_floats(values: Collection[Any]) -> object:
+    """Describe a sequence of floats at once, or return None. A list of learning rates has one for every step."""
+    return _describe_array(np.fromiter(values, float, len(values))) if FLOATS.issuperset(map(type, values)) else None
 
 
 def _describe_array(value: Any) -> object:
