@@ -171,3 +171,29 @@ def test_where_mindspore_starts_threads_each_rank_loads_it_itself(tmp_path: Path
     assert ended is not None
     assert "the host closed the channel before sending the work" in ended.tail
     rank.forked.server.close()
+
+
+USE_SCIPY = """
+import gc, sys
+from workers.rank.fork_server import PROGRAM, load
+
+load(PROGRAM)
+assert gc.isenabled() and "scipy" not in sys.modules
+import numpy as np
+from mindspore.dataset.engine.datasets_vision import loadmat
+from mindspore.train import HausdorffDistance
+
+first, second = np.zeros((2, 6, 6), int)
+first[0, 0] = second[3, 4] = 1
+metric = HausdorffDistance()
+metric.update(first, second, 1)
+assert metric.eval() == 5
+from scipy.io import savemat
+
+savemat(sys.argv[1], {"x": 7})
+assert loadmat(sys.argv[1])["x"] == 7
+"""
+
+
+def test_scipy_is_imported_on_first_use(tmp_path):
+    subprocess.run([sys.executable, "-c", USE_SCIPY, tmp_path / "x.mat"], cwd=ROOT, check=True)

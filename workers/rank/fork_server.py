@@ -19,7 +19,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
-from workers.wire.forks import GROUP_FILE, ROOM, SOCKET, VISIBLE, Fork, Kind
+from workers.rank.lazy_imports import deferring_scipy
+from workers.wire.forks import GROUP_FILE, PROGRAM, ROOM, SOCKET, VISIBLE, Fork, Kind
 from workers.wire.protocol import decode
 
 PR_SET_PTRACER = 0x59616D61
@@ -147,10 +148,12 @@ def set_process_title(mark: str, host: int) -> None:
 
 def load(kind: Kind) -> None:
     """Preload the modules that ranks need."""
-    for name in (kind.entry, kind.loads):
-        importlib.import_module(name)
-    gc.collect()
+    gc.disable()  # imports create many objects and little garbage
+    with deferring_scipy() if kind == PROGRAM else contextlib.nullcontext():  # scripts get an unmodified MindSpore
+        for name in (kind.entry, kind.loads):
+            importlib.import_module(name)
     gc.freeze()  # avoids copy-on-write faults in each rank's first collection
+    gc.enable()
 
 
 def main() -> None:
