@@ -154,3 +154,16 @@ def test_invalid_bindings_are_refused():
     for parameters, code in (([layer], "type"), ([layer.weight, layer.bias], "shapes"), ([layer.weight], "twice")):
         with pytest.raises(ProgramError, match=pattern(f"weights_bind_{code}")):
             bind_weight("second", parameters, 0)
+
+
+def test_parallel_loading_fills_every_parameter_and_raises_read_errors(tmp_path):
+    network, path = build_chain(7), tmp_path / "a.safetensors"
+    save_file({f"{index}.weight": np.full((3, 5), index, np.float32) for index in range(7)}, path)
+    fields = {"weights": path, "new_parameters": "*.bias"}
+    weights, read = InitialWeights(Program(network, None, None, **fields), 0), capture(network, **fields)
+    targets = [(item, np.full(item.shape, np.nan, np.float32)) for item in network.get_parameters()]
+    weights.fill_all(targets)
+    assert all((out == read(item)).all() for item, out in targets)
+    path.write_bytes(path.read_bytes()[:-1])
+    with pytest.raises(ProgramError, match=pattern("weights_truncated")):
+        weights.fill_all(targets)

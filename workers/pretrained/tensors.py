@@ -53,7 +53,15 @@ class StoredTensor:
                     tile = buffer[: target.shape[0], : target.shape[1]]
                     for index, row in enumerate(tile, top):
                         self._read_range(file, (index * stride + start + left) * kind.itemsize, row.data.cast("B"))
-                    target[...] = _widen_bfloat16(tile) if self.dtype == "bfloat16" else tile
+                    self._convert(tile, target)
+
+    def _convert(self, tile: NDArray[Any], target: NDArray[Any]) -> None:
+        if self.dtype != "bfloat16":
+            target[...] = tile
+        elif target.dtype == np.float32:
+            np.left_shift(tile, 16, out=target.view(np.uint32), dtype=np.uint32)
+        else:
+            target[...] = np.left_shift(tile, 16, dtype=np.uint32).view(np.float32)
 
     def _read_range(self, file: FileIO, position: int, target: memoryview) -> None:
         for begin, length in self.extents:
@@ -69,8 +77,3 @@ class StoredTensor:
 def make_truncation_error(path: Path, expected: int) -> ProgramError:
     """Return the error for a file that ends before byte `expected`."""
     return ProgramError(Reason.of("weights_truncated", path=path, size=path.stat().st_size, expected=expected))
-
-
-def _widen_bfloat16(bits: NDArray[Any]) -> NDArray[np.float32]:
-    widened: NDArray[np.uint32] = np.left_shift(bits, 16, dtype=np.uint32)
-    return widened.view(np.float32)

@@ -28,7 +28,6 @@ from workers.numerics.placement import Use, place_parameters
 from workers.numerics.stage_partition import StageRanges
 from workers.numerics.state import Array
 from workers.program import Program
-from workers.wire.progress import STARTUP
 from workers.wire.protocol import Work
 
 Table = Mapping[str, Sequence[Use]]
@@ -122,10 +121,8 @@ class BlockProgram:
         store = self.blocks.store
         store.allocate(names)
         if self._initial is not None:
-            with STARTUP.track("loading", sum(store.arrays[name].nbytes for name in names)):
-                for name in (name for name in names if name not in self.blocks.keys):
-                    self._initial.fill(store.parameters[name], store.arrays[name])
-                    STARTUP.advance("loading", store.arrays[name].nbytes)
+            filled = (name for name in names if name not in self.blocks.keys)
+            self._initial.fill_all([(store.parameters[name], store.arrays[name]) for name in filled])
 
     def _select_partitions(self, table: Table, mesh: Mesh, tp_group: TensorParallelGroup) -> Table:
         """Return the rows of the parameters that this tensor-parallel rank holds in any stage."""

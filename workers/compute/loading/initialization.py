@@ -1,7 +1,8 @@
 """Initial parameter values on demand, so that a rank allocates only the parameters it holds."""
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from hashlib import blake2b
 
@@ -9,13 +10,15 @@ import numpy as np
 from mindspore import Parameter
 
 from workers.compute.loading.deferral import DeferredValues, defer_initialization, is_deferred
-from workers.compute.loading.pretrained import find_file_sources, list_parameters
+from workers.compute.loading.pretrained import FileSource, find_file_sources, list_parameters
 from workers.numerics.state import Array
 from workers.program import Program
+from workers.wire.progress import STARTUP
 
 __all__ = ["InitialWeights", "defer_initialization"]
 
 Source = Callable[[Array], None]
+READER_THREADS = 2
 
 
 class InitialWeights:
@@ -43,6 +46,25 @@ class InitialWeights:
         """Write a parameter's initial values to a contiguous array. They do not depend on any other call."""
         assert out.flags.c_contiguous, "MindSpore's initializers ignore strides"
         self._sources[id(parameter)](out.reshape(parameter.shape))
+
+    def fill_all(self, targets: Sequence[tuple[Parameter, Array]]) -> None:
+        """Fill the arrays of several parameters, and report the progress.
+
+        Files are read in parallel. Initializers run one at a time, because they seed the global generators.
+        """
+        stored = []
+        with STARTUP.track("loading", sum(out.nbytes for _, out in targets)):
+            for target in targets:
+                if isinstance(self._sources[id(target[0])], FileSource):
+                    stored.append(target)
+                else:
+                    self._fill_and_report(target)
+            with ThreadPoolExecutor(READER_THREADS) as pool:
+                list(pool.map(self._fill_and_report, stored))
+
+    def _fill_and_report(self, target: tuple[Parameter, Array]) -> None:
+        self.fill(*target)
+        STARTUP.advance("loading", target[1].nbytes)
 
 
 def _capture_source(parameter: Parameter, key: str) -> Source:
