@@ -96,7 +96,7 @@ class CompiledBlock:
                 autograd.rebind(item, memory)
 
     def _compile(self, template: Block, tree: Tree, inputs: Sequence[Variable], known: Mapping[str, Parameter]) -> None:
-        described = list[Any]()
+        described: list[Any] = [("tensor",)]
         function = _make_function(template.function, tree, [item.requires_grad for item in inputs], described)
         with _tracking_trained(known.values()):
             self._graph = autograd.Graph(function, [*(item.make_leaf() for item in inputs), self._marker])
@@ -144,9 +144,10 @@ def _tracking_trained(parameters: Iterable[Parameter]) -> Iterator[None]:
 
 
 def _make_function(call: Any, tree: Tree, gradients: Sequence[bool], described: list[Any]) -> Callable[..., Any]:
-    """Return `call` as a function from tensors to tensors. Compiling it appends the result's structure to `described`.
+    """Return `call` as a function from tensors to tensors.
 
-    The tape fails on a None among a graph's outputs, and gives zero gradients for a dict.
+    The tape fails on a None among a graph's outputs, and gives zero gradients for a dict. Unless the result is a single
+    tensor, compiling the function appends its structure to `described`.
     """
     assert tree.children is not None
     build_args, build_kwargs = (_make_builder(child, gradients) for child in tree.children)
@@ -161,6 +162,8 @@ def _make_function(call: Any, tree: Tree, gradients: Sequence[bool], described: 
     def run_block(*batch: Tensor) -> Any:
         args = build_args(batch)
         result = call(*args, **build_kwargs(batch)) if has_kwargs else call(*args)
+        if isinstance(result, Tensor):  # spares the compiler the general case
+            return (result,)
         return _list_tensors(result)[note(_describe(result)) :]
 
     return run_block
@@ -171,6 +174,8 @@ def _make_builder(tree: Tree, gradients: Sequence[bool]) -> Builder:
     position = tree.keys[0] if tree.kind is Tensor else -1
     is_constant, keys, value = position >= 0 and not gradients[position], tree.keys, tree.value
     children = tuple(_make_builder(child, gradients) for child in tree.children or ())
+    if tree.kind is tuple and len(children) in (1, 2):
+        return _make_short_builder(children)
 
     def build_tensor(batch: Any) -> Any:
         return ops.stop_gradient(batch[position]) if is_constant else batch[position]
@@ -189,6 +194,19 @@ def _make_builder(tree: Tree, gradients: Sequence[bool]) -> Builder:
 
     builders: dict[type, Builder] = {Tensor: build_tensor, list: build_list, tuple: build_tuple, dict: build_dict}
     return builders.get(tree.kind, build_constant)
+
+
+def _make_short_builder(children: Sequence[Builder]) -> Builder:
+    """Return the builder of a tuple of one or two values. It compiles faster than a comprehension."""
+    first, last = children[0], children[-1]
+
+    def build_single(batch: Any) -> Any:
+        return (first(batch),)
+
+    def build_pair(batch: Any) -> Any:
+        return first(batch), last(batch)
+
+    return build_single if len(children) == 1 else build_pair
 
 
 def _list_tensors(value: Any) -> Any:
