@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 LIBC = ctypes.CDLL(None, use_errno=True)
-DT_PLTRELSZ, DT_STRTAB, DT_SYMTAB, DT_JMPREL = 2, 5, 6, 23
+DT_PLTRELSZ, DT_STRTAB, DT_SYMTAB, DT_STRSZ, DT_JMPREL = 2, 5, 6, 10, 23
 RTLD_DI_LINKMAP = 2
 SYMBOL_BYTES = 24
 PROTECTIONS = {"r": mmap.PROT_READ, "w": mmap.PROT_WRITE, "x": mmap.PROT_EXEC}
@@ -34,20 +34,22 @@ def rebind_import(prefix: str | tuple[str, ...], symbol: bytes, replacement: cty
 
     Returns False if such libraries are loaded and none of them imports the symbol.
     """
-    regions = list_regions()
-    paths = {region.path for region in regions if region.path.name.startswith(prefix)}
+    regions = list_regions(prefix)
+    paths = {region.path for region in regions}
     slots = [slot for path in paths for slot in find_slots(open_loaded(path), symbol)]
     for slot in slots:
         write_slot(slot, replacement, regions)
     return bool(slots) or not paths
 
 
-def list_regions() -> list[Region]:
-    """Return this process's mappings of files."""
+def list_regions(prefix: str | tuple[str, ...]) -> list[Region]:
+    """Return this process's mappings of the files whose names start with `prefix`."""
     regions = []
     for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).split("\n"):
         match line.split(maxsplit=5):
-            case [span, permissions, _, _, _, path] if path.startswith("/"):
+            case [span, permissions, _, _, _, path] if path.startswith("/") and os.path.basename(path).startswith(
+                prefix
+            ):
                 begin, end = (int(address, 16) for address in span.split("-"))
                 protection = sum(PROTECTIONS.get(letter, 0) for letter in permissions)
                 regions.append(Region(range(begin, end), protection, Path(path)))
@@ -70,9 +72,12 @@ def find_slots(library: ctypes.CDLL, symbol: bytes) -> Iterator[int]:
     tags = dict(itertools.takewhile(lambda entry: entry[0], entries))
     if DT_JMPREL not in tags:
         return
+    names, wanted = ctypes.string_at(tags[DT_STRTAB], tags[DT_STRSZ]), symbol + b"\0"
+    if wanted not in names:
+        return
     for offset, info, _ in struct.iter_unpack("QQq", ctypes.string_at(tags[DT_JMPREL], tags[DT_PLTRELSZ])):
         name = ctypes.c_uint32.from_address(tags[DT_SYMTAB] + (info >> 32) * SYMBOL_BYTES).value
-        if ctypes.string_at(tags[DT_STRTAB] + name) == symbol:
+        if names.startswith(wanted, name):
             yield base + offset
 
 

@@ -33,7 +33,7 @@ def read_pool(accessor: str) -> int:
 def _find_pool() -> tuple[ctypes.CDLL, int] | None:
     """Follow the C++ ABI backwards: from the type's name to its type_info, its virtual table and the instance."""
     (Tensor([1.0]) + 1).asnumpy()  # the first allocation creates the pool
-    region = next((each for each in list_regions() if each.path.name == LIBRARY), None)
+    region = next((each for each in list_regions(LIBRARY) if each.path.name == LIBRARY), None)
     if region is None:
         return None
     names, data = _read_library(region)
