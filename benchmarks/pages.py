@@ -1,5 +1,6 @@
 """External step timing from the ranks' activity pages, independent of the times that the service reports."""
 
+import os
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -19,10 +20,11 @@ def page_of(service: Service, job: str, host: int) -> Path:
     return folder_of(load_settings(service.home).scratch, job, host) / "phase"
 
 
-def newest_page(service: Service, job: str, host: int) -> Path:
-    """Return the activity page of the host's most advanced rank process, including standbys."""
-    page = page_of(service, job, host)
-    return max([page, *page.parent.glob("standby-*/phase")], key=lambda each: read_activity(each)[1])
+def newest_page(page: Path) -> Path:
+    """Return the activity page of a host's most advanced rank process, given that of its first one."""
+    # This runs in every poll, on the ranks' cores, so it avoids the cost of `glob`.
+    standbys = [page.parent / name / page.name for name in os.listdir(page.parent) if name.startswith("standby-")]
+    return max([page, *standbys], key=lambda each: read_activity(each)[1]) if standbys else page
 
 
 class Watch:

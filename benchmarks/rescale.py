@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.group import run_group
-from benchmarks.pages import Watch, newest_page
+from benchmarks.pages import Watch, newest_page, page_of
 from benchmarks.report import Report, median, options, p95
 from benchmarks.service import DIGITS, GPT, MLP, Json, Service, running
 from workers.collectives.buffers import as_bytes
@@ -115,8 +115,8 @@ def _training(service: Service, code: Path, **spec: Any) -> Iterator["_Job"]:
     fixed = {"shards": 4, "shard_batch": 8, "steps": 100_000, "pace_ms": PACE_MS, "seed": 7}
     job = service.submit(code, **fixed | spec)
     _wait(service, job, lambda row: True)
-    first = service.client.rows(job, "ranks")[0]["host"]
-    made = _Job(service, job, Watch(lambda: [newest_page(service, job, first)]))
+    page = page_of(service, job, service.client.rows(job, "ranks")[0]["host"])
+    made = _Job(service, job, Watch(lambda: [newest_page(page)]))
     yield made
     made.end()
 
