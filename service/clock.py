@@ -1,4 +1,4 @@
-"""Wall clock and interval timer. Other modules receive the time as an argument."""
+"""The UTC wall clock, and an interval timer that takes the current time as an argument."""
 
 from datetime import UTC, datetime, timedelta
 

@@ -1,4 +1,4 @@
-"""CLI commands for operators: service lifecycle, node maintenance, backup and diagnostics."""
+"""CLI commands for operators: service setup and lifecycle, node maintenance, backup, restore and diagnostics."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Read-only CLI commands: job status, events, logs, metrics, nodes and export."""
+"""Read-only CLI commands: job status and history, logs, metrics, checkpoints, nodes, export and web UI login."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""Admission checks for a submitted job: its spec, code bundle, devices and source checkpoint.
+"""Admission checks for a submitted job: its spec, code bundle, uploaded data, devices and source checkpoint.
 
 The checks are read-only and report all errors together.
 """

@@ -1,8 +1,9 @@
 """Authentication and role-based authorization.
 
-Bearer tokens are required even on loopback. A reader can scrape metrics, a user can also submit jobs, and an operator
-can also scale, drain and run drills. Browsers exchange a single-use link for a signed session cookie. Host and Origin
-checks prevent DNS rebinding and cross-site requests.
+Bearer tokens are required even on loopback. A reader can scrape metrics, a user can also submit and control jobs, and
+an operator can also scale jobs, change their layout, evict ranks, run drills, and cordon or drain nodes. Browsers
+exchange a single-use link for a signed session cookie. Host and Origin checks prevent DNS rebinding and cross-site
+requests.
 """
 
 import hmac

@@ -1,8 +1,8 @@
 """The cluster interface through which the controller starts, commands and observes hosts.
 
-Only `drain` (record collection) and `strike` (fault injection) block on a host, for a few seconds at most. Other
-methods return cached observations or start asynchronous work. The Ray implementation and the test fake pass the same
-contract tests.
+Only `drain` (record collection) and `strike` (fault injection) block on a host, for a few seconds at most. `names`
+queries the Ray head, and `wait` blocks until a host's status changes or its timeout expires. Other methods return
+cached observations or start asynchronous work. The Ray implementation and the test fake pass the same contract tests.
 """
 
 from collections.abc import Mapping

@@ -1,6 +1,7 @@
 """Process supervision: runs Ray, the controller, the API and the tracker, and restarts them when they exit.
 
-In a multi-node installation, each supervisor runs a subset of these components.
+The supervisor also kills a hung controller, and drains a worker node before it shuts down. In a multi-node
+installation, each supervisor runs a subset of these components.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Persistence of node cordons, which operators and the controller add and operators lift."""
+"""Persistence of node cordons, drains and quarantines, and the query for the rank failures behind a quarantine."""
 
 from collections.abc import Iterable
 from datetime import datetime, timedelta

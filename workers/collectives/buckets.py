@@ -6,8 +6,8 @@ in another order only overlaps less. The step headers, which hold the divisor of
 bucket, so earlier buckets are divided afterwards. All operations are element-wise: bucketing does not change the
 result.
 
-Within one node there is no transfer to hide, and that extra pass would only cost CPU time. There, the headers are
-exchanged first, and buckets only bound the size of the result buffer.
+Within one node there is no transfer to hide, and that separate division would only cost CPU time. There, the headers
+are exchanged first, and buckets only bound the size of the result buffer.
 """
 
 import time

@@ -1,8 +1,9 @@
 """Hierarchical all-reduce for jobs with too many ranks to connect every pair.
 
-Ranks form a two-dimensional grid of rows (blocks) and columns (lanes); see workers/numerics/grid.py. The phases are a
-reduce-scatter within each row, an all-reduce along each column, and an all-gather within each row. All phases follow
-the same summation tree, so the result is bitwise identical to a flat all-reduce.
+Ranks form a two-dimensional grid of blocks (consecutive ranks) and lanes (one rank of each block); see
+workers/numerics/grid.py. The phases are a reduce-scatter within each block, an all-reduce along each lane, and an
+all-gather within each block. All phases follow the same summation tree, so the result is bitwise identical to a flat
+all-reduce.
 """
 
 import time

@@ -1,7 +1,8 @@
-"""Tensor-parallel all-reduce, called from inside a compiled graph.
+"""Tensor-parallel all-reduce, and the assignment of partitions to ranks.
 
-MindSpore calls `TensorParallelGroup.add`, where an exception would leave the process unable to run any graph.
-Errors are therefore deferred: the graph finishes with zeros, `raise_deferred` raises, and the step is discarded.
+In graph mode, a running graph calls `TensorParallelGroup.add`, where an exception would leave the process unable to run
+any graph. Errors are therefore deferred: the graph finishes with zeros, `raise_deferred` raises, and the step is
+discarded.
 """
 
 import time

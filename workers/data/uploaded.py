@@ -1,7 +1,7 @@
 """Installation of a job's uploaded data in its code folder.
 
-A program gets hard links to read-only files in the node's cache. A script gets copies, since it may modify any file in
-its working directory.
+A program gets hard links to read-only files in the node's cache, or copies if linking fails. A script gets copies,
+since it may modify any file in its working directory.
 """
 
 import hashlib

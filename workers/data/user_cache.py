@@ -1,4 +1,4 @@
-"""The implementation of `ctx.cache`: a program behaves the same on a cache hit and on a miss."""
+"""The implementation of `ctx.cache`: global RNGs are reseeded, so that their state is equal after a hit and a miss."""
 
 import random
 from collections.abc import Mapping, Sequence

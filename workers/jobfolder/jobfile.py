@@ -1,6 +1,7 @@
 """Parsing of YAML and JSON job files and of KEY=VALUE overrides, shared by the CLI, the API and local runs.
 
-Fields are validated elsewhere. Parse errors are phrased to follow the file name, which the caller prepends.
+This module also builds the spec of a script job from its command. Fields are validated elsewhere. Parse errors are
+phrased to follow the file name, which the caller prepends.
 """
 
 import json

@@ -1,6 +1,6 @@
 """Estimate of a rank's peak RSS in blocks and eager mode, from the startup trace and the blocks assigned to it.
 
-See docs/decisions/planner.md for the terms.
+See docs/decisions/planner.md for the components of the estimate.
 """
 
 from collections import Counter

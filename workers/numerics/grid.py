@@ -1,7 +1,8 @@
 """Connection topology for hierarchical all-reduce in jobs with many ranks.
 
-Step headers are all-gathered in a logarithmic number of rounds (`distances`), and gradients are reduced along the rows
-and columns of a `Grid`. With 300 ranks, each needs about 50 connections.
+Step headers are all-gathered in a logarithmic number of rounds (`distances`), and gradients are reduced within the
+blocks of a `Grid` (consecutive ranks, unrelated to `execution: blocks`), then along its lanes (one rank of each block).
+With 300 ranks, each needs about 50 connections.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Aggregation of micro-batch losses and metrics into step metrics.
+"""Aggregation of micro-batch losses and metrics into step metrics, and checks for non-finite losses.
 
 Sums use float64 and the fixed tree order, so metrics do not depend on the number of ranks.
 """

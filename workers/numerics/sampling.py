@@ -1,4 +1,7 @@
-"""Deterministic sampler: maps (epoch, step, micro-batch) to sample ids, independently of the number of ranks."""
+"""Deterministic sampler: maps (epoch, step, micro-batch) to sample ids, independently of the number of ranks.
+
+This module also splits the micro-batches among ranks, evenly or by speed.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -74,7 +74,7 @@ class State:
         return total.digest()
 
     def weights_sha256(self) -> str:
-        """Return the hash of the network's parameters, as docs/concepts/jobs.md defines it."""
+        """Return the hash of the network's parameters, as docs/concepts/reproducibility.md defines it."""
         return sha256_of({name: self.arrays[name] for name in self.weights})
 
     def feed(self, records: tuple[tuple[int, bytes], ...], ends_epoch: bool) -> bytes | None:

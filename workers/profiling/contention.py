@@ -1,7 +1,7 @@
 """Measurement of CPU contention: the slowdown of a micro-batch when ranks share cores.
 
-Load-generating processes build the same program and repeat one micro-batch. They are forked before MindSpore starts any
-threads, so they need not import it again.
+Load-generating processes build the same program and repeat one micro-batch. They are forked if this process has no
+other threads yet, so that they need not import MindSpore again, and spawned otherwise.
 """
 
 import multiprocessing

@@ -1,7 +1,7 @@
 """State synchronization at the start of a generation.
 
 Members compare step counts and state digests. A member that is behind copies the latest state in parallel from all
-peers that hold it, one slice from each. Different digests for the same step are an error.
+connected peers that hold it, one slice from each. Different digests for the same step are an error.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,6 +1,7 @@
 """An undo log on local disk, which restores a rank's tensors if a state transfer fails while overwriting them.
 
-This makes the transfer atomic without a second copy in memory.
+This makes the transfer atomic without a second copy in memory. The log is kept in memory only if the state is small or
+the file cannot be written.
 """
 
 import io

@@ -1,7 +1,8 @@
 """Tracking and rollback of the files that a script writes during training, through Python's audit hooks.
 
 A snapshot retains a version of each written file: a hard link if it was renamed into place, as checkpoints are,
-otherwise a copy. A journal that outlives the process shows when a restarted script reads its own earlier output.
+otherwise a copy if its size is at most `MAX_COPY_BYTES`. A journal that outlives the process shows when a restarted
+script reads its own earlier output.
 """
 
 import contextlib

@@ -1,8 +1,8 @@
 """Checkpoint lineage: a job's numbered log of checkpoints and seals, which fences off stale writers.
 
-Before a job starts, the controller appends a seal. It invalidates earlier generations' checkpoints beyond the seal's
-step. Numbers are claimed by put-if-absent, so a late writer and a seal cannot get the same one. Uses only the standard
-library.
+Before a job starts or restarts, the controller appends a seal. It invalidates earlier generations' checkpoints beyond
+the seal's step. Numbers are claimed by put-if-absent, so a late writer and a seal cannot get the same one. This module
+also defines a job's storage keys and stores its end record. It uses no third-party libraries.
 """
 
 import json

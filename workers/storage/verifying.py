@@ -1,4 +1,7 @@
-"""Streaming verification of checkpoint files against the sizes and checksums in the manifest."""
+"""Streaming verification of checkpoint files against the sizes and checksums in the manifest.
+
+`find` selects a job's latest intact checkpoint, or that of a given step.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

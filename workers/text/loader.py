@@ -1,4 +1,4 @@
-"""The implementation of `ctx.text_dataset` and `ctx.records`: asset lookup and job notes."""
+"""The implementation of `ctx.text_dataset` and `ctx.records`: asset lookup, and reporting of dataset counts."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

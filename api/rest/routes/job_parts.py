@@ -1,4 +1,4 @@
-"""Read-only endpoints that list a job's ranks, generations, events, metrics, logs and checkpoints."""
+"""Read-only endpoints for a job's ranks, generations, events, metrics, logs, checkpoints, epochs and tuning advice."""
 
 from typing import Annotated
 

@@ -1,7 +1,7 @@
 """Node health: cordoning, draining and automatic quarantine.
 
-A node is judged relative to the other nodes, and only by jobs that run successfully elsewhere. A job that fails
-everywhere counts against no node.
+A node is quarantined if its health check gives wrong results or is far slower than on other nodes, if its hosts cannot
+be terminated, or if several jobs lose ranks on it. Only jobs that run on other nodes without failures count.
 """
 
 from collections.abc import Iterable, Mapping

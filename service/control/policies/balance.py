@@ -1,4 +1,4 @@
-"""Straggler mitigation: assigning micro-batches to data-parallel replicas by measured speed.
+"""Assignment of micro-batches to model copies: by their rank count, or by speed with `balance: measured`.
 
 The assignment never affects the numerical result.
 """

@@ -1,7 +1,8 @@
 """The cost-benefit gate shared by autoscaling, load balancing, repartitioning and automatic parallelism.
 
 A policy waits for the stabilization window, then submits a `Proposal`. The gate accepts it if the relative gain is
-large enough and the time saved over the remaining steps outweighs the stall that the change causes.
+large enough and the time saved over the remaining steps is at least `MIN_SAVED_PER_STALL` times the stall that the
+change causes.
 """
 
 from dataclasses import dataclass

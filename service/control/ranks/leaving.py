@@ -1,8 +1,8 @@
 """Graceful eviction of ranks, and checkpoint-and-release of a whole job.
 
 An operator request, a node drain or SIGTERM marks a host for eviction. The host exits as soon as enough other ranks are
-available. If no replacement can start, or the job has been parked for too long, all ranks save a checkpoint and release
-their hosts.
+available. If no replacement can start, or the job is paused or has been parked for `limits.park_for` seconds, all ranks
+save a checkpoint and release their hosts.
 """
 
 from collections.abc import Sequence

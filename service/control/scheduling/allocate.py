@@ -1,7 +1,8 @@
 """FIFO capacity allocation with borrowing and reclamation.
 
-Free capacity is offered to jobs in order. Autoscaling jobs may borrow the remainder, and borrowed ranks are reclaimed
-when another job is waiting. Each job's own decision determines whether it uses its offer.
+Free capacity is offered first to parked jobs that can resume with it, then to jobs in order. A job that would not fit
+in the empty cluster is skipped. Autoscaling jobs may borrow the remainder, and borrowed ranks are reclaimed when
+another job is waiting. Each job's own decision determines whether it uses its offer.
 """
 
 from collections import Counter

@@ -1,8 +1,8 @@
 """Graph compilation of blocks (layers). Structurally identical blocks share one graph per input signature.
 
 A graph refers to the parameters of the first such block, the template. To run another block, the template's parameters
-alias that block's memory. MindSpore keeps the first run's addresses in some graphs, so the weights of those are copied
-to staging tensors.
+alias that block's memory. MindSpore keeps the first run's addresses in some graphs, so for those graphs each block's
+weights are copied to staging tensors instead.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

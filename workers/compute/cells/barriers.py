@@ -1,4 +1,4 @@
-"""Optimization barriers at every possible pipeline stage boundary.
+"""Optimization barriers at every possible pipeline stage boundary, in graph mode.
 
 Within one graph, the compiler reassociates across cells, for example a * (b * x) into (a * b) * x. It cannot do so
 across a stage boundary, so without barriers the rounding would depend on the partitioning.

@@ -1,4 +1,4 @@
-"""Automatic mixed precision with float32 master weights.
+"""Automatic mixed precision with float32 master weights, and the casts at possible stage boundaries in graph mode.
 
 MindSpore runs matmuls in float16, and normalization, softmax and other large reductions in float32. Loss scaling is in
 loss_scale.py.

@@ -1,6 +1,7 @@
 """Startup check that the loss is a batch mean or a (sum, weight) pair.
 
-It runs micro-batches with perturbed weights or different batch sizes, then restores the state.
+In graph mode, it runs micro-batches with perturbed weights or different batch sizes, then restores the state. A pair of
+two losses is refused. A summed loss, or batch shapes that cause recompilation, give a warning.
 """
 
 import numpy as np

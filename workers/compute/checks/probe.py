@@ -1,7 +1,8 @@
-"""The startup probe, whose digests show whether a rank computes the same results as the job's first ranks.
+"""The startup probe of graph mode, and the numeric class of all execution modes.
 
-It computes and applies the first micro-batch and then rolls the state back, which also compiles all graphs. The numeric
-class lists the software, hardware, code and data that determine bitwise results.
+The probe computes and applies the first micro-batch, which compiles the graphs, and then rolls the state back. Its
+digests must match those of the job's first ranks. The numeric class lists the software, hardware, code and data that
+determine bitwise results.
 """
 
 import hashlib

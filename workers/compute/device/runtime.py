@@ -1,6 +1,7 @@
-"""MindSpore runtime configuration: device, graph mode, kernel threads and standalone parallel mode.
+"""MindSpore runtime configuration: device, graph or PyNative mode, kernel threads and standalone parallel mode.
 
-If `build` changes the execution or parallel mode, it is reset with a warning.
+If `build` changes the execution or parallel mode, it is reset. Leaving graph mode or standalone mode also gives a
+warning.
 """
 
 from collections.abc import Mapping

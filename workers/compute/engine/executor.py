@@ -1,7 +1,7 @@
 """The executor interface: forward, backward and evaluation passes over a rank's part of the network.
 
-`run` is the index of a virtual pipeline stage on this rank. Without pipelining there is one stage, which is both the
-first and the last. The step loop moves the boundary arrays between stages without interpreting them.
+The argument `run` is the index of a virtual pipeline stage on this rank. Without pipelining there is one stage, which
+is both the first and the last. The step loop moves the boundary arrays between stages without interpreting them.
 """
 
 from collections.abc import Callable, Sequence

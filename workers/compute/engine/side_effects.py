@@ -1,4 +1,4 @@
-"""Run-time checks that forward and backward passes have no side effects outside the declared buffers.
+"""Run-time checks that graph mode's forward and backward passes have no side effects outside the declared buffers.
 
 The startup probe sees one micro-batch. These checks cover the others: graphs compiled for new input shapes, branches
 that were not taken, and parameter writes that change a value only for some inputs.

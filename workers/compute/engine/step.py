@@ -1,7 +1,7 @@
 """The local part of a training step: forward and backward passes, accumulation, clipping and optimizer update.
 
 Only `apply` changes the state, so a step can be discarded at any earlier point. Buffers such as batch normalization
-statistics are captured and reset after each micro-batch. The trainer runs the all-reduce between the two phases.
+statistics are captured and reset after each micro-batch. The trainer runs the all-reduce between `compute` and `apply`.
 """
 
 import time

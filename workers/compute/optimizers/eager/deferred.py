@@ -1,6 +1,6 @@
 """Deferred initialization of optimizer state, so that a rank allocates only the state of its own parameters.
 
-Until then, a state tensor records its initial value and takes no memory.
+Until it is allocated, a state tensor records its initial value and takes no memory.
 """
 
 from collections.abc import Collection, Iterator
