@@ -17,13 +17,16 @@ from contextlib import suppress
 from dataclasses import dataclass
 from math import isfinite, prod
 from pathlib import Path
+from pydoc_data.topics import topics
 
+import numpy as np
+
+from benchmarks.finetuning.workload import PLAIN_ADAMW, PROGRAM
 from benchmarks.report import Json, Report, create_parser
 from benchmarks.service import Service, running
 from service.settings import ROOT
 from workers.memory.system import read_counters
 
-PROGRAM = ROOT / "examples" / "llama"
 RANKS, STEPS, CHECKPOINT_STEP, MAX_ERROR = 4, 6, 3, 0.1
 LAYOUTS = {"tensor": 1, "stages": 4}, {"tensor": 2, "stages": 2}
 """The layouts before and after the failure."""
@@ -46,22 +49,23 @@ class Shape:
         """The parameter count."""
         return self.width * (self.layers * (16 * self.width + 2) + self.vocabulary + 1)
 
-    def build_spec(self) -> Json:
-        """Return the fields that differ from the example's job.yaml."""
+    def build_spec(self, tokens: Path) -> Json:
+        """Return the spec of a job that trains from scratch."""
         config = {"num_hidden_layers": self.layers, "hidden_size": self.width, "intermediate_size": 4 * self.width}
         config |= {"num_attention_heads": self.width // 64, "num_key_value_heads": self.width // 64}
-        config |= {"vocab_size": self.vocabulary, "tie_word_embeddings": True}
+        config |= {"vocab_size": self.vocabulary, "tie_word_embeddings": True, "model_type": "llama"}
         params = {"config": config, "frozen_layers": self.frozen_layers, "length": self.length, "parts": 2}
-        spec = {"params": params | {"learning_rate": 1e-4}, "resources": {"memory": self.limit}, "steps": STEPS}
+        params |= PLAIN_ADAMW | {"model": None, "data": str(tokens)}
+        spec = {"params": params, "resources": {"memory": self.limit}, "steps": STEPS}
         return spec | {"execution": "blocks", "shards": 2, "shard_batch": 1}
 
 
 SHAPES = {"1.7b": Shape(24, 23, 2048, 49152, 16, 3 * 10**9), "small": Shape(8, 0, 512, 8192, 128, 750 * 10**6)}
 
 
-def run_plan(shape: Shape) -> list[list[int]]:
+def run_plan(spec: Json) -> list[list[int]]:
     """Return the peak of each rank that `muster plan` predicts, for each of the layouts."""
-    changes = [f"--set={name}={json.dumps(value)}" for name, value in shape.build_spec().items()]
+    changes = [f"--set={name}={json.dumps(value)}" for name, value in spec.items()]
     command = [sys.executable, "-m", "api.cli", "plan", str(PROGRAM), f"--ranks={RANKS}", "--json", *changes]
     found = json.loads(subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout)
     plain = [choice for choice in found if choice["schedule"] == "1f1b"]
@@ -84,12 +88,12 @@ def watch_peaks(service: Service, job: str, after: int, is_done: Callable[[], ob
     return peaks
 
 
-def train_through_failure(service: Service, shape: Shape) -> tuple[str, list[list[int]]]:
+def train_through_failure(service: Service, spec: Json) -> tuple[str, list[list[int]]]:
     """Kill a rank after the first checkpoint and request the other layout. Return the job and its peaks in both."""
     client = service.client
     job = service.submit(
         PROGRAM,
-        **shape.build_spec(),
+        **spec,
         layout=LAYOUTS[0],
         ranks={"initial": RANKS, "min": RANKS, "max": RANKS},
         checkpoint={"every_seconds": 0, "every_steps": CHECKPOINT_STEP},
@@ -119,11 +123,14 @@ def measure_memory_wall(name: str = "1.7b") -> Report:
     """Plan, train, fail, restore and export one of the shapes."""
     shape, columns = SHAPES[name], ("layout", "rank", "peak RSS, MB", "muster plan, MB", "error, %")
     report = Report("memory_wall" if name == "1.7b" else f"memory_wall_{name}", columns)
-    planned = run_plan(shape)
-    with running(RANKS) as service:
-        job, measured = train_through_failure(service, shape)
-        last, status = service.finish(job), service.client.job(job)
-        exported = count_exported_parameters(service, job)
+    with tempfile.TemporaryDirectory(prefix="muster-tokens-") as folder:
+        text = "\n".join(topics[topic] for topic in sorted(topics))
+        np.save(tokens := Path(folder, "tokens.npy"), np.frombuffer(text.encode(), np.uint8))
+        planned = run_plan(spec := shape.build_spec(tokens))
+        with running(RANKS) as service:
+            job, measured = train_through_failure(service, spec)
+            last, status = service.finish(job), service.client.job(job)
+            exported = count_exported_parameters(service, job)
     errors = []
     for layout, peaks, estimates in zip(LAYOUTS, measured, planned, strict=True):
         for rank, (peak, estimate) in enumerate(zip(peaks, estimates, strict=True)):

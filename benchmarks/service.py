@@ -76,12 +76,12 @@ def running(cpus: int) -> Iterator[Service]:
     with _at_interrupts(signal.default_int_handler), tempfile.TemporaryDirectory(prefix="muster-bench-") as folder:
         home = Path(folder)
         try:
-            _cli(home, "up", "--cpus", str(cpus))
+            run_cli(home, "up", "--cpus", str(cpus))
             with Client.of_home(home) as client:
                 yield Service(home, client)
         finally:
             with _at_interrupts(signal.SIG_IGN):  # a second Ctrl-C must not abort the shutdown
-                _cli(home, "down")
+                run_cli(home, "down")
 
 
 @contextmanager
@@ -96,6 +96,7 @@ def _at_interrupts(do: Any) -> Iterator[None]:
             signal.signal(number, usual)
 
 
-def _cli(home: Path, *words: str) -> None:
+def run_cli(home: Path, *words: str) -> None:
+    """Run a `muster` command."""
     environment = os.environ | {"MUSTER_HOME": str(home), "PYTHONPATH": str(ROOT)}
     subprocess.run([sys.executable, "-m", "api.cli", *words], env=environment, check=True, capture_output=True)

@@ -207,9 +207,12 @@ class Context:
         """Return a (vocab_size, width) table as `parts` parameters, each a range of rows initialized by `init`."""
         return list(self.vocabulary.create_tables(vocab_size, width, parts, init))
 
-    def VocabEmbedding(self, table: Sequence[Any]) -> Any:  # noqa: N802
-        """Return a vocabulary-parallel cell that looks ids up in a `vocab_table`."""
-        return self.vocabulary.VocabEmbedding(self.Sum, table)
+    def VocabEmbedding(self, table: Sequence[Any], padding_idx: int | None = None) -> Any:  # noqa: N802
+        """Return a vocabulary-parallel cell that looks ids up in a `vocab_table`.
+
+        Lookups of `padding_idx` do not contribute to the gradient.
+        """
+        return self.vocabulary.VocabEmbedding(self.Sum, table, padding_idx)
 
     def VocabCrossEntropy(self, table: Sequence[Any], ignore_index: int = -100) -> Any:  # noqa: N802
         """Return a vocabulary-parallel loss cell that takes hidden states and labels, with `table` as output head.

@@ -2,12 +2,12 @@
 
 import multiprocessing
 import re
-import shutil
 import time
-import zipfile
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -70,9 +70,14 @@ def compare_losses(report: Report, name: str, losses: list[float], baseline: Jso
 
 
 def run_job(service: Service, workload: Workload, **spec: object) -> Run:
-    """Run a single-rank job and read its peak RSS until the rank exits."""
+    """Run and measure a single-rank job."""
+    return measure_job(service, partial(workload.submit, service, BATCH, **spec))
+
+
+def measure_job(service: Service, submit: Callable[[], str]) -> Run:
+    """Submit a single-rank job and read its peak RSS until the rank exits."""
     submitted, peak = time.time(), 0
-    job = workload.submit(service, BATCH, **spec)
+    job = submit()
     for _ in service.client.watch(job, TIMEOUT.total_seconds(), every=0.5):
         for rank in service.client.rows(job, "ranks"):
             while (current := read_memory(rank["pid"], "VmHWM")) and time.time() < submitted + TIMEOUT.total_seconds():
@@ -90,13 +95,10 @@ def export_model(service: Service, workload: Workload, job: str, report: Report)
     """Export the job as a Hugging Face model folder, and report the growth of the API process."""
     pid, folder = processes_of(service.home, "api")[0].pid, workload.scratch / "exported"
     before = read_memory(pid, "VmRSS")
-    service.client.export(job, workload.scratch / "export.zip")
+    service.client.export_model(job, folder)
     growth = (read_memory(pid, "VmHWM") - before) / 1e6
     report.row("API process growth during an export, MB", growth, "", "")
     report.goal(f"an export grows the API process by at most {MAX_EXPORT_MB} MB", growth, growth <= MAX_EXPORT_MB)
-    with zipfile.ZipFile(workload.scratch / "export.zip") as archive:
-        Path(archive.extract("weights.safetensors", folder)).rename(folder / "model.safetensors")
-    shutil.copy(workload.model / "config.json", folder)
     return folder
 
 

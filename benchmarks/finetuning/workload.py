@@ -1,6 +1,7 @@
 """The model, data and hyperparameters that both frameworks train with."""
 
 import argparse
+import json
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,8 +19,11 @@ from service.settings import ROOT
 from workers.numerics.sampling import Sampling
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-PROGRAM, PEERS = ROOT / "examples" / "llama", ROOT / "benchmarks" / "peers"
+PROGRAM, PEERS = ROOT / "examples" / "finetune", ROOT / "benchmarks" / "peers"
 LEARNING_RATE, SEED = 1e-4, 0
+PLAIN_ADAMW = {"learning_rate": LEARNING_RATE, "schedule": "constant", "warmup": 0, "weight_decay": 0.01}
+PLAIN_ADAMW |= {"clip_norm": 0, "validation": 0}
+"""The program's params for the training loop of peers/llama_step.py."""
 TIMEOUT = timedelta(minutes=20)
 
 
@@ -39,10 +43,12 @@ class Workload:
     tokens: Path
     scratch: Path
     is_full: bool
+    source: str = MODEL
+    """The model as a user names it: a hub id or a folder."""
 
     def submit(self, service: Service, batch: Batch, *, micro_batch: int = 1, parts: int = 1, **spec: Any) -> str:
         """Submit the example program and return the job's id."""
-        params = {"model": str(self.model), "tokens": str(self.tokens), "learning_rate": LEARNING_RATE}
+        params = PLAIN_ADAMW | {"model": str(self.model), "data": str(self.tokens)}
         params |= {"length": batch.length, "parts": parts}
         spec |= {"shards": batch.samples // micro_batch, "shard_batch": micro_batch}
         return service.submit(PROGRAM, execution="blocks", seed=SEED, params=params, **spec)
@@ -55,6 +61,12 @@ class Workload:
         np.save(path, np.stack([windows[sampling.ids(step, 0)] for step in steps]))
         common = [f"--model={self.model}", f"--batches={path}", f"--learning-rate={LEARNING_RATE}"]
         return run_torch(str(PEERS / "llama_step.py"), ranks, [*common, *arguments], TIMEOUT)
+
+
+def call_reference(*calls: tuple[object, ...]) -> list[Any]:
+    """Call functions of peers/finetune_reference.py in one process. A call is a name followed by its arguments."""
+    argument = f"--calls={json.dumps(calls, default=str)}"
+    return run_torch(str(PEERS / "finetune_reference.py"), 1, [argument], TIMEOUT)["results"]
 
 
 def create_model_parser(description: str | None) -> argparse.ArgumentParser:
@@ -71,4 +83,4 @@ def prepare_workload(options: argparse.Namespace) -> Iterator[Workload]:
     with tempfile.TemporaryDirectory(prefix="muster-llm-") as scratch:
         tokens = Path(scratch, "tokens.npy")
         found = run_torch(str(PEERS / "llama_data.py"), 1, [f"--model={source}", f"--tokens={tokens}"], TIMEOUT)
-        yield Workload(Path(found["folder"]), tokens, Path(scratch), options.full)
+        yield Workload(Path(found["folder"]), tokens, Path(scratch), options.full, str(source))

@@ -19,7 +19,7 @@ def main() -> None:
     options, _ = parser.parse_known_args()
     folder = Path(options.model)
     if not folder.is_dir():
-        for name in ("config.json", "tokenizer.json", "model.safetensors"):
+        for name in ("config.json", "tokenizer.json", "tokenizer_config.json", "model.safetensors"):
             folder = Path(hf_hub_download(options.model, name)).parent
     text = "\n".join(topics[name] for name in sorted(topics))
     np.save(options.tokens, np.array(Tokenizer.from_file(str(folder / "tokenizer.json")).encode(text).ids, np.int32))

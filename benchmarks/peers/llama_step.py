@@ -75,7 +75,9 @@ def main() -> None:
     if options.ranks > 1:
         dist.init_process_group("gloo", f"file://{options.meet}", rank=options.rank, world_size=options.ranks)
         model = DistributedDataParallel(model, gradient_as_bucket_view=True, broadcast_buffers=False)
-    optimizer = torch.optim.AdamW(model.parameters(), options.learning_rate, fused=True)
+    groups = [{"params": [item for item in model.parameters() if item.ndim > 1]}]
+    groups += [{"params": [item for item in model.parameters() if item.ndim == 1], "weight_decay": 0}]
+    optimizer = torch.optim.AdamW(groups, options.learning_rate, fused=True)
     ready_at, sizes = time.time(), options.micro_batch
     steps = [
         train_step(model, optimizer, batch.chunk(options.ranks)[options.rank], sizes[index % len(sizes)])

@@ -115,7 +115,7 @@ def test_an_interrupted_benchmark_stops_its_muster(when: str, monkeypatch: pytes
         if word in (when, "down"):  # the second time by somebody impatient
             os.kill(os.getpid(), signal.SIGTERM)
 
-    monkeypatch.setattr("benchmarks.service._cli", run)
+    monkeypatch.setattr("benchmarks.service.run_cli", run)
     monkeypatch.setattr(Client, "of_home", lambda home: Client("http://muster", "t"))
     with pytest.raises(KeyboardInterrupt), running(cpus=1):
         os.kill(os.getpid(), signal.SIGTERM)

@@ -40,11 +40,18 @@ class TablePartition(nn.Cell):  # type: ignore[misc]
 class EmbeddingPartition(TablePartition):
     """Looks up the ids in its range."""
 
+    def __init__(self, tables: Sequence[Parameter], index: int, padding_idx: int | None) -> None:
+        super().__init__(tables, index)
+        self.padding_idx = padding_idx + self.vocab_size if padding_idx and padding_idx < 0 else padding_idx
+
     def construct(self, ids: Tensor) -> Tensor:
         """Return the embeddings, with zeros for the ids of other partitions."""
         rows, factor = self.locate(ops.cast(ids, ms.int32).reshape(-1, 1))
         width = self.weight.shape[1]
         found = ops.gather(self.weight, rows.reshape(-1), 0) * ops.tile(factor, (1, width))
+        if self.padding_idx is not None:
+            is_padding = ops.tile(rows + self.begin == self.padding_idx, (1, width))
+            found = ops.select(is_padding, ops.stop_gradient(found), found)
         return found.reshape((*ids.shape, width))
 
 
@@ -68,9 +75,9 @@ class LogitsPartition(TablePartition):
 class VocabEmbedding(nn.Cell):  # type: ignore[misc]
     """See Context.VocabEmbedding."""
 
-    def __init__(self, make_sum: SumFactory, tables: Sequence[Parameter]) -> None:
+    def __init__(self, make_sum: SumFactory, tables: Sequence[Parameter], padding_idx: int | None = None) -> None:
         super().__init__()
-        self.partitions = make_sum([EmbeddingPartition(tables, index) for index in range(len(tables))])
+        self.partitions = make_sum([EmbeddingPartition(tables, index, padding_idx) for index in range(len(tables))])
 
     def construct(self, ids: Tensor) -> Tensor:
         """Return the embeddings."""

@@ -1,0 +1,150 @@
+"""A Llama, Qwen2 or Qwen3 decoder with tensor-parallel partitions, LoRA, and Hugging Face weight names."""
+
+import zlib
+
+import numpy as np
+from layers import MLP, Attention, Linear, LoRA, RMSNorm, create_mask, create_rotary_tables
+from mindspore import Parameter, ParameterTuple, nn
+from mindspore.common.initializer import Normal, initializer
+
+COLUMN_PARALLEL, ROW_PARALLEL = 0, 1
+"""The axis along which a weight of shape (outputs, inputs) is partitioned."""
+
+
+class Decoder(nn.Cell):
+    """Returns the final hidden states. The loss computes the logits."""
+
+    def __init__(self, root, table, length):
+        super().__init__()
+        config, rotary_tables = root.config, create_rotary_tables(root.config, length)
+        scopes = [
+            root.enter(f"model.layers.{index}", is_frozen=index < root.params.frozen_layers)
+            for index in range(config.num_hidden_layers)
+        ]
+        self.embed_tokens = root.ctx.VocabEmbedding(table, padding_idx=config.pad_token_id)
+        self.layers = nn.CellList([DecoderLayer(scope, rotary_tables) for scope in scopes])
+        self.norm = root.create_norm("model.norm")
+
+    def construct(self, ids, positions):
+        x, mask = self.embed_tokens(ids.reshape(-1)), create_mask(positions)
+        for layer in self.layers:
+            x = layer(x, mask)
+        return self.norm(x)
+
+
+class DecoderLayer(nn.Cell):
+    def __init__(self, scope, rotary_tables):
+        super().__init__()
+        self.input_layernorm = scope.create_norm("input_layernorm")
+        self.self_attn = create_attention(scope.enter("self_attn"), rotary_tables)
+        self.post_attention_layernorm = scope.create_norm("post_attention_layernorm")
+        self.mlp = create_mlp(scope.enter("mlp"))
+
+    def construct(self, x, mask):
+        x = x + self.self_attn(self.input_layernorm(x), mask)
+        return x + self.mlp(self.post_attention_layernorm(x))
+
+
+class TensorParallel(nn.Cell):
+    """The sum of partitions. Their shared weights are arguments of `ctx.Sum`, which all-reduces the gradients."""
+
+    def __init__(self, scope, partitions):
+        super().__init__()
+        self.shared = ParameterTuple(scope.shared) if scope.shared else ()
+        self.partitions = scope.ctx.Sum(partitions) if len(partitions) > 1 else partitions[0]
+
+    def construct(self, *inputs):
+        return self.partitions(*inputs, self.shared)
+
+
+def create_attention(scope, rotary_tables):
+    config, norms = scope.config, (None, None)
+    keys = scope.split(config.num_key_value_heads) * config.head_dim
+    queries = keys * config.num_attention_heads // config.num_key_value_heads
+    projections = zip(
+        scope.create_linear("q_proj", queries, COLUMN_PARALLEL),
+        scope.create_linear("k_proj", keys, COLUMN_PARALLEL),
+        scope.create_linear("v_proj", keys, COLUMN_PARALLEL),
+        scope.create_linear("o_proj", queries, ROW_PARALLEL),
+        strict=True,
+    )
+    if config.qk_norm:
+        norms = [scope.share(f"{name}_norm.weight", initializer("ones", config.head_dim)) for name in "qk"]
+    return TensorParallel(scope, [Attention(config, each, norms, rotary_tables) for each in projections])
+
+
+def create_mlp(scope):
+    widths = scope.split(scope.config.intermediate_size)
+    projections = zip(
+        scope.create_linear("gate_proj", widths, COLUMN_PARALLEL),
+        scope.create_linear("up_proj", widths, COLUMN_PARALLEL),
+        scope.create_linear("down_proj", widths, ROW_PARALLEL),
+        strict=True,
+    )
+    return TensorParallel(scope, [MLP(each) for each in projections])
+
+
+class Scope:
+    """Creates the parameters whose names in the weight files start with `prefix`."""
+
+    def __init__(self, ctx, config, params, prefix="", is_frozen=False):
+        self.ctx, self.config, self.params, self.prefix, self.is_frozen = ctx, config, params, prefix, is_frozen
+        self.shared = []
+
+    def enter(self, name, is_frozen=False):
+        return Scope(self.ctx, self.config, self.params, f"{self.prefix}{name}.", self.is_frozen or is_frozen)
+
+    def split(self, count):
+        """Return each partition's share of `count`."""
+        return (count + np.arange(self.params.parts)) // self.params.parts
+
+    def create_weight(self, name, slices, axis=0):
+        """Return one parameter for each slice of the tensor `name`."""
+        is_trained = not self.is_frozen and (not self.params.lora or ".lora_" in name)
+        parameters = [Parameter(values, requires_grad=is_trained) for values in slices]
+        self.ctx.bind_weight(self.prefix + name, parameters, axis)
+        return parameters
+
+    def share(self, name, values):
+        """Create a parameter that all partitions use, and return its index in `shared`."""
+        self.shared += self.create_weight(name, [values])
+        self.shared[-1].name = name.replace(".", "_")
+        return len(self.shared) - 1
+
+    def create_table(self, name):
+        config, params = self.config, self.params
+        init = Normal(config.initializer_range)
+        table = self.ctx.vocab_table(config.vocab_size, config.hidden_size, params.parts, init)
+        for parameter in table:
+            parameter.requires_grad = not (params.lora or params.frozen_layers)
+        self.ctx.bind_weight(f"{self.prefix}{name}.weight", table)
+        return table
+
+    def create_norm(self, name):
+        [weight] = self.create_weight(f"{name}.weight", [initializer("ones", self.config.hidden_size)])
+        return RMSNorm(weight, self.config.rms_norm_eps)
+
+    def create_linear(self, name, widths, axis):
+        """Return the partitions of a projection. They have `widths` along `axis`, and the hidden size otherwise."""
+        hidden, std = self.config.hidden_size, self.config.initializer_range
+        shapes = [(width, hidden) if axis == COLUMN_PARALLEL else (hidden, width) for width in widths.tolist()]
+        weights = self.create_weight(f"{name}.weight", [initializer(Normal(std), shape) for shape in shapes], axis)
+        biases, adapters = [None] * len(shapes), [None] * len(shapes)
+        if name in self.config.biased:
+            count = len(shapes) if axis == COLUMN_PARALLEL else 1  # row-parallel outputs are summed
+            biases[:count] = self.create_weight(f"{name}.bias", [initializer("zeros", n) for n, _ in shapes[:count]])
+        if name in self.params.lora_targets and not self.is_frozen:
+            adapters = self.create_lora(name, widths, axis)
+        return [Linear(*each) for each in zip(weights, biases, adapters, strict=True)]
+
+    def create_lora(self, name, widths, axis):
+        """Return the partitions of an adapter. As in peft, A is uniform within ±1/sqrt(inputs), and B is zero."""
+        rank, hidden, shares_a = self.params.lora, self.config.hidden_size, axis == COLUMN_PARALLEL
+        inputs, outputs = (hidden, sum(widths)) if shares_a else (sum(widths), hidden)
+        rng = np.random.default_rng([self.ctx.seed, zlib.crc32((self.prefix + name).encode())])
+        a = f"{name}.lora_A.weight", (rng.uniform(-1, 1, (rank, inputs)) / inputs**0.5).astype(np.float32)
+        b = f"{name}.lora_B.weight", np.zeros((outputs, rank), np.float32)
+        whole, (sliced, values) = (a, b) if shares_a else (b, a)
+        slices = [each.copy() for each in np.split(values, np.cumsum(widths)[:-1], axis)]
+        index, scale = self.share(*whole), self.params.lora_alpha / rank
+        return [LoRA(factor, index, shares_a, scale) for factor in self.create_weight(sliced, slices, axis)]

@@ -1,0 +1,106 @@
+"""Fine-tuning from weight files to exports, compared with transformers and peft (finetune/generate.py)."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file, save_file
+
+from service.settings import ROOT
+from tests.messages import pattern
+from tests.numerics.runs import train
+from tests.numerics.test_export import export, open_checkpoint, slow
+from workers.local_spec import LocalFailed
+from workers.weights.huggingface.folder import encode_folder
+from workers.weights.reading import write_files
+
+pytestmark = pytest.mark.mindspore
+PROGRAM, FIXTURES = ROOT / "examples" / "finetune", Path(__file__).with_name("finetune")
+LORA = {"lora": 3, "lora_targets": "all-linear"}
+BOUND = """
+import numpy as np
+from mindspore import nn
+
+def build(ctx):
+    parts = [nn.Dense(4, 4, has_bias=False) for _ in range(2)]
+    mlp = nn.SequentialCell(nn.Dense(4, 6, has_bias=False), nn.ReLU(), nn.Dense(6, 4, has_bias=False))
+    ctx.bind_weight("summed", [part.weight for part in parts], axis=1)
+    ctx.bind_weight("sliced", mlp[0].weight)
+    samples = np.random.default_rng(0).random((2, 4), np.float32)
+    return ctx.Program(
+        network=nn.SequentialCell(ctx.slice(mlp, 2), ctx.Sum(parts)),
+        loss=nn.MSELoss(),
+        optimizer=lambda parameters: nn.SGD(parameters, 1e-30),
+        dataset=(samples, samples),
+        weights=ctx.asset("initial.safetensors"),
+    )
+"""
+
+
+def fine_tune(scratch, model, params, ranks=1, **spec):
+    """Train for four steps. The documents fit one batch, in micro-batches with different label counts."""
+    common = {"model": model and str(FIXTURES / model), "data": str(FIXTURES / "tokens.jsonl"), "validation": 0}
+    common |= {"learning_rate": 0.01, "warmup": 1, "weight_decay": 0.1, "length": 13}
+    return train(PROGRAM, ranks, scratch, params=common | params, epochs=4, **{"shards": 4, "shard_batch": 2} | spec)
+
+
+@pytest.mark.parametrize(
+    ("model", "params", "ranks", "spec"),
+    [
+        ("llama", LORA | {"parts": 2}, 2, {"layout": {"tensor": 2}}),
+        ("qwen2", {"pack": False, "length": 1024}, 1, {"execution": "eager"}),
+        ("qwen3", {}, 1, {}),
+        slow("llama", {"parts": 3}, 3, {"layout": {"tensor": 3}}),
+        slow("llama", {}, 2, {"layout": {"stages": 2}}),
+        slow("qwen3", {"parts": 2}, 2, {"layout": {"tensor": 2}}),
+        slow("qwen3", LORA, 2, {"layout": {"optimizer": 2}}),
+    ],
+)
+def test_export_matches_transformers(tmp_path, model, params, ranks, spec):
+    fine_tune(tmp_path, model, params, ranks, **spec)
+    write_files(tmp_path / "hf", encode_folder(*open_checkpoint(tmp_path), {}, "hf"))
+    exported = load_file(tmp_path / "hf" / "model.safetensors")
+    with np.load(FIXTURES / f"{model}-{params.get('lora', 0)}.npz") as expected:
+        assert sorted(exported) == sorted(expected)
+        for name, values in exported.items():
+            np.testing.assert_allclose(values, expected[name], atol=1e-4, err_msg=name)
+
+
+@pytest.mark.endurance
+@pytest.mark.parametrize("method", [{}, LORA], ids=["full", "lora"])
+def test_shared_weights_are_bitwise_identical_across_layouts(tmp_path, method):
+    params, layout = method | {"parts": 3, "validation": 0.25}, {"tensor": 2, "stages": 2}
+    single = fine_tune(tmp_path / "single", "qwen3", params, shard_batch=1).result
+    parallel = fine_tune(
+        tmp_path / "parallel", "qwen3", params, 4, shard_batch=1, layout=layout, recompute="all"
+    ).result
+    assert parallel.weights_sha256 == single.weights_sha256
+    assert parallel.evaluation["eval_loss"] == single.evaluation["eval_loss"] > 0
+
+
+@pytest.mark.endurance
+def test_frozen_layers_keep_their_weights(tmp_path):
+    fine_tune(tmp_path, "llama", {"frozen_layers": 1})
+    for name, values in export(tmp_path).items():
+        is_still_bfloat16 = not (values.view(np.uint32) & 0xFFFF).any()
+        assert is_still_bfloat16 == name.startswith(("model.embed_tokens.", "model.layers.0.")), name
+
+
+def test_graph_mode_refuses_the_parallel_loss(tmp_path):
+    config = json.loads((FIXTURES / "llama" / "config.json").read_bytes())
+    with pytest.raises(LocalFailed, match=pattern("vocabulary_graph")):
+        fine_tune(tmp_path, None, {"config": config}, execution="graph")
+
+
+def test_graph_mode_loads_and_exports_bound_weights(tmp_path):
+    code, rng = tmp_path / "code", np.random.default_rng(0)
+    code.mkdir()
+    shapes = {"summed": (4, 8), "sliced": (6, 4), "0.2.weight": (4, 6)}
+    initial = {name: rng.random(shape, np.float32) for name, shape in shapes.items()}
+    save_file(initial, code / "initial.safetensors")
+    (code / "program.py").write_text(BOUND)
+    (code / "job.yaml").write_text("{name: bound, program: 'program:build', shards: 1, shard_batch: 2, steps: 1}")
+    train(code, 2, tmp_path / "run", layout={"tensor": 2})
+    np.testing.assert_equal(export(tmp_path / "run"), initial)
+    assert len(export(tmp_path / "run", raw=True)) == 6
