@@ -162,7 +162,7 @@ class LocalRun:
 
     def _retire_checkpoints(self, rank: LocalRank) -> None:
         """Apply `checkpoint.keep` to a job that saves at every improvement. Other local runs keep all checkpoints."""
-        if self.spec.keep_best is self.spec.early_stopping is None:
+        if not self.spec.keeps_best:
             return
         storage = FolderStorage(self.scratch / "storage")
         try:

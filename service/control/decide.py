@@ -46,6 +46,7 @@ from service.control.state.observation import Dead, Reporting, Seen, Starting, U
 from service.control.state.replicas import assign_seats
 from workers.messages.reason import Reason, in_ranks, is_repeat, kind_of
 from workers.numerics.grid import needs_grid
+from workers.wire.protocol import THREAD_POOL
 from workers.wire.reports import RankReport
 
 
@@ -162,6 +163,10 @@ def _commit_addresses(draft: Draft, reports: list[RankReport]) -> None:
     Ranks of a different numeric class are rejected.
     """
     if draft.live.seal is None or not all(report.state == "ready" for report in reports):
+        return
+    # Hosts of releases without pinned thread pools would silently drop these fields.
+    if draft.job.spec.keeps_best and any(THREAD_POOL not in report.numeric_class for report in reports):
+        fail(draft, Cause("STARTUP", Reason.of("monitor_old_node"), -1))
         return
     # Ranks with different partitions report different probe keys.
     probe = draft.job.probe or {name: value for report in reversed(reports) for name, value in report.probe.items()}

@@ -2,9 +2,11 @@
 
 import msgspec
 import pytest
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from api.cli.render import job_text
 from api.connection import MusterError
+from service.settings import load_settings
 from tests.e2e.jobs import ONE, wait_step
 from tests.eventually import eventually
 from tests.numerics.runs import train
@@ -41,6 +43,7 @@ def test_kills_a_pause_and_a_controller_restart_do_not_change_the_result(muster,
         layout={"stages": 2},
         params={"faults": faults},
         checkpoint={"keep": 1},
+        track=["tensorboard"],
         **STOPPING,
     )
     assert wait_step(muster, job, BEST + 2)["metrics"]["best_step"] == BEST
@@ -56,3 +59,6 @@ def test_kills_a_pause_and_a_controller_restart_do_not_change_the_result(muster,
     for name, values in collect_metrics(baseline.records).items():
         assert {row["step"]: row["value"] for row in client.rows(job, "metrics", name=name)} == values
     assert len(client.rows(job, "metrics", name="tokens_per_second")) == STOP
+    (folder,) = load_settings(muster.home).tensorboard.glob(f"*-{job}")
+    names = {"tokens_per_second", *collect_metrics(baseline.records)}
+    eventually(lambda: {*EventAccumulator(str(folder)).Reload().Tags()["scalars"]} == names, 30)

@@ -66,8 +66,9 @@ def endurance(*values):
 @pytest.mark.parametrize(
     ("execution", "layout", "params"),
     [
-        ("blocks", {"optimizer": 2}, {"fused": True}),
-        ("graph", {"stages": 2}, {"clip": 2.0, "cell": True}),
+        ("graph", {"stages": 2}, {}),
+        endurance("blocks", {"optimizer": 2}, {"fused": True}),
+        endurance("graph", {"stages": 2}, {"clip": 2.0, "cell": True}),
         endurance("graph", {"tensor": 2, "optimizer": 2}, {"fused": True}),
         endurance("blocks", {"tensor": 2, "stages": 2}, {"clip": 2.0, "cell": True}),
         endurance("eager", {"stages": 2, "optimizer": 2}, {}),
@@ -92,8 +93,9 @@ def test_a_vocabulary_parallel_validation_loss_is_weighted_by_token(tmp_path):
     assert train(MONITORED, 4, tmp_path / "many", layout={"tensor": 2, "stages": 2}, **spec).result.evaluation == alone
 
 
+@pytest.mark.endurance
 def test_throughput_covers_the_global_batch(tmp_path):
-    ended = train(MONITORED, 2, tmp_path, steps=5, pace_ms=200, params={"tokens": 1000})
+    ended = train(MONITORED, 2, tmp_path, execution="graph", steps=5, pace_ms=200, params={"tokens": 1000})
     rates = [record.value for record in ended.records if record.name == "tokens_per_second"]
     assert 2000 / 0.4 < np.median(rates) < 4000 / 0.2
     assert ended.reports[0].metrics["tokens_per_second"] in rates

@@ -28,4 +28,4 @@ def compute_learning_rates(steps: int, peak: float, warmup: float, decay: str, f
 
 
 def _is_non_negative(value: object) -> bool:
-    return isinstance(value, Real) and value is not True and 0 <= float(value) < math.inf
+    return value is not True and isinstance(value, Real) and 0 <= float(value) < math.inf

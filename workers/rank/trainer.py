@@ -405,7 +405,9 @@ class Trainer:
     def _finish(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> Finished:
         self._commit(self._gather_headers(plan, tree), plan)
         stopped_early = self.state.step < self.steps_total
-        if not stopped_early:  # otherwise this step has just been evaluated
+        if stopped_early:  # this step has been evaluated, but has skipped the data check of a last step
+            self.step.feed.verify_first_batch()
+        else:
             self._evaluate(plan, group, tree, groups)
         self.channel.say(state="saving")
         began, saves = time.perf_counter(), self.checkpointing

@@ -500,6 +500,11 @@ class JobFields(Section):
         return value
 
     @property
+    def keeps_best(self) -> bool:
+        """Whether the job monitors a metric and keeps its best checkpoint."""
+        return self.keep_best is not None or self.early_stopping is not None
+
+    @property
     def shard_count(self) -> int:
         """Number of micro-batches per step. Defaults to the maximum number of ranks that compute."""
         return self.shards if self.shards is not None else self.computing(self.most_ranks)
