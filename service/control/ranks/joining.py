@@ -151,7 +151,8 @@ def report_missing_capacity(draft: Draft, missing: int, offer: Offer) -> None:
 
     Running below the spec's preferred rank count is not reported.
     """
-    job, have = draft.job, in_ranks(len(draft.live.hosts))
+    # The live generation of a parked job still lists its lost ranks.
+    job, have = draft.job, in_ranks(len(draft.wanted() & draft.live.hosts))
     is_parked = job.phase is Phase.REGROUPING and draft.next is None
     if missing > 0 and (job.desired_ranks is not None or is_parked):
         reason = Reason.of(MISSING, ranks=have, wanted=job.target, missing=missing, room=offer.text)

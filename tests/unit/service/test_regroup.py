@@ -375,7 +375,7 @@ def test_too_few_are_parked_in_memory_until_there_are_more() -> None:
     assert parking.job.reason == Reason.of("parked", count=1, least="2 ranks")
     waits = again(parking, {1: parked(1, 1)}, now=at(2))
     assert waits.job.reason == Reason.of(
-        "missing", ranks="3 ranks", wanted=3, missing=2, room="{cpu 1}; free: node-a cpu 0"
+        "missing", ranks="1 rank", wanted=3, missing=2, room="{cpu 1}; free: node-a cpu 0"
     )
     assert again(waits, {1: parked(1, 1)}, now=at(3)).events == ()
     joining = again(waits, {1: parked(1, 1)}, now=at(4), offer=Offer(("b",), "x"))
