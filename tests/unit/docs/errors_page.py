@@ -30,11 +30,13 @@ A code that is part of a longer message is shown in **bold** within a typical on
 
 | Argument | Meaning |
 |---|---|
-| `{why}`, `{error}`, `{details}`, `{said}` | The cause: another message, or a Python or system error. |
+| `{why}`, `{error}`, `{details}`, `{said}` | The cause: another message, a failure kind, or a Python or system error. |
 | `{ranks}` | A count, such as "2 ranks". After the word "rank", a list of rank numbers. |
 | `{least}`, `{most}`, `{wanted}` | A minimum, a maximum, and the expected or requested value. |
 | `{now}`, `{then}` | The current layout or time, and the one it is compared with. |
 | `{room}` | The resources per rank, then the free capacity: `needs 2 × {cpu 4}; free: node-a cpu 6`. |
+| `{step}` | In a hang or crash, the number of steps completed before it. |
+| `{source}` | The checkpoint that the ranks were given. A script that is rerun ignores it. |
 | `{outcome}` | A [failure kind](../concepts/jobs.md#failure-kinds). |
 | `{phase}` | The rank's [activity](#names-in-messages), such as `fetch` or `compute`. |
 | `{wish}` | The spec field that requires something, such as `layout.stages`. |
@@ -52,6 +54,7 @@ A code that is part of a longer message is shown in **bold** within a typical on
 | A `TROUBLE` event | The job waits or retries. |
 | A `JOIN_FAILED` event | The running ranks continue, and Muster starts another rank after a backoff. |
 | A crash, hang, lost node or storage error | Retried within the [budget](../guides/jobs.md#limiting-retries). |
+| A rank of a starting job is rejected as incompatible | All ranks restart, within the `STARTUP` budget. |
 | An exception within a step | The step is retried. The job fails if the exception repeats. |
 | An invalid program, a non-finite loss, or inconsistent state | The job fails without a retry. |
 | A program that does not support a new layout | The job keeps its previous layout. |
@@ -73,10 +76,11 @@ event kinds. Lowercase names are activities, states, drill faults or health chec
 | `LEAVE` | A rank is marked for eviction, and keeps training until it can leave. |
 | `REGROUP`, `REGROUPED` | The next generation is planned, or has started training. |
 | `RESCALE`, `FINISHED` | A generation ended for a change of ranks or layout, or after the last step. |
+| `RESCALE` as an event | A running or parked job waits for capacity for more ranks. |
 | `PAUSED` | A generation ended because a user paused the job. |
 | `SUPERSEDED` | A newer plan replaced a generation before it trained. |
 | `EVIDENCE` | Diagnostics of a failed or hung rank. |
-| `TROUBLE`, `TROUBLE_OVER` | A storage or node problem delays the job, or has ended. |
+| `TROUBLE`, `TROUBLE_OVER` | A stall, or a storage, node or controller problem; the end of one of the first two. |
 | `CHECKPOINT_SKIPPED` | A restore skipped a damaged checkpoint and used an older one. |
 | `CHECKPOINT_KEPT` | Retention kept old checkpoints, because no newer one passed verification. |
 | `RESUMABLE`, `RERUN` | After a failure, a script resumes from its checkpoint, or starts again. |
@@ -88,14 +92,14 @@ event kinds. Lowercase names are activities, states, drill faults or health chec
 |---|---|
 | `fetch` | Loading a micro-batch. |
 | `compute`, `compile` | Running the forward and backward passes, or compiling them for new shapes. |
-| `send` | Exchanging partial sums or activations, or waiting for a peer to do so. |
+| `send` | Exchanging partial sums or activations, or waiting for a peer to do so or to join the rendezvous. |
 | `gather` | All-gathering the reduced gradients, or waiting for its peers' checkpoint shards. |
 | `apply` | Running the optimizer step. |
 | `evaluate`, `save`, `idle` | Evaluating, writing a checkpoint, or between steps. |
 
 | Rank state | The rank is |
 |---|---|
-| `installing`, `starting`, `importing` | Installing requirements, starting its process, or importing libraries. |
+| `installing`, `starting`, `importing` | Installing requirements and data, starting, or importing libraries. |
 | `building`, `compiling` | Running `build`, or compiling and running the startup probe. |
 | `ready`, `forming` | Waiting for the rendezvous, or taking part in it. |
 | `training`, `evaluating`, `saving` | Running steps, an evaluation or a checkpoint save. |
@@ -116,7 +120,7 @@ event kinds. Lowercase names are activities, states, drill faults or health chec
 |---|---|
 | `cordoned` | An operator closed it. Its ranks keep running. |
 | `draining` | An operator drained it, or it received a preemption notice. Its ranks are evicted. |
-| `quarantined` | Muster closed it for an hour, after a failed health check or repeated failures. |
+| `quarantined` | Muster closed it for an hour as [faulty or slow](../guides/operations.md#maintaining-nodes). |
 
 | Node health check | What is timed before a rank starts |
 |---|---|
@@ -204,7 +208,8 @@ CONTEXTS = {
     "*An error that concerns one rank:* {}": "of_rank",
     "*A submitted job's name and size:* {}": "described described_script",
     "*The status of a job that has not been scheduled yet:* {}": "submitted",
-    "*A running job waits for capacity to scale up:* {}": "missing",
+    "*A pinned or parked job waits for capacity:* {}": "missing",
+    "*After a failure or a stop timeout, the latest checkpoint may be older than this step:* {}": "paused",
     "*A planned regroup is abandoned:* {}": "too_few",
     "*Several messages, joined by semicolons:* {}": "all",
     "*A node's state, followed by its reason:* {}": "because",
