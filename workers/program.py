@@ -65,6 +65,7 @@ class Program:
       object with `__len__` and `__getitem__`.
     - `transform(item, rng)` processes one sample, and `collate(items)` one micro-batch.
     - `drop_remainder` drops the last incomplete micro-batch of each epoch.
+    - `prefetch` lets a forked process read the next micro-batches during the step, if reading is slow.
     - `on_gradients(gradients)` transforms the all-reduced gradients inside the optimizer's graph, in parameter order.
     - `clip_norm` clips gradients by their global norm.
     - `count_tokens(*columns)` counts the tokens in one micro-batch's NumPy columns, for the throughput metrics.
@@ -91,6 +92,7 @@ class Program:
     new_parameters: Sequence[str] = ()
     count_tokens: Callable[..., int] | None = None
     export: HuggingFace | None = None
+    prefetch: bool = True
 
     def __post_init__(self) -> None:
         """Reject a non-positive `clip_norm`."""
@@ -319,6 +321,13 @@ class Context:
         """Return and clear the accumulated metrics. With `is_first`, include those from `build`."""
         taken, self._metrics = self._metrics, {}
         return self._of_build | taken if is_first else taken
+
+    def merge_metrics(self, metrics: Mapping[str, tuple[float, float]]) -> bool:
+        """Add metrics from `take_metrics`. Return False if a name is in use: its sum would round differently."""
+        if self._metrics.keys() & metrics.keys():
+            return False
+        self._metrics.update(metrics)
+        return True
 
     @contextmanager
     def aside(self) -> Iterator[None]:

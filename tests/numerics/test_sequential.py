@@ -29,7 +29,7 @@ def assert_same_rows(dataset):
 @pytest.mark.parametrize("text", ["a\n\n\nbb \n \n\tc", "\ufeff你好😀\r\n\r\nx\ry\x0b\x1a\u2028z\r\n", "a\0b\nc\0\n"])
 def test_text_lines(text, tmp_path, monkeypatch):
     monkeypatch.setattr(sequential, "BUFFER_BYTES", 4)
-    for name, content in {"b": text, "a": "one\ntwo", "c": "last\n"}.items():
+    for name, content in {"b": text, "a": "one\ntwo", "ab": "", "c": "last\n"}.items():
         (tmp_path / name).write_bytes(content.encode())
     assert_same_rows(ds.TextFileDataset(str(tmp_path / "*"), **SERIAL))
     assert_same_rows(ds.TextFileDataset(str(tmp_path / "*"), num_samples=3, **SERIAL))

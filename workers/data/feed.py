@@ -67,16 +67,21 @@ class Feed:
         if self.length == 0:
             raise ProgramError(Reason.of("refused_empty"))
 
+    @property
+    def is_plain(self) -> bool:
+        """Whether a batch is a copy of array rows, which runs no user code and seeds no RNG."""
+        return isinstance(self.dataset, Columns) and self.dataset.is_plain and not (self._transform or self._collate)
+
     def fetch(self, ids: Ids, epoch: int) -> LoadedBatch:
         """Return the batch of `ids`. All random numbers in it depend on (seed, epoch, index) alone."""
-        if isinstance(self.dataset, Columns) and self.dataset.is_plain and not (self._transform or self._collate):
+        if self.is_plain:
             return LoadedBatch(ids, tuple(_rows(column, ids) for column in self._ordered(self.dataset.batch())))
         before = GENERATOR_MONITOR.states()
         fed = self._read(ids, epoch)
         if GENERATOR_MONITOR.needs_recheck(before):
             with GENERATOR_MONITOR.aside():
                 again = self._read(ids, epoch)
-            if not _are_equal(fed.arrays, again.arrays):
+            if not are_equal(fed.arrays, again.arrays):
                 raise ProgramError(UNSEEDED)
         if self._first is None:
             self._first = fed.ids, epoch, tuple(array.copy() for array in fed.arrays)
@@ -89,7 +94,7 @@ class Feed:
         ids, epoch, arrays = self._first
         with GENERATOR_MONITOR.aside():
             again = self._read(ids, epoch)
-        if not _are_equal(arrays, again.arrays):
+        if not are_equal(arrays, again.arrays):
             raise ProgramError(Reason.of("heard_samples_changed"))
 
     def sample(self, index: int) -> Any:
@@ -148,5 +153,6 @@ def copy_sample(item: Any) -> Any:
             return item
 
 
-def _are_equal(one: tuple[Array, ...], two: tuple[Array, ...]) -> bool:
+def are_equal(one: tuple[Array, ...], two: tuple[Array, ...]) -> bool:
+    """Return whether two batches are bitwise identical."""
     return all(a.shape == b.shape and a.tobytes() == b.tobytes() for a, b in zip(one, two, strict=True))

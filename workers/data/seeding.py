@@ -29,6 +29,21 @@ def seed_sample(*place: int) -> None:
         np.random.seed(number)
 
 
+def capture_generators() -> tuple[Any, ...]:
+    """Return the state in which reading a sample has left the global generators."""
+    mindspore = sys.modules.get("mindspore")
+    return mindspore and mindspore.get_seed(), random.getstate(), np.random.get_state()
+
+
+def restore_generators(state: tuple[Any, ...]) -> None:
+    """Set the global generators to a captured state."""
+    seed, python_state, numpy_state = state
+    if seed is not None:
+        sys.modules["mindspore"].set_seed(seed)
+    random.setstate(python_state)
+    np.random.set_state(numpy_state)
+
+
 class GeneratorMonitor:
     """Monitors generators created by user code, which are not reseeded per sample."""
 

@@ -6,7 +6,9 @@ Sequential-only sources are indexed by sequential.py.
 
 import atexit
 import copy
+import os
 import queue
+import weakref
 from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import Any
@@ -136,24 +138,32 @@ class FileSource:
 
     def __init__(self, dataset: Any) -> None:
         self.length, self.names = dataset.get_dataset_size(), dataset.get_col_names()
-        self._wanted = NextSamples()
+        self._dataset = dataset
         self._rows: dict[int, Row] = {}
-        dataset.sampler = self._wanted
-        self._running = dataset.create_tuple_iterator(num_epochs=-1, output_numpy=True)
-        # MindSpore uses the first epoch to count, and returns no rows for it.
-        self._wanted.waiting.put([0])
+        self._pipelines: dict[int, tuple[NextSamples, Any]] = {}
+        self._open_pipeline()
 
-    def __del__(self) -> None:
-        if hasattr(self, "_wanted"):
-            self._wanted.end()
+    def _open_pipeline(self) -> tuple[NextSamples, Any]:
+        """Return this process's sampler and iterator. A forked child can neither run nor destroy its parent's."""
+        if os.getpid() not in self._pipelines:
+            self._dataset.sampler = sampler = NextSamples()
+            weakref.finalize(self, sampler.end)
+            self._pipelines[os.getpid()] = (
+                sampler,
+                self._dataset.create_tuple_iterator(num_epochs=-1, output_numpy=True),
+            )
+            # MindSpore uses the first epoch to count, and returns no rows for it.
+            sampler.waiting.put([0])
+        return self._pipelines[os.getpid()]
 
     def __len__(self) -> int:
         return int(self.length)
 
     def read_ahead(self, ids: Ids) -> None:
         """Read these rows together, and drop those read before."""
-        self._wanted.waiting.put(ids.tolist())
-        rows = [dict(zip(self.names, row, strict=True)) for row in self._running]
+        sampler, iterator = self._open_pipeline()
+        sampler.waiting.put(ids.tolist())
+        rows = [dict(zip(self.names, row, strict=True)) for row in iterator]
         if len(rows) != len(ids):
             raise ProgramError(Reason.of("refused_rows", found=len(rows), wanted=len(ids)))
         self._rows = dict(zip(ids.tolist(), rows, strict=True))

@@ -26,6 +26,8 @@ Phase = Literal[
     "checking",
     "restoring",
 ]
+OPEN_ENDED = {"copying": "progress_copying", "hashing": "progress_hashing", "indexing": "progress_indexing"}
+"""The message codes of phases that count bytes without a total."""
 MIN_INTERVAL_SECONDS = 0.2
 """Minimum interval between two reports of one phase."""
 
@@ -48,12 +50,8 @@ class Progress(msgspec.Struct, frozen=True):
                 return Reason.of("progress_building")
             case "downloading":
                 return Reason.of("progress_downloading", done=done, total=total)
-            case "copying":
-                return Reason.of("progress_copying", done=self.done // 10**6)
-            case "hashing":
-                return Reason.of("progress_hashing", done=self.done // 10**6)
-            case "indexing":
-                return Reason.of("progress_indexing", done=self.done // 10**6)
+            case phase if phase in OPEN_ENDED:
+                return Reason.of(OPEN_ENDED[phase], done=self.done // 10**6)
             case "compiling":
                 return Reason.of("progress_compiling", number=self.done)
             case "loading":

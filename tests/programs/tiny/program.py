@@ -127,8 +127,10 @@ def build(ctx):
         samples[0][7] += 1  # as when somebody writes a dataset anew while a job trains
     slow = ctx.Evaluation(Slow(), ("loss",), one_sum) if fault == "long" else None
     network = Network(ctx.params.get("width", 32))
+    # The faults are meant for the rank process. Earlier releases, which also run this program, have no such option.
+    options = {"prefetch": False} if fault and hasattr(ctx.Program, "prefetch") else {}
     return ctx.Program(
-        network=network, loss=loss, dataset=samples, evaluate=slow,
+        network=network, loss=loss, dataset=samples, evaluate=slow, **options,
         on_gradients=clip if fault == "clip" else None,
         transform=faulty(fault, samples[0][50], ctx.params.get("folder"), ctx.params.get("pause")) if fault else None,
         optimizer=lambda parameters: nn.Momentum(parameters, learning_rate=ctx.params.get("learning_rate", 0.05), momentum=0.9),

@@ -199,7 +199,7 @@ CONTEXTS = {
     "*A job waits for capacity:* {}": "needs held",
     "*A job waits for capacity:* needs {ranks} × …; {}": "free closed whole_cluster kept_for",
     "*An error if the limit is the node's memory, a note if it is `resources.memory`:* {}": "memory_graph",
-    "*Only from older releases:* {}": "refused_few_shares refused_positions",
+    "*Only from older releases:* {}": "refused_few_shares refused_large refused_positions",
     "*Autoscaling:* {}": "grows",
     "*A failure's kind and cause:* {}": "failed",
     "*The job failed and has no retries left:* {}": "failed_last",

@@ -69,7 +69,7 @@ def test_words_are_chinese_in_chinese() -> None:
 
 def test_every_code_is_used() -> None:
     words = {word for path in SOURCES for word in re.findall(r"\w+", path.read_text(encoding="utf-8"))}
-    retired = {"refused_few_shares", "refused_positions"}  # only in stored events and from older hosts
+    retired = {"refused_few_shares", "refused_large", "refused_positions"}  # in stored events and from older hosts
     assert {code for code in SENTENCES.keys() - words if not code.startswith("name_")} == retired
 
 

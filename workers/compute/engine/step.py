@@ -23,6 +23,7 @@ from workers.collectives.tied import sum_tied_gradients
 from workers.compute.engine.accumulation import GradientAccumulator, Pool
 from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
 from workers.data.feed import Feed
+from workers.data.prefetch.loader import Loader
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 from workers.numerics.clipping import compute_clip_factor, compute_norm, overflows, square_sum
@@ -113,6 +114,7 @@ class Step:
         self.executor = executor
         self.model = model = executor.model
         self.feed = feed
+        self.loader = Loader(feed, sampling, context)
         self.sampling = sampling
         self.tp_group = tp_group
         self.clock = Clock()
@@ -139,6 +141,7 @@ class Step:
         This overwrites `model.reduced`. A bucketed `reduce` starts during the last backward pass.
         """
         occupied = self.sampling.occupied(step)
+        self.loader.begin_step(range(*shards))
         if (step + 1) % DATA_CHECK_STEPS == 0 or step + 1 == self._context.steps:
             page.enter(Activity.FETCH, step)
             self.feed.verify_first_batch()
@@ -208,6 +211,7 @@ class Step:
 
     def free_buffers(self) -> None:
         """Return the gradient memory to the OS until the next step. No reduced step may be waiting to be applied."""
+        self.loader.stop()  # its process shares the pages
         self._pool.free_memory()
 
     def sum_tied(self, group: Group | None = None, groups: RankGroups | None = None) -> None:
@@ -292,8 +296,8 @@ class Step:
         began, ids = time.perf_counter(), self.sampling.ids(step, shard)
         self.last_batch = ()
         if self.executor.needs_samples(run):
-            fed = self.feed.fetch(ids, self.sampling.epoch_of(step))
-            if fed.ids is not ids and not np.array_equal(fed.ids, ids):
+            fed = self.loader.fetch(step, shard)
+            if fed.ids.tobytes() != ids.tobytes():
                 raise ValueError(Reason.of("sample_order_mismatch", found=str(fed.ids[:4]), wanted=str(ids[:4])))
             self.last_batch = fed.arrays
         self.clock.fetch += time.perf_counter() - began

@@ -17,6 +17,7 @@ from workers.compute.loading.building import build
 from workers.compute.loading.error_hints import Given, of_build, of_graph
 from workers.compute.loading.export_checks import resolve_export
 from workers.compute.loading.initialization import defer_initialization
+from workers.compute.loading.prefetching import create_safeguards
 from workers.compute.optimizers.factory import compare_schedule
 from workers.compute.optimizers.lr_checks import compare_rate
 from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
@@ -24,6 +25,7 @@ from workers.compute.tensor_parallel.vocabulary import refuse_parallel_loss
 from workers.data.digests import code_digest
 from workers.data.feed import Feed
 from workers.data.order import MappedSampling
+from workers.data.prefetch.loader import Loader
 from workers.errors import ProgramError, WorkerError
 from workers.jobfolder.misspelling import notes_of
 from workers.messages.reason import Reason
@@ -125,6 +127,8 @@ def assemble(
     model, context, notes = executor.model, loaded.context, list(loaded.notes)
     pace = loaded.work.pace_seconds / model.mesh.layout.network
     step = Step(executor, loaded.feed, loaded.sampling, context, pace, tp_group)
+    safeguards = create_safeguards(loaded.program, model.optimizer, loaded.work.memory)
+    step.loader = Loader(loaded.feed, loaded.sampling, context, safeguards)
     if tp_group.ranks > tp_group.most == 1:
         notes.append(Reason.of("heard_note_alike", ranks=tp_group.ranks))
     notes += [*compare_schedule(model.optimizer, context.steps), *compare_rate(model.optimizer, context.batch)]

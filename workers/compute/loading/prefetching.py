@@ -1,0 +1,36 @@
+"""The conditions under which a rank may prefetch: enough memory, and a dataset that leaves the model alone."""
+
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from mindspore import Tensor
+
+from workers.compute.optimizers.eager.fingerprint import Fingerprint
+from workers.data.prefetch.loader import Safeguards
+from workers.memory.system import read_counters, read_node_memory
+from workers.program import Program
+from workers.wire.protocol import MemoryBudget
+
+
+class StateFingerprint(Fingerprint):
+    """Hashes tensors by identity, since the worker cannot read them."""
+
+    def _describe(self, value: Any, path: str) -> object:
+        return id(value) if isinstance(value, Tensor) else super()._describe(value, path)
+
+
+def create_safeguards(program: Program, optimizer: Any, budget: MemoryBudget) -> Safeguards | None:
+    """Return the safeguards for a program, or None if it forbids prefetching."""
+    if not program.prefetch:
+        return None
+    model = (program.network, program.loss, program.on_gradients, optimizer)
+    return Safeguards(partial(_has_memory_to_fork, budget), lambda: StateFingerprint(()).add(model))
+
+
+def _has_memory_to_fork(budget: MemoryBudget) -> bool:
+    """Assume the worst case, in which the worker keeps an old copy of every private page."""
+    status, node = read_counters(Path("/proc/self/status")), read_counters(Path("/proc/meminfo"))
+    private, ranks = status.get("RssAnon", status["VmRSS"]), max(1, budget.node_ranks)
+    limit = budget.limit or read_node_memory() // (2 * ranks)
+    return 2 * private + status.get("RssShmem", 0) <= limit and 2 * private * ranks <= node.get("MemAvailable", 0)

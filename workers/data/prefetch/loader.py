@@ -1,0 +1,158 @@
+"""The training step's data loader, which prefetches when reading is slow.
+
+A prefetched micro-batch has the effects of reading it in the rank: its arrays, its metrics and the state in which it
+leaves the global RNGs. Whenever the worker cannot provide one, the rank reads it itself.
+"""
+
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+from workers.data.feed import Feed, LoadedBatch, are_equal, to_aligned
+from workers.data.prefetch.policy import StepTime, is_input_bound, is_slower, summarize_steps
+from workers.data.prefetch.worker import Key, Reader, Worker
+from workers.data.seeding import capture_generators, restore_generators
+from workers.errors import ProgramError
+from workers.messages.reason import Reason
+from workers.numerics.sampling import Sampling
+from workers.program import Context
+
+DEPTH = 3
+"""The number of micro-batches read ahead."""
+WINDOW_STEPS, WINDOW_SECONDS = 8, 1.0
+"""The minimum length of a measurement."""
+BACKOFF = 4
+"""The factor by which measurements get longer each time a worker is stopped."""
+MIN_TIMEOUT_SECONDS, TIMEOUT_STEPS = 2.0, 3
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Safeguards:
+    """What a loader must know about its rank in order to prefetch."""
+
+    can_fork: Callable[[], bool]
+    hash_model: Callable[[], int]
+    """Hashes the Python state that the model can see, which reading must not change."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prefetched:
+    """A micro-batch and the side effects of reading it."""
+
+    batch: LoadedBatch
+    metrics: dict[str, tuple[float, float]]
+    generators: Any
+
+
+class Loader:
+    """Reads a rank's training micro-batches. Without `safeguards`, it never prefetches."""
+
+    def __init__(self, feed: Feed, sampling: Sampling, context: Context, safeguards: Safeguards | None = None) -> None:
+        self._feed, self._sampling, self._context, self._safeguards = feed, sampling, context, safeguards
+        self._worker: Worker | None = None
+        self._shards, self._latest = range(0), -1
+        self._received = 0
+        self._window, self._window_scale = list[StepTime](), 1
+        self._window_began = self._step_began = self._reading = 0.0
+        self._baseline: StepTime | None = None
+        """The step time without the worker, while it is on trial."""
+        self._timeout = MIN_TIMEOUT_SECONDS
+
+    def begin_step(self, shards: range) -> None:
+        """Set this rank's micro-batches, and start or stop the worker according to the recent step times."""
+        if self._safeguards is None:
+            return
+        now = time.perf_counter()
+        self._window.append(StepTime(now - self._step_began, self._reading))
+        length = min(len(self._window) / WINDOW_STEPS, (now - self._window_began) / WINDOW_SECONDS)
+        if shards != self._shards:
+            self._shards, self._baseline, self._window, self._window_began = shards, None, [], now
+        elif length >= self._window_scale:
+            self._adapt(summarize_steps(self._window), self._safeguards)
+            self._window, self._window_began = [], now
+        self._step_began, self._reading, self._latest = now, 0.0, -1
+
+    def _adapt(self, measured: StepTime, safeguards: Safeguards) -> None:
+        baseline, self._baseline = self._baseline, None
+        if self._worker is not None:
+            if baseline is not None and is_slower(measured, baseline):
+                self._back_off("steps were faster without it")
+        elif is_input_bound(measured, len(self._shards)) and safeguards.can_fork():
+            self._baseline, self._timeout = measured, max(MIN_TIMEOUT_SECONDS, TIMEOUT_STEPS * measured.total)
+            log.info(
+                "prefetching started: reading samples took %.0f%% of a step", 100 * measured.reading / measured.total
+            )
+            try:
+                self._worker, self._received = Worker(lambda: self._create_reader(safeguards)), 0
+            except OSError as error:
+                self._back_off(str(error))
+
+    def stop(self) -> None:
+        """End the worker, if there is one."""
+        if self._worker is not None:
+            self._worker.stop()
+            self._worker = None
+
+    def _back_off(self, why: str) -> None:
+        log.info("prefetching stopped: %s", why)
+        self.stop()
+        self._window_scale *= BACKOFF
+
+    def fetch(self, step: int, shard: int) -> LoadedBatch:
+        """Return a micro-batch of the current step."""
+        began, key = time.perf_counter(), (step, shard)
+        # An interleaved pipeline reads each micro-batch once per virtual stage. Only the first read is prefetched.
+        found = self._receive(self._worker, key) if self._worker is not None and shard > self._latest else None
+        batch = self._read(key) if found is None else self._adopt(found, key)
+        self._latest = max(self._latest, shard)
+        self._reading += time.perf_counter() - began
+        return batch
+
+    def _read(self, key: Key) -> LoadedBatch:
+        return self._feed.fetch(self._sampling.ids(*key), self._sampling.epoch_of(key[0]))
+
+    def _receive(self, worker: Worker, key: Key) -> Prefetched | None:
+        steps = range(key[0], min(key[0] + DEPTH + 1, self._context.steps))
+        keys = ((step, shard) for step in steps for shard in self._shards if (step, shard) > key)
+        upcoming = ((step, shard) for step, shard in keys if shard < self._sampling.occupied(step))
+        try:
+            for each in islice(upcoming, DEPTH):
+                worker.request(each)
+            return worker.receive(key, self._timeout) if key in worker.pending else None
+        except OSError:
+            self._back_off("the worker could not read a micro-batch in time, or without the rank's state")
+            return None
+
+    def _adopt(self, found: Prefetched, key: Key) -> LoadedBatch:
+        """Apply a prefetched micro-batch. The 1st, 2nd, 4th, 8th, ... are compared with the rank's own read."""
+        self._received += 1
+        if self._received.bit_count() > 1 and self._context.merge_metrics(found.metrics):
+            if found.generators is not None:
+                restore_generators(found.generators)
+            return LoadedBatch(found.batch.ids, tuple(map(to_aligned, found.batch.arrays)))
+        own = self._read(key)
+        if not are_equal(own.arrays, found.batch.arrays):
+            if self._received > 2:  # the rank has trained on unchecked micro-batches
+                raise ProgramError(Reason.of("data_prefetch_differs"))
+            self._back_off("the worker read other values than the rank")
+            self._safeguards = None
+        return own
+
+    def _create_reader(self, safeguards: Safeguards) -> Reader:
+        """Return the function that reads in the worker."""
+        model_state = safeguards.hash_model()
+        self._context.take_metrics()
+
+        def read(key: Key) -> Prefetched:
+            batch = self._read(key)
+            if safeguards.hash_model() != model_state:
+                raise SystemExit
+            return Prefetched(
+                batch, self._context.take_metrics(), None if self._feed.is_plain else capture_generators()
+            )
+
+        return read
