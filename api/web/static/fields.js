@@ -61,10 +61,10 @@ function textField(leaf, value) {
 }
 
 function choiceField({ path, enum: choices, defaultValue, hint }, value) {
-  const options = [...new Set([...choices, value ?? defaultValue])];
+  const unset = defaultValue ?? "", options = [...new Set([...choices, unset, value ?? unset])];
   const input = el("select", {}, ...options.map((choice) => el("option", {}, String(choice))));
-  input.value = value ?? defaultValue;
-  return new Field({ path, label: path.join("."), input, hint, read: async () => (input.value === defaultValue ? undefined : input.value) });
+  input.value = value ?? unset;
+  return new Field({ path, label: path.join("."), input, hint, read: async () => (input.value === unset ? undefined : input.value) });
 }
 
 /** Create a checkbox group. Unknown values from a job file are kept so that the API can reject them. */
