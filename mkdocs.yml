@@ -23,6 +23,8 @@ nav:
   - tutorial.md
   - tutorial.zh.md
   - Guides:
+      - guides/finetune.md
+      - guides/finetune.zh.md
       - guides/programs.md
       - guides/scripts.md
       - guides/environments.md

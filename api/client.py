@@ -1,6 +1,7 @@
 """The Python SDK: a thin REST client that returns plain JSON values, typed in responses.py."""
 
 import math
+import os
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -60,6 +61,8 @@ __all__ = [
 Json = dict[str, Any]
 AWAY_SECONDS, RETRY_SECONDS = 120.0, 0.5
 """How long `watch` tolerates an unavailable API, and its retry interval."""
+LARGE_UPLOAD_BYTES = 32 << 20
+"""Above this data size, `finetune` has the model and the options checked before it uploads."""
 
 
 class Client(Uploader):
@@ -128,6 +131,27 @@ class Client(Uploader):
         """Submit an unmodified MindSpore script. Uploads `code` or the script's folder; `fields` are spec fields."""
         spec, folder = of_script(script, arguments, ranks, code)
         return self.submit(spec | fields, folder)
+
+    def finetune(
+        self,
+        model: str | Path,
+        data: str | Path | Sequence[str | Path],
+        *,
+        dry_run: bool = False,
+        progress: UploadProgress | None = None,
+        **options: Any,
+    ) -> Json:
+        """Upload data files and submit a fine-tuning job. Returns its `id`, `spec`, `warnings` and a `preview`.
+
+        `options` are those of `muster finetune`, such as `lora=8`. With `dry_run`, no job is created.
+        """
+        body, (paths, _) = options | {"model": locate_model(model)}, parse_data_field(data, Path())
+        if sum(path.stat().st_size for path in paths.values()) > LARGE_UPLOAD_BYTES:
+            unread = {"data": list(map(str, paths.values()))}
+            self._call("POST", "/v1/finetune", json=body | unread, params={"dry_run": True})
+        body["data"] = self.upload_data(paths, progress)
+        done: Json = self._post_idempotent("/v1/finetune", json=body, params={"dry_run": dry_run})
+        return done
 
     @overload
     def clone(self, job: str, changes: Json, dry_run: Literal[False] = False) -> Submission: ...
@@ -310,6 +334,12 @@ class Client(Uploader):
         body = None if what == "uncordon" else {"reason": reason, "deadline": deadline}
         found: list[Node] = self._call("POST", f"/v1/nodes/{quote(node, safe='')}/{what}", json=body)["items"]
         return found
+
+
+def locate_model(model: str | Path) -> str:
+    """Make a model folder's path absolute. As in transformers, an existing folder takes precedence over a hub id."""
+    is_path = isinstance(model, Path) or model.startswith((".", "~")) or os.path.exists(model)
+    return os.path.abspath(os.path.expanduser(model)) if is_path else str(model)
 
 
 def _job_path(job: str) -> str:

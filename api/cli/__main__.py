@@ -2,6 +2,7 @@
 
 import api.cli.admin
 import api.cli.begin
+import api.cli.finetune
 import api.cli.jobs
 import api.cli.plan
 import api.cli.profile

@@ -1,6 +1,7 @@
 """CLI commands that need no running service: `example` and `local`."""
 
 import json
+import os
 import shutil
 from pathlib import Path
 from typing import Annotated
@@ -8,7 +9,7 @@ from typing import Annotated
 import typer
 
 from api.cli.render import result_text, sanitize
-from api.cli.shell import JOB_FAILED, AsJson, Changes, command, err, out
+from api.cli.shell import JOB_FAILED, AsJson, Changes, command, err, out, read_hub_variables
 from service.settings import ROOT
 from workers.jobfolder.names import did_you_mean
 from workers.local_spec import LocalFailed, LocalRefused
@@ -46,6 +47,7 @@ def local(
     """Train a job on this machine without the service, and show its output."""
     from workers.local import told, train  # deferred to keep CLI startup fast
 
+    os.environ.update(read_hub_variables())
     try:
         ended = train(folder, ranks, changes or (), scratch)
     except LocalRefused as error:

@@ -52,7 +52,7 @@ def submit(
     with connect() as client:
         with upload_bar() as progress:
             done = client.submit(fields, folder, dry_run, progress)
-        _report_submission(client, done, as_json, follow_it)
+        report_submission(client, done, as_json, follow_it)
     if graphs:
         _dump_graphs(fields, folder)
 
@@ -97,7 +97,7 @@ def run(
             err.print(f"note: {', '.join(lost)} {LEFT_BEHIND.format(folder=folder)}", soft_wrap=True)
         with upload_bar() as progress:
             done = client.submit(changed(spec, changes or ()), folder, progress=progress)
-        _report_submission(client, done, as_json, not detach)
+        report_submission(client, done, as_json, not detach)
 
 
 @command
@@ -121,7 +121,7 @@ def clone(
                 fields["data"] = client.upload_data(fields["data"], progress)
         if is_resumed:
             fields = {"start_from": {"job": job}} | fields
-        _report_submission(client, client.clone(job, fields, dry_run), as_json, follow_it)
+        report_submission(client, client.clone(job, fields, dry_run), as_json, follow_it)
 
 
 def _note_new_params(spec: dict[str, Any], changes: Iterable[str]) -> None:
@@ -136,7 +136,8 @@ def _note_new_params(spec: dict[str, Any], changes: Iterable[str]) -> None:
             )
 
 
-def _report_submission(client: Client, done: Any, as_json: bool, is_followed: bool) -> None:
+def report_submission(client: Client, done: Any, as_json: bool, is_followed: bool) -> None:
+    """Print a new job's id and warnings, and follow it if requested. Exits unless a followed job succeeds."""
     if as_json:
         print(json.dumps(done))
     else:
@@ -150,7 +151,8 @@ def _report_submission(client: Client, done: Any, as_json: bool, is_followed: bo
         err.print((FOLLOWED if is_followed else DETACHED).format(job=done["id"]), soft_wrap=True)
     if is_followed:
         ended = follow(client, done["id"], err if as_json else out, is_script=is_script)
-        raise typer.Exit(0 if ended["phase"] == "SUCCEEDED" else JOB_FAILED)
+        if ended["phase"] != "SUCCEEDED":
+            raise typer.Exit(JOB_FAILED)
 
 
 def _send_request(act: Callable[[Client], Any], as_json: bool) -> None:

@@ -78,6 +78,11 @@ def load_home_settings() -> Settings:
         raise NotReachable(f"Muster is not running in {home()}; start it with `muster up`") from error
 
 
+def read_hub_variables() -> dict[str, str]:
+    """Return the operator's model hub setting, for commands that download without the service."""
+    return load_settings(home()).hub_variables if os.path.exists(home() / "settings.json") else {}
+
+
 def connect() -> Client:
     """Connect to MUSTER_URL if it is set, otherwise to the service of the home directory."""
     url = os.environ.get(URL)

@@ -12,6 +12,7 @@ from api.rest.routes import (
     drills,
     examples,
     export,
+    finetune,
     job_parts,
     jobs,
     layouts,
@@ -34,8 +35,21 @@ def create_app(backend: Backend, auth: AuthConfig) -> FastAPI:
     install_error_handlers(app)
     app.add_exception_handler(404, pages.nowhere)
     for part in (
-        submit, uploads, examples, jobs, job_parts, layouts, nodes, drills, profiles, stream, export, prometheus, pages,
-    ):  # fmt: skip
+        submit,
+        finetune,
+        uploads,
+        examples,
+        jobs,
+        job_parts,
+        layouts,
+        nodes,
+        drills,
+        profiles,
+        stream,
+        export,
+        prometheus,
+        pages,
+    ):
         app.include_router(part.router, dependencies=[Depends(known_parameters)], responses=PROBLEMS)
     app.include_router(pages.files, dependencies=[Depends(known_parameters)])
     return app

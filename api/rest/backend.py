@@ -14,6 +14,7 @@ from service.store.drills import DrillStore
 from service.store.profiles import ProfileStore
 from service.store.queries import Queries
 from service.store.requests import RequestStore
+from workers.pretrained.hub_access import HubAccess
 from workers.storage.folder import Storage
 
 
@@ -33,6 +34,8 @@ class Backend:
     now: Callable[[], datetime]
     new_id: Callable[[], str]
     has_mlflow: bool = False
+    hub: HubAccess = field(default_factory=lambda: HubAccess({"HF_HUB_OFFLINE": "1"}))
+    is_one_machine: bool = True
     exporting: Lock = field(default_factory=Lock)
 
     def capacity(self) -> Capacity:

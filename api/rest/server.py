@@ -1,5 +1,6 @@
 """API server entry point. It needs only the database and storage, so it stays available while Ray is down."""
 
+import os
 import secrets
 import threading
 import time
@@ -18,6 +19,7 @@ from service.store.engine import open_databases
 from service.store.profiles import ProfileStore
 from service.store.queries import Queries
 from service.store.requests import RequestStore
+from workers.pretrained.hub_access import read_hub_access
 from workers.storage.folder import open_storage
 from workers.storage.uploads import UploadStore
 
@@ -44,7 +46,8 @@ def run_api(settings: Settings) -> int:
     engine, bulk = open_databases(settings.database_url, settings.metrics_url)
     storage = open_storage(str(settings.storage))
     stores = Queries(engine, bulk), RequestStore(engine), CordonStore(engine), DrillStore(engine), ProfileStore(engine)
-    backend = Backend(*stores, storage, utc_now, new_job_id, bool(settings.mlflow))
+    hub = read_hub_access(os.environ)
+    backend = Backend(*stores, storage, utc_now, new_job_id, bool(settings.mlflow), hub, settings.is_one_machine)
     tokens = {role: read_token(settings.home, role.value) for role in Role}
     app = create_app(backend, AuthConfig(tokens, settings.hosts, utc_now))
     threading.Thread(target=_sweep_uploads, args=(UploadStore(storage),), name="uploads", daemon=True).start()

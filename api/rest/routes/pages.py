@@ -18,6 +18,7 @@ from fastapi.responses import FileResponse, HTMLResponse, RedirectResponse
 from fastapi.templating import Jinja2Templates
 from starlette.exceptions import HTTPException
 
+from api.finetune.request import read_defaults
 from api.rest.auth import LINK_LIFETIME, SESSION_LIFETIME, AuthConfig, Role, session_cookie_name
 from api.rest.backend import Back
 from api.rest.problems import Problem, problem_response
@@ -98,6 +99,12 @@ def submit_page(
 ) -> HTMLResponse:
     """Render the submission form. Its script reads the source job from the URL."""
     return _render_page(request, "submit", origin=origin)
+
+
+@files.get("/finetune")
+def finetune_page(request: Request) -> HTMLResponse:
+    """Render the fine-tuning form."""
+    return _render_page(request, "finetune", defaults=read_defaults())
 
 
 @files.get("/static/{name}")

@@ -1,0 +1,1 @@
+"""Fine-tuning requests: conversion to a job spec for examples/finetune, and checks before submission."""

@@ -1,0 +1,87 @@
+"""Checks of a fine-tuning job's options, model and data that need neither MindSpore nor a weight download."""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from api.finetune.report import Message, Refusal, Report, Span
+from api.finetune.request import load_validators
+from workers.errors import WorkerError
+from workers.messages.reason import Reason
+from workers.numerics.sampling import Sampling
+from workers.pretrained.files import index_weights
+from workers.pretrained.hub import ModelSource, PretrainedModel
+from workers.pretrained.hub_access import HubAccess
+from workers.spec.model import JobFields
+from workers.text.dataset import Preview, TextOptions, preview
+from workers.text.templates import is_template_file
+
+
+def run_preflight(spec: JobFields, files: Mapping[str, Path], hub: HubAccess, max_records: int) -> Report:
+    """Check a job and render its first sample. Only data in `files` is read. Raises Refusal."""
+    with _refusing("params"):
+        params = _read_params(spec)
+    if not params.model:
+        return Report()
+    with _refusing("model"):
+        model = ModelSource(hub).fetch(params.model, params.revision, weights=False)
+        config = load_validators().read_config(_read_config_file(model), params)
+        if model.revision is None:
+            index_weights([model.folder])
+    if set(params.data) - files.keys() or is_template_file(params.template or ""):
+        return Report(revision=model.revision, notes=[Message.of(Reason.of("finetune_data_unchecked"))])
+    with _refusing("data"):
+        found = _preview_data([files[name] for name in params.data], model, params, config, max_records)
+        if found.is_complete:
+            _require_validation(spec, found.counts.validation_samples)
+        extent = _describe_steps(spec, found) if found.is_complete else Reason.of("finetune_partial", count=max_records)
+    return Report(
+        revision=model.revision,
+        sample=[Span(text=text, is_trained=is_trained) for text, is_trained in found.spans],
+        counts=asdict(found.counts),
+        notes=[Message.of(note) for note in (*found.notes, extent)],
+    )
+
+
+@contextmanager
+def _refusing(field: str) -> Iterator[None]:
+    try:
+        yield
+    except (WorkerError, ValueError, OSError) as error:
+        raise Refusal(Reason.from_error(error), field) from error
+
+
+def _read_params(spec: JobFields) -> Any:
+    params = load_validators().read_params(spec.params)
+    if params.parts < spec.layout.tensor:
+        raise ValueError(Reason.of("finetune_parts", parts=params.parts, tensor=spec.layout.tensor))
+    _require_validation(spec, params.validation)
+    return params
+
+
+def _require_validation(spec: JobFields, amount: float) -> None:
+    if not amount and (spec.early_stopping or spec.keep_best):
+        raise ValueError(Reason.of("finetune_no_validation"))
+
+
+def _read_config_file(model: PretrainedModel) -> dict[str, Any]:
+    try:
+        return {**json.loads((model.folder / "config.json").read_bytes())}
+    except (OSError, ValueError, TypeError) as error:
+        why = getattr(error, "strerror", error)
+        raise ValueError(Reason.of("finetune_config", model=model.name, why=why)) from error
+
+
+def _preview_data(paths: Sequence[Path], model: PretrainedModel, params: Any, config: Any, max_records: int) -> Preview:
+    """Process the data with the options that the program passes to `ctx.text_dataset`."""
+    options = TextOptions(params.length, params.pack, params.validation, params.template, config.vocab_size, True)
+    return preview(paths, model.folder, options, max_records)
+
+
+def _describe_steps(spec: JobFields, found: Preview) -> Reason:
+    sampling = Sampling(found.counts.train_samples, spec.shard_count, spec.shard_batch, spec.seed)
+    steps = sampling.steps_total(spec.steps, spec.epochs)
+    return Reason.of("finetune_steps", steps=steps, batch=spec.shard_count * spec.shard_batch)

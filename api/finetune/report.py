@@ -1,0 +1,43 @@
+"""Results of the checks before a fine-tuning job is submitted."""
+
+from typing import Any, Self
+
+from pydantic import BaseModel
+
+from workers.messages.reason import Reason
+
+
+class Message(BaseModel):
+    """An English message. `parts` holds its code and arguments, for translation."""
+
+    text: str
+    parts: dict[str, Any] | None = None
+
+    @classmethod
+    def of(cls, reason: Reason) -> Self:
+        """Convert a reason for serialization."""
+        return cls(text=str(reason), parts=reason.parts)
+
+
+class Span(BaseModel):
+    """Consecutive tokens of a sample, and whether the loss covers them."""
+
+    text: str
+    is_trained: bool
+
+
+class Report(BaseModel):
+    """The model's current commit, the first sample, and record and token counts. Empty where a check was skipped."""
+
+    revision: str | None = None
+    sample: list[Span] = []
+    counts: dict[str, int] = {}
+    notes: list[Message] = []
+
+
+class Refusal(ValueError):
+    """The job would fail. `field` is model, data or params."""
+
+    def __init__(self, reason: Reason, field: str) -> None:
+        super().__init__(reason)
+        self.reason, self.field = reason, field

@@ -1,0 +1,69 @@
+"""Endpoint that checks a fine-tuning request and submits it as an ordinary job."""
+
+from fastapi import APIRouter, Response
+
+from api.finetune.isolation import report_skipped, run_isolated
+from api.finetune.report import Refusal, Report
+from api.finetune.request import PROGRAM, FinetuneRequest, build_spec
+from api.rest.backend import Back, Backend
+from api.rest.problems import Problem
+from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, store_bundle, submit
+from api.rest.schemas import Submitted
+from workers.jobfolder import packing
+from workers.jobfolder.aliases import AliasError
+from workers.messages.reason import Reason, kinds_in
+from workers.spec.errors import CROSS_FIELD, field_error
+from workers.spec.model import JobSpec
+from workers.spec.validation import Draft
+from workers.storage.uploads import UploadStore
+
+NODE_DEPENDENT = frozenset({"hub_no_folder", "hub_offline", "hub_unavailable", "hub_gated"})
+"""Errors that the API's machine can have although the training nodes do not."""
+
+router = APIRouter()
+
+
+class FinetuneSubmitted(Submitted):
+    """The result of a fine-tuning request. `id` is null for a dry run."""
+
+    preview: Report
+
+
+@router.post("/v1/finetune", status_code=201, responses={200: NO_NEW_JOB[200] | {"model": FinetuneSubmitted}})
+def finetune(
+    request: FinetuneRequest,
+    back: Back,
+    response: Response,
+    dry_run: bool = False,
+    idempotency_key: IdempotencyKey = None,
+) -> FinetuneSubmitted:
+    """Check a pretrained model and its data, and create a fine-tuning job. With `dry_run`, only preview it."""
+    try:
+        fields = build_spec(request)
+    except AliasError:
+        raise
+    except ValueError as error:
+        raise _create_problem(CROSS_FIELD, Reason.from_error(error)) from error
+    digest, bundle = packing.pack(PROGRAM)
+    store_bundle(back, digest, bundle)
+    draft = Draft.of(fields | {"bundle": digest})
+    is_retry = not dry_run and idempotency_key is not None and back.requests.submitted_with(idempotency_key)
+    report = Report() if is_retry else _check_job(submit(draft, back, response, dry_run=True).spec, back)
+    done = submit(draft, back, response, dry_run, idempotency_key)
+    unchecked = [] if report.sample else [note.text for note in report.notes]
+    return FinetuneSubmitted(id=done.id, spec=done.spec, warnings=[*done.warnings, *unchecked], preview=report)
+
+
+def _check_job(spec: JobSpec, back: Backend) -> Report:
+    uploads = UploadStore(back.storage)
+    files = {name: path for name, digest in spec.data.items() if name[-1] != "/" and (path := uploads.find(digest))}
+    try:
+        return run_isolated(spec, files, back.hub)
+    except Refusal as error:
+        if not back.is_one_machine and kinds_in(error.reason) & NODE_DEPENDENT:
+            return report_skipped(error.reason)
+        raise _create_problem(error.field, error.reason) from error
+
+
+def _create_problem(field: str, reason: Reason) -> Problem:
+    return Problem(422, reason, [field_error(field, None, reason) | {"parts": reason.parts}])

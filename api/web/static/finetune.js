@@ -1,0 +1,72 @@
+// Fine-tuning form: uploads the data files, then previews or submits the job.
+
+import { fill, translateError, words } from "./i18n.js";
+import { el, idempotencyHeader, request } from "./muster.js";
+import { say } from "./say.js";
+import { upload } from "./upload.js";
+
+const [form, answer, bar, preview, sample] = ["tune", "answer", "upload", "preview", "sample"].map((id) => document.getElementById(id));
+const inputs = [...form.querySelectorAll("input")];
+const setBusy = (isBusy) => form.querySelectorAll("button").forEach((button) => { button.disabled = isBusy; });
+
+function showStatus(message, lines = [], isError = false) {
+  answer.className = isError ? "bad" : "";
+  answer.replaceChildren(message, el("ul", {}, lines.map((line) => el("li", {}, line))));
+}
+
+/** Return the options that have a value. The program supplies the defaults. */
+function readOptions() {
+  const entries = inputs.filter((input) => input.type !== "file" && input.value.trim())
+    .map((input) => [input.name, input.type === "number" ? input.valueAsNumber : input.value.trim()]);
+  return { ...Object.fromEntries(entries), overrides: form.elements.overrides.value.split("\n").filter((line) => line.trim()) };
+}
+
+async function uploadFiles() {
+  const digests = new Map();
+  for (const file of form.elements.data.files) {
+    if (digests.has(file.name)) throw new Error(fill(words.tune_duplicate, { file: file.name }));
+    showStatus(fill(words.tune_uploading, { file: file.name }));
+    digests.set(file.name, await upload(file, (_, value, max) => Object.assign(bar, { max, value, hidden: false })));
+  }
+  return Object.fromEntries(digests);
+}
+
+function showPreview({ preview: { sample: spans, notes }, warnings }) {
+  sample.replaceChildren(...spans.map(({ text, is_trained }) => (is_trained ? el("mark", {}, text) : text)));
+  preview.hidden = !spans.length;
+  const others = warnings.filter((warning) => !notes.some(({ text }) => text === warning));
+  showStatus(spans.length ? words.form_acceptable : "", [...notes.map(({ text, parts }) => say(text, parts)), ...others.map(translateError)]);
+}
+
+function showError({ message, errors = [] }) {
+  const invalid = inputs.filter((input) => errors.some(({ field }) => field === input.name));
+  invalid.forEach((input) => { input.ariaInvalid = "true"; reveal(input); });
+  invalid[0]?.focus();
+  showStatus(errors[0]?.parts ? say(message, errors[0].parts) : message, [], true);
+}
+
+function reveal(input) {
+  input.closest("details")?.setAttribute("open", "");
+}
+
+async function send(isDryRun) {
+  const body = { ...readOptions(), data: await uploadFiles() };
+  bar.hidden = true;
+  showStatus(words.tune_checking);
+  const result = await request(`/v1/finetune?dry_run=${isDryRun}`, { method: "POST", body, headers: idempotencyHeader() });
+  if (result.id) location.assign(`/jobs/${result.id}`);
+  else showPreview(result);
+}
+
+// The browser cannot report an invalid field inside a closed section.
+form.addEventListener("invalid", (event) => reveal(event.target), true);
+form.addEventListener("submit", async (event) => {
+  event.preventDefault();
+  setBusy(true);
+  preview.hidden = true;
+  inputs.forEach((input) => { input.ariaInvalid = null; });
+  await send(event.submitter.id === "check").catch(showError);
+  bar.hidden = true;
+  setBusy(false);
+});
+setBusy(false);

@@ -1,0 +1,71 @@
+"""`muster finetune`, then `muster export`, on a real service."""
+
+import json
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from api.client import Client
+from tests.messages import has_code
+from tests.mock_hub import serve_hub
+from tests.service_fixture import cli
+from tests.tiny_chat_model import create_weights, write_chats, write_model
+
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
+
+
+@pytest.fixture(autouse=True)
+def workspace(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_model(tmp_path / "base")
+    write_chats(tmp_path / "chats.jsonl")
+
+
+def run(home, line):
+    ended = cli(home, *line.split())
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    return ended.stdout
+
+
+def test_two_commands_give_a_fine_tuned_model(muster, tmp_path):
+    planned = run(muster.home, "finetune base chats.jsonl --lora 2 --dry-run --json")
+    job = run(muster.home, "finetune base chats.jsonl --lora 2 --ranks 2").split()[0]
+    run(muster.home, f"export {job} my-model --format hf")
+
+    base, tuned = create_weights(), load_file("my-model/model.safetensors")
+    assert tuned.keys() == base.keys()
+    updates = {name: tuned[name] - base[name] for name in base if (tuned[name] != base[name]).any()}
+    ranks = {name.split(".")[-2]: np.linalg.matrix_rank(update, tol=1e-6) for name, update in updates.items()}
+    assert ranks == {"q_proj": 2, "v_proj": 2}
+    assert (tmp_path / "my-model" / "tokenizer.json").is_file()
+    summary, steps = (note["text"] for note in json.loads(planned)["preview"]["notes"])
+    assert has_code(steps, "finetune_steps", steps=muster.client.job(job)["step"])
+    assert any(summary in event["text"] for event in muster.client.rows(job, "events"))
+
+
+@pytest.mark.endurance
+def test_ranks_download_from_the_operators_mirror_and_retry_after_an_outage(tmp_path, monkeypatch):
+    home, files = tmp_path / "m", {path.name: path.read_bytes() for path in (tmp_path / "base").iterdir()}
+    for name, value in {"HF_HUB_CACHE": str(tmp_path / "cache"), "HF_TOKEN": "granted", "HF_HUB_OFFLINE": "0"}.items():
+        monkeypatch.setenv(name, value)
+    run(home, "example finetune")
+    planned = run(home, "finetune base chats.jsonl --lora 2 --dry-run --json")
+    (tmp_path / "finetune" / "job.yaml").write_text(json.dumps(json.loads(planned)["spec"]))
+    with serve_hub() as hub:
+        commit = hub.push("acme/base", files)
+        hub.tokens["acme/base"], hub.outages = "granted", 1
+        run(home, f"up --cpus 2 --hub {hub.url}")
+        try:
+            first = run(home, "submit finetune --set params.model=acme/base --follow")
+            second = run(home, "finetune acme/base chats.jsonl --lora 2 --ranks 2")
+            run(home, f"export {second.split()[0]} my-model --format hf")
+            with Client.of_home(home) as client:
+                one, two = (job["result"]["weights_sha256"] for job in client.jobs())
+                events = client.rows(first.split()[0], "events")
+        finally:
+            run(home, "down")
+    assert one == two
+    assert any(has_code(event["text"], "hub_unavailable") for event in events)
+    assert sorted(hub.downloads) == sorted(files)
+    assert commit in (tmp_path / "my-model" / "muster.json").read_text()

@@ -1,0 +1,72 @@
+"""Browser tests of the fine-tuning form and of a job's startup progress, without a cluster."""
+
+from dataclasses import replace
+
+import pytest
+from playwright.sync_api import expect
+
+from service.clock import utc_now
+from service.control.lifecycle.draft import Decision
+from service.control.lifecycle.startup import describe_startup
+from service.control.state.job import Phase
+from tests.e2e.served import chromium, enter, served
+from tests.e2e.test_page import assert_accessible
+from tests.tiny_chat_model import ANSWER, write_chats, write_model
+from workers.wire.progress import Progress
+from workers.wire.reports import RankReport
+
+pytestmark = pytest.mark.browser
+TIMEOUT_MS = 40_000
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with served(tmp_path_factory.mktemp("site")) as (bench, url), chromium() as browser:
+
+        def open_page(locale, path):
+            page = enter(browser.new_page(locale=locale), bench.user, url)
+            page.goto(url + path)
+            return page
+
+        yield bench, open_page
+
+
+def test_the_form_previews_and_submits_an_uploaded_file(site, tmp_path):
+    bench, open_page = site
+    page, model = open_page("en", "/finetune"), str(write_model(tmp_path / "base"))
+    page.get_by_label("Model", exact=True).fill(model)
+    page.get_by_label("Data files").set_input_files(write_chats(tmp_path / "my 对话.jsonl"))
+    page.get_by_label("LoRA rank").fill("8")
+    page.get_by_label("Learning rate").fill("1e-4")
+    page.get_by_role("button", name="Preview").click()
+    expect(page.locator("#sample mark")).to_have_text(f"{ANSWER}</s>", timeout=TIMEOUT_MS)
+    assert_accessible(page, "finetune")
+    page.get_by_role("button", name="Start fine-tuning").click()
+    job = page.locator("#job").get_attribute("data-job", timeout=TIMEOUT_MS)
+    params = bench.user.get(f"/v1/jobs/{job}").json()["spec"]["params"]
+    assert params == {"model": model, "data": ["my 对话.jsonl"], "lora": 8, "learning_rate": 1e-4}
+    page.close()
+
+
+def test_a_bad_record_is_reported_in_chinese(site, tmp_path):
+    page = site[1]("zh", "/finetune")
+    page.get_by_label("模型", exact=True).fill(str(write_model(tmp_path / "base")))
+    page.get_by_label("数据文件").set_input_files(write_chats(tmp_path / "bad.jsonl", '{"messages": 3}'))
+    page.get_by_role("button", name="开始微调").click()
+    expect(page.locator("#answer")).to_contain_text("第 21 行", timeout=TIMEOUT_MS)
+    expect(page.get_by_label("数据文件")).to_have_attribute("aria-invalid", "true")
+    page.close()
+
+
+def test_the_job_page_follows_startup_progress(site):
+    bench, open_page = site
+    job, jobs = bench.submit().json()["id"], bench.lead().jobs
+    page = open_page("en", f"/jobs/{job}")
+    for progress in (Progress("downloading", 10**6, 10**8), Progress("compiling", 2), Progress("loading", 0, 10**8)):
+        stored = jobs.load(job)
+        reason = describe_startup(stored.snapshot.job, 1, [None, RankReport(progress=progress)])
+        starting = replace(stored.snapshot.job, phase=Phase.LAUNCHING, reason=reason)
+        jobs.commit(stored, Decision(starting, None, ()), utc_now())
+        expect(page.get_by_text(str(progress.describe()))).to_be_visible(timeout=TIMEOUT_MS)
+    page.locator("#language").click()
+    expect(page.locator("#reason")).to_contain_text("加载权重（0 / 100 MB）", timeout=TIMEOUT_MS)

@@ -1,0 +1,117 @@
+"""Fine-tuning requests: the resulting spec, the dry run, and refusals before a job exists."""
+
+import json
+import re
+from dataclasses import replace
+
+import pytest
+import typer
+from typer.testing import CliRunner
+
+from api import client
+from api.cli.__main__ import app
+from api.finetune import isolation
+from api.finetune.request import FinetuneRequest, build_spec, read_defaults
+from tests.messages import has_code, pattern
+from tests.mock_hub import serve_hub
+from tests.tiny_chat_model import ANSWER, write_chats, write_model
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:You should not use the 'timeout' argument")]
+
+
+@pytest.fixture(autouse=True)
+def workspace(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("MUSTER_HOME", str(tmp_path / "home"))
+    write_model(tmp_path / "base")
+    write_model(tmp_path / "other", model_type="gpt2")
+    write_chats(tmp_path / "chats.jsonl")
+    write_chats(tmp_path / "bad.jsonl", '{"messages": [{"role": "user"}]}')
+
+
+@pytest.fixture
+def sdk(bench):
+    with client.Client("http://127.0.0.1", "") as made:
+        made._http.close()
+        made._http = bench.user
+        yield made
+
+
+def run_dry(line):
+    return CliRunner().invoke(app, ["finetune", *line.split(), "--dry-run"])
+
+
+def test_the_rank_count_changes_no_other_field():
+    one, four = (build_spec(FinetuneRequest(model="m", data=["/d.txt"], lora=8, ranks=ranks)) for ranks in (1, 4))
+    assert one | {"ranks": {"initial": 4, "max": 4}} == four
+    assert {"global_batch_size", "micro_batch_size"} <= one.keys(), "shards would default to ranks.max"
+
+
+def test_the_command_has_every_option_and_states_the_programs_defaults():
+    helps = {item.name: item.help for item in typer.main.get_command(app).commands["finetune"].params}
+    assert helps.keys() == FinetuneRequest.model_fields.keys() | {"dry_run", "detach", "as_json"}
+    stated = {name: found[1] for name, text in helps.items() if (found := re.search(r"default: ([^;)]+)", text))}
+    actual = read_defaults() | {"revision": "main", "seed": 0}
+    actual["lora_targets"] = ",".join(actual["lora_targets"])
+    assert len(stated) > 10
+    assert stated == {name: str(actual[name]) for name in stated}
+
+
+def test_a_dry_run_shows_the_mask_in_plain_text_and_downloads_no_weights(tmp_path, monkeypatch):
+    with serve_hub() as hub:
+        commit = hub.push("acme/base", {path.name: path.read_bytes() for path in (tmp_path / "base").iterdir()})
+        for name, value in {"ENDPOINT": hub.url, "HUB_CACHE": str(tmp_path / "cache"), "HUB_OFFLINE": "0"}.items():
+            monkeypatch.setenv(f"HF_{name}", value)
+        output = run_dry("acme/base chats.jsonl --validation 0 --no-pack --batch-size 5 --epochs 2").output
+    assert f"masked | user:\\n\nmasked | Q0</s>assistant:\\n\ntrain  | {ANSWER}</s>\n" in output
+    assert has_code(output, "finetune_steps", steps=8)
+    assert commit in output
+    assert hub.downloads == ["config.json", "tokenizer.json", "tokenizer_config.json"]
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("other chats.jsonl", "model_type is 'gpt2'"),
+        ("./bse chats.jsonl", pattern("hub_similar_folder", folder=".*/base")),
+        (". chats.jsonl", pattern("finetune_config")),
+        ("base bad.jsonl", "bad.jsonl, line 21"),
+        ("base chats.jsonl --ranks 64", pattern("finetune_batch", least=64)),
+        ("base chats.jsonl --lora -1", "lora is -1"),
+        ("base chats.jsonl --steps 1 --epochs 1", "epochs and steps"),
+        ("base chats.jsonl --tensor-parallel 2", pattern("finetune_parts")),
+        ("base chats.jsonl --early-stopping 2 --validation 0", pattern("finetune_no_validation")),
+        ("base chats.jsonl --template absent.jinja", "absent.jinja"),
+        ("base chats.jsonl --set params.lr=1", "'lr'"),
+    ],
+)
+def test_a_mistake_is_refused_by_name(line, message):
+    result = run_dry(line)
+    assert (result.exit_code, bool(re.search(message, result.output))) == (3, True), result.output
+
+
+def test_the_service_submits_what_the_dry_run_shows(sdk):
+    shown = json.loads(run_dry("base chats.jsonl --lora 4 --early-stopping 2 --set seed=7 --json").stdout)
+    done = sdk.finetune("base", "chats.jsonl", lora=4, early_stopping=2, overrides=["seed=7"])
+    spec = sdk.job(done["id"])["spec"]
+    assert (spec["params"], done["preview"]) == (shown["spec"]["params"], shown["preview"])
+    assert (spec["seed"], spec["params"]["lora"], spec["early_stopping"]["patience"]) == (7, 4, 2)
+
+
+def test_an_unsupported_model_is_refused_before_a_large_upload(sdk, bench, monkeypatch):
+    monkeypatch.setattr(client, "LARGE_UPLOAD_BYTES", 100)
+    with pytest.raises(client.MusterError, match="gpt2"):
+        sdk.finetune("other", "chats.jsonl")
+    assert sdk.jobs() == bench.storage.list("uploads") == []
+
+
+def test_a_cluster_accepts_a_folder_that_only_its_nodes_have(sdk, bench):
+    with pytest.raises(client.MusterError, match=pattern("hub_no_folder")):
+        sdk.finetune("./elsewhere", "chats.jsonl")
+    bench.app.state.backend = replace(bench.app.state.backend, is_one_machine=False)
+    assert has_code(sdk.finetune("./elsewhere", "chats.jsonl")["warnings"][-1], "finetune_unchecked")
+
+
+def test_a_slow_check_is_left_to_the_job(sdk, monkeypatch):
+    monkeypatch.setattr(isolation, "TIMEOUT_SECONDS", 0.01)
+    assert has_code(sdk.finetune("base", "chats.jsonl")["warnings"][-1], "finetune_timeout")
