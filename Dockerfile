@@ -19,6 +19,7 @@ COPY api api
 COPY service service
 COPY workers workers
 COPY muster muster
+COPY examples examples
 COPY --chmod=755 deploy/muster /usr/local/bin/muster
 ENV PYTHONPATH=/opt/muster MUSTER_HOME=/muster/home
 

@@ -75,6 +75,7 @@ nav:
       - decisions/hangs.md
       - decisions/records.md
       - decisions/scripts.md
+      - decisions/hub.md
       - decisions/forks.md
       - decisions/cores.md
       - decisions/convolutions.md

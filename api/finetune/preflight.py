@@ -77,7 +77,9 @@ def _read_config_file(model: PretrainedModel) -> dict[str, Any]:
 
 def _preview_data(paths: Sequence[Path], model: PretrainedModel, params: Any, config: Any, max_records: int) -> Preview:
     """Process the data with the options that the program passes to `ctx.text_dataset`."""
-    options = TextOptions(params.length, params.pack, params.validation, params.template, config.vocab_size, True)
+    options = TextOptions(
+        params.length, params.pack, params.validation, params.template, config.vocab_size, shrink=True
+    )
     return preview(paths, model.folder, options, max_records)
 
 

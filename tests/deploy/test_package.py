@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from service.settings import ROOT
+from tests.tiny_chat_model import write_chats, write_model
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 TALKS = """
@@ -19,6 +20,7 @@ assert workers.__file__.startswith(sys.argv[1]), "its own module"
 assert not [name for name in sys.modules if name.partition(".")[0] in ("api", "service")]
 with Client.of_home(__import__("pathlib").Path(sys.argv[2])) as client:
     print(client.jobs()[0]["result"]["weights_sha256"])
+    assert client.finetune(f"{sys.argv[1]}/base", f"{sys.argv[1]}/chats.jsonl", dry_run=True)["preview"]["sample"]
 """
 
 
@@ -62,6 +64,8 @@ def test_a_job_of_an_installed_muster_in_a_path_with_a_space(installed: Path, tm
     (code / "workers.py").write_text("RATE = 0.002")
     program = (code / "program.py").read_text()
     (code / "program.py").write_text("from workers import RATE\n" + program)
+    write_model(tmp_path / "base")
+    write_chats(tmp_path / "chats.jsonl")
     run(muster, "up", "--cpus", "2", MUSTER_HOME=home)
     try:
         run(muster, "submit", code, "--set", "epochs=2", "--set", "ranks.initial=1", "--follow", MUSTER_HOME=home)

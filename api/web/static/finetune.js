@@ -36,6 +36,7 @@ function showPreview({ preview: { sample: spans, notes }, warnings }) {
   preview.hidden = !spans.length;
   const others = warnings.filter((warning) => !notes.some(({ text }) => text === warning));
   showStatus(spans.length ? words.form_acceptable : "", [...notes.map(({ text, parts }) => say(text, parts)), ...others.map(translateError)]);
+  preview.scrollIntoView();
 }
 
 function showError({ message, errors = [] }) {

@@ -98,6 +98,7 @@ def test_the_service_submits_what_the_dry_run_shows(sdk):
     assert (spec["seed"], spec["params"]["lora"], spec["early_stopping"]["patience"]) == (7, 4, 2)
 
 
+@pytest.mark.endurance
 def test_an_unsupported_model_is_refused_before_a_large_upload(sdk, bench, monkeypatch):
     monkeypatch.setattr(client, "LARGE_UPLOAD_BYTES", 100)
     with pytest.raises(client.MusterError, match="gpt2"):
@@ -105,6 +106,7 @@ def test_an_unsupported_model_is_refused_before_a_large_upload(sdk, bench, monke
     assert sdk.jobs() == bench.storage.list("uploads") == []
 
 
+@pytest.mark.endurance
 def test_a_cluster_accepts_a_folder_that_only_its_nodes_have(sdk, bench):
     with pytest.raises(client.MusterError, match=pattern("hub_no_folder")):
         sdk.finetune("./elsewhere", "chats.jsonl")

@@ -52,8 +52,9 @@ def test_source_paths_exist():
     assert [(page.name, path) for page, path in paths if not (ROOT / path).exists()] == []
 
 
-def test_both_tutorials_have_the_same_code():
-    english, chinese = ((DOCS / name).read_text("utf-8").split("```") for name in ("tutorial.md", "tutorial.zh.md"))
+@pytest.mark.parametrize("page", ["tutorial", "guides/finetune"])
+def test_both_languages_have_the_same_code(page):
+    english, chinese = ((DOCS / name).read_text("utf-8").split("```") for name in (f"{page}.md", f"{page}.zh.md"))
     assert english[1::2] == chinese[1::2]
 
 

@@ -66,6 +66,7 @@ def test_concurrent_ranks_download_each_file_once(hub, source):
     assert hub.downloads == list(FILES)
 
 
+@pytest.mark.endurance
 def test_a_gated_model_needs_a_token_and_its_download_is_startup_progress(hub, source, monkeypatch):
     hub.push(MODEL, FILES)
     hub.tokens[MODEL] = "granted"
