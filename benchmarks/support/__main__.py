@@ -5,6 +5,7 @@ in plain MindSpore are skipped unless `--again` is given.
 """
 
 import argparse
+import gc
 import os
 import sys
 import tempfile
@@ -75,6 +76,7 @@ def main() -> int:
     parser.add_argument("--sample", action="store_true", help="try a few cases, and say where the page is not true")
     chosen = parser.parse_args()
     prepare()
+    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
     if chosen.sample:
         return min(sample(), 1)
     write(chosen.sections or list(TITLES), chosen.case, chosen.again)

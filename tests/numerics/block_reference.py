@@ -4,6 +4,7 @@ Usage: block_reference TARGET EXECUTION:CASE[:RECOMPUTE[:STAGES]]... The cases a
 tests/programs/architectures, or all names in tests/programs/idioms. STAGES is for cases that must be refused.
 """
 
+import gc
 import json
 import random
 import sys
@@ -80,6 +81,7 @@ def compare(page, execution, case, recompute="none", stages="1"):
 
 
 if __name__ == "__main__":
+    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
     with tempfile.TemporaryDirectory() as scratch:
         activity = ActivityPage(Path(scratch) / "phase")
         Path(sys.argv[1]).write_text(json.dumps({case: compare(activity, *case.split(":")) for case in sys.argv[2:]}))

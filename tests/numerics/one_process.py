@@ -4,6 +4,7 @@ The last rank's micro-batches run first, so stateful RNGs and other order depend
 one_process FOLDER TARGET CASE...
 """
 
+import gc
 import json
 import sys
 import tempfile
@@ -85,6 +86,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         page = ActivityPage(Path(scratch) / "phase")
         for case in sys.argv[3:]:
+            gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
             began = time.monotonic()
             try:
                 found[case] = train(replace_case(work, case), page)

@@ -5,6 +5,7 @@ by the sample count. The optimizer is Momentum, because Adam amplifies rounding 
 Writes the weights to the file given as its first argument.
 """
 
+import gc
 import random
 import sys
 
@@ -107,4 +108,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
     main()

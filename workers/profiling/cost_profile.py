@@ -5,6 +5,7 @@ In graph mode, the program is built as in training, once unpartitioned and once 
 """
 
 import argparse
+import gc
 import os
 import sys
 import tempfile
@@ -233,6 +234,7 @@ def main() -> int:
     parser.add_argument("--of-work", action="store_true", help="measure the work that comes on the standard input")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     asked = parser.parse_args()
+    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
     answer = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # keep the program's output out of the JSON
     with tempfile.TemporaryDirectory(prefix="muster-survey-") as scratch:

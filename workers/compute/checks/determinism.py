@@ -3,6 +3,7 @@
 `python -m workers.compute.checks.determinism npu` prints each finding as JSON for `muster doctor --device`.
 """
 
+import gc
 import hashlib
 import sys
 import time
@@ -169,6 +170,7 @@ def _check_compiler() -> Finding:
 
 def main() -> int:
     """Run `determinism DEVICE [OPERATOR...]`."""
+    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
     device, *names = sys.argv[1:]
     try:
         found = choose_device(1, is_npu=device == "npu")
