@@ -13,20 +13,30 @@ from tests.postgres import Postgres, running
 os.environ.update(bypass_proxies(os.environ))
 
 LONGEST = (
-    "service",
-    "hard",
-    "hang",
-    "apart",
-    "upgrade",
-    "programs",
-    "scaling",
-    "drill",
-    "traceless",
-    "regroup",
-    "layouts",
-    "page",
+    "e2e/test_service",
+    "e2e/test_page",
+    "e2e/test_faults",
+    "e2e/test_hang",
+    "e2e/test_outside",
+    "e2e/test_scripts",
+    "e2e/test_scaling",
+    "e2e/test_upgrade",
+    "nodes/test_hard",
+    "deploy/test_apart",
+    "resume/test_differential",
+    "numerics/test_optimizers",
+    "numerics/test_programs",
+    "cluster/test_ray_contract",
+    "numerics/test_blocks",
+    "numerics/test_layouts",
+    "numerics/test_regroup",
+    "numerics/test_export",
+    "numerics/test_threads",
+    "numerics/test_survey",
+    "numerics/test_try_device",
+    "numerics/test_traceless",
 )
-"""Files that take minutes, the longest first: none may begin when the other workers are done."""
+"""The slowest files. They start first, so that all workers finish at about the same time."""
 
 
 @pytest.hookimpl(wrapper=True)
@@ -41,9 +51,9 @@ def pytest_collection():
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with the files that need a Muster, which then goes down; of those and of the others, with the longest."""
-    places = {f"test_{name}": place for place, name in enumerate(LONGEST)}
-    items.sort(key=lambda item: (item.path.parent.name != "e2e", places.get(item.path.stem, len(places))))
+    """Run the end-to-end tests first, so that their service can shut down. Within each group, start the slowest."""
+    places = {tuple(f"{name}.py".split("/")): place for place, name in enumerate(LONGEST)}
+    items.sort(key=lambda item: (item.path.parent.name != "e2e", places.get(item.path.parts[-2:], len(places))))
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -27,6 +27,7 @@ ONE: Json = {"initial": 1, "min": 1, "max": 1}
 
 def undisturbed(code: Path, **changes: Any) -> Json:
     """What one rank alone makes of the program, without any service; made once for all tests that ask."""
+    changes.pop("pace_ms", None)  # it only adds sleeps
     return _undisturbed(code, json.dumps(changes, sort_keys=True))
 
 

@@ -74,6 +74,7 @@ def test_a_newcomer_that_sees_other_data_is_refused(muster: Muster, tmp_path: Pa
     muster.client.wait(job, 60)
 
 
+@pytest.mark.endurance
 def test_a_database_that_a_backup_locks_is_waited_for(muster: Muster) -> None:
     job = muster.submit(ranks=ONE, epochs=40, pace_ms=20)
     wait_step(muster, job, 10)

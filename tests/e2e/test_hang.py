@@ -29,17 +29,20 @@ def freeze(muster: Muster, job: str, *ranks: int) -> None:
     gone = {before[rank]["pid"] for rank in ranks}
     eventually(lambda: not gone & {row["pid"] for row in muster.client.rows(job, "ranks")}, 30)
     eventually(lambda: not any(psutil.pid_exists(pid) for pid in gone), 30)
-    wait_ranks(muster, job, 3)
+    wait_ranks(muster, job, len(before))
 
 
 def evidence(muster: Muster, job: str) -> list[str]:
     return [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "EVIDENCE"]
 
 
-def test_a_rank_that_is_stopped_and_two_at_once_are_replaced(muster: Muster, tmp_path: Path) -> None:
-    job = muster.submit(params=held(tmp_path), ranks=THREE, epochs=125, budgets={"HANG": None})
+@pytest.mark.parametrize(
+    ("size", "stops"), [(TWO, [(0,)]), pytest.param(THREE, [(0,), (0, 1)], marks=pytest.mark.endurance)]
+)
+def test_stopped_ranks_are_replaced(muster, tmp_path, size, stops):
+    job = muster.submit(params=held(tmp_path), ranks=size, epochs=125, budgets={"HANG": None})
     wait_step(muster, job, 10)
-    for ranks in ((0,), (0, 1)):
+    for ranks in stops:
         freeze(muster, job, *ranks)
     (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
@@ -68,6 +71,7 @@ def test_a_rank_that_hangs_in_user_code_is_replaced(muster: Muster, tmp_path: Pa
     assert {name: ended["result"][name] for name in alone} == alone
 
 
+@pytest.mark.endurance
 def test_a_rank_that_hangs_in_a_save_is_replaced(muster: Muster, tmp_path: Path) -> None:
     params = {"fault": "disk", "folder": str(tmp_path)}
     job = muster.submit(params=params, epochs=6, limits={"step": 2}, checkpoint={"every_steps": 5}, pace_ms=10)
@@ -110,6 +114,7 @@ def test_an_evaluation_far_longer_than_a_step_may_be_is_no_hang(muster: Muster) 
     assert len(lived(muster, job)) == 1
 
 
+@pytest.mark.endurance
 def test_a_rank_that_dies_behind_a_silent_host_is_missed(muster: Muster) -> None:
     """Nobody is left to say so: no peer, and a host that is stopped."""
     job = muster.submit(pace_ms=40, epochs=None, steps=200, ranks={"initial": 1, "min": 1, "max": 1})

@@ -90,6 +90,7 @@ def test_when_every_rank_is_killed_the_newest_checkpoint_is_where_it_goes_on(mus
     assert "DIVERGENCE" not in muster.kinds(job)
 
 
+@pytest.mark.endurance
 def test_survivors_below_min(muster: Muster) -> None:
     job = muster.submit(ranks=TWO, **SHORT)
     wait_step(muster, job, 20)
@@ -105,6 +106,7 @@ def test_survivors_below_min(muster: Muster) -> None:
     assert {name: ended["result"][name] for name in alone} == alone
 
 
+@pytest.mark.endurance
 def test_ranks_leave_in_order_by_wish_and_by_sigterm(muster: Muster, tmp_path: Path) -> None:
     job = muster.submit(params=held(tmp_path), **LONG)
     wait_step(muster, job, 10)
@@ -202,6 +204,7 @@ def test_the_controller_is_killed_and_nothing_is_lost(muster: Muster, tmp_path: 
     )
 
 
+@pytest.mark.endurance
 def test_the_controller_is_killed_while_it_launches(muster: Muster) -> None:
     job = muster.submit()
     eventually(lambda: muster.client.job(job)["phase"] == "LAUNCHING", 10)
@@ -236,10 +239,10 @@ def test_a_cancelled_job_leaves_nothing(muster: Muster, tmp_path: Path) -> None:
     ("fault", "words"),
     [
         ("import", "there_is_no_such_module"),
-        ("build", "must return ctx.Program"),
+        pytest.param("build", pattern("refused_returned"), marks=pytest.mark.endurance),
         ("nan", pattern("refused_loss")),
         ("raise", "ValueError: sample 50 is bad"),
-        ("exit", pattern("crashed", how=pattern("by_code", number=0))),
+        pytest.param("exit", pattern("crashed", how=pattern("by_code", number=0)), marks=pytest.mark.endurance),
         ("segv", pattern("crashed", how=pattern("by_signal", number=11))),
     ],
 )
@@ -255,6 +258,7 @@ def test_the_users_fault_ends_the_job_with_its_cause(muster: Muster, fault: str,
     assert muster.rank_processes(job) == []
 
 
+@pytest.mark.endurance
 def test_newest_is_half_written(muster: Muster, tmp_path: Path) -> None:
     """A flipped byte in the newest checkpoint: the one before is used, and an event names file and reason."""
     job = muster.submit(params=held(tmp_path), ranks=ONE, checkpoint={"every_steps": 3}, **LONG)
@@ -280,6 +284,7 @@ def test_newest_is_half_written(muster: Muster, tmp_path: Path) -> None:
     assert lived(muster, job)[1]["from_step"] > 0
 
 
+@pytest.mark.endurance
 def test_same_port_two_jobs(muster: Muster) -> None:
     jobs = [muster.submit(name=f"tiny-{number}") for number in range(2)]
     assert [muster.client.wait(job, 300)["phase"] for job in jobs] == ["SUCCEEDED", "SUCCEEDED"]

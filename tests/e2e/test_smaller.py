@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 STEPS: dict[str, Any] = {"epochs": None, "steps": 300}
 
 
+@pytest.mark.endurance
 def test_no_rank_is_idle_while_another_one_is_missing(muster: Muster) -> None:
     layout = {"tensor": 2, "min": 1}
     job = muster.submit(SPREAD, **STEPS, ranks={"initial": 4}, layout=layout, pace_ms=50, resources={"cpu": 1})

@@ -241,6 +241,7 @@ def test_a_node_whose_ray_is_told_to_end_comes_back_with_its_supervisor(cluster:
     assert (ended["phase"], ended["steps_redone"]) == ("SUCCEEDED", 0), ended["reason"]
 
 
+@pytest.mark.endurance
 def test_the_only_replica_saves_before_its_node_is_gone(cluster: Machines) -> None:
     """grace-too-short: no room elsewhere, and twenty seconds."""
     muster = cluster.muster

@@ -72,6 +72,7 @@ def test_every_layout_gives_the_same_weights(code: Path, ranks: int, layout: dic
     assert like(spread(code, ranks, tmp_path, **layout), alone(code))
 
 
+@pytest.mark.endurance
 def test_parameters_in_memory_of_their_own_give_them_too(
     code: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

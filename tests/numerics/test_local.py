@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from service.settings import ROOT
+from tests.fork_servers import SERVERS
 from tests.messages import has_code
 from workers.local import run_local, train
 from workers.local_spec import read_spec
@@ -33,5 +34,5 @@ def test_each_run_leaves_its_own_checkpoint(tmp_path: Path, capsys: pytest.Captu
 
 def test_ranks_that_share_nothing_are_told_so(tmp_path: Path) -> None:
     """Both compute the whole network: the second one only takes room."""
-    ended = run_local(read_spec(TINY, ["steps=1", "layout.tensor=2"]), TINY, 2, tmp_path)
+    ended = run_local(read_spec(TINY, ["steps=1", "layout.tensor=2"]), TINY, 2, tmp_path, servers=SERVERS)
     assert any(has_code(note, "heard_note_alike", ranks=2) for note in ended.reports[0].notes)

@@ -49,9 +49,9 @@ def events_of(folder: Path, number: int) -> list[Json]:
 
 @pytest.mark.parametrize(
     ("code", "changes"),
-    [(DIGITS, {"epochs": None, "steps": 400}),
+    [pytest.param(DIGITS, {"epochs": None, "steps": 400}, marks=pytest.mark.endurance),
      (SPREAD, {"epochs": None, "steps": 200, "layout": {"stages": 2}}),
-     (SPREAD, {"epochs": None, "steps": 200, "layout": {"tensor": 2}})],
+     pytest.param(SPREAD, {"epochs": None, "steps": 200, "layout": {"tensor": 2}}, marks=pytest.mark.endurance)],
     ids=["whole", "stages", "parts"],
 )  # fmt: skip
 def test_a_profiled_job_ends_with_the_same_weights(code: Path, changes: Json, tmp_path: Path) -> None:
@@ -63,11 +63,10 @@ def test_a_profiled_job_ends_with_the_same_weights(code: Path, changes: Json, tm
         made = [(event["pid"], event["name"]) for event in events if event.get("cat") == "step"]
         names = {name for _, name in made}
         assert (len(made), len(names)) == (2 * steps, steps), "both ranks record the same steps"
+    assert_operators_lie_within_steps(events_of(tmp_path / "profiled", 1))
 
 
-def test_operators_lie_within_the_steps_in_which_they_ran(tmp_path: Path) -> None:
-    profiled(DIGITS, tmp_path, epochs=None, steps=400)
-    events = events_of(tmp_path, 1)
+def assert_operators_lie_within_steps(events):
     for host in (0, 1):
         mine = [event for event in events if event["pid"] == host]
         steps = [event for event in mine if event.get("cat") == "step"]

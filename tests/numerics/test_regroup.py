@@ -126,6 +126,7 @@ def test_more_ranks_than_are_all_connected_give_the_same_weights(tmp_path: Path)
     assert like(each.result, one.result)
 
 
+@pytest.mark.endurance
 def test_survivors_go_on_and_a_newcomer_takes_the_state_from_them(tmp_path: Path, alone: Result) -> None:
     with crew(tmp_path, 3, 1) as made:
         made.until(10)

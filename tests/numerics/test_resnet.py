@@ -44,6 +44,7 @@ def needs(folder: Path, side: int, images: int) -> Needs:
     return only.needs
 
 
+@pytest.mark.endurance
 def test_it_has_94_megabytes_of_weights_and_as_much_of_gradients(tmp_path: Path) -> None:
     """With ten classes; with ImageNet's thousand it has 102. Batch norm's statistics are 0.2 MB more."""
     found = needs(tmp_path, 32, 2)

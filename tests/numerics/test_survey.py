@@ -23,8 +23,10 @@ def plan(folder: Path, *words: str, cwd: Path = ROOT) -> subprocess.CompletedPro
     return subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, check=False, timeout=300)
 
 
-def test_a_plan_names_each_layout_with_its_time_and_memory() -> None:
-    ended = plan(SPREAD, "--ranks", "4", "--memory", "1MB", "--json")
+def test_a_plan_names_each_layout_with_its_time_and_memory(tmp_path: Path) -> None:
+    folder = shutil.copytree(SPREAD, tmp_path / "job")
+    (folder / "workers.py").write_text("")  # must not shadow Muster's package
+    ended = plan(folder, "--ranks", "4", "--memory", "1MB", "--json", cwd=folder)
     assert ended.returncode == 0, ended.stderr
     found = json.loads(ended.stdout)
     layouts = {(each["tensor"], each["stages"], each["copies"]) for each in found if each["schedule"] == "1f1b"}
@@ -32,19 +34,14 @@ def test_a_plan_names_each_layout_with_its_time_and_memory() -> None:
     assert all(each["seconds"] > 0 and each["memory"] > 100 << 20 and not each["fits"] for each in found)
 
 
+@pytest.mark.endurance
 def test_the_pauses_of_a_paced_program_count_once() -> None:
     ended = plan(SPREAD, "--ranks", "1", "--set", "shards=1", "--set", "pace_ms=3000", "--json")
     assert ended.returncode == 0, ended.stderr
     assert 3 < json.loads(ended.stdout)[0]["seconds"] < 6
 
 
-def test_a_program_may_have_modules_of_musters_names(tmp_path: Path) -> None:
-    folder = shutil.copytree(SPREAD, tmp_path / "job")
-    (folder / "workers.py").write_text("")
-    ended = plan(folder, "--ranks", "1", "--set", "shards=1", cwd=folder)
-    assert ended.returncode == 0, ended.stderr
-
-
+@pytest.mark.endurance
 def test_a_network_may_take_no_smaller_batch() -> None:
     ended = plan(ROOT / "tests" / "programs" / "cells", "--ranks", "1", "--set", "params.case=full", "--json")
     assert ended.returncode == 0, ended.stderr

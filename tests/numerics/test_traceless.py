@@ -76,7 +76,7 @@ ABORTS = [
 ]
 
 
-@pytest.mark.parametrize(("ranks", "road"), [full(1, ""), full(2, ""), (3, ""), (2, "copied")])
+@pytest.mark.parametrize(("ranks", "road"), [full(1, ""), full(2, ""), (3, ""), full(2, "copied")])
 def test_a_step_aborted_and_redone_at_every_point_leaves_no_trace(
     ranks: int, road: str, tmp_path: Path, shared: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -54,6 +54,8 @@ RERUN_AT_RESTART = {
 ALL = [*RESUMED, *RERUN, *RERUN_AT_RESTART]
 RANKS = {"two_ranks": 2, "one_rank_opaque": 2}
 EXPENSIVE = {*RANKS, "with_mindcv", "workers", "native_augmentation", "pynative_scheduler", "own_initial_epoch"}
+REDUNDANT = {"callback_state", "student", "cached_graph", "random_function"}
+"""Shapes that other tests in this file also interrupt."""
 
 
 @pytest.fixture(scope="module")
@@ -101,7 +103,7 @@ def check_interruption(job, reference, fault, point):
 
 
 @pytest.mark.parametrize(
-    "shape", [pytest.param(shape, marks=[pytest.mark.endurance] * (shape in EXPENSIVE)) for shape in ALL]
+    "shape", [pytest.param(shape, marks=[pytest.mark.endurance] * (shape in EXPENSIVE | REDUNDANT)) for shape in ALL]
 )
 def test_sampled_interruption(new_job, plain, shape):
     rng, points, job = random.Random(shape), plain(shape).points(), new_job(shape)
