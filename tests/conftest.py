@@ -61,6 +61,13 @@ def _private_data_cache(tmp_path_factory):
     os.environ["MUSTER_DATA_CACHE"] = str(tmp_path_factory.mktemp("data-cache"))
 
 
+@pytest.fixture(scope="module", autouse=True)
+def freeze_heap():
+    """Hide the objects of earlier tests from the heap scans of data loaders and script snapshots."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[Postgres]:
     """A PostgreSQL server of the tests' own."""

@@ -1,13 +1,18 @@
 """Step time statistics. Medians over recent steps exclude outliers such as graph compilation."""
 
+from __future__ import annotations
+
 import statistics
 import time
 from collections import deque
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce
-from workers.compute.engine.step import Clock
+
+if TYPE_CHECKING:  # the control plane simulation imports this module, and needs no MindSpore
+    from workers.compute.engine.step import Clock
 
 STEPS_OF_MEDIAN = 32
 MIN_STEPS_MEASURED = 4

@@ -2,26 +2,13 @@
 
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
-import schemathesis
 from hypothesis import HealthCheck, given, settings
-from schemathesis import Case
-from schemathesis.checks import not_a_server_error
-from schemathesis.core.result import Ok
-from schemathesis.specs.openapi.checks import (
-    content_type_conformance,
-    response_schema_conformance,
-    status_code_conformance,
-)
 
 from service.control.state.observation import Node
 from tests.unit.api.bench import Bench
 
-CHECKS = [not_a_server_error, status_code_conformance, content_type_conformance, response_schema_conformance]
-"""Not that every body a schema allows is taken: a spec's fields must also fit each other."""
-schemathesis.serializer.alias("application/zip", "application/octet-stream")
 KEPT = Path(__file__).parent / "openapi.json"
 
 
@@ -33,6 +20,18 @@ def test_the_contract_changes_only_on_purpose(bench: Bench) -> None:
 @pytest.mark.slow
 def test_no_request_gets_an_answer_that_is_not_in_the_contract(bench: Bench) -> None:
     """Requests made from the contract, right and wrong ones: no 5xx, no status, type or body that it does not name."""
+    import schemathesis  # too slow to import when `make check` collects this file
+    from schemathesis.checks import not_a_server_error
+    from schemathesis.core.result import Ok
+    from schemathesis.specs.openapi.checks import (
+        content_type_conformance,
+        response_schema_conformance,
+        status_code_conformance,
+    )
+
+    # A body that the schema allows may still be refused, because a spec's fields must also fit each other.
+    checks = [not_a_server_error, status_code_conformance, content_type_conformance, response_schema_conformance]
+    schemathesis.serializer.alias("application/zip", "application/octet-stream")
     bench.submit()
     bench.lead().jobs.show_nodes([Node("a", "node-a", {"CPU": 4.0})], bench.now)
     headers = {"authorization": f"Bearer {'o' * 64}", "host": "muster:80"}
@@ -45,7 +44,7 @@ def test_no_request_gets_an_answer_that_is_not_in_the_contract(bench: Bench) -> 
 
         @settings(max_examples=20, deadline=None, database=None, suppress_health_check=list(HealthCheck))
         @given(operation.as_strategy())
-        def hold(case: Case[Any]) -> None:
-            case.call_and_validate(headers=headers, checks=CHECKS)
+        def hold(case):
+            case.call_and_validate(headers=headers, checks=checks)
 
         hold()

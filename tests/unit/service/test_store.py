@@ -279,17 +279,19 @@ def plainly(values: dict[int, float], low: int, high: int) -> tuple[int, float, 
     return len(part), min(part), max(part), sum(part) / len(part)
 
 
-@pytest.mark.parametrize(("after", "until"), [(-1, None), (300, None), (-1, 4000), (511, 3583), (700, 1500)])
-@pytest.mark.parametrize("buckets", [1, 3, 7, 100])
-def test_a_chart_of_many_points_says_what_they_come_to(
-    bench: Bench, after: int, until: int | None, buckets: int
-) -> None:
+def test_a_chart_of_many_points_says_what_they_come_to(bench: Bench) -> None:
     """Whole blocks are read for most of it; both ends are exact."""
     launched(bench)
     values = {step: float(step * 7919 % 1000) for step in range(1, 4100) if step % 900}
     records = [Record("metric", 1, step, "loss", value) for step, value in values.items()]
     for begin in range(0, len(records), 777):
         bench.bulk.take("j1", 1, begin, records[begin : begin + 777], NOW)
+    for after, until in (-1, None), (300, None), (-1, 4000), (511, 3583), (700, 1500):
+        for buckets in 1, 3, 7, 100:
+            check_downsampling(bench, values, after, until, buckets)
+
+
+def check_downsampling(bench, values, after, until, buckets):
     rows = bench.queries.metrics("j1", Series(None, after, until, buckets=buckets))
     assert 1 <= len(rows) <= buckets
     assert rows[0]["first"] == min(step for step in values if step > after)

@@ -280,6 +280,7 @@ def test_a_member_that_gives_up_ends_the_formation_of_the_others() -> None:
 
 
 @pytest.mark.parametrize("change", [{"secret": "cd" * 32}, {"generation": 2}, {"job": "other"}])
+@pytest.mark.slow
 def test_a_stranger_is_not_let_in(change: dict[str, Any]) -> None:
     """Another secret, generation or job: no group is formed, and nothing is exchanged."""
     with members(2) as ranks:

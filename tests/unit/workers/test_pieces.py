@@ -17,7 +17,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.messages import pattern
-from workers.compute.loading.building import refuse_lambdas
 from workers.data.feed import Feed, to_aligned
 from workers.errors import DivergenceError, ProgramError, WireError
 from workers.host.outbox import MAX_BATCH_RECORDS, Outbox
@@ -250,7 +249,10 @@ def feed(dataset: Any, **changes: Any) -> Feed:
 
 
 @pytest.mark.parametrize("part", ["loss", "on_gradients"])
+@pytest.mark.mindspore
 def test_a_lambda_that_would_be_compiled_is_refused(part: str) -> None:
+    from workers.compute.loading.building import refuse_lambdas  # imports MindSpore
+
     refuse_lambdas(program((), **{part: max}))
     with pytest.raises(ProgramError, match=f"{part} is a lambda"):
         refuse_lambdas(program((), **{part: lambda *values: values}))
