@@ -89,6 +89,7 @@ def test_a_database_that_a_backup_locks_is_waited_for(muster: Muster) -> None:
     assert [row["step"] for row in losses] == list(range(1, ended["step"] + 1))
 
 
+@pytest.mark.endurance
 def test_a_controller_that_hangs_is_ended_and_the_next_one_goes_on(muster: Muster) -> None:
     job = muster.submit(epochs=3000, pace_ms=20, ranks=TWO)
     wait_step(muster, job, 10)

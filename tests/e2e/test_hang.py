@@ -56,7 +56,9 @@ def test_stopped_ranks_are_replaced(muster, tmp_path, size, stops):
     assert {name: ended["result"][name] for name in alone} == alone
 
 
-@pytest.mark.parametrize(("fault", "code"), [("deadlock", "hangs_idle"), ("spin", "hangs_busy")])
+@pytest.mark.parametrize(
+    ("fault", "code"), [pytest.param("deadlock", "hangs_idle", marks=pytest.mark.endurance), ("spin", "hangs_busy")]
+)
 def test_a_rank_that_hangs_in_user_code_is_replaced(muster: Muster, tmp_path: Path, fault: str, code: str) -> None:
     job = muster.submit(params={"fault": fault, "folder": str(tmp_path)}, epochs=6, limits={"step": 6}, pace_ms=10)
     ended = muster.client.wait(job, 300)
@@ -84,6 +86,7 @@ def test_a_rank_that_hangs_in_a_save_is_replaced(muster: Muster, tmp_path: Path)
     assert {name: ended["result"][name] for name in alone} == alone
 
 
+@pytest.mark.endurance
 def test_nobody_is_blamed_when_all_wait_for_the_same(muster: Muster, tmp_path: Path) -> None:
     params = {"fault": "storage", "folder": str(tmp_path)}
     job = muster.submit(params=params, ranks=TWO, shards=2, epochs=10, limits={"step": 4}, pace_ms=100)

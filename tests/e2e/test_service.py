@@ -156,6 +156,7 @@ def stands(page: Path) -> bool:
     return read_activity(page) == before
 
 
+@pytest.mark.endurance
 def test_survivors_wait_for_a_controller_that_is_away(muster: Muster) -> None:
     job = muster.submit(**SHORT)
     wait_step(muster, job, 10)

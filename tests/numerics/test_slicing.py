@@ -1,7 +1,6 @@
 """Layer selection and bitwise reproducibility of `ctx.slice` on third-party network styles."""
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -13,11 +12,6 @@ from workers.local_spec import LocalFailed
 
 pytestmark = [pytest.mark.mindspore]
 FOREIGN = ROOT / "tests" / "programs" / "foreign"
-
-
-def full(*values: Any) -> Any:
-    """A case of `make endurance`."""
-    return pytest.param(*values, marks=pytest.mark.endurance)
 
 
 def made(kind: str, ranks: int, scratch: Path, parts: int = 2, steps: int = 3) -> LocalResult:
@@ -33,11 +27,12 @@ def losses(ended: LocalResult) -> list[float]:
     ("kind", "layers", "whole"),
     [
         ("vit", 8, "'head'"),  # the first and last layer of each attention, and of each feed-forward part
-        full("mindcv", 8, "'head'"),
-        full("bert", 15, "'positions'"),  # 6 in each block, the table of words, and the two behind the blocks
-        full("gpt", 8, "'wpe', 'wte'"),  # the table of tokens also gives the logits
+        ("mindcv", 8, "'head'"),
+        ("bert", 15, "'positions'"),  # 6 in each block, the table of words, and the two behind the blocks
+        ("gpt", 8, "'wpe', 'wte'"),  # the table of tokens also gives the logits
     ],
 )
+@pytest.mark.endurance
 def test_layers_are_cut_where_nothing_else_needs_the_whole(kind: str, layers: int, whole: str, tmp_path: Path) -> None:
     one = made(kind, 1, tmp_path / "one")
     sliced = pattern("sliced_layers", count=layers, parts=2)

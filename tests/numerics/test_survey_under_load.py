@@ -14,6 +14,7 @@ from workers.wire.protocol import encode
 pytestmark = [pytest.mark.mindspore]
 
 
+@pytest.mark.endurance
 def test_a_load_burst_does_not_make_tensor_parallelism_look_fast(tmp_path):
     folder = ROOT / "tests" / "programs" / "load_burst"
     work = work_of(checked(read_spec(folder), 1), folder, 0, str(tmp_path))
