@@ -1,4 +1,7 @@
-"""The implementation of `ctx.cache`: global RNGs are reseeded, so that their state is equal after a hit and a miss."""
+"""The implementation of `ctx.cache`, which prepares a program's data once per node.
+
+Global RNGs are reseeded, so that their state is the same after a cache hit and a miss.
+"""
 
 import random
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Range reads of stored tensors through a bounded buffer.
+"""Reading of whole or sliced tensors from pretrained weight files, through a bounded buffer.
 
 Files are read instead of mapped, because mapped pages count toward a rank's resident memory.
 """

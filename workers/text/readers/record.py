@@ -1,4 +1,4 @@
-"""Records with their source location, so that errors name the file, line and field."""
+"""A record of a data file with its source location, so that errors name the file, line and field."""
 
 import math
 import re

@@ -1,4 +1,4 @@
-"""The declaration with which a program enables exports in the Hugging Face formats."""
+"""`ctx.HuggingFace`: the settings with which a program enables exports as a Hugging Face model or peft adapter."""
 
 import os
 from collections.abc import Mapping, Sequence

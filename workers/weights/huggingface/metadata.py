@@ -1,4 +1,7 @@
-"""Everything in a model folder except the weights. Ranks store it with the job, since the API may lack the model."""
+"""The files of an exported Hugging Face model other than its weights, such as its config and tokenizer.
+
+Ranks store them with the job, because the API server may not have the base model.
+"""
 
 import json
 from collections.abc import Collection, Sequence
