@@ -26,6 +26,13 @@ Phase = Literal[
     "checking",
     "restoring",
 ]
+BOUNDED = {
+    "downloading": "progress_downloading",
+    "tokenizing": "progress_tokenizing",
+    "loading": "progress_loading",
+    "restoring": "progress_restoring",
+}
+"""The message codes of phases that count bytes up to a total."""
 OPEN_ENDED = {"copying": "progress_copying", "hashing": "progress_hashing", "indexing": "progress_indexing"}
 """The message codes of phases that count bytes without a total."""
 MIN_INTERVAL_SECONDS = 0.2
@@ -48,20 +55,16 @@ class Progress(msgspec.Struct, frozen=True):
         match self.phase:
             case "building":
                 return Reason.of("progress_building")
-            case "downloading":
-                return Reason.of("progress_downloading", done=done, total=total)
+            case "downloading" if not total:  # some mirrors list no file sizes
+                return Reason.of("progress_downloading_unsized", done=self.done // 10**6)
+            case phase if phase in BOUNDED:
+                return Reason.of(BOUNDED[phase], done=done, total=total)
             case phase if phase in OPEN_ENDED:
                 return Reason.of(OPEN_ENDED[phase], done=self.done // 10**6)
             case "compiling":
                 return Reason.of("progress_compiling", number=self.done)
-            case "loading":
-                return Reason.of("progress_loading", done=done, total=total)
-            case "tokenizing":
-                return Reason.of("progress_tokenizing", done=done, total=total)
             case "checking":
                 return Reason.of("progress_checking")
-            case "restoring":
-                return Reason.of("progress_restoring", done=done, total=total)
             case _:
                 return Reason(self.phase)
 

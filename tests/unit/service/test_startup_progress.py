@@ -31,6 +31,10 @@ def test_progress_is_shown_without_events_and_restarts_the_timeout():
     assert has_code(shown, "progress_loading", done=30, total=90)
 
 
+def test_a_download_of_unknown_size_shows_the_bytes_received():
+    assert has_code(Progress("downloading", 7_000_000).describe(), "progress_downloading_unsized", done=7)
+
+
 def test_a_stuck_startup_times_out_and_names_its_phase():
     decision = decide_at(1300, LOADING)
     assert decision.job.phase is Phase.DRAINING
