@@ -48,7 +48,7 @@ RERUN = {
 RERUN_AT_RESTART = {
     "own_resume": "the script read e",
     "own_initial_epoch": "the script read e",
-    "timestamped_output": "no longer writes to run-",
+    "timestamped_output": "no longer contains run-",
     "skipped_folds": "differ from those before the restart",
 }
 ALL = [*RESUMED, *RERUN, *RERUN_AT_RESTART]

@@ -79,5 +79,5 @@ def test_what_a_graph_says_of_a_loss_is_found_among_mindspores_words() -> None:
 
 def test_a_column_is_blamed_for_errors_of_types_alone() -> None:
     given = Given(("int32", "float64"), 8, 8)
-    assert "column 1 of the batch is float64" in of_graph(TypeError("the input type must be same"), given)
+    assert "column 1 (0-based) of the batch is float64" in of_graph(TypeError("the input type must be same"), given)
     assert of_graph(ValueError("shapes {2, 8} and {3, 8} do not match"), given) == ""

@@ -102,14 +102,14 @@ def test_named_parts_go_where_the_network_has_parameters_of_these_names() -> Non
     assert batch(rows, network=network, loss=None) == wanted[:2], "without a loss nothing takes the label"
     with pytest.raises(ProgramError, match=pattern("refused_parts")):
         batch([row | {"weight": 1.0} for row in rows], network=network)
-    with pytest.raises(ProgramError, match="column 0 of a sample is text"):
+    with pytest.raises(ProgramError, match=r"column 0 .* a sample is text"):
         batch(rows)
 
 
 def test_what_cannot_be_stacked_is_named() -> None:
     for dataset, words in (
-        ([(x, str(y)) for x, y in zip(X, Y, strict=True)], r"column 1 of a sample is text.*transform\(item, rng\)"),
-        ([(x, None) for x in X], "column 1 of a sample is a NoneType"),
+        ([(x, str(y)) for x, y in zip(X, Y, strict=True)], r"column 1 .* a sample is text.*collate\(items\)"),
+        ([(x, None) for x in X], r"column 1 .* a sample is a NoneType"),
         ([X[0, : 1 + y % 4] for y in range(10)], r"different shapes \(\(3,\), \(4,\)\); pad it.*collate"),
     ):
         with pytest.raises(ProgramError, match=words):
