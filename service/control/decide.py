@@ -165,8 +165,10 @@ def _commit_addresses(draft: Draft, reports: list[RankReport]) -> None:
     if draft.live.seal is None or not all(report.state == "ready" for report in reports):
         return
     # Hosts of releases without pinned thread pools would silently drop these fields.
-    if draft.job.spec.keeps_best and any(THREAD_POOL not in report.numeric_class for report in reports):
-        fail(draft, Cause("STARTUP", Reason.of("monitor_old_node"), -1))
+    spec = draft.job.spec
+    has_new_fields = spec.keeps_best or spec.execution != "graph"
+    if has_new_fields and any(THREAD_POOL not in report.numeric_class for report in reports):
+        fail(draft, Cause("STARTUP", Reason.of("node_too_old"), -1))
         return
     # Ranks with different partitions report different probe keys.
     probe = draft.job.probe or {name: value for report in reversed(reports) for name, value in report.probe.items()}

@@ -161,10 +161,11 @@ def test_when_only_packages_keep_a_job_from_its_bits_they_are_named_with_ways_to
     assert not has_code(texts(turn(state, generation(2, seal=1), two_hosts(), elsewhere)), "all_refused_packages")
 
 
-def test_an_older_node_does_not_ignore_early_stopping():
-    state = job(Phase.LAUNCHING, generation=1, spec=spec(early_stopping={"patience": 2}))
+@pytest.mark.parametrize("fields", [{"early_stopping": {"patience": 2}}, {"execution": "blocks"}])
+def test_an_older_node_does_not_ignore_new_fields(fields):
+    state = job(Phase.LAUNCHING, generation=1, spec=spec(**fields))
     decision = turn(state, generation(1, seal=1), two_hosts(), both("ready", numeric_class={"device": "CPU"}))
-    assert has_code(texts(decision), "monitor_old_node")
+    assert has_code(texts(decision), "node_too_old")
     assert not decision.job.numeric_class, "an upgraded node can still start the job"
 
 

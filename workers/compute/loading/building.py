@@ -20,7 +20,7 @@ from workers.data.cache import digest_files
 from workers.data.dataset import as_indexable
 from workers.data.seeding import install_seeding
 from workers.data.user_cache import open_user_cache
-from workers.errors import HubUnavailable, ProgramError
+from workers.errors import ProgramError, StorageError
 from workers.messages.reason import Reason
 from workers.pretrained.binding import bind_weight
 from workers.program import Context, Program
@@ -68,7 +68,7 @@ def build(entry: str, code: Path, context: Context, tp_group: TensorParallelGrou
     context.make_sum = partial(Sum, tp_group=tp_group)
     try:
         program = function(context)
-    except HubUnavailable:
+    except StorageError:
         raise  # not the program's fault
     except Exception as error:
         raise ProgramError(Reason.of("refused_raised", entry=entry, type=type(error).__name__, why=error)) from error

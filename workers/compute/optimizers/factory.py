@@ -14,7 +14,8 @@ def make(optimizer: Callable[[Sequence[Any]], Any], trainable: Sequence[Paramete
     """Call the user's optimizer factory. Raise ProgramError unless it returns an nn.Optimizer."""
     if isinstance(optimizer, nn.Cell):
         name = type(optimizer).__name__
-        raise ProgramError(Reason.of("refused_optimizer_itself", name=name, example=f"nn.{name}(parameters, ...)"))
+        factory = f"nn.{name}" if hasattr(nn, name) else "ctx.AdamW" if name == "AdamW" else name
+        raise ProgramError(Reason.of("refused_optimizer_itself", name=name, example=f"{factory}(parameters, ...)"))
     made = optimizer(list(trainable))
     if not isinstance(made, nn.Optimizer):
         raise ProgramError(Reason.of("refused_no_optimizer", type=type(made).__name__))
