@@ -1,4 +1,4 @@
-# Text classification with a pretrained BERT. reviews.csv is a synthetic, model-written sample.
+# Text classification with a pretrained BERT. reviews.csv is a synthetic sample, generated from templates.
 name: bert
 program: program:build
 execution: blocks
@@ -11,4 +11,4 @@ params:
   learning_rate: 0.00005
 shards: 2
 shard_batch: 4
-epochs: 3
+epochs: 2

@@ -32,7 +32,7 @@ def train(name, model, forward, labels, decay, warmup, clip_norm):
 
 def generate_bert():
     _, *rows = csv.reader((EXAMPLES / "bert" / "reviews.csv").read_text().splitlines())
-    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "the", "a", "and", "is", "i", "it", "love", "worst", "."]
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "the", "a", "was", "is", "i", "we", "great", "bad", "."]
     tokenizer = transformers.BertTokenizer(vocab={word: index for index, word in enumerate(words)})
     sizes = {"hidden_size": 12, "num_attention_heads": 3, "intermediate_size": 7, "max_position_embeddings": 9}
     sizes |= {"vocab_size": len(words), "num_hidden_layers": 2, "id2label": {0: "negative", 1: "positive"}}
