@@ -26,6 +26,7 @@ nav:
       - guides/finetune.md
       - guides/finetune.zh.md
       - guides/programs.md
+      - guides/data.md
       - guides/scripts.md
       - guides/environments.md
       - guides/jobs.md

@@ -343,9 +343,9 @@ def test_data_is_uploaded_separately(size, page, site, tmp_path):
     (code / "images" / "猫").mkdir(parents=True)
     for name, length in {"large": size, f"images/猫/{'x' * 150}": 700, "images/empty": 0}.items():
         (code / name).write_bytes(os.urandom(length))
-    page.set_default_timeout(120_000)
     page.locator("#folder").set_input_files(code)
     page.locator(".send .strong").click()
+    page.wait_for_url(re.compile("/jobs/"), timeout=120_000)
     spec = stored(page, site[0])
     assert spec["data"].keys() == ({"images/", "large"} if size == bundle.MAX_BYTES else {"images/"})
     assert install(site[0], spec, tmp_path / "installed") == read_tree(code)

@@ -125,8 +125,8 @@ def split_folder(
     movable = [path for path in selection.files if path.suffix not in CODE_SUFFIXES and path not in required]
     candidates, sources = _group_files(folder, movable), {}
     size, count = DataSource(folder, selection.files).size, len(selection.files)
-    while candidates and (size > packing.MAX_BYTES or count > packing.MAX_FILES):
-        is_too_large = size > packing.MAX_BYTES
+    while candidates and not packing.fits_bundle(size, count):
+        is_too_large = not packing.fits_bundle(size)
         _, name = max((item.size if is_too_large else len(item.files), name) for name, item in candidates.items())
         sources[name] = source = candidates.pop(name)
         size, count = size - source.size, count - len(source.files)

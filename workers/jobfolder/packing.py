@@ -116,6 +116,11 @@ def select_files(folder: Path) -> Selection:
     return require_fit(walk_folder(folder))
 
 
+def fits_bundle(size: int, count: int = 0) -> bool:
+    """Return whether a bundle can hold this many bytes and files."""
+    return size <= MAX_BYTES and count <= MAX_FILES
+
+
 def require_fit(selection: Selection) -> Selection:
     """Return the selection. Raises BundleError if it exceeds the limits of a bundle."""
     if excess := _check_limits(selection):
