@@ -86,7 +86,7 @@ def load_validators() -> SimpleNamespace:
 
 def read_defaults() -> Json:
     """Return the default of each option that has one."""
-    return {"ranks": 1} | vars(load_validators().Params()) | read_spec(PROGRAM)[0]
+    return {"ranks": 1, **vars(load_validators().Params()), **read_spec(PROGRAM)[0]}
 
 
 def build_spec(request: FinetuneRequest) -> Json:

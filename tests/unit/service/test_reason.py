@@ -14,7 +14,10 @@ from workers.messages.reason import CATALOGS, SENTENCES, Reason, in_ranks, parts
 from workers.spec.model import FAILURES
 
 SOURCES = [
-    path for path in (*ROOT.glob("service/**/*.py"), *ROOT.glob("workers/**/*.py")) if "migrations" not in path.parts
+    path
+    for top in ("api/finetune", "service", "workers")
+    for path in (ROOT / top).rglob("*.py")
+    if "migrations" not in path.parts
 ]
 
 
