@@ -2,6 +2,7 @@
 
 import json
 from types import SimpleNamespace
+from unicodedata import normalize
 
 import numpy as np
 from mindspore import nn, ops
@@ -41,9 +42,8 @@ class EncoderLayer(nn.Cell):
     def __init__(self, make, config, name):
         super().__init__()
         width, self.heads = config.hidden_size, config.num_attention_heads
-        self.query = make.dense(f"{name}.attention.self.query", width, width)
-        self.key = make.dense(f"{name}.attention.self.key", width, width)
-        self.value = make.dense(f"{name}.attention.self.value", width, width)
+        for projection in ("query", "key", "value"):
+            setattr(self, projection, make.dense(f"{name}.attention.self.{projection}", width, width))
         self.output = make.dense(f"{name}.attention.output.dense", width, width)
         self.up = make.dense(f"{name}.intermediate.dense", width, config.intermediate_size)
         self.down = make.dense(f"{name}.output.dense", config.intermediate_size, width)
@@ -85,11 +85,15 @@ class Bert(nn.Cell):
         return self.classifier(self.dropout2(ops.tanh(self.pooler(x[:, 0]))))
 
 
-def read_rows(ctx, path, text, label):
-    for record in ctx.records(path, (text, label)):
-        if not record.text(label).strip():
-            raise ValueError(f"{record.location}: field {label} is empty; fill it in, or remove the record")
-        yield record.text(text), record.text(label).strip()
+def read_rows(ctx, path, columns):
+    spellings = {}
+    for record in ctx.records(path, columns):
+        text, label = (record.text(column).strip() for column in columns)
+        if not (text and label):
+            raise ValueError(f"{record.location}: field {columns[bool(text)]} is empty; fill it, or remove the record")
+        if (first := spellings.setdefault(normalize("NFKC", label).lower().rstrip("."), label)) != label:
+            raise ValueError(f"{record.location}: label {label!r} is also spelled {first!r}; use one spelling")
+        yield text, label
 
 
 def tokenize(ctx, folder, texts, length):
@@ -111,7 +115,7 @@ def sum_metrics(logits, labels):
 
 def build(ctx):
     params = ctx.params
-    texts, names = zip(*read_rows(ctx, params["data"], *params["columns"]))
+    texts, names = zip(*read_rows(ctx, params["data"], params["columns"]))
     classes = sorted(set(names), key=lambda name: name.zfill(20) if name.isdigit() else name)
     labels = np.array([classes.index(name) for name in names], np.int32)
     if len(classes) < 2 or not 0 <= params["validation"] < 1:
@@ -125,7 +129,6 @@ def build(ctx):
         if given.get(name, value) != value:
             raise ValueError(f"{base.name}: {name} is {given[name]!r}, but this program implements only {value!r}")
     config, stored = SimpleNamespace(**given), safe_open(base.folder / "model.safetensors", "numpy").keys()
-
     length = min(params["length"], config.max_position_embeddings)
     samples = list(zip(*tokenize(ctx, base.folder, texts, length), labels))
     np.random.default_rng(ctx.seed).shuffle(samples)

@@ -15,6 +15,7 @@ from service.settings import ROOT
 from tests.numerics.runs import train
 from tests.numerics.test_export import open_checkpoint
 from workers.local_spec import LocalFailed, read_spec
+from workers.text.readers.files import read_records
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.reading import write_files
 
@@ -55,6 +56,16 @@ def test_a_truncated_image_is_named_before_training(tmp_path):
     (data / "circle" / "cut.png").write_bytes((data / "circle" / "0.png").read_bytes()[:100])
     with pytest.raises(LocalFailed, match=r"program:build.*cannot decode .*cut\.png"):
         fine_tune("resnet", tmp_path / "run", {"data": str(data)})
+
+
+@pytest.mark.parametrize(
+    ("row", "problem"), [("b, ", "label is empty"), (",no", "text is empty"), ("b,Yes.", "also spelled 'yes'")]
+)
+def test_a_doubtful_record_is_refused_with_its_line(tmp_path, row, problem):
+    (tmp_path / "data.csv").write_text(f"text,label\na,yes\n{row}\n")
+    read_rows = runpy.run_path(str(EXAMPLES / "bert" / "program.py"))["read_rows"]
+    with pytest.raises(ValueError, match=f"line 3.*{problem}"):
+        list(read_rows(SimpleNamespace(records=read_records), [tmp_path / "data.csv"], ["text", "label"]))
 
 
 def test_image_variants_decode_equally_and_stray_files_are_skipped(tmp_path):
