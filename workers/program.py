@@ -18,7 +18,7 @@ import numpy as np
 from .asset import Asset
 from .errors import ProgramError
 from .messages.reason import Reason
-from .numerics.lr_schedule import compute_learning_rates
+from .numerics.lr_schedule import check_warmup, compute_learning_rates
 from .weights.huggingface.declaration import HuggingFace
 
 if TYPE_CHECKING:
@@ -168,7 +168,9 @@ class Context:
 
         `warmup` is a number of steps, or a fraction of `steps` if below 1. `decay` is cosine, linear or constant.
         """
-        return compute_learning_rates(self.steps, peak, warmup, decay, floor)
+        rates = compute_learning_rates(self.steps, peak, warmup, decay, floor)
+        self.notes += [note for note in check_warmup(self.steps, warmup) if note not in self.notes]
+        return rates
 
     def AdamW(  # noqa: N802 - it makes an optimizer, as MindSpore's classes do
         self,
@@ -226,11 +228,12 @@ class Context:
     def pretrained(self, model: str | Path, revision: str | None = None) -> "PretrainedModel":
         """Return the `folder`, `name` and `revision` of a model, given its Hugging Face id or its folder.
 
-        A relative folder starts from the job's code folder. A hub model is downloaded once per node. `revision` is a
+        A relative folder is in the job's code or `data`. A hub model is downloaded once per node. `revision` is a
         branch, tag or commit; the job keeps the commit that it first resolved to, even if the branch moves.
         """
         assert self.models is not None, "only a rank calls `build`"
-        return self.models.fetch(model, revision)
+        is_data = any(Path(model).is_relative_to(name) for name in self.data_paths)
+        return self.models.fetch(self.asset(str(model)) if is_data else model, revision)
 
     def bind_weight(self, name: str, parameters: Any, axis: int = 0) -> None:
         """Declare that tensor `name` is a parameter, or the concatenation of a list of parameters along `axis`.

@@ -11,6 +11,7 @@ from api.finetune.report import Message, Refusal, Report, Span
 from api.finetune.request import load_validators
 from workers.errors import WorkerError
 from workers.messages.reason import Reason
+from workers.numerics.lr_schedule import check_warmup
 from workers.numerics.sampling import Sampling
 from workers.pretrained.files import index_weights
 from workers.pretrained.hub import ModelSource, PretrainedModel
@@ -37,12 +38,14 @@ def run_preflight(spec: JobFields, files: Mapping[str, Path], hub: HubAccess, ma
         found = _preview_data([files[name] for name in params.data], model, params, config, max_records)
         if found.is_complete:
             _require_validation(spec, found.counts.validation_samples)
-        extent = _describe_steps(spec, found) if found.is_complete else Reason.of("finetune_partial", count=max_records)
+            extent = _describe_steps(spec, found, params.warmup)
+        else:
+            extent = [Reason.of("finetune_partial", count=max_records)]
     return Report(
         revision=model.revision,
         sample=[Span(text=text, is_trained=is_trained) for text, is_trained in found.spans],
         counts=asdict(found.counts),
-        notes=[Message.of(note) for note in (*found.notes, extent)],
+        notes=[Message.of(note) for note in (*found.notes, *extent)],
     )
 
 
@@ -83,7 +86,8 @@ def _preview_data(paths: Sequence[Path], model: PretrainedModel, params: Any, co
     return preview(paths, model.folder, options, max_records)
 
 
-def _describe_steps(spec: JobFields, found: Preview) -> Reason:
+def _describe_steps(spec: JobFields, found: Preview, warmup: float) -> list[Reason]:
     sampling = Sampling(found.counts.train_samples, spec.shard_count, spec.shard_batch, spec.seed)
     steps = sampling.steps_total(spec.steps, spec.epochs)
-    return Reason.of("finetune_steps", steps=steps, batch=spec.shard_count * spec.shard_batch)
+    batch = spec.shard_count * spec.shard_batch
+    return [Reason.of("finetune_steps", steps=steps, batch=batch), *check_warmup(steps, warmup)]

@@ -8,7 +8,7 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 from service.settings import ROOT
-from tests.messages import pattern
+from tests.messages import has_code, pattern
 from tests.numerics.runs import train
 from tests.numerics.test_export import export, open_checkpoint, slow
 from workers.local_spec import LocalFailed
@@ -85,6 +85,14 @@ def test_frozen_layers_keep_their_weights(tmp_path):
     for name, values in export(tmp_path).items():
         is_still_bfloat16 = not (values.view(np.uint32) & 0xFFFF).any()
         assert is_still_bfloat16 == name.startswith(("model.embed_tokens.", "model.layers.0.")), name
+
+
+@pytest.mark.endurance
+def test_a_long_warmup_is_noted_but_an_untied_head_is_not(tmp_path):
+    assert not json.loads((FIXTURES / "qwen2" / "config.json").read_bytes())["tie_word_embeddings"]
+    notes = "\n".join(fine_tune(tmp_path, "qwen2", {"warmup": 9}, execution="eager").reports[0].notes)
+    assert has_code(notes, "schedule_long_warmup", warmup=9, steps=4)
+    assert not has_code(notes, "heard_note_loss")
 
 
 def test_graph_mode_refuses_the_parallel_loss(tmp_path):

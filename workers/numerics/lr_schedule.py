@@ -1,4 +1,4 @@
-"""Learning rate schedules with linear warmup, equal to transformers' `get_*_schedule_with_warmup`."""
+"""Learning rate schedules with linear warmup, as in transformers' `get_*_schedule_with_warmup`."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -22,9 +22,15 @@ def compute_learning_rates(steps: int, peak: float, warmup: float, decay: str, f
         raise ProgramError(Reason.of("schedule_warmup", value=repr(warmup)))
     if decay not in list(DECAYS):
         raise ProgramError(Reason.of("schedule_decay", value=repr(decay), names=", ".join(DECAYS)))
-    rising = math.ceil(warmup * steps if warmup < 1 else warmup)
+    # Warmup starts at rate 0, so a one-step job would train nothing if a fraction were rounded up to all steps.
+    rising = min(math.ceil(warmup * steps), steps - 1) if warmup < 1 else int(warmup)
     rates = [peak * step / rising for step in range(min(rising, steps))]
     return rates + [floor + (peak - floor) * DECAYS[decay](step / (steps - rising)) for step in range(steps - rising)]
+
+
+def check_warmup(steps: int, warmup: float) -> list[Reason]:
+    """Return a note if training ends before the learning rate reaches its peak."""
+    return [Reason.of("schedule_long_warmup", warmup=int(warmup), steps=steps)] if warmup >= steps else []
 
 
 def _is_non_negative(value: object) -> bool:

@@ -12,7 +12,7 @@ import msgspec
 from workers.errors import HubUnavailable, ProgramError
 from workers.messages.reason import Reason
 from workers.pretrained.hub_access import HubAccess
-from workers.pretrained.snapshots import Repository, Snapshot, refuse_pickles
+from workers.pretrained.snapshots import Repository, Snapshot, check_model_files
 from workers.storage.folder import Storage
 from workers.storage.lineage import revisions_folder
 
@@ -49,7 +49,7 @@ class ModelSource:
         if name and path.is_absolute() and os.path.isdir(path):
             if revision:
                 raise ProgramError(Reason.of("hub_folder_revision", model=name, revision=revision))
-            refuse_pickles(name, os.listdir(path))
+            check_model_files(name, os.listdir(path))
             return PretrainedModel(path, name, None)
         try:
             if isinstance(model, Path) or not HUB_ID.fullmatch(name):

@@ -62,8 +62,10 @@ def match_files(names: Collection[str], *patterns: str) -> list[str]:
     return sorted(name for name in names if "/" not in name and any(fnmatch(name, pattern) for pattern in patterns))
 
 
-def refuse_pickles(model: str, names: Collection[str]) -> None:
-    """Raise ProgramError if the only weights are PyTorch pickles, which can run code when loaded."""
+def check_model_files(model: str, names: Collection[str]) -> None:
+    """Raise ProgramError for a peft adapter, or if the only weights are PyTorch pickles, which can run code."""
+    if "adapter_config.json" in names:  # transformers applies it even if the folder also holds a whole model
+        raise ProgramError(Reason.of("hub_adapter", model=model))
     if (pickles := match_files(names, *PICKLE_PATTERNS)) and not match_files(names, "*.safetensors", "*.ckpt"):
         raise ProgramError(Reason.of("hub_pickle_only", model=model, file=pickles[0]))
 
@@ -91,7 +93,7 @@ class Repository:
             raise
         if not COMMIT.fullmatch(snapshot.commit):
             raise self._create_error("hub_no_revision", revision)
-        refuse_pickles(self.name, snapshot.files)
+        check_model_files(self.name, snapshot.files)
         if not snapshot.weights:
             raise self._create_error("hub_no_weights", revision)
         self._record_reference(revision, snapshot.commit)

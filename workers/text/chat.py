@@ -42,7 +42,7 @@ class ChatRenderer:
             raise ProgramError(Reason.of("text_template_stop", value=ascii(tail[:40])))
         stop = min(stops, key=lambda token: (tail.index(token), -len(token)))
         self._closing = tail[: tail.index(stop) + len(stop)]
-        self.stop_token = added_tokens[stop]
+        self.stop_text, self.stop_token = stop, added_tokens[stop]
 
     def render(self, conversation: Conversation) -> tuple[str, list[Span]]:
         """Return the rendered text and the spans to train on, each including its end-of-turn token."""

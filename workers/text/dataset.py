@@ -23,7 +23,7 @@ from workers.text.templates import is_template_file, read_source
 from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, unmask
 from workers.wire.progress import STARTUP
 
-CACHE_VERSION = 1
+CACHE_VERSION = 2
 """Increment when the same input would give different cache files."""
 SHRINK_MULTIPLE = 8
 

@@ -19,7 +19,7 @@ from workers.text.readers.decoding import read_chunks
 from workers.text.readers.files import detect_format, read_file, reading
 from workers.text.readers.record import Record
 from workers.text.sandbox import Sandbox
-from workers.text.schemas import FIELDS, Conversation, find_field, parse_list, parse_record
+from workers.text.schemas import FIELDS, TARGET_FIELDS, Conversation, find_field, parse_list, parse_record
 from workers.text.templates import select_template
 from workers.text.tokenizer import Tokenizer, Tokens, unmask
 from workers.wire.progress import STARTUP
@@ -83,7 +83,7 @@ class Summary:
         return kept > 0
 
     def warn(self, code: str, record: Record) -> None:
-        """Count a record that is not trained on in full."""
+        """Count a record that is not trained on in full, or probably not as intended."""
         self.warnings[code] = self.warnings.get(code, 0) + 1
         self.examples.setdefault(code, (record.file, record.number, record.is_row))
 
@@ -143,7 +143,11 @@ class DocumentEncoder(ExitStack):
         if record.get("input_ids") not in (None, ""):
             return [self._read_tokens(record)]
         content = parse_record(record)
-        return self._encode_text([content]) if isinstance(content, str) else [self._encode_chat(record, content)]
+        if isinstance(content, Conversation):
+            return [self._encode_chat(record, content)]
+        if any(name.strip().lower() in TARGET_FIELDS and find_field(record, (name,)) for name in record):
+            self.summary.warn("text_target_ignored", record)
+        return self._encode_text([content])
 
     def _encode_text(self, chunks: Iterable[str]) -> Iterator[Tokens]:
         """Yield windows that overlap by one token, so that every token after the first is a label exactly once."""
@@ -165,10 +169,19 @@ class DocumentEncoder(ExitStack):
             raise ProgramError(Reason.of("text_in_record", where=record.location, why=error)) from error
         if omits_reasoning(conversation, text):
             self.summary.warn("text_reasoning_omitted", record)
+        self._check_messages(record, conversation, renderer.stop_text)
         limit = MAX_TOKEN_CHARACTERS * (self._options.length + 2)
         if spans[-1][1] > limit:
             spans.append((limit - 1, limit))  # stands for the skipped answers, so that they count as truncated
         return self.tokenizer.encode_chat(text[:limit], spans)
+
+    def _check_messages(self, record: Record, conversation: Conversation, stop: str) -> None:
+        """Count a conversation that lacks its last answer, or to which a chat template was already applied."""
+        if conversation.messages[-1]["role"] == "user":
+            self.summary.warn("text_unanswered", record)
+        roles = ("assistant",) if self._options.template == "plain" else ("assistant", "user", "system")
+        if any(message["role"] in roles and stop in message["content"] for message in conversation.messages):
+            self.summary.warn("text_preformatted", record)
 
     def _open_renderer(self, has_tools: bool) -> ChatRenderer:
         tokenizer, template = self.tokenizer, self._options.template

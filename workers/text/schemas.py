@@ -16,6 +16,8 @@ PROMPT_FIELDS = ("instruction", "prompt", "question", "query")
 INPUT_FIELDS = ("input", "context")
 ANSWER_FIELDS = ("output", "completion", "response", "answer")
 SYSTEM_FIELDS = ("system", "system_prompt")
+TARGET_FIELDS = ("label", "labels", "target", "summary")
+"""Fields that suggest a supervised task when they occur beside `text`."""
 MEDIA_FIELDS = ("image", "images", "video", "videos", "audio", "audios")
 FIELDS = frozenset(CONVERSATION_FIELDS + PROMPT_FIELDS + INPUT_FIELDS + ANSWER_FIELDS + SYSTEM_FIELDS) | {
     "history",
@@ -55,6 +57,7 @@ def parse_record(record: Record) -> Conversation | str:
         raise ProgramError(Reason.of("text_schema", where=record.location, found=record.list_fields()))
     if field := find_field(record, MEDIA_FIELDS):
         raise record.reject(field, record[field], Reason.of("text_expects_no_media"))
+    _refuse_negative_example(record)
     if (field := find_field(record, SYSTEM_FIELDS)) and messages and messages[0]["role"] != "system":
         messages.insert(0, {"role": "system", "content": record.text(field)})
     answers = [message for message in messages if message["role"] == "assistant"]
@@ -84,6 +87,15 @@ def _deserialize(value: Any) -> Any:
         with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
             return parse(value)
     return value
+
+
+def _refuse_negative_example(record: Record) -> None:
+    """Refuse an answer that unpaired preference (KTO) data marks as undesirable."""
+    # In other schemas, a Boolean `label` is usually the answer to a yes/no question.
+    names = ("kto_tag", "label") if find_field(record, ("completion", *CONVERSATION_FIELDS)) else ("kto_tag",)
+    for name, value in record.items():
+        if name.strip().lower() in names and str(value).strip().lower() == "false":
+            raise ProgramError(Reason.of("text_negative_example", where=record.location, field=name))
 
 
 def _is_pair(record: Record) -> bool:

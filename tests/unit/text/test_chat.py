@@ -64,6 +64,9 @@ def test_schemas_give_the_same_conversation(fields):
         ({"instruction": None, "input": "a", "output": "b"}, "text_missing", "instruction"),
         ({"instruction": "a"}, "text_missing", "output"),
         ({"prompt": "a", "chosen": "b", "rejected": "c"}, "text_missing", "completion"),
+        ({"prompt": "a", "completion": "b", "label": False}, "text_negative_example", "label"),
+        (chat("a", "b") | {"Label": "FALSE"}, "text_negative_example", "Label"),
+        ({"instruction": "a", "output": "b", "kto_tag": False}, "text_negative_example", "kto_tag"),
         ({"prompt": "a", "completion": {"b": 1}}, "text_field", "completion"),
         ({"prompt": "a", "completion": "b\ud83d"}, "text_surrogate", "completion"),
         ({"prompt": "a", "completion": "b", "history": [["a"]]}, "text_field", r"history\[0\]"),
@@ -172,3 +175,21 @@ def test_unusable_templates_are_refused(model, monkeypatch, template, code):
     monkeypatch.setattr(sandbox, "MAX_CPU_SECONDS", 0.3)
     with pytest.raises(ProgramError, match=pattern(code)):
         render(model, chat("a", "bc"), template)
+
+
+def test_likely_mistakes_in_records_become_notes(model):
+    valid = chat("a", "b") | {"label": True}, {"question": "a", "answer": "no", "label": False}, {"text": "a<end>"}
+    mistakes = {
+        "text_unanswered": chat("a", "b", "c") | {"chosen": "d", "rejected": "e"},
+        "text_target_ignored": {"text": "a", "Label": 0},
+        "text_preformatted": chat("<user>a<end>", "b"),
+    }
+    notes = preview([write_records(model.parent, *mistakes.values(), *valid)], model, TextOptions(256)).notes
+    for line, code in enumerate(mistakes, 1):
+        assert has_code(notes[line], code, count=1, where=pattern("text_line", line=line))
+
+
+def test_the_plain_template_accepts_formatted_prompts(model):
+    path = write_records(model.parent, chat("a</s>", "b"), chat("a", "b</s>"))
+    notes = preview([path], model, TextOptions(256, template="plain")).notes
+    assert has_code(notes[1], "text_preformatted", count=1, where=pattern("text_line", line=2))

@@ -14,6 +14,7 @@ from workers.errors import HubUnavailable, ProgramError
 from workers.pretrained.hub import ModelSource
 from workers.pretrained.hub_access import read_hub_access
 from workers.pretrained.snapshots import Snapshot
+from workers.program import Context
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import Checkpoint, branch
 from workers.wire.progress import STARTUP, Progress
@@ -128,6 +129,21 @@ def test_folders_never_reach_the_hub(hub, source, tmp_path):
     (folder / "pytorch_model.bin").touch()
     with pytest.raises(ProgramError, match=pattern("hub_pickle_only")):
         source().fetch(folder)
+    assert hub.requests == []
+
+
+def test_an_adapter_beside_the_base_weights_is_refused(source, tmp_path):
+    for name in ("config.json", "model.safetensors", "adapter_config.json", "adapter_model.safetensors"):
+        (tmp_path / name).touch()
+    with pytest.raises(ProgramError, match=pattern("hub_adapter")):
+        source().fetch(tmp_path)
+
+
+def test_a_local_run_finds_a_model_in_its_data(hub, source, tmp_path):
+    (folder := tmp_path / "elsewhere" / "small").mkdir(parents=True)
+    context = Context(0, {}, tmp_path)
+    context.models, context.data_paths = source(), {"base": str(folder), "models": str(folder.parent)}
+    assert context.pretrained("base").folder == context.pretrained("./models/small").folder == folder
     assert hub.requests == []
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.messages import pattern
+from tests.messages import has_code, pattern
 from workers.errors import ProgramError
 from workers.program import Context
 
@@ -29,3 +29,16 @@ def test_rates_equal_those_of_transformers():
 def test_invalid_arguments_are_refused(arguments, code):
     with pytest.raises(ProgramError, match=pattern(code)):
         Context(0, {}, Path(), 10).lr_schedule(**{"peak": 0.1} | arguments)
+
+
+def test_a_one_step_job_has_a_nonzero_rate():
+    assert Context(0, {}, Path(), 1).lr_schedule(0.5, warmup=0.1) == [0.5]
+
+
+@pytest.mark.parametrize(("warmup", "count"), [(0.99, 0), (9, 0), (10, 1), (500, 1)])
+def test_a_schedule_that_misses_its_peak_gives_one_note(warmup, count):
+    context = Context(0, {}, Path(), 10)
+    for _ in range(2):  # each layout calls the optimizer factory
+        assert (max(context.lr_schedule(0.5, warmup)) < 0.5) == count
+    assert len(context.notes) == count
+    assert all(has_code(note, "schedule_long_warmup") for note in context.notes)

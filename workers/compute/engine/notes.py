@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from mindspore import Parameter, nn
 
 from workers.messages.reason import Reason
+from workers.pretrained.binding import get_binding
 from workers.program import Program
 
 
@@ -16,7 +17,8 @@ def notes_of(program: Program, parts: Sequence[nn.Cell], weights: Sequence[Param
 
 def _notes_of_loss(program: Program, parts: Sequence[nn.Cell], weights: Sequence[Parameter]) -> Iterator[str]:
     own = {id(item) for item in program.network.get_parameters()}
-    if trained := [item.name for item in weights if id(item) not in own]:
+    # A bound parameter, such as an untied output head, is declared to be part of the model.
+    if trained := [item.name for item in weights if id(item) not in own and not get_binding(item)]:
         yield Reason.of("heard_note_loss", names=", ".join(trained[:8]))
     extra = {id(item) for item in program.extra_state} - own
     kept = [item.name for part in parts[1:] for item in part.trainable_params() if id(item) in extra]

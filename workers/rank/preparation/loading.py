@@ -106,7 +106,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     if work.monitor is not None:
         names = () if program.evaluate is None else program.evaluate.names
         resolve_metric(work.monitor, [EVALUATION_PREFIX + name for name in names])
-    notes = [*context.notes, *notes_of(work.params, code), *reset_modes(work.execution)]
+    notes = [*notes_of(work.params, code), *reset_modes(work.execution)]
     if not (work.legacy_numerics or work.npu):
         notes += describe_thread_limit(work.threads)
     feed = Feed(program.dataset, program, work.seed)
@@ -124,7 +124,8 @@ def assemble(
     probe: Callable[[Prepared, ActivityPage], dict[str, str]],
 ) -> Prepared:
     """Create the step loop and the training state around an executor."""
-    model, context, notes = executor.model, loaded.context, list(loaded.notes)
+    model, context = executor.model, loaded.context
+    notes = [*context.notes, *loaded.notes]  # the optimizer factory, which runs after `build`, also adds notes
     pace = loaded.work.pace_seconds / model.mesh.layout.network
     step = Step(executor, loaded.feed, loaded.sampling, context, pace, tp_group)
     safeguards = create_safeguards(loaded.program, model.optimizer, loaded.work.memory)
