@@ -2,7 +2,7 @@
 
 The commands are the README's: SmolLM2-135M-Instruct, already downloaded, with LoRA on the shipped chats and two cores.
 Losses are compared on the same chats, with warmup, cosine decay, weight decay and clipping, and with the same initial
-adapter. The Qwen models are small and random. Peak RSS is that of one rank with about 128 tokens per micro-batch; it
+adapter. The Qwen models are small and random. Peak RSS is that of one rank with 112 tokens per micro-batch; it
 covers startup, training, evaluation and a checkpoint for Muster, and startup and training for peft.
 """
 
@@ -10,6 +10,7 @@ import os
 import sys
 from pathlib import Path
 
+from benchmarks.finetuning.classifiers import compare_classifiers
 from benchmarks.finetuning.parity import compare_parity
 from benchmarks.finetuning.quickstart import compare_quickstart
 from benchmarks.finetuning.throughput import CORES
@@ -22,6 +23,7 @@ SECTIONS = {
     "quickstart": compare_quickstart,
     "parity": compare_parity,
     "tokenization": compare_tokenization,
+    "classifiers": compare_classifiers,
 }
 
 

@@ -5,20 +5,27 @@ Hidden states have the shape (tokens, width). `shared` has the weights that all 
 """
 
 import numpy as np
-from mindspore import Tensor, nn, ops
+from mindspore import Tensor, float32, nn, ops
 
 matmul, matmul_transposed = ops.MatMul(), ops.MatMul(transpose_b=True)
 bmm, bmm_transposed = ops.BatchMatMul(), ops.BatchMatMul(transpose_b=True)
-add_bias = ops.BiasAdd()
+bmm_left_transposed, add_bias = ops.BatchMatMul(transpose_a=True), ops.BiasAdd()
+# MindSpore fails to compile a helper that `construct` and `bprop` share if it calls these as functions.
+tile, softmax = ops.Tile(), ops.Softmax()
+cast = ops.Cast()  # mixed precision inserts no casts into a `bprop`
+MAX_SAVED_LENGTH = 256
+"""Longer sequences recompute their attention probabilities, whose memory is quadratic in the length."""
 
 
 class Linear(nn.Cell):
     def __init__(self, weight, bias, lora):
         super().__init__()
         self.weight, self.bias, self.lora = weight, bias, lora
+        self.is_trained = weight.requires_grad
 
     def construct(self, x, shared):
-        y = matmul_transposed(x, self.weight)
+        # Without stop_gradient, MindSpore would save x for the gradient of a frozen weight.
+        y = matmul_transposed(x, self.weight if self.is_trained else ops.stop_gradient(self.weight))
         if self.bias is not None:
             y = add_bias(y, self.bias)
         if self.lora is not None:
@@ -57,16 +64,45 @@ class RMSNorm(nn.Cell):
         return rms_norm(x, self.weight, self.eps)
 
 
+def expand_row_sums(x, shape):
+    sums = x.reshape(-1, x.shape[-1]).sum(1, keepdims=True)  # only sums over a matrix are vectorized
+    return tile(sums, (1, shape[-1])).reshape(shape)
+
+
+def compute_scores(queries, keys, mask):
+    scores = bmm_transposed(queries, keys)
+    return scores + tile(mask, (1, scores.size // mask.size, 1)).reshape(scores.shape)
+
+
 class Softmax(nn.Cell):
     """Softmax over the last axis. The built-in gradient broadcasts."""
 
     def construct(self, scores):
-        return ops.softmax(scores)
+        return softmax(scores)
 
     def bprop(self, scores, out, gradient):
-        width = out.shape[-1]
-        mean = (gradient * out).reshape(-1, width).sum(1, keepdims=True)  # only sums over a matrix are vectorized
-        return (out * (gradient - ops.tile(mean, (1, width)).reshape(out.shape)),)
+        return (out * (gradient - expand_row_sums(gradient * out, out.shape)),)
+
+
+class DotProductAttention(nn.Cell):
+    def __init__(self):
+        super().__init__()
+        self.softmax = Softmax()
+
+    def construct(self, queries, keys, values, mask):
+        return bmm(self.softmax(compute_scores(queries, keys, mask)), values)
+
+
+class RecomputedAttention(nn.Cell):
+    def construct(self, queries, keys, values, mask):
+        return bmm(softmax(compute_scores(queries, keys, mask)), values)
+
+    def bprop(self, queries, keys, values, mask, out, gradient):
+        q, k, v, d_out = [cast(x, float32) for x in (queries, keys, values, gradient)]
+        weights = softmax(compute_scores(q, k, mask))
+        d_scores = weights * (bmm_transposed(d_out, v) - expand_row_sums(d_out * out, weights.shape))
+        d_q, d_k, d_v = bmm(d_scores, k), bmm_left_transposed(d_scores, q), bmm_left_transposed(weights, d_out)
+        return cast(d_q, queries.dtype), cast(d_k, keys.dtype), cast(d_v, values.dtype), ops.zeros_like(mask)
 
 
 @ops.constexpr
@@ -105,6 +141,26 @@ def create_rotary_tables(config, length):
     return [Tensor(table.astype(np.float32)) for table in (np.cos(angles), np.sin(angles), rotate_half)]
 
 
+def rotate(x, cos, sin, rotate_half):
+    swapped = matmul(x.reshape(-1, x.shape[2]), rotate_half).reshape(x.shape)
+    tiles = (x.shape[0], x.shape[1] // cos.shape[1], 1)
+    return x * tile(cos, tiles) + swapped * tile(sin, tiles)
+
+
+class Rotary(nn.Cell):
+    """Applies RoPE. Its gradient is the inverse rotation, which needs no saved activations."""
+
+    def __init__(self, tables):
+        super().__init__()
+        self.cos, self.sin, self.rotate_half = tables
+
+    def construct(self, x):
+        return rotate(x, self.cos, self.sin, self.rotate_half)
+
+    def bprop(self, x, out, gradient):
+        return (cast(rotate(cast(gradient, float32), self.cos, self.sin, -self.rotate_half), x.dtype),)
+
+
 def create_mask(positions):
     """Return the causal mask (samples, length, length) of packed documents, whose positions each start at 0."""
     index = np.arange(positions.shape[1], dtype=np.int32)
@@ -120,34 +176,39 @@ class Attention(nn.Cell):
         super().__init__()
         self.q_proj, self.k_proj, self.v_proj, self.o_proj = projections
         self.q_norm, self.k_norm = norms
-        self.cos, self.sin, self.rotate_half = rotary_tables
-        self.size, self.length, self.eps = config.head_dim, self.cos.shape[1], config.rms_norm_eps
+        self.size, self.length, self.eps = config.head_dim, rotary_tables[0].shape[1], config.rms_norm_eps
         self.groups = self.k_proj.weight.shape[0] // self.size
         self.repeats = config.num_attention_heads // config.num_key_value_heads
-        self.softmax, self.swap_axes = Softmax(), SwapAxes()
+        self.attend = RecomputedAttention() if self.length > MAX_SAVED_LENGTH else DotProductAttention()
+        self.rotate, self.swap_axes = Rotary(rotary_tables), SwapAxes()
 
     def split_heads(self, x, repeats):
         """Return (samples × groups, repeats × length, size). Stacking a group's queries avoids repeating its keys."""
         heads = x.reshape(-1, self.length, self.groups * repeats, self.size)
         return self.swap_axes(heads).reshape(-1, repeats * self.length, self.size)
 
-    def rotate(self, x, repeats):
-        swapped = matmul(x.reshape(-1, self.size), self.rotate_half).reshape(x.shape)
-        tiles = (x.shape[0], repeats, 1)
-        return x * ops.tile(self.cos, tiles) + swapped * ops.tile(self.sin, tiles)
-
     def construct(self, x, mask, shared):
         queries, keys = self.q_proj(x, shared), self.k_proj(x, shared)
         if self.q_norm is not None:
             queries = rms_norm(queries.reshape(-1, self.size), shared[self.q_norm], self.eps)
             keys = rms_norm(keys.reshape(-1, self.size), shared[self.k_norm], self.eps)
-        queries = self.rotate(self.split_heads(queries, self.repeats), self.repeats)
-        keys = self.rotate(self.split_heads(keys, 1), 1) * self.size**-0.5
-        scores = bmm_transposed(queries, keys)
-        scores = scores + ops.tile(mask, (1, self.groups * self.repeats, 1)).reshape(scores.shape)
-        heads = bmm(self.softmax(scores), self.split_heads(self.v_proj(x, shared), 1))
+        queries = self.rotate(self.split_heads(queries, self.repeats))
+        keys = self.rotate(self.split_heads(keys, 1)) * self.size**-0.5
+        heads = self.attend(queries, keys, self.split_heads(self.v_proj(x, shared), 1), mask)
         heads = self.swap_axes(heads.reshape(-1, self.groups * self.repeats, self.length, self.size))
         return self.o_proj(heads.reshape(x.shape[0], -1), shared)
+
+
+class SwiGLU(nn.Cell):
+    """Saves only its inputs for the backward pass."""
+
+    def construct(self, gate, up):
+        return gate * ops.sigmoid(gate) * up
+
+    def bprop(self, gate, up, out, gradient):
+        sigmoid = ops.sigmoid(gate)
+        silu = gate * sigmoid
+        return gradient * up * (sigmoid + silu - silu * sigmoid), gradient * silu
 
 
 class MLP(nn.Cell):
@@ -156,7 +217,7 @@ class MLP(nn.Cell):
     def __init__(self, projections):
         super().__init__()
         self.gate_proj, self.up_proj, self.down_proj = projections
+        self.swiglu = SwiGLU()
 
     def construct(self, x, shared):
-        gate = self.gate_proj(x, shared)
-        return self.down_proj(gate * ops.sigmoid(gate) * self.up_proj(x, shared), shared)
+        return self.down_proj(self.swiglu(self.gate_proj(x, shared), self.up_proj(x, shared)), shared)

@@ -41,7 +41,7 @@ def build(ctx):
 def fine_tune(scratch, model, params, ranks=1, **spec):
     """Train for four steps. The documents fit one batch, in micro-batches with different label counts."""
     common = {"model": model and str(FIXTURES / model), "data": str(FIXTURES / "tokens.jsonl"), "validation": 0}
-    common |= {"learning_rate": 0.01, "warmup": 1, "weight_decay": 0.1, "length": 13}
+    common |= {"learning_rate": 0.01, "warmup": 1, "weight_decay": 0.1, "length": 141}
     return train(PROGRAM, ranks, scratch, params=common | params, epochs=4, **{"shards": 4, "shard_batch": 2} | spec)
 
 
@@ -50,11 +50,11 @@ def fine_tune(scratch, model, params, ranks=1, **spec):
     [
         ("llama", LORA | {"parts": 2}, 2, {"layout": {"tensor": 2}}),
         ("qwen2", {"pack": False, "length": 1024}, 1, {"execution": "eager"}),
-        ("qwen3", {}, 1, {}),
+        ("qwen3", {"length": 1024}, 1, {}),  # long enough to recompute the attention
         slow("llama", {"parts": 3}, 3, {"layout": {"tensor": 3}}),
         slow("llama", {}, 2, {"layout": {"stages": 2}}),
         slow("qwen3", {"parts": 2}, 2, {"layout": {"tensor": 2}}),
-        slow("qwen3", LORA, 2, {"layout": {"optimizer": 2}}),
+        slow("qwen3", LORA | {"length": 1024}, 2, {"layout": {"optimizer": 2}, "execution": "eager"}),
     ],
 )
 def test_export_matches_transformers(tmp_path, model, params, ranks, spec):
@@ -77,6 +77,15 @@ def test_shared_weights_are_bitwise_identical_across_layouts(tmp_path, method):
     ).result
     assert parallel.weights_sha256 == single.weights_sha256
     assert parallel.evaluation["eval_loss"] == single.evaluation["eval_loss"] > 0
+
+
+@pytest.mark.endurance
+@pytest.mark.parametrize("length", [141, 1024])
+def test_mixed_precision_follows_transformers(tmp_path, length):
+    fine_tune(tmp_path, "llama", {"length": length}, precision={"compute": "fp16", "loss_scale": 8})
+    with np.load(FIXTURES / "llama-0.npz") as expected:
+        for name, values in export(tmp_path).items():
+            assert np.median(np.abs(values - expected[name])) < 1e-3, name
 
 
 @pytest.mark.endurance

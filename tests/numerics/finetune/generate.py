@@ -24,8 +24,9 @@ MODELS = {
 }
 PARAMS, STEPS = {"learning_rate": 0.01, "warmup": 1, "weight_decay": 0.1}, 4
 
+torch.set_num_threads(1)
 torch.manual_seed(0)
-documents = [torch.randint(37, (1, length)) for length in (11, 3, 7, 4, 9, 2, 6, 5)]
+documents = [torch.randint(37, (1, length)) for length in (131, 3, 70, 4, 90, 2, 60, 55)]
 documents[0][0, 2] = MODELS["qwen3"]["pad_token_id"]
 (FOLDER / "tokens.jsonl").write_text("".join(json.dumps({"input_ids": ids[0].tolist()}) + "\n" for ids in documents))
 for name, config in MODELS.items():

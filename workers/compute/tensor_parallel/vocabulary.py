@@ -69,7 +69,14 @@ class LogitsPartition(TablePartition):
         shift = ops.stop_gradient(self.row_max(logits)[1])
         total = ops.exp(logits - ops.tile(shift, (1, self.size))).sum(1, keepdims=True)
         rows, factor = self.locate(labels)
-        return ops.concat(((ops.log(total) + shift) * self.column, ops.gather_elements(logits, 1, rows) * factor), 1)
+        # The gradient of gather_elements would keep the logits in memory.
+        target = ops.gather_nd(logits, ops.concat((_number_rows(rows.shape[0]), rows), 1)).reshape(-1, 1)
+        return ops.concat(((ops.log(total) + shift) * self.column, target * factor), 1)
+
+
+@ops.constexpr  # type: ignore[untyped-decorator]
+def _number_rows(count: int) -> Tensor:
+    return Tensor(np.arange(count, dtype=np.int32)[:, None])
 
 
 class VocabEmbedding(nn.Cell):  # type: ignore[misc]
