@@ -15,9 +15,10 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 
 
 @pytest.mark.endurance
-def test_ranks_stop_sharing_cells_where_that_makes_them_slow(muster: Muster) -> None:
+@pytest.mark.parametrize("execution", ["graph", "blocks"])
+def test_ranks_stop_sharing_cells_where_that_makes_them_slow(muster: Muster, execution: str) -> None:
     """Two ranks that share the parts of tiny cells spend their time on adding."""
-    long = {"epochs": None, "steps": 5000}
+    long = {"epochs": None, "steps": 5000, "execution": execution}
     job = muster.submit(SPREAD, **long, ranks={"initial": 2}, layout={"choice": "auto", "tensor": 2}, pace_ms=5)
     wait_step(muster, job, 1)
 
