@@ -75,10 +75,12 @@ function curve(line, scale, isAlone, index) {
 /** Wrap hover text and strip HTML characters, since Plotly does neither. */
 const wrapText = (text) => text.replace(/[<>&]/g, " ").replace(/(.{40,60}?)([ ，；。])/g, "$1$2<br>");
 
+/** Order metric names. The loss comes first, since every job has one. */
+export const lossFirst = (one, other) => (other === "loss") - (one === "loss");
+
 /** Draw one chart per metric. `metrics` maps each name to one {label, tone, points, marks, clock} per job. */
 export function drawCurves(metrics) {
-  // The loss comes first, since every job has one.
-  for (const [name, lines] of Object.entries(metrics).sort(([one], [other]) => (other === "loss") - (one === "loss"))) {
+  for (const [name, lines] of Object.entries(metrics).sort(([one], [other]) => lossFirst(one, other))) {
     draw(name, () => {
       const scale = scaleOf(lines), isAlone = lines.length === 1;
       const summary = lines.map((line) => `${line.label} ${formatNumber(line.points.at(-1).mean)}`).join(", ");

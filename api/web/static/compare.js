@@ -2,7 +2,7 @@
 
 import { fill, words } from "./i18n.js";
 import { cell, el, formatDuration, formatNumber, now, number, patch, poll, progressBar, request, rows, statusBadge, TERMINAL } from "./muster.js";
-import { byName, drawCurves } from "./charts.js";
+import { byName, drawCurves, lossFirst } from "./charts.js";
 import { stepClock, marks } from "./history.js";
 import { showChartOptions } from "./view.js";
 
@@ -50,7 +50,7 @@ function took(started) {
 
 function show(found) {
   const jobs = found.map(({ job }) => job), { all, differ, same } = diffSpecs(jobs.map((job) => job.spec));
-  const metrics = [...new Set(jobs.flatMap((job) => Object.keys(job.metrics)))].sort();
+  const metrics = [...new Set(jobs.flatMap((job) => Object.keys(job.metrics)))].sort().sort(lossFirst);
   const isOtherCode = new Set(jobs.map((job) => job.spec.bundle)).size > 1;
   head([...differ, ...(isOtherCode ? [words.code] : [])], metrics);
   rows("compared", found.map(({ job, generations }, index) => [
