@@ -169,6 +169,12 @@ def test_an_older_node_does_not_ignore_new_fields(fields):
     assert not decision.job.numeric_class, "an upgraded node can still start the job"
 
 
+def test_a_planning_job_needs_no_numeric_class():
+    state = job(Phase.LAUNCHING, generation=1, spec=spec(goal="plan", execution="blocks"))
+    decision = turn(state, generation(1, seal=1), two_hosts(), both("ready", numeric_class={}))
+    assert decision.generation.addresses
+
+
 def test_a_rank_with_another_probe_is_refused() -> None:
     state = job(Phase.LAUNCHING, generation=2, probe={"result": "first"}, numeric_class={"device": "CPU"})
     decision = turn(state, generation(2, seal=1), two_hosts(), both("ready"))
