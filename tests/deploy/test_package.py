@@ -83,4 +83,5 @@ def test_the_wheel_asks_for_what_the_checkout_locks() -> None:
 
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     lines = (ROOT / "deploy" / "requirements.in").read_text().splitlines()
-    assert project["dependencies"] == [line for line in lines if line and not line.startswith("#")]
+    requirements = [line.partition("#")[0].strip() for line in lines]
+    assert project["dependencies"] == [requirement for requirement in requirements if requirement]
