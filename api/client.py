@@ -59,7 +59,7 @@ __all__ = [
 """The public names of `muster.client`."""
 
 Json = dict[str, Any]
-AWAY_SECONDS, RETRY_SECONDS = 120.0, 0.5
+MAX_OUTAGE_SECONDS, RETRY_SECONDS = 120.0, 0.5
 """How long `watch` tolerates an unavailable API, and its retry interval."""
 LARGE_UPLOAD_BYTES = 32 << 20
 """Above this data size, `finetune` has the model and the options checked before it uploads."""
@@ -165,18 +165,18 @@ class Client(Uploader):
 
     def jobs(self, limit: int = 100, **filters: Any) -> list[Job]:
         """Return up to `limit` jobs, newest first. `filters` are the query parameters of GET /v1/jobs."""
-        found: list[Job] = []
+        matches: list[Job] = []
         cursor: str | None = ""
-        while cursor is not None and len(found) < limit:
-            query = filters | {"limit": min(1000, limit - len(found)), "cursor": cursor}
+        while cursor is not None and len(matches) < limit:
+            query = filters | {"limit": min(1000, limit - len(matches)), "cursor": cursor}
             page = self._call("GET", "/v1/jobs", params=query)
-            found, cursor = found + page["jobs"], page["next"]
-        return found
+            matches, cursor = matches + page["jobs"], page["next"]
+        return matches
 
     def job(self, job: str) -> Job:
         """Return a job's status, progress and result."""
-        found: Job = self._call("GET", f"{_job_path(job)}")
-        return found
+        status: Job = self._call("GET", f"{_job_path(job)}")
+        return status
 
     def watch(self, job: str, limit: float | None = None, every: float = math.inf) -> Iterator[Job]:
         """Yield the job now and after each change, until it ends. Raises TimeoutError after `limit` seconds.
@@ -193,7 +193,7 @@ class Client(Uploader):
             try:
                 answer = self._send("GET", f"{_job_path(job)}", params={"wait": wait}, headers=known)
             except (NotReachable, MusterError) as error:
-                if not is_transient(error) or time.monotonic() - heard > AWAY_SECONDS:
+                if not is_transient(error) or time.monotonic() - heard > MAX_OUTAGE_SECONDS:
                     raise
                 time.sleep(RETRY_SECONDS)
                 continue
@@ -201,20 +201,20 @@ class Client(Uploader):
             if answer.status_code == 304:
                 etag = etag if every == math.inf else ""
                 continue
-            found: Job = answer.json()
-            yield found
-            if found["phase"] in TERMINAL:
+            status: Job = answer.json()
+            yield status
+            if status["phase"] in TERMINAL:
                 return
-            etag = found["etag"]
+            etag = status["etag"]
 
     def wait(self, job: str, limit: float = 3600) -> Job:
         """Block until the job ends and return it. Raises TimeoutError after `limit` seconds."""
-        return next(found for found in self.watch(job, limit) if found["phase"] in TERMINAL)
+        return next(status for status in self.watch(job, limit) if status["phase"] in TERMINAL)
 
     def scale(self, job: str, ranks: int | Literal["auto"]) -> Job:
         """Pin the number of ranks, or return to autoscaling with "auto"."""
-        found: Job = self._call("POST", f"{_job_path(job)}/scale", json={"ranks": ranks})
-        return found
+        status: Job = self._call("POST", f"{_job_path(job)}/scale", json={"ranks": ranks})
+        return status
 
     def layout(self, job: str, **layout: int | str) -> Job:
         """Change a running job's parallelism.
@@ -222,25 +222,25 @@ class Client(Uploader):
         Takes `layout` fields such as `tensor` (or `tensor_parallel`), `stages` (or `pipeline_parallel`), `optimizer`
         and `schedule`. Omitted degrees are 1.
         """
-        found: Job = self._call("POST", f"{_job_path(job)}/layout", json=layout)
-        return found
+        status: Job = self._call("POST", f"{_job_path(job)}/layout", json=layout)
+        return status
 
     def leave(self, job: str, rank: int) -> Job:
         """Stop one rank gracefully and start a replacement."""
-        found: Job = self._call("POST", f"{_job_path(job)}/ranks/{rank}/leave")
-        return found
+        status: Job = self._call("POST", f"{_job_path(job)}/ranks/{rank}/leave")
+        return status
 
     def wish(self, job: str, what: JobWish) -> Job:
         """Request "pause", "resume", "checkpoint" or "cancel". Returns before the request takes effect."""
-        found: Job = self._call("POST", f"{_job_path(job)}/{what}")
-        return found
+        status: Job = self._call("POST", f"{_job_path(job)}/{what}")
+        return status
 
     def checkpoint(self, job: str, drill: int | None = None) -> Job:
         """Request a checkpoint. With `drill`, the event attributes it to that fire drill."""
-        found: Job = self._call(
+        status: Job = self._call(
             "POST", f"{_job_path(job)}/checkpoint", params={} if drill is None else {"drill": drill}
         )
-        return found
+        return status
 
     def cancel(self, job: str) -> Job:
         """Cancel a job."""
@@ -270,8 +270,8 @@ class Client(Uploader):
     def rows(self, job: str, part: Literal["epochs"]) -> list[Epoch]: ...
     def rows(self, job: str, part: Part, **query: Any) -> list[Any]:
         """Return one of a job's list resources, such as "events", "metrics" or "logs", filtered by `query`."""
-        found: list[Any] = self._call("GET", f"{_job_path(job)}/{part}", params=query)["items"]
-        return found
+        items: list[Any] = self._call("GET", f"{_job_path(job)}/{part}", params=query)["items"]
+        return items
 
     def export(
         self, job: str, target: Path, ckpt: bool = False, raw: bool = False, checkpoint: int | str | None = None
@@ -299,28 +299,28 @@ class Client(Uploader):
 
     def nodes(self) -> list[Node]:
         """Return the cluster's nodes."""
-        found: list[Node] = self._call("GET", "/v1/nodes")["items"]
-        return found
+        items: list[Node] = self._call("GET", "/v1/nodes")["items"]
+        return items
 
     def drill(self, job: str, faults: Sequence[Fault], **options: Any) -> Drill:
         """Start a fire drill (fault injection). Options: `count`, `seed`, `twin`. Poll `drills` for the report."""
-        found: Drill = self._call("POST", f"{_job_path(job)}/drill", json={"faults": faults} | options)
-        return found
+        report: Drill = self._call("POST", f"{_job_path(job)}/drill", json={"faults": faults} | options)
+        return report
 
     def drills(self, job: str) -> list[Drill]:
         """Return the job's fire drill reports, oldest first."""
-        found: list[Drill] = self._call("GET", f"{_job_path(job)}/drills")["items"]
-        return found
+        items: list[Drill] = self._call("GET", f"{_job_path(job)}/drills")["items"]
+        return items
 
     def profile(self, job: str, steps: int = 5) -> Profile:
         """Profile the next steps of a running job on all ranks. Poll `profiles` for completion."""
-        found: Profile = self._call("POST", f"{_job_path(job)}/profile", json={"steps": steps})
-        return found
+        created: Profile = self._call("POST", f"{_job_path(job)}/profile", json={"steps": steps})
+        return created
 
     def profiles(self, job: str) -> list[Profile]:
         """Return the job's recent profiles, oldest first."""
-        found: list[Profile] = self._call("GET", f"{_job_path(job)}/profiles")["items"]
-        return found
+        items: list[Profile] = self._call("GET", f"{_job_path(job)}/profiles")["items"]
+        return items
 
     def trace(self, job: str, profile: int, target: Path) -> None:
         """Write a profile's timeline to a file, in Chrome's trace format."""
@@ -332,8 +332,8 @@ class Client(Uploader):
         `node` is an id, a name or an id prefix. `deadline` is the time allowed for a drain, in seconds.
         """
         body = None if what == "uncordon" else {"reason": reason, "deadline": deadline}
-        found: list[Node] = self._call("POST", f"/v1/nodes/{quote(node, safe='')}/{what}", json=body)["items"]
-        return found
+        items: list[Node] = self._call("POST", f"/v1/nodes/{quote(node, safe='')}/{what}", json=body)["items"]
+        return items
 
 
 def locate_model(model: str | Path) -> str:

@@ -33,5 +33,5 @@ def _require_empty(folder: Path) -> None:
     """Allow only hidden files, such as .git. Any other, such as an old adapter, may change what transformers loads."""
     if folder.is_file():
         raise FileExistsError(f"{folder} is a file; export to a new or empty folder")
-    if found := sorted(folder.glob("[!.]*")):
-        raise FileExistsError(f"{folder} already contains {found[0].name}; export to a new or empty folder")
+    if existing := sorted(folder.glob("[!.]*")):
+        raise FileExistsError(f"{folder} already contains {existing[0].name}; export to a new or empty folder")

@@ -18,16 +18,16 @@ def main() -> int:
     parser.add_argument("--home", type=Path, required=True)
     parser.add_argument("--parts", nargs="+", help="components to supervise (default: a single-node installation)")
     parser.add_argument("--cpus", type=float, help="number of CPUs available to ranks on this machine")
-    chosen = parser.parse_args()
-    settings = load_settings(chosen.home)
-    log_to_stderr(chosen.part)
+    arguments = parser.parse_args()
+    settings = load_settings(arguments.home)
+    log_to_stderr(arguments.part)
     # Import lazily: the API never loads Ray, and the supervisor loads neither Ray nor SQL.
-    match chosen.part:
+    match arguments.part:
         case "supervisor":
             from service.install.supervisor import ONE_MACHINE, Supervisor
 
-            own = settings if chosen.cpus is None else settings.model_copy(update={"cpus": chosen.cpus})
-            return Supervisor(own, tuple(chosen.parts or ONE_MACHINE)).run()
+            own = settings if arguments.cpus is None else settings.model_copy(update={"cpus": arguments.cpus})
+            return Supervisor(own, tuple(arguments.parts or ONE_MACHINE)).run()
         case "controller":
             from service.controller.process import run_controller
 

@@ -60,10 +60,10 @@ class Settings(BaseModel):
     @property
     def is_one_machine(self) -> bool:
         """Whether Ray listens only on loopback."""
-        return self.ray_place[0] == LOOPBACK
+        return self.ray_endpoint[0] == LOOPBACK
 
     @property
-    def ray_place(self) -> tuple[str, int]:
+    def ray_endpoint(self) -> tuple[str, int]:
         """Host and port of Ray's head."""
         host, _, port = self.ray_address.rpartition(":")
         return host.strip("[]"), int(port or 0)

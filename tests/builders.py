@@ -14,7 +14,7 @@ DIGEST = "0" * 64
 
 
 def at(seconds: float) -> datetime:
-    """The start of the test's time plus so many seconds."""
+    """Return the test's start time plus an offset in seconds."""
     return NOW + timedelta(seconds=seconds)
 
 
@@ -28,7 +28,7 @@ def spec(**changes: Any) -> JobSpec:
 
 
 def job(phase: Phase = Phase.WAITING, **changes: Any) -> Job:
-    """A job in a phase."""
+    """Build a job in the given phase."""
     values: dict[str, Any] = {"id": "j1", "spec": spec(), "created": NOW, "phase": phase}
     return Job(**(values | changes))
 
@@ -43,7 +43,7 @@ def generation(number: int = 1, hosts: tuple[int, ...] = (1, 2), **changes: Any)
 
 
 def live(number: int = 1, hosts: tuple[int, ...] = (1, 2), **changes: Any) -> Generation:
-    """A generation that trains."""
+    """Build a live generation."""
     values: dict[str, Any] = {
         "state": GenerationState.LIVE, "seal": 1, "addresses": tuple(f"127.0.0.1:{1000 + host}" for host in hosts),
         "live_at": NOW, "from_step": 0,
@@ -59,7 +59,7 @@ def host(number: int, generation: int = 1, node: str = "a") -> Host:
 def report(
     number: int, state: str = "training", *, told: int = 1, end: Exit | None = None, **changes: Any
 ) -> Reporting:
-    """What a host says whose rank is in `state` of generation `told`."""
+    """Build the report of a host whose rank is in `state` and has received generation `told`."""
     values: dict[str, Any] = {
         "state": state, "generation": told, "address": f"127.0.0.1:{1000 + number}", "pid": 100 + number,
         "probe": {"result": "p"}, "numeric_class": {"device": "CPU"}, "restored": Restored(0, 0, ()), "steps_total": 12,
@@ -69,19 +69,19 @@ def report(
 
 
 def killed(number: int, signal: int = 9, **changes: Any) -> Reporting:
-    """What a host says whose rank was ended by a signal."""
+    """Build the report of a host whose rank was killed by a signal."""
     return report(number, end=Exit(None, signal, False, ""), **changes)
 
 
 def failed(
     number: int, kind: str = "user", summary: str = "it broke", step: int = 3, trace: str = "trace"
 ) -> Reporting:
-    """What a host says whose rank reported a failure."""
+    """Build the report of a host whose rank reported a failure."""
     return report(number, "failed", failure=Failure(kind, summary, trace, step))
 
 
 def capacity(**cpus: float) -> Capacity:
-    """Nodes by name with so many CPUs."""
+    """Build a cluster from node names and CPU counts."""
     return Capacity(tuple(Node(name, f"node-{name}", {"CPU": amount}) for name, amount in cpus.items()))
 
 

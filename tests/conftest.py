@@ -9,7 +9,7 @@ import pytest
 from service.proxies import bypass_proxies
 from tests.postgres import Postgres, running
 
-# The tests themselves ask servers on loopback, also where people sit behind a proxy.
+# The tests connect to loopback servers, which must bypass any configured proxy.
 os.environ.update(bypass_proxies(os.environ))
 
 LONGEST = (
@@ -17,12 +17,12 @@ LONGEST = (
     "e2e/test_page",
     "e2e/test_faults",
     "e2e/test_hang",
-    "e2e/test_outside",
+    "e2e/test_network_isolation",
     "e2e/test_scripts",
     "e2e/test_scaling",
     "e2e/test_upgrade",
-    "nodes/test_hard",
-    "deploy/test_apart",
+    "nodes/test_node_faults",
+    "deploy/test_compose_services",
     "resume/test_differential",
     "numerics/test_optimizers",
     "numerics/test_programs",
@@ -32,9 +32,9 @@ LONGEST = (
     "numerics/test_regroup",
     "numerics/test_export",
     "numerics/test_threads",
-    "numerics/test_survey",
-    "numerics/test_try_device",
-    "numerics/test_traceless",
+    "numerics/test_cost_profile",
+    "numerics/test_device_check",
+    "numerics/test_reproducibility",
 )
 """The slowest files. They start first, so that all workers finish at about the same time."""
 
@@ -70,7 +70,7 @@ def freeze_heap():
 
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[Postgres]:
-    """A PostgreSQL server of the tests' own."""
+    """Start a private PostgreSQL server."""
     with running() as server:
         yield server
 

@@ -25,12 +25,12 @@ HEAD = "head"
 SHARED = ("storage", "user.token", "operator.token", "reader.token", "ray.token")
 
 ONE_KERNEL_EACH = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'
-"""Without it ranks would read the memory of ranks on other machines, and send no gradient over the network."""
+"""Gives each machine its own boot id. Otherwise ranks would share memory instead of using the network."""
 
 
 @dataclass
 class Machines:
-    """The machines, of which the head has no place for ranks; `muster`: what runs there, seen from outside."""
+    """Emulated machines. The head runs no ranks, and `muster` is a client's view of the installation."""
 
     folder: Path
     addresses: dict[str, str]
@@ -49,7 +49,7 @@ class Machines:
             return subprocess.Popen(command, env=environment, stdout=log, stderr=log, start_new_session=True)
 
     def _boot_id(self, name: str) -> Path:
-        """A file with the id by which a machine's kernel knows itself."""
+        """Return a file with the boot id of a machine."""
         path = self.folder / f"{name}.boot_id"
         path.write_text(f"{uuid5(NAMESPACE_DNS, name)}\n")
         return path
@@ -67,7 +67,7 @@ class Machines:
             (self.home / "storage").mkdir(exist_ok=True)
             for shared in SHARED:
                 (machine / shared).symlink_to(self.home / shared)
-            # The same path means another folder on another machine; here the path must differ.
+            # Each real machine has its own folder at this path, so the emulated ones need distinct paths.
             known = json.loads((self.home / "settings.json").read_text())
             local = {"home": str(machine), "local": str(machine)}
             (machine / "settings.json").write_text(json.dumps(known | local))
@@ -75,26 +75,26 @@ class Machines:
         self.running[name] = self.start(name, machine, "serve", *words)
 
     def down(self, *names: str, limit: float = 90) -> None:
-        """End machines in order, by default all, the head last."""
+        """Stop machines gracefully, by default all, with the head last."""
         for name in names or reversed(tuple(self.running)):
             process = self.running.pop(name)
             process.send_signal(signal.SIGTERM)
             process.wait(limit)
 
     def wait_nodes(self, count: int) -> None:
-        """Wait until so many nodes are there, the head among them."""
+        """Wait for the given number of nodes, including the head."""
         client = self.muster.client
         eventually(lambda: client.is_ready() and sum(row["is_alive"] for row in client.nodes()) == count, 300)
 
     def kill(self, name: str) -> None:
-        """End all processes of a machine at once, as a power cut does."""
+        """Kill all processes of a machine at once, as in a power failure."""
         for pid in self._pids(name):
             with suppress(ProcessLookupError):  # it may have ended with another one
                 os.kill(pid, signal.SIGKILL)
         self.running.pop(name).wait()
 
     def processes(self, name: str, word: str) -> list[psutil.Process]:
-        """The processes of a machine whose command holds a word."""
+        """Return the processes of a machine whose command line contains a string."""
         found = []
         for pid in self._pids(name):
             with suppress(psutil.Error):
@@ -109,11 +109,11 @@ class Machines:
         return [int(pid) for pid in done.stdout.split()]
 
     def plug(self, name: str, *, is_in: bool) -> None:
-        """Pull a machine's cable, or put it in again."""
+        """Disconnect a machine from the network, or reconnect it."""
         plug(list(self.addresses), name, is_in=is_in)
 
     def cut(self, one: str, other: str, *, are_apart: bool) -> None:
-        """Cut the way between two machines, which both reach all others; or mend it."""
+        """Break or restore the link between two machines. Both still reach all others."""
         for here, there in ((one, other), (other, one)):
             ip("-n", space_of(here), "route", "add" if are_apart else "del", "blackhole", f"{self.addresses[there]}/32")
 
@@ -124,7 +124,7 @@ class Machines:
 
     @cached_property
     def muster(self) -> Muster:
-        """What a test asks, from a machine of its own."""
+        """Return the test's client, which connects from a separate machine."""
         settings = load_settings(self.home)
         url = f"http://{self.addresses[HEAD]}:{settings.api_port}"
         return Muster(self.home, Client(url, read_token(self.home, "operator")))
@@ -132,14 +132,14 @@ class Machines:
 
 @contextmanager
 def machines(folder: Path, nodes: int = 3, cpus: int = 2) -> Iterator[Machines]:
-    """A head and so many nodes, up and ready."""
+    """Start a head and the given number of nodes, and wait until they are ready."""
     names = [f"node-{number}" for number in range(1, nodes + 1)]
     with switched([HEAD, *names]) as addresses:
         made = Machines(folder, addresses)
         made.configure()
         try:
             made.up(HEAD)
-            # One after another: starts of Ray that share two cores run into its time limits.
+            # Start them sequentially, because concurrent starts on two cores exceed Ray's timeouts.
             for number, name in enumerate(names, 1):
                 made.wait_nodes(number)
                 made.up(name, cpus)

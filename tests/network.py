@@ -13,9 +13,9 @@ needs_root = pytest.mark.skipif(
     os.geteuid() != 0 or shutil.which("ip") is None, reason="network namespaces need root and ip"
 )
 BLOCK = f"10.87.{14 + int(os.environ.get('PYTEST_XDIST_WORKER', 'gw0')[2:])}"
-"""How addresses begin here: tests that run side by side have bridges side by side."""
+"""Address prefix of this test process, so that concurrent tests use separate bridges."""
 NAMES = Path("/etc/netns")
-"""`ip netns exec NAME` puts what is below NAME here in the place of /etc's own files."""
+"""`ip netns exec NAME` overlays /etc with the files in this folder's NAME subfolder."""
 
 
 def ip(*words: str) -> None:
@@ -24,7 +24,7 @@ def ip(*words: str) -> None:
 
 @contextmanager
 def switched(names: Sequence[str]) -> Iterator[dict[str, str]]:
-    """A namespace for each name, in which all the names are known; the address of each."""
+    """Create a network namespace per name, in which all names resolve. Yield their addresses."""
     bridge, addresses = f"m{os.getpid()}", {name: f"{BLOCK}.{number}" for number, name in enumerate(names, 2)}
     hosts = "".join(f"{address} {name}\n" for name, address in (("localhost", "127.0.0.1"), *addresses.items()))
     _remove_left()
@@ -40,21 +40,23 @@ def switched(names: Sequence[str]) -> Iterator[dict[str, str]]:
             (NAMES / space).mkdir(parents=True)
             stack.callback(shutil.rmtree, NAMES / space)
             (NAMES / space / "hosts").write_text(hosts)
-            # Refused at once: gRPC also asks for an address of the other kind, and would wait for an answer.
+            # Refuse DNS queries immediately: gRPC also queries the other address family, and would wait for a response.
             (NAMES / space / "resolv.conf").write_text("nameserver 127.0.0.1\n")
             ip("link", "add", end, "type", "veth", "peer", "name", "eth0", "netns", space)
-            stack.callback(ip, "link", "del", end)  # at once: the kernel takes its time with a namespace
+            stack.callback(
+                ip, "link", "del", end
+            )  # delete it explicitly, because the kernel removes namespaces asynchronously
             ip("link", "set", end, "master", bridge, "up")
             ip("-n", space, "link", "set", "lo", "up")
             ip("-n", space, "addr", "add", f"{address}/24", "dev", "eth0")
             ip("-n", space, "link", "set", "eth0", "up")
-            # Leads nowhere: Ray asks by which way it would go out to learn its own address.
+            # A dummy default route, from which Ray determines its own address.
             ip("-n", space, "route", "add", "default", "via", f"{BLOCK}.1")
         yield addresses
 
 
 def _remove_left() -> None:
-    """Remove the bridges of test runs that were killed: they would take this run's addresses."""
+    """Remove the bridges of killed test runs, whose addresses would conflict with this run's."""
     listed = subprocess.run(
         ["ip", "-brief", "address", "show", "type", "bridge"], check=True, capture_output=True, text=True
     )
@@ -65,12 +67,12 @@ def _remove_left() -> None:
 
 
 def plug(names: Sequence[str], name: str, *, is_in: bool) -> None:
-    """Pull the cable of one of the machines that `switched` made, or put it in again."""
+    """Disconnect or reconnect one of the machines that `switched` created."""
     ip("link", "set", f"m{os.getpid()}-{list(names).index(name)}", "up" if is_in else "down")
 
 
 def slow_down(space: str, device: str, megabits: int) -> None:
-    """Let no more than so many megabits a second leave a namespace."""
+    """Limit a namespace's outgoing bandwidth, in Mbit/s."""
     shape = ["tbf", "rate", f"{megabits}mbit", "burst", "64kb", "latency", "50ms"]
     words = ["ip", "netns", "exec", space, "tc", "qdisc", "replace", "dev", device, "root", *shape]
     subprocess.run(words, check=True, capture_output=True)

@@ -15,12 +15,12 @@ from service.store.engine import migrate, open_engine
 from tests.eventually import eventually
 
 USER = "postgres"
-"""Debian's package makes it; PostgreSQL refuses to run as root."""
+"""Created by Debian's package. PostgreSQL refuses to run as root."""
 TEMPLATE = "empty"
 
 
 def tool(name: str) -> str:
-    """A program of the newest server there is."""
+    """Return the path of a tool of the newest installed PostgreSQL."""
     found = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"))
     assert found, f"{name} is not there; `make test` installs deploy/apt.txt"
     return str(found[-1])
@@ -53,7 +53,7 @@ class Postgres:
         return f"postgresql+psycopg://muster@/{database}?host={self.folder}"
 
     def make_template(self) -> None:
-        """Migrate one database, of which the tests get copies."""
+        """Migrate a template database, which the tests copy."""
         self.execute(f"CREATE DATABASE {TEMPLATE}")
         engine = open_engine(self.url(TEMPLATE))
         migrate(engine, "truth")
@@ -81,7 +81,7 @@ class Postgres:
 
 @contextmanager
 def running() -> Iterator[Postgres]:
-    """A server for as long as it is needed."""
+    """Run a server for the duration of the block."""
     folder = Path(tempfile.mkdtemp(prefix="muster-pg-"))
     server = Postgres(folder)
     server.start()

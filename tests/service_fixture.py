@@ -45,12 +45,12 @@ class Muster:
         return [event["kind"] for event in self.client.rows(job, "events")]
 
     def rank_processes(self, job: str) -> list[psutil.Process]:
-        """Everything that carries the mark of one of the job's hosts."""
+        """Return all processes that carry the marker of one of the job's hosts."""
         return [item for item in rank_trees() if _mark(item).startswith(f"{job}-h")]
 
 
 def processes_of(home: Path, part: str) -> list[psutil.Process]:
-    """What runs `python -m service PART` for the Muster of a home folder; one that ends meanwhile is left out."""
+    """Return the live processes that run `python -m service PART` for a home folder."""
     found = []
     for process in marked(service_mark(home), name=SERVICE):
         with suppress(psutil.Error):
@@ -60,7 +60,7 @@ def processes_of(home: Path, part: str) -> list[psutil.Process]:
 
 
 def has_ended(process: psutil.Process) -> bool:
-    """Whether a process has ended, taken leave of by its parent or not."""
+    """Return whether a process has exited, whether or not it has been reaped."""
     try:
         return bool(process.status() == psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
@@ -86,7 +86,7 @@ def _mark(process: psutil.Process) -> str:
 
 
 def is_below(process: psutil.Process, home: Path) -> bool:
-    """Whether a process works in a folder of this Muster: another one may be up on this machine."""
+    """Return whether a process runs in a folder of this installation. Another one may be running on the machine."""
     try:
         return process.cwd().startswith(str(home))
     except psutil.Error:
@@ -108,7 +108,7 @@ def cli(home: Path, *words: str) -> subprocess.CompletedProcess[str]:
 
 
 def leftovers(home: Path) -> list[str]:
-    """What a Muster that went down has left: processes, sockets, folders."""
+    """Return the processes, sockets and folders that a stopped installation has left behind."""
     settings = load_settings(home)
     left = [f"service {item}" for item in marked(service_mark(home), name=SERVICE)]
     left += [f"rank {item.pid}" for item in rank_trees() if is_below(item, home)]

@@ -85,12 +85,12 @@ def up(
     )
     settings = prepare(wanted)
     log = settings.logs / "supervisor.log"
-    said = log.stat().st_size if log.exists() else 0
+    log_offset = log.stat().st_size if log.exists() else 0
     if foreground:
         lifetime.note(folder, os.getpid())
         lifetime.exec_supervisor(folder)
     lifetime.start_detached(folder)
-    wait_until_ready(settings, said)
+    wait_until_ready(settings, log_offset)
     text = f"Muster is up: {settings.url}  (home {folder}, tokens in *.token, logs in logs/)"
     out.print(text, soft_wrap=True)
 
@@ -114,16 +114,16 @@ def down() -> None:
 
 def _fetch_active_jobs(folder: Path) -> list[Job] | None:
     """Return the unfinished jobs, or None if the API does not respond in time."""
-    found: list[list[Job]] = []
+    responses: list[list[Job]] = []
 
     def ask() -> None:
         with suppress(MusterError, NotReachable, ValueError), Client.of_home(folder) as client:
-            found.append(client.jobs(phase=ACTIVE_PHASES, limit=MAX_JOBS_COUNTED))
+            responses.append(client.jobs(phase=ACTIVE_PHASES, limit=MAX_JOBS_COUNTED))
 
     asking = Thread(target=ask, daemon=True)
     asking.start()
     asking.join(MAX_ANSWER_SECONDS)
-    return found[0] if found else None
+    return responses[0] if responses else None
 
 
 @command
@@ -265,21 +265,23 @@ def doctor(
     """Diagnose the installation: tokens, disk, database, ports and nodes."""
     if device is None:
         settings = load_home_settings()
-        words, env = ["service", "doctor", "--home", str(settings.home)], service_environment(settings)
+        arguments, env = ["service", "doctor", "--home", str(settings.home)], service_environment(settings)
     elif device in ("cpu", "npu"):
-        words, env = (
+        arguments, env = (
             ["workers.tools.device_check", device, python, *(operator or [])],
             os.environ | {"PYTHONPATH": str(ROOT)},
         )
         err.print("testing operators, host-device transfers and a job; all operators take several minutes")
     else:
         raise ValueError(f"--device {device}: must be cpu or npu")
-    ended = subprocess.run([sys.executable, "-P", "-m", *words], env=env, capture_output=True, text=True, check=False)
-    found = [json.loads(line) for line in ended.stdout.splitlines()]
-    has_failed = any(passed is False for _, passed, _ in found)
+    ended = subprocess.run(
+        [sys.executable, "-P", "-m", *arguments], env=env, capture_output=True, text=True, check=False
+    )
+    findings = [json.loads(line) for line in ended.stdout.splitlines()]
+    has_failed = any(passed is False for _, passed, _ in findings)
     if ended.returncode and not has_failed:
-        found.append(("doctor", False, f"exited with code {ended.returncode}: {ended.stderr[-300:]}"))
-    rows = [{"state": STATES[passed], "check": name, "text": text} for name, passed, text in found]
+        findings.append(("doctor", False, f"exited with code {ended.returncode}: {ended.stderr[-300:]}"))
+    rows = [{"state": STATES[passed], "check": name, "text": text} for name, passed, text in findings]
     show(rows, "state check text", False)
     if has_failed or ended.returncode:
         raise typer.Exit(JOB_FAILED)

@@ -56,37 +56,37 @@ def follow(client: Client, job: str, console: Console, *, is_script: bool = Fals
         TimeElapsedColumn(),
     )
     feed = JobFeed(client, job)
-    found: Json = {}
+    status: Json = {}
     with Progress(*columns, console=console) as progress:
         bar = progress.add_task("", total=None, phase="WAITING", line="")
-        for found in client.watch(job, every=OUTPUT_REFRESH_SECONDS if is_script else REFRESH_SECONDS):
-            with _tolerate_outage(found):
+        for status in client.watch(job, every=OUTPUT_REFRESH_SECONDS if is_script else REFRESH_SECONDS):
+            with _tolerate_outage(status):
                 # Logs come first, so that the final event follows the last line of output.
                 for line in feed.output() if is_script else ():
                     progress.console.print(line, soft_wrap=True, highlight=False)
-                for line in feed.news(found):
+                for line in feed.news(status):
                     progress.console.print(line, soft_wrap=True)
-                _update_bar(progress, bar, found, client, job)
-    console.print(end_text(found), soft_wrap=True)
-    return found
+                _update_bar(progress, bar, status, client, job)
+    console.print(end_text(status), soft_wrap=True)
+    return status
 
 
 @contextmanager
-def _tolerate_outage(found: Json) -> Iterator[None]:
+def _tolerate_outage(status: Json) -> Iterator[None]:
     """Skip an update during an API outage. `watch` retries, and the next update catches up."""
     try:
         yield
     except (NotReachable, MusterError) as error:
-        if found["phase"] in TERMINAL or not is_transient(error):
+        if status["phase"] in TERMINAL or not is_transient(error):
             raise
 
 
-def _update_bar(progress: Progress, bar: TaskID, found: Json, client: Client, job: str) -> None:
-    part = STARTING.get(found["phase"])
+def _update_bar(progress: Progress, bar: TaskID, status: Json, client: Client, job: str) -> None:
+    part = STARTING.get(status["phase"])
     states = [row["state"] for row in client.rows(job, part)] if part else []
-    line = join_to_width(progress_items(found, states), progress.console.width - RESERVED_COLUMNS)
+    line = join_to_width(progress_items(status, states), progress.console.width - RESERVED_COLUMNS)
     progress.update(
-        bar, completed=found["step"], total=found["steps_total"] or None, phase=display_phase(found), line=line
+        bar, completed=status["step"], total=status["steps_total"] or None, phase=display_phase(status), line=line
     )
 
 
@@ -100,11 +100,11 @@ class JobFeed:
         self._is_stale = False
         self._next_progress = time.monotonic() + PROGRESS_LINE_SECONDS
 
-    def news(self, found: Json) -> Iterator[str]:
+    def news(self, status: Json) -> Iterator[str]:
         """Yield lines for new events, a changed waiting reason, startup progress and a controller outage."""
-        reason, failure = found["reason"], (found["failure"] or {}).get("text")
+        reason, failure = status["reason"], (status["failure"] or {}).get("text")
         events = self._client.rows(self._job, "events", after=self._after)
-        if failure is None and any(event["kind"] == "DRAINING" for event in events):  # newer than `found`
+        if failure is None and any(event["kind"] == "DRAINING" for event in events):  # newer than `status`
             failure = (self._client.job(self._job)["failure"] or {}).get("text")
         for event in events:
             self._after = event["id"]
@@ -114,13 +114,13 @@ class JobFeed:
             if failure and failure in text:
                 continue  # the final summary reports the failure
             yield _format_event(event["at"], event["kind"], with_code(text, event.get("text_parts")))
-        if found["phase"] == "WAITING" and reason not in self._printed:
+        if status["phase"] == "WAITING" and reason not in self._printed:
             self._printed.add(reason)
-            yield _format_event(found["as_of"], display_phase(found), reason)
-        if (progress := _get_startup_progress(found)) and time.monotonic() >= self._next_progress:
+            yield _format_event(status["as_of"], display_phase(status), reason)
+        if (progress := _get_startup_progress(status)) and time.monotonic() >= self._next_progress:
             self._next_progress = time.monotonic() + PROGRESS_LINE_SECONDS
-            yield _format_event(found["as_of"], display_phase(found), progress)
-        age = stale_warning(found)
+            yield _format_event(status["as_of"], display_phase(status), progress)
+        age = stale_warning(status)
         if age is not None and not self._is_stale:
             yield age
         self._is_stale = age is not None
@@ -182,7 +182,7 @@ def follow_drill(client: Client, job: str, number: int, console: Console) -> Jso
             break
         time.sleep(DRILL_POLL_SECONDS)
     _await_checkpoint(client, job, number)
-    # A job that was cancelled leaves nothing to compare.
+    # A cancelled job has no final weights to compare.
     if drill["twin"] is not None and client.wait(job, math.inf)["phase"] != "CANCELLED":
         client.wait(drill["twin"], math.inf)
     return _fetch_drill(client, job, number)
@@ -194,8 +194,8 @@ def _fetch_drill(client: Client, job: str, number: int) -> Json:
 
 def _await_checkpoint(client: Client, job: str, drill: int) -> None:
     """Checkpoint a running job, so that the drill can verify the samples consumed so far."""
-    found = client.job(job)
-    if found["phase"] != "RUNNING":
+    status = client.job(job)
+    if status["phase"] != "RUNNING":
         return
     try:
         client.checkpoint(job, drill)
@@ -203,5 +203,5 @@ def _await_checkpoint(client: Client, job: str, drill: int) -> None:
         return  # the job has just ended with a final checkpoint
     for now in client.watch(job):
         saved = max((row["step"] for row in client.rows(job, "checkpoints")), default=-1)
-        if saved >= found["step"] or now["phase"] in TERMINAL:
+        if saved >= status["step"] or now["phase"] in TERMINAL:
             return

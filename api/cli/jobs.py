@@ -158,11 +158,11 @@ def report_submission(client: Client, done: Any, as_json: bool, is_followed: boo
 def _send_request(act: Callable[[Client], Any], as_json: bool) -> None:
     """Send a control request and print the job's status."""
     with connect() as client:
-        found = act(client)
+        outcome = act(client)
         if as_json:
-            print(json.dumps(found))
+            print(json.dumps(outcome))
         else:
-            out.print(job_text(found), soft_wrap=True)
+            out.print(job_text(outcome), soft_wrap=True)
             out.print("request accepted; it takes effect shortly (check with `muster status`)", soft_wrap=True)
 
 
@@ -211,10 +211,10 @@ def pause(job: Job, as_json: AsJson = False) -> None:
     """Save a checkpoint, free the job's resources, and wait for `muster resume`."""
 
     def request(client: Client) -> Any:
-        found = client.wish(job, "pause")
-        if warning := pause_warning(client, found):
+        outcome = client.wish(job, "pause")
+        if warning := pause_warning(client, outcome):
             err.print(f"warning: {warning}", soft_wrap=True, markup=False)
-        return found
+        return outcome
 
     _send_request(request, as_json)
 
@@ -255,7 +255,7 @@ def drill(
     options = {"count": count, "seed": seed, "twin": twin}
     with connect() as client:
         mine = client.drill(job, cast(Any, faults.split(",")), **options)["id"]
-        found = follow_drill(client, job, mine, err)
-    print(json.dumps(found, indent=2) if as_json else drill_text(found))
-    if not found["holds"]:
+        outcome = follow_drill(client, job, mine, err)
+    print(json.dumps(outcome, indent=2) if as_json else drill_text(outcome))
+    if not outcome["holds"]:
         raise typer.Exit(JOB_FAILED)

@@ -30,8 +30,8 @@ def read_model(config: Path, changes: Sequence[str], length: int, *, approximate
         fields = json.loads(decode_text(config.read_bytes()))
     except json.JSONDecodeError as error:
         rest = error.doc[error.pos :].partition("\n")[0][:40]
-        found = f"{rest!r}; JSON allows no comments or trailing commas" if rest else "the end of the file"
-        raise ValueError(f"{config} is not valid JSON: {error}, found {found}") from error
+        unexpected = f"{rest!r}; JSON allows no comments or trailing commas" if rest else "the end of the file"
+        raise ValueError(f"{config} is not valid JSON: {error}, found {unexpected}") from error
     except ValueError as error:
         raise ValueError(f"{config} {error}") from error
     if not isinstance(fields, dict):
@@ -82,12 +82,12 @@ def plan_on_devices(
     ways = RECOMPUTE if recompute == "" else tuple(way for way in RECOMPUTE if way == recompute)
     if not ways:
         _check_choice("--recompute", recompute, dict.fromkeys(RECOMPUTE))
-    found = plans(model, cluster, count, batch, SEARCHES[search], ways)
-    if not found:
+    candidates = plans(model, cluster, count, batch, SEARCHES[search], ways)
+    if not candidates:
         raise ValueError(
             f"no layout on {count} devices divides the model and a batch of {batch} evenly; change --ranks or --batch"
         )
-    return [_plan_row(each) for each in found]
+    return [_plan_row(each) for each in candidates]
 
 
 def _check_choice(option: str, value: str, known: Mapping[str, object]) -> None:

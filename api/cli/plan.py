@@ -73,23 +73,24 @@ def plan(
         cluster = load_cluster(device, network, limit)
         layouts = plan_on_devices(replace(parsed.model, flash=flash), cluster, ranks, batch, search, recompute)
         labels = {"approximate": bool(parsed.untested), "language_model_only": parsed.is_multimodal}
-        found, limit, note = [layout | labels for layout in layouts], usable_memory(cluster), describe_model(parsed)
+        candidates = [layout | labels for layout in layouts]
+        limit, note = usable_memory(cluster), describe_model(parsed)
     elif not model.exists() and JOB.fullmatch(str(model)):
         _reject_options(
             context, (*DEVICE_OPTIONS, *LOCAL_OPTIONS, "changes"), "for a job, which is planned from its stored profile"
         )
-        found = [dict(each) for each in connect().rows(str(model), "layouts", ranks=ranks, memory=memory)]
+        candidates = [dict(each) for each in connect().rows(str(model), "layouts", ranks=ranks, memory=memory)]
     elif model.name == "config.json":
         raise ValueError(f"{model} is a model config; specify the accelerator, for example --device A100")
     else:
         _reject_options(context, DEVICE_OPTIONS, "without --device")
         each = _parse_speeds(speeds, ranks)
-        survey = _measured(model, changes or (), cores)
+        survey = _profile_program(model, changes or (), cores)
         limit = limit or survey.limit
-        found, note = listed(choices(survey, ranks, each, limit=limit), limit), _describe_obstacle(survey)
-    if not found:
+        candidates, note = listed(choices(survey, ranks, each, limit=limit), limit), _describe_obstacle(survey)
+    if not candidates:
         raise ValueError(f"no layout on {ranks} ranks gives each replica a micro-batch; raise shards or lower --ranks")
-    show_plan(found, limit, note, as_json)
+    show_plan(candidates, limit, note, as_json)
 
 
 def _describe_obstacle(survey: Survey) -> str:
@@ -117,18 +118,18 @@ def _reject_options(context: typer.Context, idle: Collection[str], where: str) -
 
 def _parse_speeds(text: str, ranks: int) -> tuple[int, ...]:
     """Return each rank's relative speed, or () for equal speeds."""
-    found = tuple(map(int, _parse_option(normalize_speeds, "--speeds", text).split("-"))) if text else ()
-    if text and len(found) != ranks:
-        raise ValueError(f"--speeds has {len(found)} numbers; give one for each of the {ranks} ranks")
-    return found
+    speeds = tuple(map(int, _parse_option(normalize_speeds, "--speeds", text).split("-"))) if text else ()
+    if text and len(speeds) != ranks:
+        raise ValueError(f"--speeds has {len(speeds)} numbers; give one for each of the {ranks} ranks")
+    return speeds
 
 
-def _measured(folder: Path, changes: Sequence[str], cores: int) -> Survey:
+def _profile_program(folder: Path, changes: Sequence[str], cores: int) -> Survey:
     """Profile a program's cells on this machine. A nonzero `cores` overrides the measured core count."""
     if fixed := next((change for change in changes if change.startswith(("layout", *LAYOUT_ALIASES))), None):
         raise ValueError(f"--set {fixed} has no effect, because all layouts are listed; remove it")
-    words = [str(folder), *(f"--set={change}" for change in changes)]
-    survey = measure(sys.executable, words, os.environ | {"PYTHONPATH": str(ROOT)})
+    arguments = [str(folder), *(f"--set={change}" for change in changes)]
+    survey = measure(sys.executable, arguments, os.environ | {"PYTHONPATH": str(ROOT)})
     if isinstance(survey, str):
         raise ValueError(survey)
     return msgspec.structs.replace(survey, cores=cores or survey.cores)

@@ -13,16 +13,16 @@ COLUMNS = "layout copies step_seconds memory_MiB fits"
 MAX_SHOWN = 20
 
 
-def show_plan(found: list[Json], limit: int, note: str, as_json: bool) -> None:
+def show_plan(layouts: list[Json], limit: int, note: str, as_json: bool) -> None:
     """Print layouts, followed by `note`. `limit` is the memory limit per rank in bytes, or 0 for none."""
     if as_json:
-        show(found, "", as_json)
+        show(layouts, "", as_json)
         return
-    show([_layout_row(choice, limit) for choice in found[:MAX_SHOWN]], COLUMNS, as_json)
-    needs = ", ".join(f"{name} {size >> 20:,}" for name, size in found[0]["needs"].items())
+    show([_layout_row(choice, limit) for choice in layouts[:MAX_SHOWN]], COLUMNS, as_json)
+    needs = ", ".join(f"{name} {size >> 20:,}" for name, size in layouts[0]["needs"].items())
     lines = [note, f"Memory of the first layout (MiB): {needs}"]
-    if len(found) > MAX_SHOWN:
-        lines.append(f"{MAX_SHOWN} of {len(found)} layouts; --json lists all")
+    if len(layouts) > MAX_SHOWN:
+        lines.append(f"{MAX_SHOWN} of {len(layouts)} layouts; --json lists all")
     out.print("\n".join(filter(None, lines)), soft_wrap=True)
 
 

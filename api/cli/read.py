@@ -57,24 +57,24 @@ def jobs(
         "text": text,
     }
     with connect() as client:
-        found = client.jobs(limit=sys.maxsize if PAUSED in phases else limit, **filters)
+        matches = client.jobs(limit=sys.maxsize if PAUSED in phases else limit, **filters)
         if PAUSED in phases:  # the API has no such filter
-            found = [job for job in found if job["phase"] in phases or display_phase(job) == PAUSED][:limit]
-        show(found if as_json else [job_row(job) for job in found], JOB_COLUMNS, as_json)
+            matches = [job for job in matches if job["phase"] in phases or display_phase(job) == PAUSED][:limit]
+        show(matches if as_json else [job_row(job) for job in matches], JOB_COLUMNS, as_json)
 
 
 @command
 def status(job: Job, as_json: AsJson = False) -> None:
     """Show one job, its generations and its ranks."""
     with connect() as client:
-        found = client.job(job)
+        current = client.job(job)
         ranks = client.rows(job, "ranks")
         parts = {part: client.rows(job, part) for part in ("generations", "newcomers")} | {"ranks": ranks}
         advised = client.rows(job, "advice")
         if as_json:
-            print(json.dumps(found | {"parts": parts | {"advice": advised}}, indent=2))
+            print(json.dumps(current | {"parts": parts | {"advice": advised}}, indent=2))
             return
-        out.print(job_text(found), soft_wrap=True)
+        out.print(job_text(current), soft_wrap=True)
         lived = [generation_row(row) for row in parts["generations"]]
         show(lived, "number state hosts from_step ended_step outcome why", False)
         coming = [row | {"rank": "joining"} for row in parts["newcomers"]]
@@ -121,8 +121,8 @@ def logs(
     as_json: AsJson = False,
 ) -> None:
     """Show the output of the job's ranks, including ranks that have exited."""
-    chosen = {"rank": rank, "generation": generation, "search": search or None}
-    wanted = {name: value for name, value in chosen.items() if value is not None}
+    filters = {"rank": rank, "generation": generation, "search": search or None}
+    wanted = {name: value for name, value in filters.items() if value is not None}
     with connect() as client:
         rows = _last_lines(client, job, tail, wanted)
         if as_json and not follow:
@@ -178,11 +178,11 @@ def metrics(
     for row in buckets:
         series.setdefault(row["name"], []).append(row)
     rows = [
-        {"metric": key, "step": found[-1]["step"], "last": newest.get(key, found[-1]["mean"]),
-         "curve": sparkline([row["mean"] for row in found]),
-         "min": min((r["min"] for r in found if r["min"] is not None), default=None),
-         "max": max((r["max"] for r in found if r["max"] is not None), default=None)}
-        for key, found in series.items()
+        {"metric": key, "step": aggregates[-1]["step"], "last": newest.get(key, aggregates[-1]["mean"]),
+         "curve": sparkline([row["mean"] for row in aggregates]),
+         "min": min((r["min"] for r in aggregates if r["min"] is not None), default=None),
+         "max": max((r["max"] for r in aggregates if r["max"] is not None), default=None)}
+        for key, aggregates in series.items()
     ]  # fmt: skip
     show(buckets if as_json else rows, "metric step last min max curve", as_json)
 

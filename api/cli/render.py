@@ -106,12 +106,12 @@ def event_lines(rows: list[Json]) -> Iterator[str]:
 def drill_text(drill: Json) -> str:
     """Return the report of a fire drill in Markdown."""
     verdicts = {None: "inconclusive", True: "passed", False: "FAILED"}
-    said = {None: "unknown", True: "yes", False: "NO"}
+    labels = {None: "unknown", True: "yes", False: "NO"}
     lines = [
         f"# Fire drill {drill['id']}: {verdicts[drill['holds']]}", "",
         f"- committed steps redone: {drill['steps_redone']}",
-        f"- each sample exactly once: {said[drill['each_sample_once']]}",
-        f"- weights match the baseline run: {said[drill['equals_twin']] if drill['twin'] else 'not requested'}",
+        f"- each sample exactly once: {labels[drill['each_sample_once']]}",
+        f"- weights match the baseline run: {labels[drill['equals_twin']] if drill['twin'] else 'not requested'}",
         f"- seed {drill['seed']}", "",
         "| fault | host | detection (s) | recovery (s) | steps redone | |", "|---|---:|---:|---:|---:|---|",
     ]  # fmt: skip
@@ -246,8 +246,8 @@ def end_text(job: Json) -> str:
     """Format a finished job. For a failure, show the innermost user frame instead of the full traceback."""
     seen = (job["failure"] or {}).get("traceback") or ""
     lines = [job_text(job | {"failure": None})]
-    if found := USER_FRAME.findall(seen):
-        file, line, code = found[-1]
+    if frames := USER_FRAME.findall(seen):
+        file, line, code = frames[-1]
         lines += [f"In your code: {file}, line {line}", f"    {code}"]
     elif "Traceback" not in seen:
         lines += [seen] if seen else []

@@ -52,7 +52,7 @@ def progress(settings: Settings, console: Console) -> Iterator[Callable[[], None
     if not console.is_terminal:
         yield lambda: None
         return
-    places = {"Ray": settings.ray_place, "API": (settings.near, settings.api_port)}
+    places = {"Ray": settings.ray_endpoint, "API": (settings.near, settings.api_port)}
     began, answering = time.monotonic(), set[str]()
     with console.status(format_startup((), 0), spinner="line") as status:
 

@@ -30,10 +30,10 @@ def check_submission(draft: Draft, back: Backend) -> tuple[Checkpoint | None, li
         errors.append(field_error("track", draft.fields.track, text))
     if draft.fields.start_from is None:
         return None, errors
-    found = _find_source_checkpoint(draft.fields.start_from, back)
-    if not isinstance(found, Checkpoint):
-        return None, [*errors, found]
-    return found, [*errors, *_check_sampling_matches(draft, found), *_check_steps_remain(draft, found)]
+    checkpoint = _find_source_checkpoint(draft.fields.start_from, back)
+    if not isinstance(checkpoint, Checkpoint):
+        return None, [*errors, checkpoint]
+    return checkpoint, [*errors, *_check_sampling_matches(draft, checkpoint), *_check_steps_remain(draft, checkpoint)]
 
 
 def _check_bundle(draft: Draft, back: Backend) -> Iterator[Json]:
@@ -97,12 +97,12 @@ def _find_source_checkpoint(start: StartFrom, back: Backend) -> Checkpoint | Jso
         back.queries.etag(start.job)  # existence check
     except NotFound:
         return field_error("start_from.job", start.job, "there is no such job")
-    found = find(back.storage, start.job, start.step)
+    checkpoint = find(back.storage, start.job, start.step)
     there = "`muster checkpoints` lists the available steps"
     if start.step == "best":
         there = f"a best checkpoint needs keep_best or early_stopping, and a finite evaluation. {there}"
     text = f"job {start.job} has no matching valid checkpoint; {there}"
-    return found or field_error("start_from.step", start.step, text)
+    return checkpoint or field_error("start_from.step", start.step, text)
 
 
 def _check_sampling_matches(draft: Draft, start: Checkpoint) -> Iterator[Json]:

@@ -58,8 +58,8 @@ class AuthConfig:
     def role_of_token(self, token: str) -> Role | None:
         """Return the role for a token, or None."""
         # Every token is compared, in constant time.
-        found = [role for role, known in self.tokens.items() if hmac.compare_digest(known.encode(), token.encode())]
-        return found[0] if found else None
+        matches = [role for role, known in self.tokens.items() if hmac.compare_digest(known.encode(), token.encode())]
+        return matches[0] if matches else None
 
     def sign(self, purpose: str, role: Role, lifetime: timedelta, nonce: str = "") -> str:
         """Return an expiring credential for one role and purpose. Rotating the role's token revokes it."""

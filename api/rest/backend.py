@@ -49,8 +49,8 @@ class Backend:
 async def backend(request: Request) -> Backend:
     """Return the application's backend."""
     # Dependencies are async because FastAPI would run synchronous ones in a thread.
-    found: Backend = request.app.state.backend
-    return found
+    instance: Backend = request.app.state.backend
+    return instance
 
 
 Back = Annotated[Backend, Depends(backend)]

@@ -43,9 +43,11 @@ def check_layout_request(job: str, spec: JobSpec, layout: Layout, pinned: int | 
     try:
         JobSpec.model_validate(spec.model_dump() | {"layout": layout.model_dump(), "shards": spec.shard_count})
     except ValidationError as error:
-        said = error.errors()[0]["msg"].removeprefix("Value error, ")
-        wish = " ".join(f"--set layout.{name}={value}" for name, value in layout.model_dump(exclude_none=True).items())
-        return f"this layout requires a new job, `muster clone {job} --resume {wish} --set ranks.…=…`: {said}"
+        message = error.errors()[0]["msg"].removeprefix("Value error, ")
+        overrides = " ".join(
+            f"--set layout.{name}={value}" for name, value in layout.model_dump(exclude_none=True).items()
+        )
+        return f"this layout requires a new job, `muster clone {job} --resume {overrides} --set ranks.…=…`: {message}"
     if pinned is not None and (text := check_replica_multiple(pinned, layout.ranks)) is not None:
         return f"the rank count is pinned to {pinned}, but {text}: run `muster scale {job} …` first"
     return None

@@ -50,11 +50,11 @@ class _EtagBatcher:
         while self._pending:
             pending, self._pending = self._pending, {}
             # After an error the request falls through to the route, which reports it.
-            (found,) = await asyncio.gather(
+            (etags,) = await asyncio.gather(
                 run_in_threadpool(self._queries.etags, list(pending)), return_exceptions=True
             )
             for job, answer in pending.items():
-                answer.set_result(found.get(job) if isinstance(found, dict) else None)
+                answer.set_result(etags.get(job) if isinstance(etags, dict) else None)
         self._task = None
 
 

@@ -7,5 +7,5 @@ from muster import bring
 if TYPE_CHECKING:  # editors cannot follow the dynamic import
     from muster.api.client import *  # noqa: F403
 else:
-    _found = bring("api.client")
-    globals().update({name: getattr(_found, name) for name in _found.__all__})
+    _module = bring("api.client")
+    globals().update({name: getattr(_module, name) for name in _module.__all__})

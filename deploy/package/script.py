@@ -8,5 +8,5 @@ if TYPE_CHECKING:  # editors cannot follow the dynamic import
     from muster.workers.script.hooks import resume as resume
     from muster.workers.script.hooks import step as step
 else:
-    _found = bring("workers.script.hooks")
-    resume, step = _found.resume, _found.step
+    _module = bring("workers.script.hooks")
+    resume, step = _module.resume, _module.step

@@ -17,5 +17,5 @@ def summarize_actor_error(text: str) -> str:
         used, total = (int(part) / 1e9 for part in full.groups())
         return Reason.of("heard_full", used=f"{used:.1f}", total=f"{total:.1f}")
     lines = [line.strip() for line in text.strip().splitlines() if line.strip()]
-    told = [line for line in lines[1:] if not FIELD.match(line)]
-    return " ".join(told or lines)[:300]
+    details = [line for line in lines[1:] if not FIELD.match(line)]
+    return " ".join(details or lines)[:300]

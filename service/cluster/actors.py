@@ -16,7 +16,7 @@ from workers.host.rank_host import clear as clear
 
 @ray.remote(num_cpus=0, max_retries=0)  # type: ignore[untyped-decorator]
 def clear_host(mark: str, folder: str) -> bool:
-    """Kill what is left of a host's process tree on this node, and remove its folder; True once nothing is left."""
+    """Kill a host's remaining processes on this node and remove its folder. Return whether all have exited."""
     from service.cluster import actors
 
     return actors.clear(mark, Path(folder))
@@ -38,7 +38,7 @@ class RankHostActor:
 
     def __init__(self, work: bytes, node: str, folder: str, earlier: tuple[int, ...]) -> None:
         self._host = RankHost(work, node, folder, earlier)
-        # Python allows this in the main thread only, which is where Ray makes an actor.
+        # Signal handlers must be set in the main thread, which is where Ray constructs an actor.
         signal.signal(signal.SIGTERM, lambda number, frame: self._host.pass_notice())
 
     def report(self, after: int, wait: float) -> bytes:

@@ -15,7 +15,7 @@ from workers.storage.folder import open_storage
 from workers.wire.findings import Finding
 from workers.wire.forks import VISIBLE
 
-LOOK_TIMEOUT_SECONDS = 30.0
+INSPECTION_TIMEOUT_SECONDS = 30.0
 MAX_CLOCK_SKEW_SECONDS = 2.0
 """Tolerated clock skew. It affects only the timestamps in logs and the web UI."""
 DEVICES = {"NPU": (NPUS, VISIBLE), "GPU": ("nvidia[0-9]*", "CUDA_VISIBLE_DEVICES")}
@@ -26,7 +26,7 @@ Sight = tuple[bytes | None, float, dict[str, int]]
 
 
 @ray.remote(num_cpus=0, max_retries=0)  # type: ignore[untyped-decorator]
-def _look(storage: str, key: str) -> Sight:
+def _inspect_node(storage: str, key: str) -> Sight:
     devices = {name: count(files, os.environ.get(variable)) for name, (files, variable) in DEVICES.items()}
     return open_storage(storage).read(key), time.time(), devices
 
@@ -45,12 +45,12 @@ def check_nodes(address: str, storage: str, key: str, expected: bytes) -> list[F
 
 def _check_node(node: Mapping[str, Any], storage: str, key: str, expected: bytes) -> Iterator[Finding]:
     name = f"node {node['NodeName']}"
-    task = _look.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False))
+    task = _inspect_node.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False))
     try:
         # Warm up first: worker startup time would look like clock skew.
-        ray.get(task.remote(storage, key), timeout=LOOK_TIMEOUT_SECONDS)
+        ray.get(task.remote(storage, key), timeout=INSPECTION_TIMEOUT_SECONDS)
         sent = time.time()
-        data, clock, devices = ray.get(task.remote(storage, key), timeout=LOOK_TIMEOUT_SECONDS)
+        data, clock, devices = ray.get(task.remote(storage, key), timeout=INSPECTION_TIMEOUT_SECONDS)
     except RayError as error:
         yield name, False, f"cannot run a Ray task: {str(error).strip().splitlines()[0]}"
         return

@@ -20,6 +20,6 @@ class HostName:
 
 
 def parse(name: str) -> HostName | None:
-    """Return the host that an actor's name stands for; None if the actor is not a host."""
-    found = PATTERN.fullmatch(name)
-    return HostName(found["job"], int(found["number"])) if found else None
+    """Parse an actor name. Return None if the actor is not a host."""
+    match = PATTERN.fullmatch(name)
+    return HostName(match["job"], int(match["number"])) if match else None

@@ -16,7 +16,7 @@ def _nothing(*_: object, **__: object) -> None:
     """Stand in for a process that is not started."""
 
 
-def start_nothing_else() -> None:
+def disable_optional_services() -> None:
     """Disable the dashboard and the Ray Client server, for which `ray start` has no option.
 
     At startup the dashboard queries the metadata services of three clouds and sends data to Ray's developers, even with
@@ -28,7 +28,7 @@ def start_nothing_else() -> None:
 
 def start(arguments: Sequence[str]) -> None:
     """Run `ray start` without the dashboard and the Ray Client server."""
-    start_nothing_else()
+    disable_optional_services()
     for name in UNUSED:  # a None entry blocks the import
         sys.modules[name] = None  # type: ignore[assignment]
     from ray.scripts.scripts import main

@@ -76,7 +76,7 @@ class Cluster(Protocol):
         ...
 
     def forget(self, job: str) -> None:
-        """Drop what is known of the dead hosts of a job that has ended."""
+        """Discard the observations of an ended job's dead hosts."""
         ...
 
     def close(self) -> None:

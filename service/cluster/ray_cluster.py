@@ -43,7 +43,7 @@ REPORT_WAIT_SECONDS = 0.5
 """Long-poll duration of a report call. If nothing changes, the response carries only the training progress."""
 UNREACHABLE_SECONDS = 2.5
 """Additional wait after the long poll before a host counts as unreachable (not necessarily dead)."""
-MISSED_CALLS_OF_SILENCE = 3
+UNRESPONSIVE_AFTER_CALLS = 3
 """Consecutive missed calls before a host counts as unresponsive. Its rank is excluded if peers wait for it."""
 CALL_TIMEOUT_SECONDS = 10.0
 DRAIN_TIMEOUT_SECONDS = 3.0
@@ -162,7 +162,7 @@ class RayCluster:
     def close(self) -> None:
         """See Cluster.close."""
         self._is_closed.set()
-        # A call to Ray that is under way when Ray shuts down crashes this process.
+        # Shutting down Ray while a call is in flight crashes this process.
         for thread in self._threads:
             thread.join()
         for pool in (self._tells, self._ends):
@@ -206,8 +206,8 @@ class RayCluster:
             except (ActorUnavailableError, GetTimeoutError):
                 # The host need not be dead: its last report stays, marked as unreachable.
                 missed += 1
-                self._mark_unreachable(name, is_silent=missed >= MISSED_CALLS_OF_SILENCE)
-                if missed % MISSED_CALLS_OF_SILENCE == 0:
+                self._mark_unreachable(name, is_silent=missed >= UNRESPONSIVE_AFTER_CALLS)
+                if missed % UNRESPONSIVE_AFTER_CALLS == 0:
                     self._check_rank_process(name)
                 self._is_closed.wait(REPORT_WAIT_SECONDS)
             except (ActorDiedError, ActorUnschedulableError, OutOfMemoryError) as error:

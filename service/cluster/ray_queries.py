@@ -13,28 +13,28 @@ from workers.messages.reason import Reason
 
 def list_nodes() -> tuple[tuple[Node, ...], dict[str, str]]:
     """Return the nodes, and the address of each by its id."""
-    found, leaving = ray.nodes(), draining()
+    ray_nodes, leaving = ray.nodes(), draining()
     nodes = tuple(
         Node(
             item["NodeID"], item["NodeName"], own(item["Resources"]), item["Alive"], notice=leaving.get(item["NodeID"])
         )
-        for item in found
+        for item in ray_nodes
     )
-    return nodes, {item["NodeID"]: item["NodeManagerAddress"] for item in found}
+    return nodes, {item["NodeID"]: item["NodeManagerAddress"] for item in ray_nodes}
 
 
 def draining() -> dict[str, Notice]:
     """Return eviction notices for the nodes that a cloud provider or their own supervisor is draining."""
     # Ray has no public function for this.
-    told: dict[str, int] = ray._private.state.state.get_draining_nodes()
+    deadlines: dict[str, int] = ray._private.state.state.get_draining_nodes()
     return {
         node: Notice(Reason.of("node_told"), datetime.fromtimestamp(by / 1000, UTC) if by else None)
-        for node, by in told.items()
+        for node, by in deadlines.items()
     }
 
 
 def listed() -> tuple[HostName, ...]:
-    """Return the hosts whose actors live."""
+    """Return the hosts whose actors are alive."""
     names = (parse(item) for item in ray.util.list_named_actors())
     return tuple(sorted(name for name in names if name is not None))
 

@@ -30,7 +30,7 @@ MAX_EARLIER_HOSTS = 64
 
 @dataclass(frozen=True, slots=True)
 class LaunchHost:
-    """Create the named host on its node if it is not there."""
+    """Create the named host on its node, unless it exists."""
 
     job: str
     number: int
@@ -102,22 +102,22 @@ def _layout_ahead(host: Host) -> Layout | None:
 
 def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> list[Effect]:
     """Return the commands that start or stop standby ranks to match the host rows."""
-    job, told = snapshot.job, list[Effect]()
+    job, commands = snapshot.job, list[Effect]()
     for host in snapshot.hosts:
         match seen.host(host.number):
             case Reporting(report) if report.can_prepare and report.exit is None and not host.is_ahead:
-                found = None if report.standby is None else (report.standby.layout, report.standby.seat)
+                reported = None if report.standby is None else (report.standby.layout, report.standby.seat)
                 is_member = _is_standby_process_member(report, generation)
             case _:
                 continue
         ahead = _layout_ahead(host) if host.state is HostState.WANTED else None
         wanted = None if ahead is None else (ahead, host.next_seat or 0)
         # A standby that is already a member is about to replace its host's current rank.
-        if found != wanted and not is_member:
+        if reported != wanted and not is_member:
             # Hosts reject commands older than the latest plan they received, even if that plan never went live.
             command = Prepare(snapshot.last, term, *(wanted or (None, 0)))
-            told.append(SendCommand(job.id, host.number, command))
-    return told
+            commands.append(SendCommand(job.id, host.number, command))
+    return commands
 
 
 def _is_standby_process_member(report: HostReport, generation: Generation) -> bool:
@@ -137,14 +137,14 @@ def _commands(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
         case Phase.LAUNCHING if generation.addresses:
             return _send_plan(job.id, generation, seen, plan_of(snapshot, generation, term))
         case Phase.RUNNING | Phase.REGROUPING:
-            told = _standbys(snapshot, generation, seen, term)
-            told += [
+            commands = _standbys(snapshot, generation, seen, term)
+            commands += [
                 SendCommand(job.id, *asked) for asked in plan_measurements(snapshot, generation, seen, term).items()
             ]
             wanted = _wanted_save(snapshot, generation)
             if job.phase is Phase.RUNNING and wanted > _newest_save(generation, seen):
-                told.append(SendCommand(job.id, generation.hosts[0], SaveCommand(generation.number, term, wanted)))
-            return told
+                commands.append(SendCommand(job.id, generation.hosts[0], SaveCommand(generation.number, term, wanted)))
+            return commands
         case _:
             return []
 
@@ -209,14 +209,14 @@ def _npu_of(job: Job) -> float:
 
 
 def _send_plan(job: str, generation: Generation, seen: Seen, plan: Plan) -> list[Effect]:
-    told: list[Effect] = []
+    commands: list[Effect] = []
     for number in (*generation.hosts, *generation.leaving):
         match seen.host(number):
             case Reporting(report) if report.generation < plan.generation:
-                told.append(SendCommand(job, number, plan))
+                commands.append(SendCommand(job, number, plan))
             case Reporting() | Starting() | Dead() | Unknown():
                 pass
-    return told
+    return commands
 
 
 def plan_of(snapshot: Snapshot, generation: Generation, term: int) -> Plan:

@@ -69,7 +69,7 @@ def _deadlocked(draft: Draft) -> dict[int, Cause]:
 
 def _enforce_stop_timeout(draft: Draft) -> None:
     """Terminate ranks that do not save and stop in time. Steps since the latest checkpoint are replayed."""
-    assert draft.next is not None, "they were told by a plan"
+    assert draft.next is not None, "the stop request is sent as a planned generation"
     due = draft.next.planned_at + timedelta(seconds=draft.job.spec.limits.stop)
     if draft.now < due:
         draft.requeue_at(due)

@@ -44,7 +44,7 @@ class FireDrills:
             self._reading.reset()
             del self._drills[drill.job]  # until it is reloaded with this fault
             if not strike.said:
-                self._do(drill, strike)
+                self._inject(drill, strike)
         return strike is not None
 
     def _settle(self, drill: Drill, snapshot: Snapshot, now: datetime) -> bool:
@@ -63,11 +63,11 @@ class FireDrills:
         self._reading.reset()
         return False
 
-    def _do(self, drill: Drill, strike: Strike) -> None:
+    def _inject(self, drill: Drill, strike: Strike) -> None:
         """Inject a committed fault."""
         log.warning("fire drill", job=drill.job, fault=strike.fault, host=strike.host)
         if strike.fault == "controller":
             os.kill(os.getpid(), signal.SIGKILL)
-        said = self._cluster.strike(HostName(drill.job, strike.host), strike.fault)
-        if said:
-            self._store.note(drill, strike.number, self._term, said=said)
+        skip_reason = self._cluster.strike(HostName(drill.job, strike.host), strike.fault)
+        if skip_reason:
+            self._store.note(drill, strike.number, self._term, said=skip_reason)

@@ -8,7 +8,7 @@ from service.clock import Every
 from service.control.health.nodes import (
     QUARANTINE,
     QUARANTINE_FOR,
-    SLOW_FROM,
+    SLOW_THRESHOLDS,
     Cordon,
     apply_cordons,
     find_failing_nodes,
@@ -19,7 +19,7 @@ from service.store.cordons import CordonStore
 from workers.wire.reports import Health
 
 READ_EVERY = timedelta(seconds=0.5)
-JUDGE_EVERY = timedelta(seconds=10)
+HEALTH_CHECK_INTERVAL = timedelta(seconds=10)
 
 log = structlog.get_logger()
 
@@ -30,50 +30,50 @@ class NodeMonitor:
     def __init__(self, store: CordonStore, term: int) -> None:
         self._store, self._term = store, term
         self._cordons: tuple[Cordon, ...] = ()
-        self._reading, self._judging = Every(READ_EVERY), Every(JUDGE_EVERY)
+        self._reading, self._health_timer = Every(READ_EVERY), Every(HEALTH_CHECK_INTERVAL)
         self._last: dict[str, Health] = {}
         self._healths: dict[str, Health] = {}
-        self._learnt: dict[str, set[int]] = {}
+        self._recorded: dict[str, set[int]] = {}
 
     def look(self, capacity: Capacity, now: datetime) -> Capacity:
         """Return the nodes with their cordons applied. Raises StoreAway if the database is unavailable."""
-        if self._judging.begin_if_due(now):
-            self._judge(capacity, now)
+        if self._health_timer.begin_if_due(now):
+            self._quarantine_unhealthy(capacity, now)
         if self._reading.begin_if_due(now):
             self._cordons = self._store.list_active()
         return Capacity(apply_cordons(capacity.nodes, self._cordons, now))
 
     def learn(self, job: str, seen: Seen) -> None:
         """Record, once per host, the node health check that it ran before starting its rank."""
-        known = self._learnt.setdefault(job, set())
+        known = self._recorded.setdefault(job, set())
         for number, sight in seen.hosts.items():
             if isinstance(sight, Reporting) and sight.report.health is not None and number not in known:
                 known.add(number)
-                self._take(sight.report.node, sight.report.health)
+                self._record_health(sight.report.node, sight.report.health)
 
-    def _take(self, node: str, health: Health) -> None:
+    def _record_health(self, node: str, health: Health) -> None:
         """Keep the better of a node's last two measurements: other work may have slowed one of them down."""
         before, self._last[node] = self._last.get(node), health
         if health.wrong:
             self._healths[node] = health
         elif before is not None:
-            parts = {name: min(getattr(before, name), getattr(health, name)) for name in SLOW_FROM}
+            parts = {name: min(getattr(before, name), getattr(health, name)) for name in SLOW_THRESHOLDS}
             self._healths[node] = Health(**parts)
 
     def forget(self, job: str) -> None:
         """Discard the cached state of a job that has ended."""
-        self._learnt.pop(job, None)
+        self._recorded.pop(job, None)
 
-    def _judge(self, capacity: Capacity, now: datetime) -> None:
+    def _quarantine_unhealthy(self, capacity: Capacity, now: datetime) -> None:
         """Quarantine unhealthy nodes, unless none would remain, which suggests that the nodes are not the cause."""
         nodes = apply_cordons(capacity.nodes, self._store.list_active(), now)
         there = {node.id: node for node in nodes if node.is_alive}
         self._healths = {node: health for node, health in self._healths.items() if node in there}
-        found = find_failing_nodes(self._store.list_host_outcomes(now)) | find_unhealthy_nodes(self._healths)
-        new = [there[node] for node in found if node in there and not there[node].closed]
+        unhealthy = find_failing_nodes(self._store.list_host_outcomes(now)) | find_unhealthy_nodes(self._healths)
+        new = [there[node] for node in unhealthy if node in there and not there[node].closed]
         if new and len(new) < sum(node.is_schedulable for node in there.values()):
-            cordons = [Cordon(node.id, node.name, QUARANTINE, found[node.id], now + QUARANTINE_FOR) for node in new]
+            cordons = [Cordon(node.id, node.name, QUARANTINE, unhealthy[node.id], now + QUARANTINE_FOR) for node in new]
             self._store.quarantine(cordons, self._term, now)
             log.warning("nodes quarantined", nodes={cordon.name: cordon.why for cordon in cordons})
             # Discard the measurements behind the quarantine, so that only new ones count afterwards.
-            self._healths = {node: health for node, health in self._healths.items() if node not in found}
+            self._healths = {node: health for node, health in self._healths.items() if node not in unhealthy}

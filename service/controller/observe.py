@@ -21,7 +21,7 @@ def observe_job(
         except StorageError:
             # Without storage the job may have finished unnoticed, so the decision is deferred. If a rank is still
             # training, the job has not finished and must be reconciled.
-            if not any(_trains_on(sight) for sight in members):
+            if not any(_is_unfinished(sight) for sight in members):
                 raise
     nodes = {node.id: node for node in capacity.nodes}
     displaced = frozenset(host.number for host in snapshot.hosts if nodes and host.node not in nodes)
@@ -45,5 +45,5 @@ def _may_be_over(snapshot: Snapshot, members: list[HostSeen]) -> bool:
     return False
 
 
-def _trains_on(sight: HostSeen) -> bool:
+def _is_unfinished(sight: HostSeen) -> bool:
     return isinstance(sight, Reporting) and sight.report.exit is None and sight.report.rank.result is None

@@ -23,7 +23,7 @@ from service.store.lease import ClockLease, FileLease, Lease, new_term
 from workers.storage.folder import open_storage
 
 Result = TypeVar("Result")
-WISHES_POLL = timedelta(seconds=0.1)
+REQUEST_POLL_INTERVAL = timedelta(seconds=0.1)
 """Polling interval for the API's database writes. All other updates wake the loop immediately."""
 LEASE_POLL_SECONDS = 0.5
 
@@ -54,7 +54,7 @@ class BackgroundExecutor(Executor):
 def run_controller(settings: Settings) -> int:
     """Run as the leader until another controller takes over. Return the exit code."""
     engine, bulk = open_databases(settings.database_url, settings.metrics_url)
-    # Before the lease: a controller that waits for Ray must not keep another one from leading.
+    # Connect before taking the lease, so that a controller waiting for Ray does not block another one.
     connect(settings.ray_address)
     holder = f"{socket.gethostname()}:{os.getpid()}"
     is_local = engine.dialect.name == "sqlite"
@@ -84,4 +84,4 @@ def run_controller(settings: Settings) -> int:
         except Deposed as error:
             log.warning("deposed", why=str(error))
             return 3
-        woken = cluster.wait(reconciler.pause(WISHES_POLL))
+        woken = cluster.wait(reconciler.pause(REQUEST_POLL_INTERVAL))

@@ -35,7 +35,7 @@ from service.store.jobs import Versioned
 from workers.messages.reason import Reason
 from workers.storage.lineage import seal, sweep_debris
 
-NUMBERS_EVERY = timedelta(seconds=0.5)
+PROGRESS_INTERVAL = timedelta(seconds=0.5)
 """Resync interval of a running job, for storing its progress."""
 ROUND = timedelta(seconds=0.01)
 """Time budget per iteration for periodic resyncs."""
@@ -127,7 +127,7 @@ class Reconciler:
     def _resync(self, visited: Collection[str], capacity: Capacity, now: datetime) -> None:
         """Resync idle jobs, longest waiting first, within a time budget that keeps the loop responsive."""
         until = self._now() + ROUND
-        for job in [job for job in self._queue.due_rounds(now) if job not in visited]:
+        for job in [job for job in self._queue.due_resyncs(now) if job not in visited]:
             self._reconcile_all((job,), capacity, now)
             if self._now() > until:
                 return
@@ -148,7 +148,7 @@ class Reconciler:
                     changed.add(job)
                 except StoreAway:
                     raise
-                except Exception as error:  # a row of another release, for example: it must not hold up other jobs
+                except Exception as error:  # for example, a row of another release, which must not block other jobs
                     # Retry in every iteration, but report the error with exponential backoff.
                     if not self._queue.rests(job, self._now()):
                         log.exception("a job cannot be loaded", job=job)
@@ -261,7 +261,7 @@ def _next_resync(phase: Phase, now: datetime) -> datetime | None:
     """Return the time of a job's next periodic resync, or None."""
     match phase:
         case Phase.RUNNING | Phase.REGROUPING:
-            return now + NUMBERS_EVERY
+            return now + PROGRESS_INTERVAL
         case Phase.LAUNCHING | Phase.DRAINING:
             return now + STARTS_EVERY
         case _:

@@ -60,12 +60,12 @@ def _awaits_first_report(snapshot: Snapshot, seen: Seen) -> bool:
 
 def _usage(seen: Seen) -> dict[str, tuple[float, int]]:
     """Return the cores and bytes that a job's ranks use on each node."""
-    found: dict[str, tuple[float, int]] = {}
+    usage: dict[str, tuple[float, int]] = {}
     for sight in seen.hosts.values():
         if isinstance(sight, Reporting) and sight.report.usage is not None and sight.report.exit is None:
-            cpu, memory = found.get(sight.report.node, (0.0, 0))
-            found[sight.report.node] = (cpu + sight.report.usage.cpu, memory + sight.report.usage.memory)
-    return found
+            cpu, memory = usage.get(sight.report.node, (0.0, 0))
+            usage[sight.report.node] = (cpu + sight.report.usage.cpu, memory + sight.report.usage.memory)
+    return usage
 
 
 def _rank_rows(snapshot: Snapshot, seen: Seen) -> list[RankRow]:

@@ -33,11 +33,11 @@ class Stores:
         A node that reads a different token has a different storage mounted.
         """
         try:
-            found = self.storage.read("nonce")
-            if found is None:
+            stored = self.storage.read("nonce")
+            if stored is None:
                 self.storage.put("nonce", secrets.token_hex(16).encode())
-                found = self.storage.read("nonce")  # another controller may have been first
-            return (found or b"").decode()
+                stored = self.storage.read("nonce")  # another controller may have been first
+            return (stored or b"").decode()
         except StorageError:
             return ""
 

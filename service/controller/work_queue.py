@@ -7,12 +7,12 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-FIRST_REST = timedelta(seconds=1)
-LONGEST_REST = timedelta(seconds=60)
+INITIAL_BACKOFF = timedelta(seconds=1)
+MAX_BACKOFF = timedelta(seconds=60)
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
+class Backoff:
     """A reconciliation error, with the duration and end of its backoff."""
 
     why: str
@@ -25,22 +25,22 @@ class WorkQueue:
 
     def __init__(self) -> None:
         self._now: set[str] = set()
-        self._moments: dict[str, datetime] = {}
-        self._rounds: dict[str, datetime] = {}
-        self._troubles: dict[str, Trouble] = {}
+        self._timers: dict[str, datetime] = {}
+        self._resyncs: dict[str, datetime] = {}
+        self._backoffs: dict[str, Backoff] = {}
 
     @property
     def jobs(self) -> set[str]:
         """The jobs with a timer, a resync or a backoff."""
-        return {*self._moments, *self._rounds, *self._troubles}
+        return {*self._timers, *self._resyncs, *self._backoffs}
 
     def add_now(self, job: str) -> None:
         """Enqueue the job for the next iteration, which then starts immediately."""
         self._now.add(job)
 
-    def add_at(self, job: str, moment: datetime | None, round_: datetime | None) -> None:
-        """Set the job's timer (`moment`) and its next resync (`round_`). None clears either."""
-        for kept, when in ((self._moments, moment), (self._rounds, round_)):
+    def add_at(self, job: str, moment: datetime | None, resync: datetime | None) -> None:
+        """Set the job's timer (`moment`) and its next resync (`resync`). None clears either."""
+        for kept, when in ((self._timers, moment), (self._resyncs, resync)):
             if when is None:
                 kept.pop(job, None)
             else:
@@ -48,43 +48,43 @@ class WorkQueue:
 
     def back_off(self, job: str, why: str, now: datetime) -> bool:
         """Double the job's backoff after an error. Return whether the error is new."""
-        before = self._troubles.get(job)
-        rest = FIRST_REST if before is None else min(LONGEST_REST, before.rest * 2)
-        self._troubles[job] = Trouble(why, rest, now + rest)
-        self.add_at(job, now + rest, None)
+        before = self._backoffs.get(job)
+        delay = INITIAL_BACKOFF if before is None else min(MAX_BACKOFF, before.rest * 2)
+        self._backoffs[job] = Backoff(why, delay, now + delay)
+        self.add_at(job, now + delay, None)
         return before is None or before.why != why
 
     def rests(self, job: str, now: datetime) -> bool:
         """Return whether the job is in error backoff."""
-        return job in self._troubles and self._troubles[job].until > now
+        return job in self._backoffs and self._backoffs[job].until > now
 
     def recover(self, job: str) -> None:
         """Reset the job's backoff after a successful reconciliation."""
-        self._troubles.pop(job, None)
+        self._backoffs.pop(job, None)
 
     def take_due(self, now: datetime) -> set[str]:
         """Return the jobs that are due, and take those added by `add_now` off the queue."""
         due, self._now = self._now, set()
-        return due | {job for job, when in self._moments.items() if when <= now}
+        return due | {job for job, when in self._timers.items() if when <= now}
 
-    def due_rounds(self, now: datetime) -> list[str]:
+    def due_resyncs(self, now: datetime) -> list[str]:
         """Return the jobs whose resync is due, longest waiting first."""
-        return [job for when, job in sorted((when, job) for job, when in self._rounds.items() if when <= now)]
+        return [job for when, job in sorted((when, job) for job, when in self._resyncs.items() if when <= now)]
 
-    def wait(self, now: datetime, least_round: timedelta, most: timedelta) -> timedelta:
-        """Return the time until the next job is due, capped at `most`. Resyncs wait at least `least_round`."""
+    def wait(self, now: datetime, min_resync_wait: timedelta, most: timedelta) -> timedelta:
+        """Return the time until the next job is due, capped at `most`. Resyncs wait at least `min_resync_wait`."""
         if self._now:
             return timedelta(0)
-        moments = [when - now for when in self._moments.values()]
-        rounds = [max(least_round, when - now) for when in self._rounds.values()]
+        moments = [when - now for when in self._timers.values()]
+        rounds = [max(min_resync_wait, when - now) for when in self._resyncs.values()]
         return max(timedelta(0), min([most, *moments, *rounds]))
 
     def reset(self, jobs: Collection[str]) -> None:
         """Enqueue all jobs after a backward clock jump, which invalidates the timers."""
-        self._now, self._moments, self._troubles = set(jobs), {}, {}
+        self._now, self._timers, self._backoffs = set(jobs), {}, {}
 
     def forget(self, job: str) -> None:
         """Remove a job that has ended."""
         self._now.discard(job)
-        for kept in (self._moments, self._rounds, self._troubles):
+        for kept in (self._timers, self._resyncs, self._backoffs):
             kept.pop(job, None)

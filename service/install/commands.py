@@ -14,7 +14,7 @@ SERVICE = "MUSTER_SERVICE"
 Part = Literal["ray", "node", "controller", "api", "tracker"]
 """`ray` is the Ray head, `node` a Ray worker node, and `tracker` the metrics exporter."""
 OBJECT_STORE = 80 << 20
-KEPT_FREE = 512 << 20
+RESERVED_MEMORY_BYTES = 512 << 20
 """Free memory in bytes below which Ray kills a node's newest rank.
 
 This keeps the machine responsive, whereas Ray's default of 5% can waste tens of gigabytes.
@@ -33,7 +33,7 @@ def command_of(settings: Settings, part: Part) -> list[str]:
 
 
 def _ray_command(settings: Settings, *, is_head: bool) -> list[str]:
-    host, port = settings.ray_place
+    host, port = settings.ray_endpoint
     command = [
         sys.executable, "-m", "service.cluster.node", "--block", "--disable-usage-stats",
         "--object-store-memory", str(OBJECT_STORE), "--include-log-monitor", "false",
@@ -58,11 +58,11 @@ def _ray_command(settings: Settings, *, is_head: bool) -> list[str]:
 def service_environment(settings: Settings) -> dict[str, str]:
     """Return the environment of the service processes, including Ray's authentication and tuning."""
     return (
-        {"RAY_min_memory_free_bytes": str(KEPT_FREE)}  # the operator may override this
+        {"RAY_min_memory_free_bytes": str(RESERVED_MEMORY_BYTES)}  # the operator may override this
         | {name: value for name, value in os.environ.items() if name not in FOREIGN}
         | bypass_proxies(os.environ)
         | settings.hub_variables
-        | (_on_loopback() if settings.is_one_machine else _between_machines())
+        | (_on_loopback() if settings.is_one_machine else _multi_node_health_checks())
         | {
             SERVICE: service_mark(settings.home),
             "PYTHONPATH": str(ROOT),
@@ -96,7 +96,7 @@ def _on_loopback() -> dict[str, str]:
     return {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0"}
 
 
-def _between_machines() -> dict[str, str]:
+def _multi_node_health_checks() -> dict[str, str]:
     """Return health check settings that detect a dead node within seconds but tolerate a loaded one."""
     health = {"initial_delay_ms": "0", "period_ms": "1000", "timeout_ms": "2000", "failure_threshold": "3"}
     return {f"RAY_health_check_{name}": value for name, value in health.items()}

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 TAIL = 64 << 10
-LONGEST = 500
+MAX_LINE_CHARACTERS = 500
 NOISE = re.compile(r"^\s*(\^|~|\[[0-9]+\]|-+$|File \"|Traceback )|Remaining processes will be killed")
 ERROR_LINE = re.compile(
     r"^[\w.]*(Error|Exception|Refused|Away)\b|\b(error|failed|cannot|refused|not found)\b", re.IGNORECASE
@@ -39,12 +39,12 @@ def read_last_error(log: Path) -> str:
             lines = file.read().decode("utf-8", "replace").splitlines()
     except OSError:
         return ""
-    said = [text for line in lines if (text := _plain(line)) and not NOISE.search(text)]
-    telling = [text for text in said[-20:] if ERROR_LINE.search(text)]
-    return (telling or said or [""])[-1][:LONGEST]
+    messages = [text for line in lines if (text := _extract_message(line)) and not NOISE.search(text)]
+    errors = [text for text in messages[-20:] if ERROR_LINE.search(text)]
+    return (errors or messages or [""])[-1][:MAX_LINE_CHARACTERS]
 
 
-def _plain(line: str) -> str:
+def _extract_message(line: str) -> str:
     """Return the message or exception of a structured log line. Other lines are returned as they are."""
     event = _event(line)
     if "event" not in event:

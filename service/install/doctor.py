@@ -20,7 +20,7 @@ from workers.errors import StorageError
 from workers.storage.folder import open_storage
 from workers.wire.findings import Finding, write_finding
 
-LEAST_FREE = 5 << 30
+MIN_FREE_DISK_BYTES = 5 << 30
 BEAT = 10.0
 
 
@@ -36,9 +36,9 @@ def examine(settings: Settings) -> Iterator[Finding]:
     yield "versions", True, ", ".join(f"{name} {version(name)}" for name in ("ray", "mindspore", "numpy"))
     yield _check_tokens(settings)
     free = shutil.disk_usage(settings.home).free
-    yield "disk", free >= LEAST_FREE, f"{free >> 30} GiB free in {settings.home}"
+    yield "disk", free >= MIN_FREE_DISK_BYTES, f"{free >> 30} GiB free in {settings.home}"
     yield from _check_database(settings)
-    name, is_listening, text = _check_port("ray", *settings.ray_place)
+    name, is_listening, text = _check_port("ray", *settings.ray_endpoint)
     yield name, is_listening, text
     if settings.is_one_machine:
         yield _check_port("api", settings.near, settings.api_port)

@@ -28,7 +28,7 @@ def is_serving(settings: Settings) -> bool:
 
 
 def pid_of(home: Path) -> int | None:
-    """Return the process id of the supervisor of a home folder, or None when it is not up."""
+    """Return the process id of a home folder's supervisor, or None if it is not running."""
     try:
         pid = int((home / "supervisor.pid").read_text())
         command = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
@@ -55,11 +55,11 @@ def note(home: Path, pid: int) -> None:
     (home / "supervisor.pid").write_text(str(pid))
 
 
-def exec_supervisor(home: Path, *words: str) -> NoReturn:
-    """Replace this process with a supervisor. `words` are additional command-line arguments."""
+def exec_supervisor(home: Path, *arguments: str) -> NoReturn:
+    """Replace this process with a supervisor. `arguments` are appended to its command line."""
     os.chdir(home)
     command, environment = _supervisor(home)
-    os.execve(command[0], [*command, *words], environment)
+    os.execve(command[0], [*command, *arguments], environment)
 
 
 def _supervisor(home: Path) -> tuple[list[str], dict[str, str]]:

@@ -31,10 +31,10 @@ def require_local_filesystem(file: Path) -> None:
 
 def kind_of(path: Path, mounts: str) -> str:
     """Return the file system type of a path. The last mount on a mount point hides earlier ones."""
-    found, depth = "", 0
+    filesystem, depth = "", 0
     for line in mounts.splitlines():
         _, point, kind, *_ = line.split(" ")
         place = Path(ESCAPED.sub(lambda code: chr(int(code[1], 8)), point))
         if path.is_relative_to(place) and len(place.parts) >= depth:
-            found, depth = kind, len(place.parts)
-    return found
+            filesystem, depth = kind, len(place.parts)
+    return filesystem

@@ -78,7 +78,7 @@ class Supervisor:
         try:
             while not self.is_ending:
                 for service in self.services:
-                    self._tend(service)
+                    self._supervise(service)
                 time.sleep(0.1)
             self._drain_node()
         finally:
@@ -94,7 +94,7 @@ class Supervisor:
     def _end(self, *_: object) -> None:
         self.is_ending = True
 
-    def _tend(self, service: Service) -> None:
+    def _supervise(self, service: Service) -> None:
         now = time.monotonic()
         if service.popen is not None:
             if service.popen.poll() is None:
@@ -107,9 +107,9 @@ class Supervisor:
             service.not_before = now + min(BACKOFF[1], BACKOFF[0] * 2 ** min(service.failures, 8))
             service.popen = None
             if service.name in RAY:
-                self._ray_is_gone()
+                self._handle_ray_exit()
         if now >= service.not_before and (
-            service.name not in ("node", "controller") or answers(self.settings.ray_place)
+            service.name not in ("node", "controller") or answers(self.settings.ray_endpoint)
         ):
             if service.name == "controller":
                 self.settings.beat.unlink(missing_ok=True)  # until this one leads
@@ -134,7 +134,7 @@ class Supervisor:
                 log.warning("killing the unresponsive controller", seconds=round(now - service.seen))
                 service.popen.kill()
 
-    def _ray_is_gone(self) -> None:
+    def _handle_ray_exit(self) -> None:
         """Kill the controller and the ranks, which depend on the Ray node that exited."""
         for service in self.services:
             if service.name == "controller" and service.popen is not None:
@@ -153,11 +153,11 @@ class Supervisor:
         ]  # fmt: skip
         environment = service_environment(self.settings) | {"RAY_ADDRESS": self.settings.ray_address}
         with contextlib.suppress(subprocess.TimeoutExpired):
-            told = subprocess.run(
+            request = subprocess.run(
                 command, env=environment, timeout=DRAIN_SECONDS, capture_output=True, text=True, check=False
             )
-            if told.returncode != 0:
-                log.warning("node drain request failed", why=told.stderr[-500:])
+            if request.returncode != 0:
+                log.warning("node drain request failed", why=request.stderr[-500:])
         wait_until(lambda: not self._has_ranks(), max(0.0, until - time.monotonic()))
 
     def _has_ranks(self) -> bool:

@@ -10,7 +10,7 @@ MAX_ALL_REDUCE_SHARE = 1 / 6
 """All-reduce threshold as a fraction of a step: a compute-to-communication ratio of 5:1."""
 MAX_BUBBLE_SHARE = 0.2
 """Pipeline bubble threshold as a fraction of a step."""
-SHARDS_A_STAGE = 4
+MICRO_BATCHES_PER_STAGE = 4
 """Micro-batches per stage at which the pipeline bubble is about 20% of a step."""
 UNEVEN = 1.5
 
@@ -20,7 +20,7 @@ def advice(ranks: Sequence[Mapping[str, Any]], balance: str) -> list[Reason]:
     busy = [rank for rank in ranks if rank["shard_seconds"] > 0 and rank["first_shard"] < rank["end_shard"]]
     if len(busy) < 2:
         return []
-    found = list[Reason]()
+    suggestions = list[Reason]()
     times = [rank["shard_seconds"] for rank in busy]
     if max(times) > UNEVEN * min(times) and balance == "even":
         # A straggler inflates the others' all-reduce and bubble times, so no other advice is reliable.
@@ -28,12 +28,14 @@ def advice(ranks: Sequence[Mapping[str, Any]], balance: str) -> list[Reason]:
     stages = 1 + max(rank["stage"] for rank in busy)
     shards = max(rank["end_shard"] - rank["first_shard"] for rank in busy)
     waiting = median(rank["bubble_share"] for rank in busy)
-    if waiting > MAX_BUBBLE_SHARE and shards < SHARDS_A_STAGE * stages:
-        found.append(Reason.of("advise_shards", share=f"{waiting:.0%}", now=shards, wanted=SHARDS_A_STAGE * stages))
+    if waiting > MAX_BUBBLE_SHARE and shards < MICRO_BATCHES_PER_STAGE * stages:
+        suggestions.append(
+            Reason.of("advise_shards", share=f"{waiting:.0%}", now=shards, wanted=MICRO_BATCHES_PER_STAGE * stages)
+        )
     adding = median(rank["reduce_share"] for rank in busy)
     if adding > MAX_ALL_REDUCE_SHARE:
-        found.append(Reason.of("advise_batch", share=f"{adding:.0%}"))
-    return found
+        suggestions.append(Reason.of("advise_batch", share=f"{adding:.0%}"))
+    return suggestions
 
 
 def _slowest(ranks: Sequence[Mapping[str, Any]]) -> int:

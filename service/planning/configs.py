@@ -139,15 +139,15 @@ def _find_untested(config: Config, text: Config) -> str:
     """Return what makes the parameter count untested, or an empty string."""
     if config["model_type"] is None:
         return "the config has no model_type (set one with --set model_type=NAME)"
-    found = [f"model_type {config['model_type']!r}"] if config["model_type"] not in MODEL_TYPES else []
+    untested = [f"model_type {config['model_type']!r}"] if config["model_type"] not in MODEL_TYPES else []
     if str(text.get("model_type")) not in FAMILIES:
-        found.append(f"text_config.model_type {text.get('model_type')!r}")
-    found += [f"a model with {name}" for name in UNTESTED_OPTIONS if text.get(name)]
-    found += [f"layer_types {kind!r}" for kind in _get_names(text, "layer_types") if kind not in LAYER_TYPES]
-    found += [
+        untested.append(f"text_config.model_type {text.get('model_type')!r}")
+    untested += [f"a model with {name}" for name in UNTESTED_OPTIONS if text.get(name)]
+    untested += [f"layer_types {kind!r}" for kind in _get_names(text, "layer_types") if kind not in LAYER_TYPES]
+    untested += [
         f"architectures {name!r}" for name in _get_names(config, "architectures") if not name.endswith(LANGUAGE_HEADS)
     ]
-    return f"the parameter count of {found[0]} is not tested" if found else ""
+    return f"the parameter count of {untested[0]} is not tested" if untested else ""
 
 
 def _build_shape(fields: Config, length: int, *, gated: bool) -> Transformer:

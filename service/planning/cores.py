@@ -50,14 +50,14 @@ class _Cores:
         self._computing = list[tuple[float, int, Rank]]()
         """Heap of running tasks, ordered by virtual finish time."""
         self._later = list[tuple[float, int, Callable[[Rank], None], Rank]]()
-        self._came = dict[Hashable, float]({None: 0.0})
+        self._arrival_times = dict[Hashable, float]({None: 0.0})
         self._waiting = dict[Hashable, Rank]()
         self._numbers = count()
 
     def run(self, ranks: Sequence[Rank]) -> float:
         """Return when the last rank is done."""
         for rank in ranks:
-            self._go_on(rank)
+            self._schedule_next(rank)
         while self._later or self._computing:
             slowed = self._slowed(self._busy)
             ends = self._now + (self._computing[0][0] - self._each) * slowed if self._computing else inf
@@ -72,12 +72,12 @@ class _Cores:
                 self._pause(rank)
         return self._now
 
-    def _go_on(self, rank: Rank) -> None:
+    def _schedule_next(self, rank: Rank) -> None:
         """Schedule the rank's next task for when its input arrives."""
         if not rank.turns:
             return
-        if (needed := rank.turns[-1].needs) in self._came:
-            self._call(max(self._now, self._came[needed]), self._compute, rank)
+        if (needed := rank.turns[-1].needs) in self._arrival_times:
+            self._call(max(self._now, self._arrival_times[needed]), self._compute, rank)
         else:
             self._waiting[needed] = rank
 
@@ -87,14 +87,14 @@ class _Cores:
 
     def _pause(self, rank: Rank) -> None:
         self._busy -= rank.alike
-        self._call(self._now + rank.turns[-1].pause, self._give, rank)
+        self._call(self._now + rank.turns[-1].pause, self._complete_task, rank)
 
-    def _give(self, rank: Rank) -> None:
+    def _complete_task(self, rank: Rank) -> None:
         done = rank.turns.pop()
-        self._came[done.gives] = self._now + done.travel
+        self._arrival_times[done.gives] = self._now + done.travel
         if (other := self._waiting.pop(done.gives, None)) is not None:
-            self._go_on(other)
-        self._go_on(rank)
+            self._schedule_next(other)
+        self._schedule_next(rank)
 
     def _call(self, when: float, act: Callable[[Rank], None], rank: Rank) -> None:
         heappush(self._later, (when, next(self._numbers), act, rank))

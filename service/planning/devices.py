@@ -24,25 +24,25 @@ class Device:
     source: str = ""
 
     @classmethod
-    def of_fields(cls, told: object) -> Self:
+    def of_fields(cls, raw: object) -> Self:
         """Validate a device description. Raises ValueError with a message meant to follow the file name."""
         known = {field.name: field for field in fields(cls)}
         wanted = [name for name, field in known.items() if field.default is MISSING]
-        if not isinstance(told, Mapping) or not set(wanted) <= set(told) <= set(known):
+        if not isinstance(raw, Mapping) or not set(wanted) <= set(raw) <= set(known):
             raise ValueError(
-                f"must have the fields {', '.join(wanted)}, and may have mesh and source; it has {_told(told)}"
+                f"must have the fields {', '.join(wanted)}, and may have mesh and source; it has {_format_keys(raw)}"
             )
         for name in wanted:
-            if not _is_number(told[name]) or (name == "each" and told[name] != int(told[name])):
+            if not _is_number(raw[name]) or (name == "each" and raw[name] != int(raw[name])):
                 kind = "an integer" if name == "each" else "a number"
-                raise ValueError(f"has {name}: {told[name]!r}, which must be {kind} above 0, without a unit")
-        if not isinstance(told.get("mesh", False), bool):
-            raise ValueError(f"has mesh: {told['mesh']!r}, which must be true or false")
-        return cls(**told)
+                raise ValueError(f"has {name}: {raw[name]!r}, which must be {kind} above 0, without a unit")
+        if not isinstance(raw.get("mesh", False), bool):
+            raise ValueError(f"has mesh: {raw['mesh']!r}, which must be true or false")
+        return cls(**raw)
 
 
-def _told(told: object) -> str:
-    return (", ".join(map(str, told)) if isinstance(told, Mapping) else "") or "none"
+def _format_keys(raw: object) -> str:
+    return (", ".join(map(str, raw)) if isinstance(raw, Mapping) else "") or "none"
 
 
 def _is_number(value: Any) -> bool:
@@ -53,4 +53,4 @@ def _is_number(value: Any) -> bool:
 def devices() -> dict[str, Device]:
     """Return the known devices by name."""
     text = files(__package__).joinpath("devices.json").read_text(encoding="utf-8")
-    return {name: Device.of_fields(told) for name, told in json.loads(text).items()}
+    return {name: Device.of_fields(raw) for name, raw in json.loads(text).items()}

@@ -89,7 +89,7 @@ def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int =
     the assignment of cells and micro-batches. `nodes` applies only if the inter-node link was measured. In blocks
     and eager mode, stage boundaries are those of a job whose `resources.memory` is `limit`, if that is given.
     """
-    found = list[Choice]()
+    candidates = list[Choice]()
     slow, ways = [max(speeds) / speed for speed in speeds] or [1.0] * ranks, build_topology(survey, ranks, nodes)
     for cut in _cut_blocks(survey, slow, ways, limit) if survey.blocks else _cuts(survey, ranks, slow, ways):
         copies, computing = len(cut.slow), dict[StageRanges, float]()
@@ -102,15 +102,15 @@ def choices(survey: Survey, ranks: int, speeds: Sequence[int] = (), nodes: int =
             seconds = computing[of.borders] + _ending_seconds(of, survey, optimizer)
             peaks = [needs.total for needs in each]
             needs = each[peaks.index(max(peaks))]
-            found.append(
+            candidates.append(
                 Choice(of.tensor, of.stages, of.schedule, optimizer, copies, seconds, max(peaks), needs, peaks)
             )
-    return sorted(found, key=lambda choice: (choice.seconds, choice.memory))
+    return sorted(candidates, key=lambda choice: (choice.seconds, choice.memory))
 
 
-def listed(found: Iterable[Choice], limit: int) -> list[dict[str, Any]]:
+def listed(candidates: Iterable[Choice], limit: int) -> list[dict[str, Any]]:
     """Serialize layouts for the API and CLI, those that fit first. `limit` is bytes per rank; 0 means unlimited."""
-    each = [asdict(choice) | {"fits": not limit or choice.memory <= limit} for choice in found]
+    each = [asdict(choice) | {"fits": not limit or choice.memory <= limit} for choice in candidates]
     return sorted(each, key=lambda choice: not choice["fits"])
 
 

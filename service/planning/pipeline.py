@@ -33,14 +33,14 @@ def pipeline_seconds(
     """
     ranks = len(stages) // count_virtual_stages(schedule)
     all_ = [
-        Rank(alike, [*_turns(schedule, stages, shards, rank)][::-1])
+        Rank(alike, [*_generate_tasks(schedule, stages, shards, rank)][::-1])
         for shards, alike in copies.items()
         for rank in range(ranks)
     ]
     return simulate_makespan(all_, slowed)
 
 
-def _turns(schedule: Schedule, stages: Sequence[StageCost], shards: int, rank: int) -> Iterator[Task]:
+def _generate_tasks(schedule: Schedule, stages: Sequence[StageCost], shards: int, rank: int) -> Iterator[Task]:
     """Yield one rank's tasks in schedule order."""
     ranks, last = len(stages) // count_virtual_stages(schedule), len(stages) - 1
     for each in schedule_passes(schedule, ranks, rank, range(shards)):

@@ -52,8 +52,8 @@ def plans(
     model: Transformer, cluster: Cluster, count: int, batch: int, search: Search = dynamic, ways: Ways = RECOMPUTE
 ) -> list[Plan]:
     """Return all plans for `count` devices, ordered by whether they fit in memory, then by step time."""
-    found = [_best(model, spread, cluster, search, ways) for spread in spreads(model, count, batch)]
-    return sorted(found, key=lambda plan: (not plan.fits, plan.seconds))
+    candidates = [_best(model, spread, cluster, search, ways) for spread in spreads(model, count, batch)]
+    return sorted(candidates, key=lambda plan: (not plan.fits, plan.seconds))
 
 
 def _best(model: Transformer, of: Spread, cluster: Cluster, search: Search, ways: Ways) -> Plan:
@@ -61,14 +61,14 @@ def _best(model: Transformer, of: Spread, cluster: Cluster, search: Search, ways
     cuts = list(_cuts(model, of, cluster, search, ways)) or [Cut.even(model, of.stages, ways[-1])]
     timed = [(step_seconds(model, of, cut, cluster), cut) for cut in cuts]
     seconds, cut = min(timed, key=lambda each: each[0])
-    found = needs(model, of, cut)
-    return Plan(of, cut, seconds, found, found.total <= SAFE * cluster.device.memory)
+    memory = needs(model, of, cut)
+    return Plan(of, cut, seconds, memory, memory.total <= SAFE * cluster.device.memory)
 
 
 def _cuts(model: Transformer, of: Spread, cluster: Cluster, search: Search, ways: Ways) -> Iterator[Cut]:
     """Yield the best partition for 1F1B, and an even partition for each valid number of virtual stages."""
-    if (found := search(stages_of(model, of, cluster, ways))) is not None:
-        yield _cut(found, ways)
+    if (partition := search(stages_of(model, of, cluster, ways))) is not None:
+        yield _cut(partition, ways)
     each, rest = divmod(model.layers, of.stages)
     if of.stages == 1 or rest or of.shards % of.stages:
         return
@@ -79,8 +79,8 @@ def _cuts(model: Transformer, of: Spread, cluster: Cluster, search: Search, ways
             yield _cut(even, ways, runs)
 
 
-def _cut(deal: Partition, ways: Ways, runs: int = 1) -> Cut:
-    return Cut(tuple(layers for layers, _ in deal), tuple(ways[way] for _, way in deal), runs)
+def _cut(partition: Partition, ways: Ways, runs: int = 1) -> Cut:
+    return Cut(tuple(layers for layers, _ in partition), tuple(ways[way] for _, way in partition), runs)
 
 
 def stages_of(model: Transformer, of: Spread, cluster: Cluster, ways: Ways = RECOMPUTE, runs: int = 1) -> Stages:

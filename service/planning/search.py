@@ -41,10 +41,10 @@ class Stages:
         """Pair each stage's layer count with its fastest recomputation mode, which is always optimal."""
         return tuple((many, int(self.seconds[stage, many].argmin())) for stage, many in enumerate(layers))
 
-    def step(self, deal: Partition) -> float:
+    def step(self, partition: Partition) -> float:
         """Return the step time of a partition."""
-        times = np.array([self.seconds[stage, many, way] for stage, (many, way) in enumerate(deal)])
-        return float(pipelined(times, self.shards, self.runs) + self.after[deal[0][0]])
+        times = np.array([self.seconds[stage, many, way] for stage, (many, way) in enumerate(partition)])
+        return float(pipelined(times, self.shards, self.runs) + self.after[partition[0][0]])
 
 
 Search = Callable[[Stages], Partition | None]
@@ -70,9 +70,9 @@ def exhaustive(of: Stages) -> Partition | None:
             "use --search dynamic, which finds the same optimum"
         )
     deals = (
-        tuple(zip(layers, chosen, strict=True))
+        tuple(zip(layers, modes, strict=True))
         for layers in _enumerate_partitions(of.layers, count)
-        for chosen in product(range(ways), repeat=count)
+        for modes in product(range(ways), repeat=count)
     )
     best = min(deals, key=of.step, default=None)
     return best if best and np.isfinite(of.step(best)) else None
@@ -90,8 +90,8 @@ def greedy(of: Stages) -> Partition | None:
     layers = np.ones(len(times), dtype=int)
     for _ in range(of.layers - len(times)):
         layers[times[stages, np.minimum(layers + 1, of.layers)].argmin()] += 1
-    found = of.deal(tuple(map(int, layers)))
-    return found if np.isfinite(of.step(found)) else None
+    partition = of.deal(tuple(map(int, layers)))
+    return partition if np.isfinite(of.step(partition)) else None
 
 
 def dynamic(of: Stages) -> Partition | None:
@@ -110,9 +110,9 @@ def dynamic(of: Stages) -> Partition | None:
     for limit in limits[low:]:
         if lower + (of.shards - 1) * limit >= least:
             break  # no larger bound can improve the result
-        found = of.deal(_least_sum(times, of.after, limit)[1])
-        if (seconds := of.step(found)) < least:
-            best, least = found, seconds
+        partition = of.deal(_least_sum(times, of.after, limit)[1])
+        if (seconds := of.step(partition)) < least:
+            best, least = partition, seconds
     return best
 
 
@@ -120,16 +120,16 @@ def _least_sum(times: Floats, after: Floats, limit: float) -> tuple[float, tuple
     """Return the minimum total stage time with no stage above `limit`, and the layer counts."""
     layers = times.shape[1] - 1
     sums = np.where(times[0] <= limit, times[0] + after, np.inf)
-    chosen = []
+    best_counts = []
     for stage in times[1:]:
         most = max(1, int((stage <= limit).sum()))
         few = np.arange(1, most + 1)
         before = np.arange(layers + 1)[:, None] - few
         each = np.where(before > 0, sums[before], np.inf) + np.where(stage[few] <= limit, stage[few], np.inf)
-        chosen.append(each.argmin(axis=1) + 1)
+        best_counts.append(each.argmin(axis=1) + 1)
         sums = each.min(axis=1)
-    left, found = layers, list[int]()
-    for choice in reversed(chosen):
-        found.append(int(choice[left]))
-        left -= found[-1]
-    return float(sums[layers]), (left, *reversed(found))
+    left, assigned = layers, list[int]()
+    for choice in reversed(best_counts):
+        assigned.append(int(choice[left]))
+        left -= assigned[-1]
+    return float(sums[layers]), (left, *reversed(assigned))

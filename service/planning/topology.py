@@ -28,22 +28,22 @@ class Topology:
         """Return the time of an all-reduce of `size` bytes across `tensor` adjacent ranks."""
         rows = (self.nodes[begin : begin + tensor] for begin in range(0, len(self.nodes), tensor))
         away = max(here * (tensor - here) for row in rows for here in Counter(row).values())
-        return self._between(away * size) or (tensor - 1) * size / self.speed + INTRA_NODE_LATENCY
+        return self._inter_node_seconds(away * size) or (tensor - 1) * size / self.speed + INTRA_NODE_LATENCY
 
     def hops(self, tensor: int, stages: int, size: float) -> list[float]:
         """Return the transfer time from each stage to the next, wrapping around from the last to the first.
 
         Each rank sends to its counterpart in the next stage. The slowest data-parallel replica determines the time.
         """
-        found = [0.0] * stages
+        times = [0.0] * stages
         for begin in range(0, len(self.nodes), tensor):
             stage = begin // tensor % stages
             after = begin + tensor if stage < stages - 1 else begin - stage * tensor
             pairs = zip(self.nodes[begin : begin + tensor], self.nodes[after : after + tensor], strict=True)
             leaving = Counter(here for here, there in pairs if here != there)
-            taken = self._between(max(leaving.values(), default=0) * size) or size / self.speed
-            found[stage] = max(found[stage], taken)
-        return found
+            taken = self._inter_node_seconds(max(leaving.values(), default=0) * size) or size / self.speed
+            times[stage] = max(times[stage], taken)
+        return times
 
     def exchange(self, network: int, size: float) -> float:
         """Return the time to all-reduce `size` bytes of gradients across replicas of `network` ranks each."""
@@ -53,16 +53,16 @@ class Topology:
             away.update({node: here * (copies - here) for node, here in column.items()})
         # Reduce-scatter, then all-gather.
         there_and_back = 2 * size / copies
-        far = self._between(max(away.values()) * there_and_back / (2 if self.has_half_gradients else 1))
+        far = self._inter_node_seconds(max(away.values()) * there_and_back / (2 if self.has_half_gradients else 1))
         return far + self.link.turn if far and self.link else (copies - 1) * there_and_back / self.speed
 
-    def _between(self, size: float) -> float:
+    def _inter_node_seconds(self, size: float) -> float:
         """Return the inter-node transfer time of `size` bytes; 0 if there are none or the link is unknown."""
         return 0.0 if self.link is None or not size else self.link.turn + size / self.link.speed
 
 
 def build_topology(survey: Survey, ranks: int, nodes: int) -> Topology:
     """Return the topology of `ranks` ranks placed evenly and contiguously on `nodes` nodes."""
-    dealt = split_evenly(ranks, min(ranks, nodes) if survey.link else 1)
-    placed = [node for node, (begin, end) in enumerate(dealt) for _ in range(begin, end)]
+    assigned = split_evenly(ranks, min(ranks, nodes) if survey.link else 1)
+    placed = [node for node, (begin, end) in enumerate(assigned) for _ in range(begin, end)]
     return Topology(placed, survey.copied, survey.link, survey.has_half_gradients)

@@ -19,12 +19,12 @@ def holders(connection: Connection) -> list[Holder]:
     columns = (t.jobs.c.id, t.jobs.c.name, t.jobs.c.desired_ranks, t.jobs.c.spec["ranks"].label("spec"))
     wanted = sa.select(*columns, t.jobs.c.spec["layout"].label("layout"), counted.c.ranks)
     return [
-        Holder(row.id, row.name, row.ranks, row.desired_ranks, row.spec["initial"], _least(row))
+        Holder(row.id, row.name, row.ranks, row.desired_ranks, row.spec["initial"], _min_ranks(row))
         for row in connection.execute(wanted.join(counted, counted.c.job == t.jobs.c.id))
     ]
 
 
-def _least(row: Any) -> int:
+def _min_ranks(row: Any) -> int:
     """Return a job's minimum rank count, rounded up to full replicas."""
     replica = Layout.model_construct(**(row.layout or {})).ranks
     return -(-int(row.spec["min"]) // replica) * replica
@@ -35,10 +35,10 @@ def jobs_by_node(connection: Connection) -> dict[str, list[dict[str, Any]]]:
     counted = sa.select(t.ranks.c.node, t.ranks.c.job, sa.func.count().label("ranks"))
     there = counted.group_by(t.ranks.c.node, t.ranks.c.job).subquery()
     wanted = sa.select(there, t.jobs.c.name, t.jobs.c.spec["resources"].label("each"))
-    found: dict[str, list[dict[str, Any]]] = {}
+    by_node: dict[str, list[dict[str, Any]]] = {}
     for row in connection.execute(wanted.join(t.jobs, t.jobs.c.id == there.c.job).order_by(there.c.job)):
         each = Resources.model_construct(**(row.each or {})).wanted()
         reserved = {name: amount * row.ranks for name, amount in each.items()}
         shown = {"job": row.job, "name": row.name, "ranks": row.ranks, "resources": reserved}
-        found.setdefault(row.node, []).append(shown)
-    return found
+        by_node.setdefault(row.node, []).append(shown)
+    return by_node

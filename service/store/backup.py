@@ -59,8 +59,8 @@ def restore(settings: Settings, source: Path) -> None:
         if settings.database:
             _require_no_leader(settings)
             _refuse_newer(settings)
-            words = ("--clean", "--if-exists", "--single-transaction", str(folder / DUMP))
-            _run("pg_restore", *words, url=settings.database)
+            options = ("--clean", "--if-exists", "--single-transaction", str(folder / DUMP))
+            _run("pg_restore", *options, url=settings.database)
             _drop_newer(settings, folder / DUMP)
             return
         before = next(place for number in count(1) if not (place := settings.home / f"before-{number}").exists())
@@ -101,9 +101,9 @@ def _refuse_newer(settings: Settings) -> None:
     Tables unknown to this release would remain, and break that release's next migration.
     """
     engine = open_engine(settings.database)
-    found = any(is_newer(engine, schema) for schema in ("truth", "bulk"))
+    has_newer_schema = any(is_newer(engine, schema) for schema in ("truth", "bulk"))
     engine.dispose()
-    if found:
+    if has_newer_schema:
         raise Unsupported("a newer Muster migrated this database; restore with that version or into an empty database")
 
 

@@ -24,7 +24,7 @@ from workers.messages.reason import Reason
 from workers.wire.reports import Record
 
 INFINITE_FROM = 1e300
-"""Values from this size on are stored as infinite, since their sums would overflow."""
+"""Values of at least this magnitude are stored as infinite, since their sums would overflow."""
 
 
 class BulkStore:
@@ -45,7 +45,7 @@ class BulkStore:
         return events
 
     def keep(self, job: str, records: Sequence[Record], now: datetime) -> list[Event]:
-        """Store records that came with a checkpoint, also if they are stored already; return divergences."""
+        """Store the records embedded in a checkpoint, which may be duplicates. Return any divergence events."""
         events = self._put_points(job, records, now)
         with writing(self._engine) as connection:
             return events + self._put_rows(connection, job, records, now)

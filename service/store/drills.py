@@ -40,8 +40,8 @@ class DrillStore:
     def list_active(self) -> dict[str, Drill]:
         """Return the open drill of each job that has not ended."""
         with reading(self._engine) as connection:
-            found = _drills(connection, IS_ACTIVE)
-        return {drill.job: drill for drill in found}
+            active = _drills(connection, IS_ACTIVE)
+        return {drill.job: drill for drill in active}
 
     def of(self, job: str) -> tuple[tuple[Drill, ...], tuple[Generation, ...]]:
         """Return a job's drills, the oldest first, and its generations, both as of the same moment."""
@@ -56,10 +56,10 @@ class DrillStore:
         with writing(self._engine) as connection:
             check_term(connection, strike.term)
             connection.execute(sa.insert(t.strikes).values(drill=drill.id, job=drill.job, **row))
-            struck = Reason.of("struck", fault=strike.fault, host=strike.host)
+            message = Reason.of("struck", fault=strike.fault, host=strike.host)
             if strike.fault == "controller":
-                struck = Reason.of("struck_controller", fault=strike.fault)
-            add_event(connection, drill.job, now, "DRILL", struck)
+                message = Reason.of("struck_controller", fault=strike.fault)
+            add_event(connection, drill.job, now, "DRILL", message)
 
     def note(self, drill: Drill, number: int, term: int, **changes: object) -> None:
         """Update a fault's outcome."""

@@ -135,7 +135,7 @@ def insert_many(connection: Connection, table: sa.Table, rows: Sequence[Mapping[
 
 @contextmanager
 def _translate_errors() -> Iterator[None]:
-    """Raise StoreAway when the database cannot be reached, or is locked for long."""
+    """Raise StoreAway if the database is unreachable or a lock wait times out."""
     try:
         yield
     except OperationalError as error:

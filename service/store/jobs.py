@@ -45,8 +45,8 @@ JOB = sa.select(t.jobs, TROUBLE_PARTS).where(t.jobs.c.id == OF)
 GENERATIONS = sa.select(t.generations).where(
     t.generations.c.job == OF, t.generations.c.number >= sa.bindparam("first")
 ).order_by(t.generations.c.number)  # fmt: skip
-IS_THERE = (t.hosts.c.job == OF) & (t.hosts.c.state != HostState.GONE.value)
-HOSTS = sa.select(t.hosts).where(IS_THERE).order_by(t.hosts.c.number)
+IS_EXISTING_HOST = (t.hosts.c.job == OF) & (t.hosts.c.state != HostState.GONE.value)
+HOSTS = sa.select(t.hosts).where(IS_EXISTING_HOST).order_by(t.hosts.c.number)
 DRAINED = sa.select(t.hosts.c.drained).where(t.hosts.c.job == OF, t.hosts.c.number == sa.bindparam("host"))
 STRUCK = sa.select(t.strikes.c.generation).where(t.strikes.c.job == OF)
 
@@ -214,17 +214,17 @@ def _load(connection: Connection, job: str, known: Sequence[Generation] = ()) ->
     of = {"of": job}
     row = connection.execute(JOB, of).mappings().one()
     rest = connection.execute(GENERATIONS, of | {"first": known[-1].number + 1 if known else 0}).mappings()
-    found = (*known, *(generation_from(item) for item in rest))
+    loaded = (*known, *(generation_from(item) for item in rest))
     alive = tuple(host_from(item) for item in connection.execute(HOSTS, of).mappings())
-    current = next((item for item in reversed(found) if item.number == row["generation"]), None)
-    planned = next((item for item in found if item.number > row["generation"] and item.state is PLANNED), None)
-    struck = set(connection.scalars(STRUCK, of))
+    current = next((item for item in reversed(loaded) if item.number == row["generation"]), None)
+    planned = next((item for item in loaded if item.number > row["generation"] and item.state is PLANNED), None)
+    drilled = set(connection.scalars(STRUCK, of))
     failures = tuple(
         PastFailure(item.outcome, int(item.seconds.get("cause_step", -1)), item.cause)
-        for item in found if item.outcome in FAILURES and item.number not in struck  # a drill costs no budget
+        for item in loaded if item.outcome in FAILURES and item.number not in drilled  # a drill costs no budget
     )  # fmt: skip
-    last = found[-1].number if found else 0
-    before = next((item for item in reversed(found) if item.number < row["generation"] and item.live_at), None)
+    last = loaded[-1].number if loaded else 0
+    before = next((item for item in reversed(loaded) if item.number < row["generation"] and item.live_at), None)
     snapshot = Snapshot(
         job_from(row),
         current,
@@ -232,11 +232,11 @@ def _load(connection: Connection, job: str, known: Sequence[Generation] = ()) ->
         failures,
         planned,
         last,
-        measure_generations(found),
-        row["generation"] in struck,
+        measure_generations(loaded),
+        row["generation"] in drilled,
         before,
     )
-    return Versioned(snapshot, row["version"], row["desired_version"], found)
+    return Versioned(snapshot, row["version"], row["desired_version"], loaded)
 
 
 def _add_events(connection: Connection, job: str, generation: int, events: Iterable[Event], now: datetime) -> None:

@@ -21,7 +21,7 @@ from service.store.tables import lease
 from service.store.utc import Utc
 
 NEWEST_TERM = sa.select(lease.c.term).with_for_update(read=True)
-LEASE_LASTS = timedelta(seconds=10)
+LEASE_DURATION = timedelta(seconds=10)
 """Lease duration after each renewal."""
 
 
@@ -64,11 +64,11 @@ class ClockLease:
 
     def __init__(self, engine: Engine, holder: str) -> None:
         self._engine, self._holder = engine, holder
-        self._asked = -LEASE_LASTS.total_seconds()
+        self._asked = -LEASE_DURATION.total_seconds()
 
     def is_held(self) -> bool:
         """See Lease.is_held. The lease is renewed every few seconds, and always after the process was suspended."""
-        if time.monotonic() - self._asked < LEASE_LASTS.total_seconds() / 5:
+        if time.monotonic() - self._asked < LEASE_DURATION.total_seconds() / 5:
             return True
         with writing(self._engine) as connection:
             _make_row(connection)
@@ -76,15 +76,15 @@ class ClockLease:
             now = clock(connection)
             if row.holder != self._holder and row.until is not None and row.until > now:
                 return False
-            connection.execute(sa.update(lease).values(holder=self._holder, until=now + LEASE_LASTS))
+            connection.execute(sa.update(lease).values(holder=self._holder, until=now + LEASE_DURATION))
         self._asked = time.monotonic()
         return True
 
 
 def clock(connection: Connection) -> datetime:
     """Return the database's time."""
-    found: datetime = connection.execute(sa.select(sa.cast(sa.func.clock_timestamp(), Utc))).scalar_one()
-    return found
+    now: datetime = connection.execute(sa.select(sa.cast(sa.func.clock_timestamp(), Utc))).scalar_one()
+    return now
 
 
 def new_term(engine: Engine, holder: str, now: datetime) -> int:

@@ -39,24 +39,24 @@ def select_page(listing: Listing, columns: list[sa.ColumnElement[Any]]) -> sa.Se
 
     Raises ValueError if the cursor does not match the sort order.
     """
-    found = sa.select(*columns)
+    query = sa.select(*columns)
     if listing.phases:
-        found = found.where(jobs.c.phase.in_([phase.value for phase in listing.phases]))
+        query = query.where(jobs.c.phase.in_([phase.value for phase in listing.phases]))
     for name, value in listing.labels:
-        found = found.where(jobs.c.spec["labels"][name].as_string() == value)
+        query = query.where(jobs.c.spec["labels"][name].as_string() == value)
     if listing.name:
-        found = found.where(jobs.c.name == listing.name)
+        query = query.where(jobs.c.name == listing.name)
     if listing.text:
         places = (jobs.c.name, jobs.c.id, jobs.c.reason)
-        found = found.where(sa.or_(*[place.icontains(listing.text, autoescape=True) for place in places]))
+        query = query.where(sa.or_(*[place.icontains(listing.text, autoescape=True) for place in places]))
     column, is_falling = jobs.c[listing.sort.lstrip("-")], listing.sort.startswith("-")
     if listing.cursor:
         # An offset would show a job twice if a new one came between two pages.
         after = sa.tuple_(*_read(listing))
         place = sa.tuple_(column, jobs.c.id)
-        found = found.where(place < after if is_falling else place > after)
+        query = query.where(place < after if is_falling else place > after)
     order = [column, jobs.c.id]
-    return found.order_by(*[item.desc() if is_falling else item for item in order]).limit(listing.limit + 1)
+    return query.order_by(*[item.desc() if is_falling else item for item in order]).limit(listing.limit + 1)
 
 
 def cursor_of(listing: Listing, row: Mapping[str, Any]) -> str:

@@ -51,17 +51,17 @@ def put_lines(connection: Connection, job: str, host: int, last: int, records: S
 def find_lines(connection: Connection, job: str, wanted: Wanted) -> Rows:
     """Return the wanted lines, the oldest first."""
     columns = [lines.c.id, lines.c.at, lines.c.host, lines.c.generation, lines.c.step, lines.c.text]
-    found = sa.select(*columns).where(lines.c.job == job, lines.c.id > wanted.after)
+    query = sa.select(*columns).where(lines.c.job == job, lines.c.id > wanted.after)
     if wanted.before is not None:
-        found = found.where(lines.c.id < wanted.before)
+        query = query.where(lines.c.id < wanted.before)
     if wanted.search:
-        found = found.where(lines.c.text.icontains(wanted.search, autoescape=True))
+        query = query.where(lines.c.text.icontains(wanted.search, autoescape=True))
     if wanted.within is not None:
         each = [sa.and_(lines.c.host == host, lines.c.generation.in_(numbers))
                 for host, numbers in wanted.within.items()]  # fmt: skip
-        found = found.where(sa.or_(sa.false(), *each))
+        query = query.where(sa.or_(sa.false(), *each))
     order = lines.c.id.desc() if wanted.is_newest else lines.c.id
-    rows = [dict(row) for row in connection.execute(found.order_by(order).limit(wanted.limit)).mappings()]
+    rows = [dict(row) for row in connection.execute(query.order_by(order).limit(wanted.limit)).mappings()]
     return rows[::-1] if wanted.is_newest else rows
 
 

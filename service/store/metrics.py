@@ -93,8 +93,8 @@ def _span(connection: Connection, where: list[sa.ColumnElement[bool]], names: Se
         for name in names
         for order in (points.c.step, points.c.step.desc())
     ]
-    found = [end for end in ends if end is not None]
-    return (min(found), max(found)) if found else None
+    steps = [end for end in ends if end is not None]
+    return (min(steps), max(steps)) if steps else None
 
 
 def _in_buckets(job: str, names: Sequence[str], span: tuple[int, int], most: int) -> sa.Select[Any]:

@@ -48,20 +48,20 @@ class ProfileStore:
     def list_active(self) -> dict[str, Profile]:
         """Return the open profile of each job that has not ended."""
         with reading(self._engine) as connection:
-            found = _profiles(connection, t.profiles.c.ended.is_(None) & t.jobs.c.phase.not_in(OVER))
-        return {profile.job: profile for profile in found}
+            active = _profiles(connection, t.profiles.c.ended.is_(None) & t.jobs.c.phase.not_in(OVER))
+        return {profile.job: profile for profile in active}
 
     def of(self, job: str) -> tuple[Profile, ...]:
         """Return a job's profiles, the oldest first."""
         with reading(self._engine) as connection:
             return _profiles(connection, t.profiles.c.job == job)
 
-    def end(self, profile: Profile, said: Reason, term: int, now: datetime) -> None:
+    def end(self, profile: Profile, reason: Reason, term: int, now: datetime) -> None:
         """Mark a profile as ended."""
         with writing(self._engine) as connection:
             check_term(connection, term)
             where = t.profiles.c.id == profile.id
-            connection.execute(sa.update(t.profiles).where(where).values(ended=now, **columns_of("said", said)))
+            connection.execute(sa.update(t.profiles).where(where).values(ended=now, **columns_of("said", reason)))
 
 
 def _require_training(job: str, phase: Phase) -> None:

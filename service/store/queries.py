@@ -55,15 +55,15 @@ class Queries:
             row = connection.execute(sa.select(*_columns()).where(t.jobs.c.id == job)).mappings().one_or_none()
             if row is None:
                 raise NotFound(f"there is no job {job!r}")
-            (told,) = _with_holders(connection, [dict(row)])
-            return _shown(told, *_lived(connection, [job]))
+            (annotated,) = _with_holders(connection, [dict(row)])
+            return _build_status(annotated, *_load_generations(connection, [job]))
 
     def etag(self, job: str) -> str:
         """Return an ETag that changes whenever the job does. Raises NotFound for an unknown job."""
-        found = self.etags([job])
-        if job not in found:
+        by_job = self.etags([job])
+        if job not in by_job:
             raise NotFound(f"there is no job {job!r}")
-        return found[job]
+        return by_job[job]
 
     def etags(self, jobs: Sequence[str]) -> dict[str, str]:
         """Return the ETags of these jobs; those that do not exist are left out."""
@@ -77,9 +77,9 @@ class Queries:
         with reading(self._engine) as connection:
             rows = [dict(row) for row in connection.execute(wanted).mappings()]
             page, rest = _with_holders(connection, rows[: listing.limit]), rows[listing.limit :]
-            found = _lived(connection, [row["id"] for row in page])
+            history = _load_generations(connection, [row["id"] for row in page])
         following = cursor_of(listing, page[-1]) if rest else None
-        return [_shown(row, *found) for row in page], following
+        return [_build_status(row, *history) for row in page], following
 
     def generations(self, job: str) -> Rows:
         """Return the job's generations, without their secrets, with the nodes of their hosts."""
@@ -139,7 +139,7 @@ class Queries:
                                       .where(t.generations.c.job == job).order_by(t.generations.c.number))  # fmt: skip
             members = {row.number: row.hosts for row in rows}
             beside = connection.execute(sa.select(t.hosts.c.number, t.hosts.c.generation).where(t.hosts.c.job == job))
-            places = _places(members, {row.number: row.generation for row in beside})
+            places = _map_hosts_to_ranks(members, {row.number: row.generation for row in beside})
         if rank is not None or generation is not None:
             within: dict[int, list[int]] = {}
             for (host, number), place in places.items():
@@ -147,8 +147,8 @@ class Queries:
                     within.setdefault(host, []).append(number)
             wanted = replace(wanted, within=within)
         with reading(self._bulk) as connection:
-            found = find_lines(connection, job, wanted)
-        return [row | {"rank": places.get((row["host"], row["generation"]))} for row in found]
+            matches = find_lines(connection, job, wanted)
+        return [row | {"rank": places.get((row["host"], row["generation"]))} for row in matches]
 
     def nodes(self) -> Rows:
         """Return the cluster's nodes as last seen, with the ranks on each, and their jobs."""
@@ -176,8 +176,8 @@ class Queries:
     def heartbeat(self) -> datetime | None:
         """Return the time of the last controller heartbeat, or None if there has been none."""
         with reading(self._engine) as connection:
-            found: datetime | None = connection.scalar(sa.select(sa.func.max(t.nodes.c.seen)))
-        return found
+            latest: datetime | None = connection.scalar(sa.select(sa.func.max(t.nodes.c.seen)))
+        return latest
 
     def _of(self, job: str, wanted: sa.Select[Any]) -> Rows:
         self.etag(job)
@@ -194,7 +194,7 @@ def _ranks(job: str) -> sa.Select[Any]:
     return sa.select(*columns, name).outerjoin(t.nodes, t.nodes.c.id == t.ranks.c.node).where(t.ranks.c.job == job)
 
 
-def _places(members: Mapping[int, Sequence[int]], beside: Mapping[int, int]) -> dict[tuple[int, int], int]:
+def _map_hosts_to_ranks(members: Mapping[int, Sequence[int]], beside: Mapping[int, int]) -> dict[tuple[int, int], int]:
     """Map (host, generation) to a rank.
 
     For the generation during which it was launched, a joining host gets the first rank that it later had.
@@ -216,14 +216,16 @@ def _with_holders(connection: Connection, rows: Rows) -> Rows:
     reasons = [message_from(row, "reason") for row in rows]
     if not any(waits_for_capacity(reason) for reason in reasons):
         return rows
-    found = holders(connection)
+    allocated = holders(connection)
     return [
-        row | columns_of("reason", held_by(reason, row["id"], found)) if waits_for_capacity(reason) else row
+        row | columns_of("reason", held_by(reason, row["id"], allocated)) if waits_for_capacity(reason) else row
         for row, reason in zip(rows, reasons, strict=True)
     ]
 
 
-def _lived(connection: Connection, jobs: Sequence[str]) -> tuple[dict[str, int], dict[str, list[Generation]]]:
+def _load_generations(
+    connection: Connection, jobs: Sequence[str]
+) -> tuple[dict[str, int], dict[str, list[Generation]]]:
     """Return, by job, how many ranks its current generation has, and all its generations."""
     wanted = sa.select(t.generations, t.jobs.c.generation.label("current"))
     wanted = wanted.join(t.jobs, t.jobs.c.id == t.generations.c.job).where(t.generations.c.job.in_(jobs))
@@ -237,16 +239,18 @@ def _lived(connection: Connection, jobs: Sequence[str]) -> tuple[dict[str, int],
     return members, lived
 
 
-def _shown(row: dict[str, Any], members: dict[str, int], lived: dict[str, list[Generation]]) -> dict[str, Any]:
+def _build_status(
+    row: dict[str, Any], members: dict[str, int], generations: dict[str, list[Generation]]
+) -> dict[str, Any]:
     version, desired = row.pop("version"), row.pop("desired_version")
-    told = summarize_goodput(lived.get(row["id"], ()), row["changed"])
-    parts = {"goodput": told.goodput, "stalled_seconds": told.stalled, "steps_redone": told.steps_redone,
-             "faults": told.faults, "rescales": told.rescales}  # fmt: skip
+    summary = summarize_goodput(generations.get(row["id"], ()), row["changed"])
+    parts = {"goodput": summary.goodput, "stalled_seconds": summary.stalled, "steps_redone": summary.steps_redone,
+             "faults": summary.faults, "rescales": summary.rescales}  # fmt: skip
     trouble, trouble_parts, per_second = row.pop("trouble"), row.pop("trouble_parts"), None
     if row["phase"] in TRAINS and trouble:  # The job cannot finish until this is resolved, so there is no estimate.
         row |= {"reason": trouble, "reason_parts": trouble_parts}
-    elif row["phase"] in TRAINS and not _is_parked(lived.get(row["id"], ())):
-        per_second = measure_throughput(lived.get(row["id"], ()), row["step"], row["changed"])
+    elif row["phase"] in TRAINS and not _is_parked(generations.get(row["id"], ())):
+        per_second = measure_throughput(generations.get(row["id"], ()), row["step"], row["changed"])
     parts["steps_per_second"] = per_second
     is_known = per_second and row["steps_total"]  # a script with a custom loop reports no total step count
     parts["seconds_left"] = max(0, row["steps_total"] - row["step"]) / per_second if is_known else None

@@ -21,7 +21,7 @@ from service.store.rows import columns_of
 from workers.messages.reason import Reason, in_ranks
 from workers.spec.model import JobSpec, Layout
 
-LINKS_FOR = timedelta(hours=1)
+USED_LINK_RETENTION = timedelta(hours=1)
 """How long used links are remembered: longer than any link is valid."""
 
 
@@ -139,8 +139,8 @@ class RequestStore:
             _refuse_ending(connection, job, "given a new layout")
             if connection.scalar(sa.select(t.jobs.c.desired_layout).where(t.jobs.c.id == job)) != desired:
                 _update_desired_state(connection, job, desired_layout=desired)
-                said = "auto" if layout.choice == "auto" else layout.in_words
-                add_event(connection, job, now, "LAYOUT", Reason.of("asks_layout", layout=said))
+                description = "auto" if layout.choice == "auto" else layout.in_words
+                add_event(connection, job, now, "LAYOUT", Reason.of("asks_layout", layout=description))
 
     def leave(self, job: str, rank: int, now: datetime) -> None:
         """Request the graceful eviction of a rank (idempotent).
@@ -162,7 +162,7 @@ class RequestStore:
         """Consume a one-time sign-in link. Return False if it was already used."""
         try:
             with self._writing() as connection:
-                connection.execute(sa.delete(t.links).where(t.links.c.used < now - LINKS_FOR))
+                connection.execute(sa.delete(t.links).where(t.links.c.used < now - USED_LINK_RETENTION))
                 connection.execute(sa.insert(t.links).values(nonce=nonce, used=now))
         except IntegrityError:
             return False

@@ -16,7 +16,7 @@ from service.control.state.job import Generation, Phase
 from service.store import tables as t
 from service.store.rows import generation_from
 
-TO_WAIT = ("SUBMITTED", "RESUME", "DRAINING")
+QUEUEING_EVENTS = ("SUBMITTED", "RESUME", "DRAINING")
 """Event kinds that start a job's queueing time."""
 MAX_JOBS_MEASURED = 100
 """Number of most recent running jobs included in the mean goodput."""
@@ -47,7 +47,9 @@ def summarize(connection: Connection, now: datetime) -> Summary:
     """Compute the current aggregate metrics."""
     phases = connection.execute(sa.select(t.jobs.c.phase, sa.func.count()).group_by(t.jobs.c.phase))
     # Queueing time comes from events, because the job's row changes whenever free capacity does.
-    began = sa.select(sa.func.max(t.events.c.at)).where(t.events.c.job == t.jobs.c.id, t.events.c.kind.in_(TO_WAIT))
+    began = sa.select(sa.func.max(t.events.c.at)).where(
+        t.events.c.job == t.jobs.c.id, t.events.c.kind.in_(QUEUEING_EVENTS)
+    )
     waits = sa.select(sa.func.min(began.scalar_subquery())).where(
         t.jobs.c.phase == Phase.WAITING.value, ~t.jobs.c.desired_paused
     )
@@ -73,12 +75,12 @@ def summarize(connection: Connection, now: datetime) -> Summary:
 
 
 def _goodput(connection: Connection, now: datetime) -> float:
-    """Return the mean goodput of the jobs that train; 1 when none does."""
+    """Return the mean goodput of the running jobs, or 1 if there are none."""
     trains = sa.select(t.jobs.c.id).where(t.jobs.c.phase.in_([Phase.RUNNING.value, Phase.REGROUPING.value]))
     newest = trains.order_by(t.jobs.c.created.desc()).limit(MAX_JOBS_MEASURED)
     jobs: dict[str, list[Generation]] = {}
     wanted = sa.select(t.generations).where(t.generations.c.job.in_(newest)).order_by(t.generations.c.number)
     for row in connection.execute(wanted).mappings():
         jobs.setdefault(row["job"], []).append(generation_from(row))
-    told = [summarize_goodput(found, now).goodput for found in jobs.values()]
-    return fmean([value for value in told if value is not None] or [1.0])
+    ratios = [summarize_goodput(history, now).goodput for history in jobs.values()]
+    return fmean([value for value in ratios if value is not None] or [1.0])

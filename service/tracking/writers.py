@@ -33,13 +33,13 @@ def sanitize_name(name: str) -> str:
 
 def _sanitize_keys(texts: Mapping[str, str]) -> dict[str, str]:
     """Sanitize the keys for MLflow, and disambiguate any collisions."""
-    found: dict[str, str] = {}
+    sanitized: dict[str, str] = {}
     for name, text in texts.items():
         free = sanitize_name(name)
-        while free in found:
+        while free in sanitized:
             free += "_"
-        found[free] = text
-    return found
+        sanitized[free] = text
+    return sanitized
 
 
 def _experiment(client: mlflow.MlflowClient) -> str:
@@ -86,9 +86,9 @@ class MlflowRun:
     def __init__(self, server: str, job: Tracked) -> None:
         self._client = mlflow.MlflowClient(server)
         experiment = _experiment(self._client)
-        found = self._client.search_runs([experiment], f"tags.`muster.job` = '{job.id}'")
-        if found:
-            self._run = found[0].info.run_id
+        runs = self._client.search_runs([experiment], f"tags.`muster.job` = '{job.id}'")
+        if runs:
+            self._run = runs[0].info.run_id
         else:
             tags, began = {**_sanitize_keys(job.labels), "muster.job": job.id}, int(job.created.timestamp() * 1000)
             self._run = self._client.create_run(experiment, began, tags, run_name=job.name).info.run_id

@@ -17,18 +17,18 @@ LIMIT = 180.0
 
 
 class Stage(ABC):
-    """Where a cluster is tested: it can be left and joined again, and things on it can be broken."""
+    """A test environment for a cluster, which supports reconnecting and fault injection."""
 
     code: str
     storage: str
 
     @abstractmethod
     def join(self) -> Cluster:
-        """A new controller's view of the same hosts."""
+        """Connect to the same hosts as a new controller."""
 
     @abstractmethod
     def pass_time(self) -> None:
-        """Let a moment pass, where time does not pass by itself."""
+        """Advance simulated time. Real clusters need no action."""
 
     @abstractmethod
     def kill_rank(self, name: HostName) -> None:
@@ -40,10 +40,10 @@ class Stage(ABC):
 
     @abstractmethod
     def lose_node(self, node: str) -> None:
-        """End a node, not gracefully."""
+        """Kill a node without draining it."""
 
     def order(self, number: int, node: str, job: str = "j1", steps: int = 6) -> Order:
-        """An order for a host that trains a few steps."""
+        """Build a launch request for a host that trains a few steps."""
         work = Work(
             job=job,
             host=number,
@@ -71,7 +71,7 @@ def nodes(cluster: Cluster) -> list[str]:
 
 
 def sight(stage: Stage, cluster: Cluster, name: HostName, kind: type[HostSeen]) -> HostSeen:
-    """Wait until a host is seen in a way."""
+    """Wait until the observation of a host satisfies a condition."""
 
     def there() -> HostSeen | None:
         stage.pass_time()
@@ -113,7 +113,7 @@ def ended(stage: Stage, cluster: Cluster, name: HostName, node: str) -> Dead:
 
     found = eventually(there, LIMIT)
     assert found is not None
-    cluster.end(name, node)  # as one who looked before the end was seen
+    cluster.end(name, node)  # as a caller with a stale observation would
     stage.pass_time()
     after = cluster.observe(name.job).get(name.number)
     assert isinstance(after, Dead)
@@ -144,7 +144,7 @@ def check_launch_once_and_adopt(stage: Stage) -> None:
 
 
 def check_training_and_drain(stage: Stage) -> None:
-    """A plan is passed on and shown; news wakes; records are kept until acknowledged; a lower term is refused."""
+    """Plans are acknowledged, updates wake the waiter, records persist until confirmed, and old terms are refused."""
     cluster = stage.join()
     reports = launched(stage, cluster, 1, 2)
     names = [HostName("j1", 1), HostName("j1", 2)]
@@ -178,7 +178,7 @@ def check_training_and_drain(stage: Stage) -> None:
 
 
 def check_deaths(stage: Stage) -> None:
-    """A killed rank is its host's news; a killed host is dead but not swept until it has been ended."""
+    """A host reports its killed rank. A killed host is dead, but not cleaned up until it is terminated."""
     cluster = stage.join()
     launched(stage, cluster, 1, 2)
     first, second = HostName("j1", 1), HostName("j1", 2)
@@ -206,7 +206,7 @@ def check_deaths(stage: Stage) -> None:
 
 
 def check_node_loss(stage: Stage) -> None:
-    """A lost node takes its hosts with it, and says so."""
+    """The hosts of a lost node are reported as dead, with the node as the cause."""
     cluster = stage.join()
     lost, kept = nodes(cluster)[:2]
     cluster.launch(stage.order(1, lost))

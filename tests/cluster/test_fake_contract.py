@@ -47,9 +47,9 @@ def test_ranks_train_and_their_records_are_drained(stage: FakeStage) -> None:
     contract.check_training_and_drain(stage)
 
 
-def test_deaths_are_seen(stage: FakeStage) -> None:
+def test_rank_and_host_deaths_are_observed(stage: FakeStage) -> None:
     contract.check_deaths(stage)
 
 
-def test_a_lost_node_is_seen(stage: FakeStage) -> None:
+def test_node_loss_is_observed(stage: FakeStage) -> None:
     contract.check_node_loss(stage)

@@ -30,9 +30,9 @@ class RayStage(contract.Stage):
     def __init__(self, folder: Path) -> None:
         from ray.cluster_utils import Cluster as RayNodes
 
-        from service.cluster.node import start_nothing_else
+        from service.cluster.node import disable_optional_services
 
-        start_nothing_else()
+        disable_optional_services()
         Path("/tmp/ray").mkdir(exist_ok=True)
         config = {f"health_check_{name}": value for name, value in HEALTH.items()}
         self.folder = folder
@@ -86,7 +86,7 @@ class RayStage(contract.Stage):
 
 
 def patiently(start: Callable[[], Any]) -> Any:
-    """Start a node, again if need be: Ray gives it 30 s, which is too little beside two other suites."""
+    """Start a node with retries, because Ray's 30 s timeout is too short on a loaded machine."""
     before = set(psutil.Process().children(recursive=True))
     for _ in range(3):
         try:
@@ -143,9 +143,9 @@ def test_ranks_train_and_their_records_are_drained(stage: RayStage) -> None:
     contract.check_training_and_drain(stage)
 
 
-def test_deaths_are_seen(stage: RayStage) -> None:
+def test_rank_and_host_deaths_are_observed(stage: RayStage) -> None:
     contract.check_deaths(stage)
 
 
-def test_a_lost_node_is_seen(stage: RayStage) -> None:
+def test_node_loss_is_observed(stage: RayStage) -> None:
     contract.check_node_loss(stage)

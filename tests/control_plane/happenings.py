@@ -14,7 +14,7 @@ from workers.spec.model import Layout
 
 
 def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa: C901 - one small act after another
-    """What may happen between two turns, with weights."""
+    """Return the possible events between two reconciliations, with their weights."""
     random, world, wishes, pairs = run.random, run.world, RequestStore(run.engine), set[str]()
 
     def submit() -> None:
@@ -24,17 +24,17 @@ def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa
             world.bugs[job] = random.randint(0, 11)
         first = random.randint(1, 3)
         ranks = {"initial": first, "min": random.randint(1, first), "max": 4}
-        if random.random() < 0.3:  # in pairs, over which a layout may spread the state
+        if random.random() < 0.3:  # even rank counts, so that a layout can partition the state over pairs
             pairs.add(job)
             ranks = {"initial": 2, "min": 2, "max": 4}
         changes: dict[str, Any] = {}
-        if random.random() < 0.3:  # whole replicas of one rank or two, with or without a second holder of each part
+        if random.random() < 0.3:  # full replicas of one or two ranks, with or without redundancy
             layout = random.choice(({}, {"tensor": 2}, {"optimizer": 2}))
             each = 2 if layout else 1
             (pairs.add if layout else pairs.discard)(job)
             changes = {"redundancy": random.randint(0, 1), "layout": layout}
             ranks = {"initial": 2 * each, "min": random.choice((1, 2)) * each, "max": 4}
-            if layout and random.random() < 0.5:  # one rank makes do where there is no room for two
+            if layout and random.random() < 0.5:  # a degraded replica of one rank is allowed
                 changes["layout"], ranks["min"] = layout | {"min": 1}, 1
             if changes["redundancy"]:
                 world.redundant.add(job)

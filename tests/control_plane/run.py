@@ -46,12 +46,12 @@ SENTENCES = ((t.jobs, "reason"), (t.events, "text"), (t.generations, "why"), (t.
              (t.hosts, "leaves"), (t.nodes, "closed"), (t.cordons, "why"),
              (t.profiles, "said"))  # fmt: skip
 FIXED = {english for english, _ in reason.SENTENCES.values()}
-"""Words that are known by their English."""
+"""Messages that are recognized by their English text."""
 
 
 @cache
 def compiled() -> tuple[Dialect, dict[Any, Any]]:
-    """What all the engines of a process share, to compile each statement once: the cache's keys name the dialect."""
+    """Return the objects shared by all engines, so each statement compiles once. Cache keys include the dialect."""
     engine = open_engine("sqlite://", "OFF")
     engine.connect().close()
     return engine.dialect, {}
@@ -65,7 +65,7 @@ def connect(path: Path) -> Engine:
 
 
 class Crash(BaseException):
-    """The controller is killed here; not an Exception, since nothing may catch it."""
+    """A simulated controller crash. It is not an Exception, so that error handlers cannot catch it."""
 
 
 class Broken(AssertionError):
@@ -74,13 +74,13 @@ class Broken(AssertionError):
 
 @dataclass
 class Fuse:
-    """Counts calls, and burns at a chosen one, before or after it."""
+    """Counts calls, and raises Crash before or after a selected one."""
 
     left: int | None = None
     is_after: bool = False
 
     def wrap(self, target: Any) -> Any:
-        """The same object, each of whose calls may be the controller's last."""
+        """Wrap an object so that any of its calls can crash the controller."""
         return _Wrapped(target, self)
 
     def around(self, call: Callable[[], Any]) -> Any:
@@ -108,7 +108,7 @@ class _Wrapped:
 
 
 class AtOnce(Executor):
-    """Does in the foreground what else a thread does, so that a schedule is the same each time."""
+    """An executor that runs tasks synchronously, which makes schedules deterministic."""
 
     def submit(self, act: Callable[..., Any], /, *args: Any, **options: Any) -> Future[Any]:
         """See Executor.submit."""
@@ -122,7 +122,7 @@ class AtOnce(Executor):
 
 @dataclass
 class Controller:
-    """One life of the controller: fresh connections, a fresh view of the cluster."""
+    """One controller process, with its own connections and view of the cluster."""
 
     engine: Engine
     bulk: Engine
@@ -138,7 +138,7 @@ class Controller:
 
 @dataclass
 class Run:
-    """One schedule: a world, a database, and what was seen so far."""
+    """One simulated schedule: a fake cluster, a database and the observations so far."""
 
     folder: Path
     random: Random
@@ -153,7 +153,7 @@ class Run:
     looked: Any = None
 
     def __post_init__(self) -> None:
-        log_to_stderr("controller")  # as the real one: tracebacks for people's eyes take seconds each
+        log_to_stderr("controller")  # as in production: pretty-printed tracebacks take seconds each
         storage = FolderStorage(self.folder / "storage")
         self.world = World(storage, self.random, {"a": 2.0, "b": 2.0})
         self.engine = connect(self.folder / "muster.db")
@@ -179,7 +179,7 @@ class Run:
         return Controller(engine, bulk, cluster, reconciler, fuse)
 
     def turn(self) -> None:
-        """One turn of the loop; a crash ends this controller, and the next turn begins another."""
+        """Run one loop iteration. After a crash, the next iteration starts a new controller."""
         if self.controller is None:
             try:
                 self.controller = self.begin()
@@ -197,7 +197,7 @@ class Run:
         self.check()
 
     def wake_sleeper(self) -> None:
-        """A stopped controller resumes after its term: nothing it does may count."""
+        """Resume a deposed controller, whose actions must have no effect."""
         if self.sleeper is None:
             return
         before = self.rows()
@@ -209,12 +209,12 @@ class Run:
         self.sleeper = None
 
     def rows(self) -> list[Any]:
-        """All rows of the truth."""
+        """Return all rows of the main database."""
         with reading(self.engine) as connection:
             return [tuple(map(tuple, connection.execute(sa.select(table)))) for table in t.metadata.sorted_tables]
 
     def check(self) -> None:
-        """The invariants, read by SQL."""
+        """Check the invariants with SQL queries."""
         with reading(self.engine) as connection:
             for row in connection.execute(sa.select(t.jobs)).mappings():
                 self._check_job(row)
@@ -266,7 +266,7 @@ class Run:
             )
 
     def trains(self, job: str) -> int:
-        """How many ranks of a job train together, with nothing else planned, as far as the controller knows."""
+        """Return the job's rank count according to the controller, if it is training with no change planned."""
         with reading(self.engine) as connection:
             wanted = sa.select(t.generations.c.hosts, t.generations.c.state)
             open_ones = connection.execute(wanted.where(t.generations.c.job == job, t.generations.c.state != "ENDED"))
@@ -277,11 +277,11 @@ class Run:
         return len(hosts) if all(host.is_well and host.rank.state == "training" for host in hosts) else 0
 
     def lose_node_of(self, name: HostName) -> None:
-        """The node of a host goes, with all its processes."""
+        """Kill the node of a host, with all its processes."""
         self.world.lose_node(self.world.hosts[name].order.node)
 
     def check_in_place(self, job: str) -> None:
-        """The job started once, and has gone on in place since."""
+        """Check that the job started once and has never restarted."""
         with reading(self.engine) as connection:
             anew = connection.scalars(
                 sa.select(t.generations.c.why).where(
@@ -291,7 +291,7 @@ class Run:
         _hold(not anew, f"{job} started again from a checkpoint: {anew}")
 
     def settle(self) -> None:
-        """Once nothing more goes wrong, every job comes to its end, and then all is quiet."""
+        """Stop injecting faults, and check that every job ends and the controller becomes idle."""
         self.world.return_nodes()
         self.world.is_away = False
         for job in self.jobs:
@@ -323,7 +323,7 @@ class Run:
         self.check_sentences()
 
     def check_sentences(self) -> None:
-        """Whatever was said has its parts, and so its sentence in each language."""
+        """Check that every message has a code and arguments, and can therefore be translated."""
         with reading(self.engine) as connection:
             for table, text in SENTENCES:
                 bare = sa.select(table.c[text]).where(table.c[text] != "", table.c[f"{text}_parts"].is_(None))
@@ -348,7 +348,7 @@ class Run:
         _hold(not found, f"said: {found}")
 
     def check_redone(self) -> None:
-        """A step is committed twice only if ranks were started anew in between: in place nothing is redone."""
+        """Check that a step is committed twice only across a restart, never across a regroup."""
         with reading(self.engine) as connection:
             rows = connection.execute(
                 sa.select(t.generations.c.job, t.generations.c.number, t.generations.c.is_in_place)

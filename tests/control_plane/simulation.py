@@ -29,7 +29,7 @@ MAX_TURNS = 20
 
 
 def run_schedule(folder: Path, seed: int, schedule: Callable[[Run], None] | None = None) -> list[str]:
-    """Run one schedule; Broken, with what happened, when an invariant does not hold."""
+    """Run one schedule. Raises Broken with the event history if an invariant is violated."""
     run = Run(folder, Random(seed))
     try:
         (schedule or anything)(run)
@@ -46,7 +46,7 @@ def run_schedule(folder: Path, seed: int, schedule: Callable[[Run], None] | None
 
 
 def anything(run: Run) -> None:
-    """Let happen what may, in any order."""
+    """Apply random events in any order."""
     options = happenings(run)
     options[0][2]()
     for _ in range(run.random.randint(5, MAX_TURNS)):
@@ -57,11 +57,11 @@ def anything(run: Run) -> None:
 
 
 def lone_losses(run: Run) -> None:
-    """Take one rank or one node at a time from a job with redundancy: it never starts again from a checkpoint."""
+    """Remove one rank or node at a time from a job with redundancy, which must never restart from a checkpoint."""
     layout = run.random.choice(({}, {"tensor": 2}, {"optimizer": 2}))
     each = 2 if layout else 1
     ranks = {"initial": 2 * each, "min": each, "max": 4}
-    # All would fit on the first; without any one of them the others have room for two holders of each part.
+    # The job fits on the first node. After any one node loss, the rest can hold each partition twice.
     run.world.nodes = {
         name: Node(name, f"node-{name}", {"CPU": cpus}) for name, cpus in {"a": 6, "b": 3, "c": 3}.items()
     }
@@ -84,7 +84,7 @@ def lone_losses(run: Run) -> None:
 
 
 def leftovers(run: Run) -> None:
-    """Take nodes from a job and give them back: what is left of a replica trains on, or waits for the rest."""
+    """Remove and restore nodes. The survivors of a replica must train degraded or wait for replacements."""
     layout = run.random.choice(({"tensor": 2}, {"tensor": 2, "stages": 2}))
     ranks = 4 if len(layout) == 1 else 8
     run.world.nodes = {name: Node(name, f"node-{name}", {"CPU": 1}) for name in "abcdefgh"[:ranks]}
@@ -108,7 +108,7 @@ def leftovers(run: Run) -> None:
 
 
 def choosing(run: Run) -> None:
-    """Let Muster choose the layout while nodes and wishes for other numbers of ranks come and go."""
+    """Run `layout: auto` while nodes and requested rank counts change."""
     run.world.nodes = {name: Node(name, f"node-{name}", {"CPU": 1}) for name in "abcdef"}
     run.jobs.append("j0")
     changes = {"layout": "auto", "shards": 6, "ranks": {"initial": 4, "max": 6}, "steps": 120}
@@ -135,7 +135,7 @@ def choosing(run: Run) -> None:
 
 
 def _pass(run: Run) -> None:
-    """Let a moment pass, and the controller have a turn."""
+    """Advance time and run one controller iteration."""
     run.world.advance()
     run.now += timedelta(seconds=run.random.choice((0.05, 0.3, 1.1, 3.0)))
     run.turn()
@@ -143,7 +143,7 @@ def _pass(run: Run) -> None:
 
 @contextmanager
 def databases() -> Iterator[Path]:
-    """Empty databases in a folder, in memory where there is some to use as one."""
+    """Create empty databases in a folder, on a memory file system if there is one."""
     base = "/dev/shm" if Path("/dev/shm").is_dir() else None
     with tempfile.TemporaryDirectory(prefix="muster-sim-", dir=base) as name:
         put_files(Path(name))
@@ -169,14 +169,14 @@ def _one(seed: int) -> str | None:
 
 
 def run_many(first: int, count: int) -> list[str]:
-    """Run schedules, one process per core; return what broke."""
+    """Run schedules with one process per core, and return the failures."""
     with multiprocessing.get_context("spawn").Pool(os.cpu_count()) as pool:
         seeds = range(first, first + count)
         return [text for text in pool.imap_unordered(_one, seeds, chunksize=5) if text is not None]
 
 
 def main() -> int:
-    """Process entry."""
+    """Run the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--schedules", type=int, default=1000)
     parser.add_argument("--first", type=int, default=0)

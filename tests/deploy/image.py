@@ -57,7 +57,7 @@ class Image:
 
 
 def bring_packages(lock: str, place: Path) -> None:
-    """Give an environment what a lock names and nothing else, by links to the tests' own: no copy of 3 GB."""
+    """Populate an environment with exactly the locked packages, as links to the test environment's 3 GB."""
     for name, version in re.findall(r"^([\w.-]+)(?:\[\w,]+)?==(\S+)", lock, re.MULTILINE):
         found = distribution(name)
         assert found.version == version, f"{name} is {found.version} here, and {version} in the lock"
@@ -75,9 +75,9 @@ class Containers:
     image: Image
     folder: Path
     database: str
-    """What stands for the PostgreSQL of docker-compose.yml."""
+    """The database that replaces the PostgreSQL container."""
     names: tuple[str, ...]
-    """Further names by which the API is called."""
+    """Additional host names of the API."""
     running: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
     @property
@@ -85,7 +85,7 @@ class Containers:
         return self.folder / "home"
 
     def configure(self) -> None:
-        """What must end well before anything else starts."""
+        """Run the `configure` service, which must succeed before the others start."""
         words: list[str] = compose()["configure"]["command"]
         words = [f"--database={self.database}" if word.startswith("--database=") else word for word in words]
         words += [f"--name={name}" for name in self.names]
@@ -100,14 +100,14 @@ class Containers:
         (self.home / "storage").mkdir(exist_ok=True)
         for shared in SHARED:
             (machine / shared).symlink_to(self.home / shared)
-        # The same path means another folder on another machine; here the path must differ.
+        # Each real machine has its own folder at this path, so the emulated ones need distinct paths.
         known = json.loads((self.home / "settings.json").read_text())
         (machine / "settings.json").write_text(json.dumps(known | {"home": str(machine)}))
         log = self.folder / f"{name}.log"
         self.running[name] = self.image.start(name, machine, compose()[service]["command"], log)
 
     def down(self) -> None:
-        """End all, Ray's head last."""
+        """Stop all containers, the Ray head last."""
         for process in reversed(self.running.values()):
             process.send_signal(signal.SIGTERM)
             process.wait(60)

@@ -26,12 +26,12 @@ with Client("http://muster", "token") as client:
     reveal_type(client.rows("j1", "events")[0]["text"])
 """
 PLAIN = "[mypy]\n[mypy-httpx.*,numpy.*]\nfollow_imports = skip\n"
-"""Without the types of large libraries, which are not asked for here."""
+"""Skips the types of large libraries, which this test does not check."""
 
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The Python of an environment with what the wheel holds; its libraries are those of the tests."""
+    """Return the Python of an environment with the wheel's contents and the test environment's libraries."""
     folder = tmp_path_factory.mktemp("environment")
     venv.create(folder, symlinks=True)
     (place,) = folder.glob("lib/*/site-packages")

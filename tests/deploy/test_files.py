@@ -20,7 +20,7 @@ def manifests() -> list[Any]:
 
 
 def commands(value: Any) -> list[list[str]]:
-    """Every command of Muster in a tree of manifests, without the program and its number of CPUs."""
+    """Return every Muster command in the manifests, without the executable and `--cpus`."""
     if isinstance(value, list):
         return [found for item in value for found in commands(item)]
     if not isinstance(value, dict):
@@ -32,8 +32,8 @@ def commands(value: Any) -> list[list[str]]:
 
 
 @pytest.mark.slow
-def test_compose_takes_its_file() -> None:
-    """`docker compose config`, or Debian's docker-compose of the same words: neither needs an engine."""
+def test_compose_file_is_valid() -> None:
+    """Uses `docker compose config` or Debian's docker-compose. Neither needs a Docker engine."""
     has_plugin = (
         shutil.which("docker") and subprocess.run(["docker", "compose", "version"], capture_output=True).returncode == 0
     )
@@ -45,15 +45,15 @@ def test_compose_takes_its_file() -> None:
 
 
 @pytest.mark.slow
-def test_prometheus_takes_its_files() -> None:
+def test_prometheus_files_are_valid() -> None:
     checks = ["check config --syntax-only prometheus.yml", "check rules alerts.yml", "test rules alerts_test.yml"]
     for words in checks:
         done = subprocess.run(["promtool", *words.split()], cwd=DEPLOY, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_kubernetes_takes_its_file() -> None:
-    """All but the custom resource's own few fields, of which no package has the schema; its pods are plain ones."""
+def test_kubernetes_manifests_are_valid() -> None:
+    """No package has the RayCluster schema, so only its pod templates are validated."""
     for manifest in manifests():
         if manifest["kind"] != "RayCluster":
             kubernetes_validate.validate(manifest, "1.33", strict=True)
@@ -63,14 +63,14 @@ def test_kubernetes_takes_its_file() -> None:
             kubernetes_validate.validate(template, "1.33", strict=True)
 
 
-def test_kubernetes_runs_what_compose_runs() -> None:
-    """The commands of docker-compose.yml are run by a test; these must be the same ones."""
+def test_kubernetes_commands_match_compose() -> None:
+    """Another test runs the commands of docker-compose.yml, which then also covers the Kubernetes ones."""
     served = [words for words in commands(manifests()) if words[0] == "serve"]
     assert len(served) == 4
     assert all(words in commands(compose()) for words in served)
 
 
-def test_grafana_finds_its_dashboard_and_its_source() -> None:
+def test_grafana_dashboard_and_data_source_are_provisioned() -> None:
     sources = yaml.safe_load((DEPLOY / "grafana/datasources/prometheus.yml").read_text())["datasources"]
     asked = json.loads((DEPLOY / "grafana.json").read_text())["templating"]["list"][0]["query"]
     assert [source["type"] for source in sources] == [asked]

@@ -1,6 +1,6 @@
 """The full service lifecycle on an unusually configured machine with only a loopback interface.
 
-test_outside.py runs `python -m tests.e2e.awkward HOME`, which prints the outcome as JSON.
+test_network_isolation.py runs `python -m tests.e2e.awkward HOME`, which prints the outcome as JSON.
 """
 
 import json
@@ -24,9 +24,9 @@ from workers.host.process import marked
 TAKEN = 10001
 """The port that Ray's client server always takes."""
 PAUSE = 3.5
-"""Seconds for which the raylet stands still: a laptop that swaps does that."""
+"""Seconds for which the raylet is suspended, as on a swapping laptop."""
 ROOM = 3 << 30
-"""Bytes more than now that Ray lets processes take before it ends one."""
+"""Additional bytes that processes may allocate before Ray kills one."""
 EAT = "import sys; kept = bytearray(int(sys.argv[1])); kept[::4096] = bytes(len(kept[::4096])); input()"
 
 
@@ -76,7 +76,7 @@ def pause_raylet(home: Path) -> None:
     raylet.send_signal(signal.SIGSTOP)
     time.sleep(PAUSE)
     raylet.send_signal(signal.SIGCONT)
-    time.sleep(PAUSE)  # a death that was decided meanwhile would show
+    time.sleep(PAUSE)  # time for a node death during the pause to become visible
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from tests.service_fixture import Muster, cli, leftovers, shared_memory
 
 @pytest.fixture(scope="package")
 def muster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Muster]:
-    """A running Muster with six places for ranks; nothing may be left when it goes down."""
+    """Start Muster with capacity for six ranks, and check that its shutdown leaves nothing behind."""
     home: Path = tmp_path_factory.mktemp("home") / "m"
     shared = shared_memory()
     # Nothing answers there until a test starts it.

@@ -22,11 +22,11 @@ from workers.wire.activity import Activity, read_activity
 
 Json = dict[str, Any]
 ONE: Json = {"initial": 1, "min": 1, "max": 1}
-"""Ranks of a job of which the test needs no second one: each takes seconds of the CPU to start."""
+"""A single rank, for tests that need no more. Each rank takes seconds of CPU time to start."""
 
 
 def undisturbed(code: Path, **changes: Any) -> Json:
-    """What one rank alone makes of the program, without any service; made once for all tests that ask."""
+    """Return the result of a local single-rank baseline run, cached across tests."""
     changes.pop("pace_ms", None)  # it only adds sleeps
     return _undisturbed(code, json.dumps(changes, sort_keys=True))
 
@@ -39,16 +39,17 @@ def _undisturbed(code: Path, changes: str) -> Json:
 
 
 def held(folder: Path, pause: float = 0.05) -> Json:
-    """Parameters of a program that is slow until the test lets it go: starts may take long, and the end need not.
+    """Return the parameters of a program that runs slowly until the test releases it.
 
-    `pause`: the seconds for each sample until then. Steps that a test does not need only cost time once it is let go.
+    This allows for slow rank startups without a slow finish. `pause` is the delay per sample until the release, in
+    seconds. The remaining steps cost time only after the release.
     """
     (folder / "held").touch()
     return {"fault": "held", "folder": str(folder), "pause": pause}
 
 
 def kill_in(muster: Muster, job: str, phase: Activity, step: int) -> int:
-    """SIGKILL the first rank that is seen in a phase of a step (or of a later one); return its host."""
+    """SIGKILL the first rank seen in the given activity, at or after a step. Return its host."""
     eventually(lambda: muster.client.job(job)["phase"] == "RUNNING" and muster.client.rows(job, "ranks"), 180)
     scratch = load_settings(muster.home).scratch
     pids = {row["host"]: row["pid"] for row in muster.client.rows(job, "ranks")}
@@ -57,7 +58,7 @@ def kill_in(muster: Muster, job: str, phase: Activity, step: int) -> int:
     def one_is_killed() -> bool:
         seen = {host: read_activity(folder_of(scratch, job, host) / "phase") for host in pids}
         if max(at for _, at in seen.values()) < step - 1:
-            time.sleep(0.05)  # what looks without a pause takes a core from the ranks
+            time.sleep(0.05)  # busy polling takes a core from the ranks
         for host, (now, at) in seen.items():
             if now is phase and at >= step:
                 os.kill(pids[host], signal.SIGKILL)
@@ -70,14 +71,14 @@ def kill_in(muster: Muster, job: str, phase: Activity, step: int) -> int:
 
 
 def spin(is_true: Callable[[], bool], limit: float) -> None:
-    """Look without a pause: phases last milliseconds."""
+    """Busy-poll, because activities last only milliseconds."""
     until = time.monotonic() + limit
     while not is_true():
         assert time.monotonic() < until, "the phase was never seen"
 
 
 def lived(muster: Muster, job: str) -> list[Json]:
-    """The generations that trained; others were planned and came to nothing."""
+    """Return the generations that trained, without those that were only planned."""
     return [row for row in muster.client.rows(job, "generations") if row["live_at"] is not None]
 
 
@@ -107,7 +108,7 @@ def wait_ranks(muster: Muster, job: str, ranks: int) -> None:
 
 @contextmanager
 def closed(muster: Muster) -> Iterator[None]:
-    """Let no new rank start meanwhile. The node is open for the next test, however this one ends."""
+    """Cordon the node for the duration of the block, and uncordon it even if the test fails."""
     [node] = muster.client.nodes()
     muster.client.wish_node(node["id"], "cordon")
     try:
@@ -117,5 +118,5 @@ def closed(muster: Muster) -> Iterator[None]:
 
 
 def wait_gone(muster: Muster, job: str, host: int) -> None:
-    """Wait until a host's rank is none of the job's ranks any more."""
+    """Wait until a host's rank has left the job."""
     eventually(lambda: host not in [row["host"] for row in muster.client.rows(job, "ranks")], 60)

@@ -40,7 +40,7 @@ def served(folder: Path) -> Iterator[tuple[Bench, str]]:
 
 @contextmanager
 def chromium() -> Iterator[Browser]:
-    """Debian's Chromium, for which `served`'s name leads to this machine."""
+    """Launch Debian's Chromium, with `NAME` resolved to this machine."""
     path = shutil.which("chromium")
     assert path is not None, "`make test` installs deploy/apt.txt"
     with sync_playwright() as playwright:

@@ -16,8 +16,8 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 
 @pytest.mark.endurance
 @pytest.mark.parametrize("execution", ["graph", "blocks"])
-def test_ranks_stop_sharing_cells_where_that_makes_them_slow(muster: Muster, execution: str) -> None:
-    """Two ranks that share the parts of tiny cells spend their time on adding."""
+def test_auto_layout_drops_slow_tensor_parallelism(muster: Muster, execution: str) -> None:
+    """With tiny cells, two tensor-parallel ranks spend most of their time in all-reduces."""
     long = {"epochs": None, "steps": 5000, "execution": execution}
     job = muster.submit(SPREAD, **long, ranks={"initial": 2}, layout={"choice": "auto", "tensor": 2}, pace_ms=5)
     wait_step(muster, job, 1)
@@ -39,7 +39,7 @@ def test_ranks_stop_sharing_cells_where_that_makes_them_slow(muster: Muster, exe
     muster.client.cancel(job)
 
 
-def test_a_plan_is_a_job_that_measures_and_trains_nothing(muster: Muster) -> None:
+def test_planning_job_profiles_without_training(muster: Muster) -> None:
     job = muster.submit(SPREAD, goal="plan", ranks={"initial": 4}, layout={"tensor": 2})
     ended = muster.client.wait(job, 120)
     assert (ended["phase"], ended["step"], len(lived(muster, job))) == ("SUCCEEDED", 0, 0), ended["reason"]

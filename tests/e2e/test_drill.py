@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 
 
 @pytest.mark.endurance
-def test_a_drill_reports_each_fault_and_ends_with_the_weights_of_an_undisturbed_twin(muster: Muster) -> None:
+def test_drill_reports_each_fault_and_matches_the_baseline_weights(muster: Muster) -> None:
     ranks = {"initial": 2, "min": 1, "max": 2}
     job = muster.submit(pace_ms=150, epochs=None, steps=300, ranks=ranks, budgets={"RANK_CRASH": 0, "HANG": 0})
     wait_step(muster, job, 10)
@@ -30,7 +30,7 @@ def test_a_drill_reports_each_fault_and_ends_with_the_weights_of_an_undisturbed_
     assert shown.returncode == 3, "nothing is struck that has ended"
 
 
-def test_a_drill_that_nothing_could_live_through_is_refused(muster: Muster) -> None:
+def test_unsurvivable_drill_is_refused(muster: Muster) -> None:
     job = muster.submit(ranks=ONE, pace_ms=40, epochs=200)
     eventually(lambda: muster.client.job(job)["phase"] == "RUNNING", 60)
     refused = cli(muster.home, "drill", job, "--faults", "node")

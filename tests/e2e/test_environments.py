@@ -37,7 +37,7 @@ build-backend = "setuptools.build_meta"
 """
 
 
-def test_equal_versions_give_equal_weights_and_a_library_may_lie_in_the_folder(muster: Muster, tmp_path: Path) -> None:
+def test_equal_versions_give_equal_weights_with_a_local_library(muster: Muster, tmp_path: Path) -> None:
     code = with_requirements(tmp_path, f"{OWN}-e ./tools\n")
     (code / "tools").mkdir()
     (code / "tools" / "pyproject.toml").write_text(LIBRARY)
@@ -51,7 +51,7 @@ def test_equal_versions_give_equal_weights_and_a_library_may_lie_in_the_folder(m
     assert {name: ended["result"][name] for name in alone} == alone
 
 
-def test_requirements_that_cannot_be_installed_are_told(muster: Muster, tmp_path: Path) -> None:
+def test_uninstallable_requirements_are_reported(muster: Muster, tmp_path: Path) -> None:
     code = with_requirements(tmp_path, "mindspore>99\n")
     ended = muster.client.wait(muster.submit(code, ranks=ONE, python="requirements.txt"), 200)
     assert ended["phase"] == "FAILED"
@@ -84,7 +84,7 @@ def test_index_outage_is_retried_and_import_error_is_not(muster, tmp_path):
 
 
 @pytest.mark.endurance
-def test_a_job_is_told_which_version_has_changed_since_its_checkpoint(muster: Muster, tmp_path: Path) -> None:
+def test_version_change_since_the_checkpoint_is_reported(muster: Muster, tmp_path: Path) -> None:
     code = with_requirements(tmp_path, OWN)
     job = muster.submit(code, ranks=ONE, python="requirements.txt", params=held(tmp_path))
     wait_step(muster, job, 1)

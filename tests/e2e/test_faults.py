@@ -20,7 +20,7 @@ from workers.host.process import marked
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 
 FULL = 12.0
-"""Seconds for which the disk takes nothing: longer than a save is tried without a word."""
+"""Seconds for which the disk is full: longer than a save is retried without an event."""
 TWO = {"initial": 2, "min": 1, "max": 2}
 
 
@@ -29,10 +29,10 @@ def told(muster: Muster, job: str, kind: str) -> list[str]:
 
 
 @needs_root
-def test_a_full_disk_is_waited_out_and_costs_no_step(muster: Muster) -> None:
+def test_full_disk_loses_no_step(muster: Muster) -> None:
     job = muster.submit(epochs=20, pace_ms=20, ranks=TWO)
     wait_step(muster, job, 15)
-    # Over the job's folder lies a small disk, which hides what was saved, and takes nothing more.
+    # Mount a small, full file system over the job's folder. It also hides the earlier checkpoints.
     place = load_settings(muster.home).storage / "jobs" / job
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4k", "none", place], check=True)
     try:
@@ -52,7 +52,7 @@ def test_a_full_disk_is_waited_out_and_costs_no_step(muster: Muster) -> None:
     assert {name: ended["result"][name] for name in alone} == alone
 
 
-def test_a_flood_of_output_is_cut_and_holds_nobody_up(muster: Muster) -> None:
+def test_excessive_output_is_truncated_without_blocking(muster: Muster) -> None:
     job = muster.submit(params={"fault": "flood"}, ranks=ONE, epochs=3)
     ended = muster.client.wait(job, 120)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
@@ -60,7 +60,7 @@ def test_a_flood_of_output_is_cut_and_holds_nobody_up(muster: Muster) -> None:
     assert lines, "and where something is missing it says so"
 
 
-def test_a_newcomer_that_sees_other_data_is_refused(muster: Muster, tmp_path: Path) -> None:
+def test_joining_rank_with_different_data_is_refused(muster: Muster, tmp_path: Path) -> None:
     ranks = {"initial": 1, "min": 1, "max": 2}
     job = muster.submit(
         params={"fault": "changing", "folder": str(tmp_path)}, ranks=ranks, shards=4, pace_ms=50, epochs=600
@@ -75,7 +75,7 @@ def test_a_newcomer_that_sees_other_data_is_refused(muster: Muster, tmp_path: Pa
 
 
 @pytest.mark.endurance
-def test_a_database_that_a_backup_locks_is_waited_for(muster: Muster) -> None:
+def test_database_lock_is_tolerated(muster: Muster) -> None:
     job = muster.submit(ranks=ONE, epochs=40, pace_ms=20)
     wait_step(muster, job, 10)
     with closing(sqlite3.connect(load_settings(muster.home).home / "muster.db", isolation_level=None)) as backup:
@@ -90,7 +90,7 @@ def test_a_database_that_a_backup_locks_is_waited_for(muster: Muster) -> None:
 
 
 @pytest.mark.endurance
-def test_a_controller_that_hangs_is_ended_and_the_next_one_goes_on(muster: Muster) -> None:
+def test_hung_controller_is_replaced(muster: Muster) -> None:
     job = muster.submit(epochs=3000, pace_ms=20, ranks=TWO)
     wait_step(muster, job, 10)
     (stopped,) = muster.processes("controller")
@@ -103,9 +103,9 @@ def test_a_controller_that_hangs_is_ended_and_the_next_one_goes_on(muster: Muste
     muster.client.wait(job, 60)
 
 
-def test_the_api_answers_while_ray_is_dead_and_the_job_goes_on_from_where_it_saved(muster: Muster) -> None:
+def test_api_responds_during_a_ray_outage_and_the_job_resumes(muster: Muster) -> None:
     job = muster.submit(epochs=40, pace_ms=50, ranks=TWO)
-    wait_step(muster, job, 38)  # the save of step 30 is through
+    wait_step(muster, job, 38)  # the save of step 30 is complete
     mark = service_mark(muster.home)
     (head,) = [item for item in marked(mark, name=SERVICE) if item.name() == "gcs_server"]
     head.kill()

@@ -94,14 +94,14 @@ def press(page: Page, name: str) -> None:
 
 
 def stored(page: Page, bench: Bench) -> Json:
-    """The spec of the job to whose page the browser was sent."""
+    """Return the spec of the job whose page the browser was redirected to."""
     page.wait_for_url(re.compile("/jobs/"))
     found: Json = bench.user.get(f"/v1/jobs/{page.url.rpartition('/')[2]}").json()["spec"]
     return found
 
 
 def test_the_example_is_submitted_with_one_click(page: Page, site: tuple[Bench, str]) -> None:
-    """The first test: none of the others has made a job yet."""
+    """Must run first, while there are no jobs."""
     press(page, "Train the example (digits)")
     assert stored(page, site[0])["name"] == "digits"
 
@@ -197,7 +197,7 @@ def test_values_are_added_and_removed_by_keyboard(page: Page, site: tuple[Bench,
     assert (spec["steps"], spec["epochs"], spec["track"]) == (12, None, ["tensorboard"])
 
 
-def test_a_script_takes_the_place_of_a_program(page: Page, site: tuple[Bench, str], tmp_path: Path) -> None:
+def test_script_replaces_the_program_field(page: Page, site: tuple[Bench, str], tmp_path: Path) -> None:
     code = tmp_path / "mine"
     code.mkdir()
     (code / "train.py").write_text("print(1)\n")
@@ -217,7 +217,7 @@ def test_a_script_takes_the_place_of_a_program(page: Page, site: tuple[Bench, st
     assert stored(page, site[0])["script"] == ["train.py", "--rate", "0.1"]
 
 
-def test_a_job_runs_again_with_another_value_and_the_same_code(page: Page, site: tuple[Bench, str]) -> None:
+def test_job_is_resubmitted_with_a_changed_value(page: Page, site: tuple[Bench, str]) -> None:
     bench, url = site
     first = bench.submit(params={"rate": 100.0, "depth": 3}).json()["id"]
     jobs = bench.lead().jobs
@@ -252,7 +252,7 @@ def test_switching_language_warns_about_unsaved_input(page: Page) -> None:
     page.context.clear_cookies(name="lang")
 
 
-def test_a_comparison_shows_the_weights_and_no_field_that_is_not_set(page: Page, site: tuple[Bench, str]) -> None:
+def test_comparison_shows_weights_and_omits_unset_fields(page: Page, site: tuple[Bench, str]) -> None:
     bench, url = site
     params = {f"a_long_name_{number}": number for number in range(8)}
     one, other = (
@@ -267,9 +267,7 @@ def test_a_comparison_shows_the_weights_and_no_field_that_is_not_set(page: Page,
     assert shown == ["–", "3"]
 
 
-def test_a_folder_that_is_too_large_leaves_out_what_git_ignores_or_names_its_largest_files(
-    page: Page, tmp_path: Path
-) -> None:
+def test_oversized_folder_applies_gitignore_or_lists_its_largest_files(page: Page, tmp_path: Path) -> None:
     code = folder(tmp_path / "mixed")
     with (code / "images.py").open("wb") as file:
         os.truncate(file.fileno(), bundle.MAX_BYTES)
@@ -285,7 +283,7 @@ def test_a_folder_that_is_too_large_leaves_out_what_git_ignores_or_names_its_lar
     expect(page.locator("#answer")).to_contain_text("The job is valid")
 
 
-def test_a_check_waits_for_the_job_file_of_the_folder_that_was_just_chosen(page: Page, tmp_path: Path) -> None:
+def test_validation_waits_for_the_job_file_to_load(page: Page, tmp_path: Path) -> None:
     held: list[Route] = []
     page.route("**/v1/yaml", held.append)
     with page.expect_request("**/v1/yaml"):

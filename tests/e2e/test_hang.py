@@ -22,7 +22,7 @@ THREE: Json = {"initial": 3, "min": 1, "max": 3}
 
 
 def freeze(muster: Muster, job: str, *ranks: int) -> None:
-    """Stop some ranks, and wait until others are in their places."""
+    """Send SIGSTOP to some ranks, and wait until they are replaced."""
     before = muster.client.rows(job, "ranks")
     for rank in ranks:
         os.kill(before[rank]["pid"], signal.SIGSTOP)
@@ -87,7 +87,7 @@ def test_a_rank_that_hangs_in_a_save_is_replaced(muster: Muster, tmp_path: Path)
 
 
 @pytest.mark.endurance
-def test_nobody_is_blamed_when_all_wait_for_the_same(muster: Muster, tmp_path: Path) -> None:
+def test_shared_stall_is_not_a_rank_hang(muster: Muster, tmp_path: Path) -> None:
     params = {"fault": "storage", "folder": str(tmp_path)}
     job = muster.submit(params=params, ranks=TWO, shards=2, epochs=10, limits={"step": 4}, pace_ms=100)
     wait_step(muster, job, 10)
@@ -96,7 +96,7 @@ def test_nobody_is_blamed_when_all_wait_for_the_same(muster: Muster, tmp_path: P
     seen = max(read_activity(page)[1] for page in pages)
 
     def have_both_begun() -> bool:
-        """Both have just fetched their only shard of a new step, and so will ask for the next one at the same time."""
+        """Return whether both ranks have just fetched a new step's micro-batch, and so will fetch the next together."""
         (one, at), (other, too) = (read_activity(page) for page in pages)
         return one is other is Activity.COMPUTE and at == too > seen
 
@@ -110,7 +110,7 @@ def test_nobody_is_blamed_when_all_wait_for_the_same(muster: Muster, tmp_path: P
 
 
 @pytest.mark.endurance
-def test_an_evaluation_far_longer_than_a_step_may_be_is_no_hang(muster: Muster) -> None:
+def test_long_evaluation_is_not_a_hang(muster: Muster) -> None:
     job = muster.submit(params={"fault": "long"}, epochs=2, evaluate_every=4, limits={"step": 2})
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
@@ -118,8 +118,8 @@ def test_an_evaluation_far_longer_than_a_step_may_be_is_no_hang(muster: Muster) 
 
 
 @pytest.mark.endurance
-def test_a_rank_that_dies_behind_a_silent_host_is_missed(muster: Muster) -> None:
-    """Nobody is left to say so: no peer, and a host that is stopped."""
+def test_rank_death_behind_an_unresponsive_host_is_detected(muster: Muster) -> None:
+    """The rank has no peer and its host is stopped, so neither can report the death."""
     job = muster.submit(pace_ms=40, epochs=None, steps=200, ranks={"initial": 1, "min": 1, "max": 1})
     wait_step(muster, job, 25)
     (row,) = muster.client.rows(job, "ranks")
@@ -133,8 +133,8 @@ def test_a_rank_that_dies_behind_a_silent_host_is_missed(muster: Muster) -> None
 
 
 @pytest.mark.endurance
-def test_a_rank_steps_on_while_its_host_is_silent(muster: Muster) -> None:
-    """unreachable-is-not-dead: nothing is restarted, and what was said meanwhile is not lost."""
+def test_rank_keeps_training_while_its_host_is_unresponsive(muster: Muster) -> None:
+    """An unreachable host is not dead: nothing restarts, and its buffered records are not lost."""
     job = muster.submit(pace_ms=100, epochs=None, steps=300, ranks=TWO)
     wait_step(muster, job, 10)
     host = host_of(muster.client.rows(job, "ranks")[1]["pid"])

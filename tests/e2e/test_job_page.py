@@ -80,7 +80,7 @@ def test_an_early_stop_and_the_best_checkpoint_are_shown(tmp_path):
         expect(page.locator("#checkpoints")).to_contain_text("12345 (best)")
 
 
-def test_a_profile_is_asked_for_drawn_and_downloaded_on_the_jobs_page(tmp_path: Path) -> None:
+def test_profile_is_requested_drawn_and_downloaded_on_the_job_page(tmp_path: Path) -> None:
     with served(tmp_path) as (bench, url), chromium() as browser:
         page = enter(browser.new_page(locale="en"), bench.operator, url)
         job = running(bench)

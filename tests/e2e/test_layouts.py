@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]
     [(4, {"stages": 2}), (8, {"tensor": 2, "stages": 2})],
     ids=str,
 )
-def test_one_rank_is_lost_and_its_twin_gives_its_successor_what_it_held(
+def test_replacement_copies_its_partition_from_a_peer_replica(
     muster: Muster, ranks: int, layout: dict[str, Any], tmp_path: Path
 ) -> None:
     code = layout_page.save(tmp_path)

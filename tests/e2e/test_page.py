@@ -37,7 +37,7 @@ def page(muster: Muster) -> Iterator[Page]:
         made.on("pageerror", lambda error: errors.append(str(error)))
         made.set_default_timeout(LIMIT)
         made.goto(muster.client.link())
-        made.wait_for_url(str(muster.client._http.base_url.join("/")))  # the link's page goes on to this one
+        made.wait_for_url(str(muster.client._http.base_url.join("/")))  # the login link redirects here
         expect.set_options(timeout=LIMIT)
         yield made
         browser.close()
@@ -51,18 +51,18 @@ def assert_accessible(page: Page, name: str) -> None:
     assert found.violations_count == 0, found.generate_report()
 
 
-def test_a_job_from_the_form_to_its_end(muster: Muster, page: Page, tmp_path: Path) -> None:
+def test_job_lifecycle_from_the_submission_form(muster: Muster, page: Page, tmp_path: Path) -> None:
     code = tmp_path / "mine"
     shutil.copytree(TINY, code, ignore=shutil.ignore_patterns("__pycache__"))
     page.goto(muster.client._http.base_url.join("/submit").__str__())
     page.locator("#folder").set_input_files(code)
     name = page.get_by_label("name", exact=True)
-    expect(name).to_have_value("tiny")  # out of the folder's job.yaml
+    expect(name).to_have_value("tiny")  # from the folder's job.yaml
     name.fill("from-the-page")
     name.blur()
     page.get_by_role("tab", name="YAML").click()
     text = page.locator("#text")
-    expect(text).to_have_value(re.compile("from-the-page"))  # before, it is the file as it came
+    expect(text).to_have_value(re.compile("from-the-page"))  # until then, the editor shows the original file
     text.fill(text.input_value().replace("epochs: 10", "epochs: 120") + "pace_ms: 50\n")
     page.get_by_role("button", name="Validate").click()
     expect(page.locator("#answer")).to_contain_text("can be submitted")
@@ -134,7 +134,7 @@ def check_chart_options(page: Page, job: str) -> None:
     assert page.url.endswith(f"/jobs/{job}#x=time&log&smooth=0.6")
     assert loss.evaluate("chart => chart.layout.yaxis.type") == "log"
     marks = "chart => chart.data.at(-1).text?.join().replaceAll('<br>', '') ?? ''"
-    eventually(lambda: "Ranks: 2 → 1" in loss.evaluate(marks))  # they come with the events, after the curve
+    eventually(lambda: "Ranks: 2 → 1" in loss.evaluate(marks))  # the markers load with the events, after the curve
     assert_accessible(page, "job-done")
     page.set_viewport_size({"width": 390, "height": 800})
     page.emulate_media(color_scheme="dark")
@@ -163,7 +163,7 @@ def test_not_found_pages_do_not_poll(muster: Muster, page: Page) -> None:
     page.goto(f"{base}/jobs/nothere")
     expect(page.locator("h1")).to_have_text("Job not found")
     before = len(asked)
-    page.wait_for_timeout(1500)  # a page that goes on asking does so each second
+    page.wait_for_timeout(1500)  # a polling page sends one request per second
     assert len(asked) == before
     page.goto(f"{base}/nowhere")
     expect(page.locator("h1")).to_have_text("Page not found")
@@ -182,7 +182,7 @@ def test_the_lists_fit_and_are_accessible(muster: Muster, page: Page, width: int
         assert_accessible(page, f"{name}-{theme}-{width}")
 
 
-def test_the_page_speaks_chinese(muster: Muster, page: Page) -> None:
+def test_web_ui_is_translated_to_chinese(muster: Muster, page: Page) -> None:
     page.goto(str(muster.client._http.base_url))
     page.locator("#language").click()
     expect(page.locator("h1")).to_have_text("作业")
@@ -191,9 +191,9 @@ def test_the_page_speaks_chinese(muster: Muster, page: Page) -> None:
     expect(page.locator("h1")).to_have_text("Jobs")
 
 
-def test_a_token_typed_in_opens_the_page(muster: Muster, page: Page) -> None:
-    """As a browser sends it: with the origin of the form's page."""
-    page.goto("about:blank")  # what is open would go to the login page by itself as soon as it is refused
+def test_token_login_opens_the_web_ui(muster: Muster, page: Page) -> None:
+    """The browser sends the form with the Origin of the login page."""
+    page.goto("about:blank")  # an open page would redirect to the login page on its next rejected request
     page.context.clear_cookies()
     page.goto(str(muster.client._http.base_url))
     page.locator("#token").fill(read_token(muster.home, "user"))
@@ -212,7 +212,7 @@ STORY = """async ([job, drills]) => {
 @pytest.mark.parametrize(
     ("drills", "claim"),
     [
-        ([], []),  # nothing is proven, nothing is claimed
+        ([], []),  # unverified results are not reported
         ([{"twin": None, "each_sample_once": True}], ["each sample used exactly once per epoch"]),
         (
             [{"twin": "t1", "equals_twin": None, "each_sample_once": True}],
@@ -252,9 +252,9 @@ PURE = """async () => {
 }"""
 
 
-def test_times_lines_and_means_are_right(page: Page) -> None:
+def test_time_formats_and_moving_averages(page: Page) -> None:
     assert page.evaluate(PURE) == {
-        "clock": [0, 5, 10, 75, 80],  # a pause of a minute lies between
+        "clock": [0, 5, 10, 75, 80],  # with a one-minute pause in between
         "smooth": ["4.00", None, "4.00", "1.71"],
         "own": {"error": "ValueError: bad", "file": "my/net.py", "line": "6", "code": "float(value)"},
         "lasts": ["5 sec", "89 sec", "10 min", "3 hr 20 min", "2 days 7 hr"],

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 
 
 @pytest.mark.endurance
-def test_a_running_job_is_profiled_from_a_shell_and_ends_with_the_same_weights(muster: Muster, tmp_path: Path) -> None:
+def test_cli_profile_does_not_change_the_weights(muster: Muster, tmp_path: Path) -> None:
     job = muster.submit(params=held(tmp_path), epochs=40)
     wait_ranks(muster, job, 2)
     wait_step(muster, job, 3)

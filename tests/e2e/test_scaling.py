@@ -15,11 +15,11 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 
 
 def told(muster: Muster, job: str, kind: str) -> str:
-    """What a job's events of a kind say."""
+    """Return the messages of a job's events of one kind."""
     return "; ".join(event["text"] for event in muster.client.rows(job, "events") if event["kind"] == kind)
 
 
-def test_a_job_takes_up_free_room_and_gives_it_back_to_one_that_waits(muster: Muster, tmp_path: Path) -> None:
+def test_job_borrows_free_capacity_and_releases_it_to_a_waiting_job(muster: Muster, tmp_path: Path) -> None:
     ranks, scaling = {"initial": 1, "min": 1, "max": 5}, {"patience": 2}
     job = muster.submit(params=held(tmp_path), epochs=120, shards=8, ranks=ranks, scaling=scaling)
     wait_ranks(muster, job, 4)
@@ -38,7 +38,7 @@ def test_a_job_takes_up_free_room_and_gives_it_back_to_one_that_waits(muster: Mu
 
 
 @pytest.mark.endurance
-def test_shards_go_from_a_slow_rank_to_a_fast_one(muster: Muster, tmp_path: Path) -> None:
+def test_micro_batches_move_from_a_slow_rank_to_a_fast_one(muster: Muster, tmp_path: Path) -> None:
     params = {"fault": "drag", "folder": str(tmp_path)}
     job = muster.submit(TINY, shards=8, epochs=200, params=params, balance="measured", scaling={"patience": 2})
     wait_step(muster, job, 10)

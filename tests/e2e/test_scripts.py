@@ -40,7 +40,7 @@ def losses(muster: Muster, job: str) -> list[Json]:
     return list(muster.client.rows(job, "metrics", name="loss", limit=10_000))
 
 
-def test_a_training_by_model_train_goes_on_from_the_newest_checkpoint(muster: Muster) -> None:
+def test_model_train_resumes_from_the_latest_checkpoint(muster: Muster) -> None:
     job = run(muster, "callbacks/train.py", "8", "0.05", checkpoint=OFTEN)
     wait_step(muster, job, 25)
     strike_last(muster, job)
@@ -60,7 +60,7 @@ def test_a_training_by_model_train_goes_on_from_the_newest_checkpoint(muster: Mu
     assert {path.parent.name for path in kept.rglob("*.ckpt")} == {"rank_0", "rank_1"}, "what it saves itself stays"
 
 
-def test_a_loop_of_its_own_goes_on_from_what_it_saved_and_tells_its_losses_by_its_lines(muster: Muster) -> None:
+def test_custom_loop_resumes_itself_and_its_losses_are_parsed_from_logs(muster: Muster) -> None:
     job = run(muster, "functional/train.py", "--epochs", "12", "--pause", "0.05")
     wait_step(muster, job, 20)
     strike_last(muster, job, signal.SIGSTOP)
@@ -71,7 +71,7 @@ def test_a_loop_of_its_own_goes_on_from_what_it_saved_and_tells_its_losses_by_it
     assert [point["step"] for point in losses(muster, job)] == list(range(1, 12 * 8, 4))
 
 
-def test_the_command_run_shows_the_traceback_of_the_script_alone(muster: Muster, tmp_path: Path) -> None:
+def test_run_command_shows_only_the_script_traceback(muster: Muster, tmp_path: Path) -> None:
     (tmp_path / "wrong.py").write_text(
         "import multiprocessing, subprocess, sys, time\nprint('arguments', sys.argv[1:])\n"
         "with multiprocessing.Pool(1) as pool:\n    pool.map(abs, [1])\n"
@@ -90,7 +90,7 @@ def test_the_command_run_shows_the_traceback_of_the_script_alone(muster: Muster,
     assert "LEAVE" not in muster.kinds(job["id"]), "that its pool's processes are ended is no notice for the rank"
 
 
-def test_a_loop_that_tells_its_steps_is_saved_when_its_rank_is_told_to_go(muster: Muster) -> None:
+def test_loop_with_step_hooks_is_checkpointed_on_preemption(muster: Muster) -> None:
     alone = {"ranks": {"initial": 1}, "checkpoint": {"every_seconds": 0}}
     job = run(muster, "told/train.py", "120", "0.03", **alone)
     wait_step(muster, job, 15)
@@ -153,7 +153,7 @@ ms.Model(network, nn.MSELoss(), nn.SGD(network.trainable_params(), 0.01)).train(
 
 
 @pytest.mark.endurance
-def test_ranks_that_wait_for_each_other_for_ever_are_seen_and_told(muster: Muster, tmp_path: Path) -> None:
+def test_deadlock_is_detected_and_reported(muster: Muster, tmp_path: Path) -> None:
     (tmp_path / "stuck.py").write_text(STUCK)
     job = muster.client.run(tmp_path / "stuck.py", ranks=2, limits={"step": 6}, checkpoint=OFTEN)["id"]
     ended = muster.client.wait(job, 240)
@@ -175,7 +175,7 @@ WAYS = {
 
 @pytest.mark.endurance
 @pytest.mark.parametrize("script", WAYS)
-def test_each_kind_of_script_lives_through_a_kill_and_two_rescales(muster: Muster, script: str) -> None:
+def test_each_script_kind_survives_a_kill_and_two_rescales(muster: Muster, script: str) -> None:
     job = run(muster, script, *WAYS[script], checkpoint=OFTEN, ranks={"initial": 2, "min": 1, "max": 3})
     wait_step(muster, job, 30)
     strike_last(muster, job)

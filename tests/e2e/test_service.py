@@ -33,10 +33,10 @@ LONG: Json = {"epochs": 100}
 TWO: Json = {"initial": 2, "min": 2, "max": 2}
 
 
-def test_two_kills_and_two_rescales_leave_no_trace(muster: Muster, tmp_path: Path) -> None:
+def test_two_kills_and_two_rescales_preserve_the_weights(muster: Muster, tmp_path: Path) -> None:
     random = Random(20261201)
     first, second = 5 + random.randint(4, 12), 25 + random.randint(4, 12)
-    # Held: there must be steps left once a replacement is in, and a kill before that would be of the last replica.
+    # Hold the job, so that steps remain after the replacement joins. An earlier kill would hit the last replica.
     uneven = {"samples": 101}
     job = muster.submit(params=held(tmp_path) | uneven, **LONG)
     wait_gone(muster, job, kill_in(muster, job, Activity.SEND, first))
@@ -75,7 +75,7 @@ def test_two_kills_and_two_rescales_leave_no_trace(muster: Muster, tmp_path: Pat
     assert "DIVERGENCE" not in muster.kinds(job)
 
 
-def test_when_every_rank_is_killed_the_newest_checkpoint_is_where_it_goes_on(muster: Muster) -> None:
+def test_job_resumes_from_the_latest_checkpoint_when_all_ranks_die(muster: Muster) -> None:
     job = muster.submit(checkpoint={"every_steps": 40}, **SHORT)
     wait_step(muster, job, 46)
     for row in muster.client.rows(job, "ranks"):
@@ -107,7 +107,7 @@ def test_survivors_below_min(muster: Muster) -> None:
 
 
 @pytest.mark.endurance
-def test_ranks_leave_in_order_by_wish_and_by_sigterm(muster: Muster, tmp_path: Path) -> None:
+def test_ranks_leave_gracefully_on_request_and_on_sigterm(muster: Muster, tmp_path: Path) -> None:
     job = muster.submit(params=held(tmp_path), **LONG)
     wait_step(muster, job, 10)
     before = muster.client.rows(job, "ranks")
@@ -132,7 +132,7 @@ def test_ranks_leave_in_order_by_wish_and_by_sigterm(muster: Muster, tmp_path: P
     assert {name: ended["result"][name] for name in alone} == alone
 
 
-def test_a_job_whose_rest_waits_too_long_saves_and_gives_its_hosts_back(muster: Muster) -> None:
+def test_parked_job_checkpoints_and_releases_its_hosts_after_the_timeout(muster: Muster) -> None:
     backoff = {"RANK_CRASH": {"initial": 6, "most": 6}}
     job = muster.submit(ranks=TWO, limits={"park_for": 2}, backoff=backoff, **SHORT)
     wait_step(muster, job, 20)
@@ -150,14 +150,14 @@ def test_a_job_whose_rest_waits_too_long_saves_and_gives_its_hosts_back(muster: 
 
 
 def stands(page: Path) -> bool:
-    """Whether a rank has made no step for half a second."""
+    """Return whether a rank has made no step for half a second."""
     before = read_activity(page)
     time.sleep(0.5)
     return read_activity(page) == before
 
 
 @pytest.mark.endurance
-def test_survivors_wait_for_a_controller_that_is_away(muster: Muster) -> None:
+def test_survivors_wait_through_a_controller_outage(muster: Muster) -> None:
     job = muster.submit(**SHORT)
     wait_step(muster, job, 10)
     rows = muster.client.rows(job, "ranks")
@@ -167,7 +167,7 @@ def test_survivors_wait_for_a_controller_that_is_away(muster: Muster) -> None:
     page = folder_of(load_settings(muster.home).scratch, job, rows[0]["host"]) / "phase"
     eventually(lambda: stands(page), 30)
     for process in muster.processes("controller"):
-        process.kill()  # another one comes, and finds a parked rank with the state in its memory
+        process.kill()  # the next controller finds a parked rank that holds the state in memory
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     first, second = lived(muster, job)[:2]
@@ -177,7 +177,7 @@ def test_survivors_wait_for_a_controller_that_is_away(muster: Muster) -> None:
     assert {name: ended["result"][name] for name in alone} == alone
 
 
-def test_a_kill_within_apply_leaves_no_trace(muster: Muster) -> None:
+def test_kill_during_the_optimizer_update_preserves_the_weights(muster: Muster) -> None:
     job = muster.submit(**SHORT)
     kill_in(muster, job, Activity.APPLY, 45)
     ended = muster.client.wait(job, 300)
@@ -225,7 +225,7 @@ def test_the_api_is_killed_without_effect(muster: Muster) -> None:
     assert (ended["phase"], ended["generation"]) == ("SUCCEEDED", 1)
 
 
-def test_a_cancelled_job_leaves_nothing(muster: Muster, tmp_path: Path) -> None:
+def test_cancelled_job_leaves_no_processes(muster: Muster, tmp_path: Path) -> None:
     lock = tmp_path / "device"
     job = muster.submit(params={"fault": "hold", "lock": str(lock)}, epochs=3000)
     wait_step(muster, job, 2)
@@ -247,7 +247,7 @@ def test_a_cancelled_job_leaves_nothing(muster: Muster, tmp_path: Path) -> None:
         ("segv", pattern("crashed", how=pattern("by_signal", number=11))),
     ],
 )
-def test_the_users_fault_ends_the_job_with_its_cause(muster: Muster, fault: str, words: str) -> None:
+def test_user_error_fails_the_job_with_its_cause(muster: Muster, fault: str, words: str) -> None:
     job = muster.submit(params={"fault": fault}, ranks=TWO if fault in ("raise", "segv") else ONE)
     ended = muster.client.wait(job, 300)
     assert (ended["phase"], ended["failure"]["kind"]) == ("FAILED", "USER")
@@ -260,7 +260,7 @@ def test_the_users_fault_ends_the_job_with_its_cause(muster: Muster, fault: str,
 
 
 @pytest.mark.endurance
-def test_newest_is_half_written(muster: Muster, tmp_path: Path) -> None:
+def test_corrupt_latest_checkpoint_is_skipped(muster: Muster, tmp_path: Path) -> None:
     """A flipped byte in the newest checkpoint: the one before is used, and an event names file and reason."""
     job = muster.submit(params=held(tmp_path), ranks=ONE, checkpoint={"every_steps": 3}, **LONG)
     wait_step(muster, job, 8)
@@ -291,7 +291,7 @@ def test_same_port_two_jobs(muster: Muster) -> None:
     assert [muster.client.wait(job, 300)["phase"] for job in jobs] == ["SUCCEEDED", "SUCCEEDED"]
 
 
-def test_a_job_that_does_not_fit_says_what_is_missing(muster: Muster) -> None:
+def test_unschedulable_job_reports_the_missing_capacity(muster: Muster) -> None:
     job = muster.submit(resources={"cpu": 4}, ranks={"initial": 2, "min": 2, "max": 2})
     found = eventually(lambda: (f := muster.client.job(job))["reason"].startswith("needs") and f, 10)
     assert isinstance(found, dict)
@@ -301,7 +301,7 @@ def test_a_job_that_does_not_fit_says_what_is_missing(muster: Muster) -> None:
     assert muster.client.wait(job, 10)["phase"] == "CANCELLED"
 
 
-def test_the_commands_answer_a_script(muster: Muster) -> None:
+def test_cli_output_is_scriptable(muster: Muster) -> None:
     followed = cli(muster.home, "submit", str(TINY), "--follow", "--set", "ranks.initial=1")
     assert followed.returncode == 0, followed.stderr
     assert "SUCCEEDED" in followed.stdout
@@ -324,7 +324,7 @@ def test_the_commands_answer_a_script(muster: Muster) -> None:
     assert cli(muster.home.parent / "elsewhere", "jobs").returncode == 4
 
 
-def test_tokens_are_private_and_ranks_have_the_environment_of_their_spec_without_them(muster: Muster) -> None:
+def test_tokens_are_private_and_absent_from_the_rank_environment(muster: Muster) -> None:
     tokens = {path.name: path.read_text() for path in muster.home.glob("*.token")}
     assert set(tokens) == {"reader.token", "user.token", "operator.token", "ray.token"}
     assert {path.stat().st_mode & 0o777 for path in muster.home.glob("*.token")} == {0o600}
@@ -356,8 +356,8 @@ def test_a_user_may_watch_but_not_scale(muster: Muster) -> None:
     muster.client.wait(job, 300)
 
 
-def test_no_rank_of_all_these_jobs_was_taken_for_a_hung_one(muster: Muster) -> None:
-    """Tests of other files load the cores meanwhile."""
+def test_no_healthy_rank_was_declared_hung(muster: Muster) -> None:
+    """Other test files load the CPU cores at the same time."""
     ended = {row["outcome"] for job in muster.client.jobs() for row in muster.client.rows(job["id"], "generations")}
     assert "RANK_CRASH" in ended
     assert "HANG" not in ended

@@ -26,7 +26,7 @@ WEIGHTS = "736be2ed37c289184477a4b23195d2ed"
 
 
 def forget_machine(database: Path) -> None:
-    """The files are from one CPU, and tests run on any: the digits example has the same bits on all tried."""
+    """Adapt the fixtures to this CPU. The digits example is bitwise identical on all CPUs tried."""
     with closing(sqlite3.connect(database)) as opened, opened:
         opened.execute("UPDATE jobs SET numeric_class = json_remove(numeric_class, '$.device', '$.instructions')")
 
@@ -36,7 +36,7 @@ def forget_machine(database: Path) -> None:
     [RELEASES[0], *(pytest.param(path, marks=pytest.mark.endurance) for path in RELEASES[1:])],
     ids=lambda path: path.name,
 )
-def test_a_job_goes_on_from_the_checkpoint_of_an_earlier_release(release: Path, tmp_path: Path) -> None:
+def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_path: Path) -> None:
     home = tmp_path / "m"
     bring(release, home)
     forget_machine(home / "muster.db")
@@ -67,14 +67,18 @@ def test_a_job_goes_on_from_the_checkpoint_of_an_earlier_release(release: Path, 
 @pytest.mark.postgres
 @needs_root
 @pytest.mark.parametrize("release", ["6bc8056", "f36d8d5"])
-def test_ranks_train_on_while_their_controller_is_replaced_by_a_newer_one(
-    release: str, tmp_path: Path, postgres: Postgres
-) -> None:
+def test_training_continues_through_a_controller_upgrade(release: str, tmp_path: Path, postgres: Postgres) -> None:
     old = tmp_path / release
     old.mkdir()
     archive = subprocess.run(["git", "archive", old.name], cwd=ROOT, check=True, capture_output=True).stdout
     subprocess.run(["tar", "x"], cwd=old, input=archive, check=True)
-    alone = ["unshare", "-n", "sh", "-c", 'ip link set lo up; exec "$0" "$@"']  # its Ray asks addresses outside
+    alone = [
+        "unshare",
+        "-n",
+        "sh",
+        "-c",
+        'ip link set lo up; exec "$0" "$@"',
+    ]  # the Ray of that release contacts external addresses
     words = [sys.executable, "-m", "tests.migrations.live_upgrade", str(old), str(tmp_path), postgres.empty()]
     done = subprocess.run([*alone, *words], cwd=ROOT, check=True, capture_output=True, text=True)
     found = json.loads(done.stdout)

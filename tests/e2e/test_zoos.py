@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]
 
 
 @pytest.mark.parametrize("code", ["digits_mindcv", "gpt2_mindformers"])
-def test_a_zoos_network_trains_alike_on_one_rank_and_two(muster: Muster, code: str) -> None:
+def test_model_zoo_network_matches_on_one_and_two_ranks(muster: Muster, code: str) -> None:
     folder: Path = ROOT / "examples" / code
     few = {"epochs": None, "steps": 4}
     jobs = [muster.submit(folder, **few, ranks=ranks) for ranks in (ONE, {"initial": 2, "min": 2})]

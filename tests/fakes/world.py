@@ -30,13 +30,13 @@ KILLED = Exit(None, 9, False, "")
 WHOLE = Cost((CellCost(1.0, 4 << 20, 1 << 10),) * 4, 12.0, 0.4, 48 << 20, 4 << 20)
 PART = Cost((CellCost(0.25, 1 << 20, 1 << 10),) * 4, 3.0, 0.1, 12 << 20, 1 << 20, 4)
 SURVEY = Survey(WHOLE, 4, PART, 1 << 28, 1e9, 4, memory=1 << 35)
-"""What cells take that can be spread in any way."""
+"""A cost profile that supports every layout."""
 LINK = Link(1e-4, 1e9)
 
 
 @dataclass
 class FakeHost:
-    """A host with a rank that counts steps. `has_tree`: its processes are there."""
+    """A host with a rank that counts steps. `has_tree` is whether its processes exist."""
 
     order: Order
     rank: RankReport = field(default_factory=RankReport)
@@ -56,13 +56,13 @@ class FakeHost:
     survey: Survey | None = None
     can_profile: bool = True
     seat: int = -1
-    """Which part of the state its rank holds."""
+    """The rank's mesh position."""
 
     def __post_init__(self) -> None:
         self.seat = self.order.work.seat
 
     def change_over(self, plan: Plan) -> None:
-        """Let the standby take the rank's place, if it is the one that the plan counts on."""
+        """Promote the standby rank if the plan refers to it."""
         standby = self.standby
         if standby is not None and plan.counts_on(self.order.work.host, standby.rank.address):
             self.rank, self.seat, self.standby = standby.rank, standby.seat, None
@@ -75,11 +75,11 @@ class FakeHost:
 
     @property
     def is_well(self) -> bool:
-        """Whether the rank can go on."""
+        """Whether the rank can continue training."""
         return not self.is_dead and self.exit is None and self.rank.failure is None
 
     def report(self) -> HostReport:
-        """What the host would say now."""
+        """Return the host's current report."""
         generation = self.plan.generation if self.plan else 0
         return HostReport(
             self.order.work.host, self.seq, self.order.node, self.term, generation, self.rank, self.exit,
@@ -89,7 +89,7 @@ class FakeHost:
 
 
 class World:
-    """Nodes and hosts; `advance` lets a moment pass."""
+    """Fake nodes and hosts. `advance` moves time forward."""
 
     def __init__(self, storage: Storage, random: Random, cpus: Mapping[str, float]) -> None:
         self.storage, self.random = storage, random
@@ -100,46 +100,46 @@ class World:
         self.pending: list[tuple[HostName, str]] = []
         self.is_away = False
         self.mute: set[str] = set()
-        """Nodes on which nothing can be ended, though they count as alive."""
+        """Nodes that count as alive, but on which hosts cannot be terminated."""
         self.bugs: dict[str, int] = {}
         """Jobs whose program raises at a step."""
         self.cuts: list[set[HostName]] = []
         """Pairs of hosts whose ranks cannot reach each other."""
         self.launched: list[HostName] = []
         self.redundant: set[str] = set()
-        """Jobs half of whose replicas only repeat updates."""
+        """Jobs with hot standby replicas."""
         self.done: dict[tuple[str, int], set[int]] = {}
         """Generations that committed each (job, step)."""
 
     def alive(self, node: str) -> bool:
-        """Whether the node is there."""
+        """Return whether the node is alive."""
         return node in self.nodes and self.nodes[node].is_alive
 
     def kill_rank(self, name: HostName) -> None:
-        """The rank process is killed."""
+        """Kill the rank process."""
         host = self.hosts[name]
         if host.exit is None and not host.is_dead:
             host.exit = KILLED
             host.seq += 1
 
     def kill_standby(self, name: HostName) -> None:
-        """The rank that a host prepares is killed."""
+        """Kill a host's standby rank."""
         host = self.hosts[name]
         if host.standby is not None and not host.is_dead:
             host.standby = Standby(host.standby.layout, host.standby.seat, host.standby.rank, KILLED)
             host.seq += 1
 
     def notify(self, name: HostName) -> None:
-        """The rank is told to go."""
+        """Send the rank a preemption notice."""
         if self.hosts[name].is_well:
             self.hosts[name].say(notice=Reason.of("by_sigterm"))
 
     def kill_host(self, name: HostName) -> None:
-        """The actor dies; what its rank started may stay."""
+        """Kill the actor. The children of its rank may survive."""
         self.hosts[name].is_dead = True
 
     def lose_node(self, node: str) -> None:
-        """The node goes, with all its processes."""
+        """Kill the node, with all its processes."""
         known = self.nodes[node]
         self.nodes[node] = Node(node, known.name, known.total, is_alive=False)
         for host in self.hosts.values():
@@ -147,11 +147,11 @@ class World:
                 host.is_dead, host.has_tree = True, False
 
     def return_nodes(self) -> None:
-        """Every node is there again, empty."""
+        """Bring all nodes back, without hosts."""
         self.nodes = {name: Node(name, node.name, node.total) for name, node in self.nodes.items()}
 
     def advance(self) -> None:
-        """Let a moment pass: endings are done, starts go on, groups form, train, save and end."""
+        """Advance one tick: complete terminations, continue startups, and let groups form, train, save and finish."""
         for name, node in self.pending:
             self._finish_end(name, node)
         self.pending = []
@@ -178,7 +178,7 @@ class World:
             host.is_dead, host.has_tree = True, False
 
     def _live(self, plan: Plan) -> None:
-        """Let the members of a plan live on, if it is the newest that any of them holds or is still in."""
+        """Advance the members of a plan, if it is the latest that any of them holds or still trains in."""
         hosts = [self.hosts.get(HostName(plan.job, member.host)) for member in plan.members]
         if plan.givers and not any(host is not None and host.rank.lived >= plan.generation for host in hosts):
             self._hand_over(plan)
@@ -203,7 +203,7 @@ class World:
             self._restore(plan, group)
 
     def _hand_over(self, plan: Plan) -> None:
-        """The ranks that were built for the plan's layout take the state from those before them."""
+        """Transfer the state from the previous ranks to those built for the plan's layout."""
         numbers = {member.host for member in (*plan.givers, *plan.members)}
         hosts = [self.hosts.get(HostName(plan.job, number)) for number in sorted(numbers)]
         there = [host for host in hosts if host is not None and host.plan is not None]
@@ -234,7 +234,7 @@ class World:
 
     @staticmethod
     def _is_in(host: FakeHost, plan: Plan) -> bool:
-        """Whether a rank still belongs to this plan: it holds no newer one, or has not left for it yet."""
+        """Return whether a rank still belongs to this plan, because it has not switched to a newer one."""
         if host.plan is None or host.plan.generation < plan.generation:
             return False
         return host.plan.generation == plan.generation or (
@@ -242,7 +242,7 @@ class World:
         )
 
     def _lose(self, plan: Plan, hosts: list[FakeHost | None]) -> None:
-        """A member is gone, or has left for a newer plan that counts on another one no more: the others park."""
+        """Park the remaining members after one has died, or has left for a plan that excludes another member."""
         gone = [rank for rank, host in enumerate(hosts) if host is None or not host.is_well]
         left = [(rank, host.plan) for rank, host in enumerate(hosts)
                 if host is not None and host.plan is not None and host.rank.generation > plan.generation]  # fmt: skip
@@ -262,7 +262,7 @@ class World:
 
     @staticmethod
     def _complain(plan: Plan, group: list[FakeHost], pairs: list[tuple[int, int]]) -> None:
-        """All give the plan up: those of a cut pair blame each other, the rest whoever left first."""
+        """Abort the plan. Disconnected pairs report each other, and the rest report the first rank that left."""
         for rank, host in enumerate(group):
             if host.rank.state == "parked" and host.rank.generation == plan.generation:
                 continue
@@ -271,7 +271,7 @@ class World:
             host.say(state="parked", generation=plan.generation, lost=Lost((lost,), "did not answer", is_cut))
 
     def _agree(self, plan: Plan, group: list[FakeHost]) -> None:
-        """The members leave what they were in, and those behind copy from the one that is ahead."""
+        """Leave the previous generation, and let lagging members copy the most advanced state."""
         step = max(host.rank.applied for host in group)
         assert any(host.rank.generation > 0 for host in group), "nobody holds a state"
         held = {host.seat for rank, host in enumerate(group)
@@ -349,7 +349,7 @@ class World:
         step = group[0].rank.step
         body = {"steps": step, "samples": step * 32, "weights_sha256": f"w{step}", "evaluation": {}, "ledger": "l"}
         self.storage.put(result_key(plan.job), json.dumps(body).encode())
-        # A rank may die between the durable record and its last word.
+        # A rank may die between writing the end record and sending its final report.
         for host in group:
             if self.random.random() < 0.8:
                 host.say(state="finished", result=Result(step, step * 32, {}, f"w{step}", "l", 0))
@@ -360,7 +360,7 @@ class World:
 
 
 class FakeCluster:
-    """The Cluster over a World, for the life of one controller."""
+    """The `Cluster` implementation over a `World`, for one controller."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -467,7 +467,7 @@ class FakeCluster:
 
     def wait(self, limit: timedelta) -> frozenset[str]:
         """See Cluster.wait; the world does not move meanwhile."""
-        # Only at hosts that have something to say: there may be thousands, and Ray's listeners cost nothing either.
+        # Visit only hosts with updates. There may be thousands, and idle hosts cost nothing in Ray either.
         moved = [name for name, host in self._world.hosts.items() if host.is_dead or self._told.get(name) != host.seq]
         self._look(moved)
         news = set()

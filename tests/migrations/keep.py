@@ -31,7 +31,7 @@ def kill_one(muster: Muster, job: str) -> None:
 
 
 def live(muster: Muster) -> str:
-    """Let jobs end in each of the three ways, and leave two in training; return the one that will go on to its end."""
+    """Run a job to each terminal phase and leave two running. Return the one that the tests will finish."""
     trained = muster.submit(DIGITS, name="trained", checkpoint={"every_steps": 20})
     kill_one(muster, trained)
     failed = muster.submit(name="failed", params={"fault": "nan"})
@@ -48,7 +48,7 @@ def live(muster: Muster) -> str:
 
 
 def keep(home: Path, folder: Path, job: str) -> None:
-    """Copy the databases without the names of this machine, and what the storage has for one job."""
+    """Copy the databases, without this machine's names, and the stored files of one job."""
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir()
     for name in FILES:
@@ -60,7 +60,7 @@ def keep(home: Path, folder: Path, job: str) -> None:
 
 
 def forget_names(path: Path, folders: dict[str, str]) -> None:
-    """Take this machine's names, and those of its folders, out of a database."""
+    """Remove this machine's host names and paths from a database."""
     with closing(sqlite3.connect(path, isolation_level=None)) as kept:
         columns = kept.execute(
             "SELECT m.name, c.name FROM sqlite_master m, pragma_table_info(m.name) c "
@@ -72,7 +72,7 @@ def forget_names(path: Path, folders: dict[str, str]) -> None:
         if path.name == "muster.db":
             kept.execute("UPDATE nodes SET name = 'node-a'")
             kept.execute("UPDATE lease SET holder = 'controller-a'")
-        kept.execute("VACUUM")  # or the names before stay readable in free pages
+        kept.execute("VACUUM")  # otherwise the old names stay readable in free pages
 
 
 def _nameless(item: tarfile.TarInfo, job: str) -> tarfile.TarInfo | None:
@@ -94,7 +94,7 @@ def archive(folder: Path) -> None:
 
 
 def main() -> None:
-    """Process entry."""
+    """Run the command line."""
     with tempfile.TemporaryDirectory(prefix="muster-keep-") as name:
         home = Path(name)
         cli(home, "up", "--cpus", "8")

@@ -11,7 +11,7 @@ RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/storage.
 
 
 def bring(release: Path, home: Path) -> None:
-    """Put a release's databases into a home folder, as its files or by the archive of its backup, and its storage."""
+    """Install a release's databases, from files or a backup archive, and its storage in a home folder."""
     home.mkdir(parents=True, exist_ok=True)
     for path in release.glob("*.db"):
         shutil.copy(path, home)

@@ -31,16 +31,16 @@ home = Path(os.environ["MUSTER_HOME"])
 words = [sys.executable, "-m", "service", sys.argv[1], "--home", str(home)]
 os.execve(sys.executable, words, service_environment(load_settings(home)))
 """
-"""What a supervisor does to start one part."""
+"""The code with which a supervisor starts one component."""
 
 
 HIDE = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" "$1"; shift; exec "$@"']
-"""Shows a process a folder at a place where all others see an empty one."""
+"""Mounts a folder for one process at a path that is empty for all others."""
 
 
 @contextmanager
 def running(tree: Path, home: Path, *words: str) -> Iterator[None]:
-    """A process of a tree, asked to end at last. The nodes of the old release cannot read this tree."""
+    """Run a process from a source tree, and terminate it on exit. The old release's nodes cannot read this tree."""
     command, place = [sys.executable, *words], tree
     if tree == ROOT:
         place = home.parent / "new"
@@ -59,7 +59,7 @@ def running(tree: Path, home: Path, *words: str) -> Iterator[None]:
 
 @contextmanager
 def served(tree: Path, home: Path) -> Iterator[None]:
-    """Controller and API of a tree."""
+    """Run the controller and the API of a source tree."""
     with running(tree, home, "-c", SERVE, "controller"), running(tree, home, "-c", SERVE, "api"):
         yield
 

@@ -22,7 +22,7 @@ from workers.wire.protocol import Plan
 
 
 def main() -> None:
-    """Process entry: `member HOST RANK [stay|time]`; one that stays talks once more when told to."""
+    """Run `member HOST RANK [stay|time]`. With `stay`, communicate once more on request."""
     memory, rank = SharedMemory(), int(sys.argv[2])
     listener = listen(sys.argv[1], memory)
     _say(listener.address)

@@ -25,7 +25,7 @@ ADDRESSES = ("10.87.13.1", "10.87.13.2")
 
 @contextmanager
 def two_nodes() -> Iterator[tuple[str, str]]:
-    """Two network namespaces and a cable; their names."""
+    """Create two linked network namespaces, and yield their names."""
     names = (f"muster-{os.getpid()}-a", f"muster-{os.getpid()}-b")
     with ExitStack() as stack:
         for name in names:
@@ -41,7 +41,7 @@ def two_nodes() -> Iterator[tuple[str, str]]:
 
 
 class Node:
-    """A rank on a node: a network and process numbers of its own."""
+    """A rank in its own network and PID namespaces."""
 
     def __init__(self, name: str, host: str, rank: int, *more: str) -> None:
         words = ["ip", "netns", "exec", name, "unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
@@ -79,7 +79,7 @@ def members(names: tuple[str, str], *more: str) -> Iterator[tuple[list[Node], Pl
         yield nodes, Plan("job", 1, 1, dealt, secrets.token_hex(32), Restore(0))
 
 
-def test_the_bits_between_nodes_are_those_on_one_node() -> None:
+def test_inter_node_all_reduce_is_bitwise_equal_to_intra_node() -> None:
     with two_nodes() as names, members(names) as (nodes, plan):
         for node in nodes:
             node.tell(plan)
@@ -88,7 +88,7 @@ def test_the_bits_between_nodes_are_those_on_one_node() -> None:
 
 
 @pytest.mark.parametrize("megabits", [100, 400])
-def test_the_way_between_nodes_is_as_fast_as_its_cable(megabits: int) -> None:
+def test_measured_bandwidth_matches_the_link_rate(megabits: int) -> None:
     with two_nodes() as names, members(names, "time") as (nodes, plan):
         for name in names:
             slow_down(name, "cable", megabits)
@@ -99,7 +99,7 @@ def test_the_way_between_nodes_is_as_fast_as_its_cable(megabits: int) -> None:
             assert 0 < found.turn < 0.005
 
 
-def test_a_cable_that_is_pulled_is_told_apart_from_a_rank_that_closed() -> None:
+def test_link_failure_is_distinguished_from_a_closed_connection() -> None:
     with two_nodes() as names, members(names) as (nodes, plan):
         ip("-n", names[1], "link", "set", "cable", "down")
         nodes[1].tell(plan)
@@ -112,13 +112,13 @@ def go_on(node: Node) -> None:
     node.process.stdin.flush()
 
 
-def test_a_machine_that_is_cut_off_in_training_is_told_apart_from_one_whose_rank_is_slow() -> None:
+def test_network_partition_is_distinguished_from_a_slow_rank() -> None:
     with two_nodes() as names, members(names, "stay") as (nodes, plan):
         for node in nodes:
             node.tell(plan)
         assert [node.hear() for node in nodes] == ["waits"] * 2
         go_on(nodes[0])
-        time.sleep(8)  # its peer is silent, and its peer's kernel is not
+        time.sleep(8)  # the peer sends nothing, but its kernel still responds
         ip("-n", names[1], "link", "set", "cable", "down")
         began = time.monotonic()
         assert nodes[0].hear() == "lost 1 cut"

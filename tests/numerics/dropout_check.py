@@ -22,7 +22,7 @@ class Twice(nn.Cell):  # type: ignore[misc]
 
 
 def main() -> None:
-    """Draw masks as a compiled graph does, the key written in place after the compile."""
+    """Generate masks in a compiled graph, with the key written in place after compilation."""
     ms.set_context(mode=ms.GRAPH_MODE)
     cell = HashDropout(0.25, 0).set_train()
     ones = Tensor(np.ones((100, 1000), np.float32))

@@ -149,7 +149,7 @@ def train_stages(name, stages):
 
 
 def compare_stages(name, stages, reference=None):
-    """Assert that stages compute the bits of one rank and what compiled MindSpore does. Return if they compiled."""
+    """Assert that the stages match one rank bitwise, and match compiled MindSpore. Return whether they compiled."""
     with pynative_mode(), patch.object(search, "compile_update", wraps=search.compile_update) as compile_update:
         state, digests = train_stages(name, 1)
         np.testing.assert_equal(train_stages(name, stages), (state, digests))

@@ -7,7 +7,7 @@ from service.settings import ROOT
 
 
 def save(folder: Path, *, is_even: bool = False) -> Path:
-    """`is_even`: with whole batches only. A smaller last one is compiled for by each rank, as long as all the rest."""
+    """`is_even` uses only full batches, because a partial last batch doubles each rank's compilation time."""
     page = (ROOT / "docs" / "guides" / "parallelism.md").read_text()
     for name, kind in (("program.py", "python"), ("job.yaml", "yaml")):
         [block] = re.findall(rf"```{kind}\n(.*?)```", page, re.DOTALL)

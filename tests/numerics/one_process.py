@@ -29,7 +29,7 @@ HALF = " in fp16"
 
 
 def step(prepared: Prepared, index: int, ranks: int, page: ActivityPage) -> float:
-    """Make one step as so many ranks would; return its loss."""
+    """Simulate one step on the given number of ranks, and return its loss."""
     model, sampling = prepared.step.model, prepared.step.sampling
     sums, records = {}, []
     for share in reversed(split_evenly(sampling.shards, ranks)):
@@ -55,7 +55,7 @@ def step(prepared: Prepared, index: int, ranks: int, page: ActivityPage) -> floa
 
 
 def evaluated(prepared: Prepared, ranks: int) -> str:
-    """Return what so many ranks find in an evaluation, if there is one."""
+    """Return the evaluation result on the given number of ranks, if the program has an evaluation."""
     sampling = prepared.step.sampling
     shares = reversed(split_evenly(sampling.shards, ranks))
     records = [record for share in shares
@@ -79,7 +79,7 @@ def train(work: Work, page: ActivityPage) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Train each case, or say why it cannot be."""
+    """Train each case, or report why it is refused."""
     folder, target = Path(sys.argv[1]), Path(sys.argv[2])
     work = work_of(checked(read_spec(folder), 1), folder, 0, "")
     found = {}

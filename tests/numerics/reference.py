@@ -19,7 +19,7 @@ MOMENTUM, EPSILON = 0.9, 1e-5
 
 
 class Norm(nn.Cell):  # type: ignore[misc]
-    """Batch normalisation over one shard, with the statistics it saw as extra outputs."""
+    """Batch normalization over one micro-batch, which also returns its statistics."""
 
     def __init__(self, channels: int) -> None:
         super().__init__()
@@ -37,7 +37,7 @@ class Norm(nn.Cell):  # type: ignore[misc]
 
 
 class Network(nn.Cell):  # type: ignore[misc]
-    """The digits network, built in the same order, so that its initial weights are drawn alike."""
+    """The digits network, built in the same order so that it gets the same initial weights."""
 
     def __init__(self) -> None:
         super().__init__()

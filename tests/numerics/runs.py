@@ -13,12 +13,12 @@ WRAPPED, SPREAD = ROOT / "tests" / "programs" / "wrapped", ROOT / "tests" / "pro
 
 
 def train(code: Path, ranks: int, scratch: Path, **changes: Any) -> LocalResult:
-    """Train a program of the examples to its end."""
+    """Train an example program to completion."""
     return run_local(read_spec(code) | changes, code, ranks, scratch, servers=SERVERS)
 
 
 def train_wrapped(code: Path, ranks: int, scratch: Path, *, wrap: dict[str, Any], **changes: Any) -> LocalResult:
-    """Train the same program after something was done to its process."""
+    """Train the same program in a process that a wrapper has modified."""
     spec = read_spec(code) | changes
     spec["params"] = spec.get("params", {}) | {"path": str(code / "program.py")} | wrap
     return run_local(spec, WRAPPED, ranks, scratch, servers=SERVERS)

@@ -47,7 +47,7 @@ def server_of(rank: RankProcess) -> psutil.Process:
     return parent
 
 
-def test_a_host_hears_how_its_rank_ended(rank: RankProcess) -> None:
+def test_host_receives_the_exit_code_of_its_rank(rank: RankProcess) -> None:
     assert rank.wait(timedelta()) is None
     assert not rank.has_ended()
     os.kill(rank.pid, signal.SIGKILL)
@@ -57,7 +57,7 @@ def test_a_host_hears_how_its_rank_ended(rank: RankProcess) -> None:
     assert rank.has_ended(), "whoever asks next hears it, too"
 
 
-def test_a_rank_without_a_host_ends_with_an_error_that_its_output_explains(rank: RankProcess) -> None:
+def test_rank_without_a_host_exits_with_an_explanation(rank: RankProcess) -> None:
     rank.channel.close()
     ended = rank.wait()
     assert ended is not None
@@ -65,7 +65,7 @@ def test_a_rank_without_a_host_ends_with_an_error_that_its_output_explains(rank:
     assert "the host closed the channel before sending the work" in ended.tail
 
 
-def test_a_rank_is_found_by_its_mark_and_named_by_its_command(rank: RankProcess, mark: str) -> None:
+def test_rank_is_identified_by_its_marker_and_command_line(rank: RankProcess, mark: str) -> None:
     eventually(lambda: [item.pid for item in marked(mark)] == [rank.pid])
     shown = psutil.Process(rank.pid)
     assert shown.environ()[MARK] == mark
@@ -97,7 +97,7 @@ def test_a_server_that_hangs_is_replaced(tmp_path: Path, mark: str, monkeypatch:
     begin = forking._start
 
     def start(*words: Any) -> socket.socket:
-        monkeypatch.undo()  # the new one may take its time
+        monkeypatch.undo()  # the new server keeps the normal timeout
         return begin(*words)
 
     monkeypatch.setattr(forking, "MAX_LOAD_SECONDS", 3.0)
@@ -133,7 +133,7 @@ def test_a_rank_ends_with_its_host(tmp_path: Path) -> None:
     eventually(lambda: has_ended(rank))
 
 
-def test_servers_of_one_folder_serve_one_environment_each_and_end_when_nobody_asks(tmp_path: Path) -> None:
+def test_one_fork_server_per_environment_exits_when_idle(tmp_path: Path) -> None:
     deep = tmp_path / ("a folder with a long name " * 5)
     servers = ForkServers(deep, timedelta(seconds=1))
     ranks = [
@@ -149,13 +149,13 @@ def test_servers_of_one_folder_serve_one_environment_each_and_end_when_nobody_as
     eventually(lambda: has_ended(above[0]) and has_ended(above[1]), 20)
 
 
-def test_a_mindspore_that_cannot_be_loaded_is_told(tmp_path: Path) -> None:
+def test_mindspore_import_failure_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ForkFailed, match=pattern("fork_server_failed")):
         spawn("m", tmp_path, environment(os.environ, {}, "m"), ForkServers(tmp_path, python="/bin/false"))
 
 
-def test_where_mindspore_starts_threads_each_rank_loads_it_itself(tmp_path: Path, mark: str) -> None:
-    """Another build of it may, which no machine here has: a thread that Python starts stands for them."""
+def test_ranks_import_mindspore_themselves_if_it_starts_threads(tmp_path: Path, mark: str) -> None:
+    """Other MindSpore builds may start threads at import. A Python thread simulates that."""
     (tmp_path / "sitecustomize.py").write_text(
         "import os, threading\n"
         "thread = threading.Thread(target=threading.Event().wait, daemon=True)\n"

@@ -28,7 +28,7 @@ def build(ctx):
 """
 
 
-def test_the_graphs_of_one_rank_are_kept_whatever_the_layout(tmp_path: Path) -> None:
+def test_graph_dump_covers_one_rank_in_any_layout(tmp_path: Path) -> None:
     count = dump_graphs(read_spec(SPREAD, ["layout.tensor=2"]), SPREAD, tmp_path / "graphs")
     names = [path.name for path in (tmp_path / "graphs").rglob("*") if path.is_file()]
     assert len(names) == count
@@ -36,7 +36,7 @@ def test_the_graphs_of_one_rank_are_kept_whatever_the_layout(tmp_path: Path) -> 
     assert [name for name in names if "type_inference" in name] != []
 
 
-def test_a_program_that_does_not_build_is_named_with_its_line(tmp_path: Path) -> None:
+def test_build_error_names_its_line(tmp_path: Path) -> None:
     code = write(tmp_path / "code", program=BROKEN)
     fields = {"program": "program:build", "shards": 2, "shard_batch": 8, "steps": 3}
     with pytest.raises(LocalFailed, match=r"^the build failed: program.py, line \d+: "):

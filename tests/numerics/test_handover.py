@@ -26,7 +26,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Result:
 
 
 @pytest.mark.endurance
-def test_a_job_goes_through_layouts_without_a_trace(alone: Result, tmp_path: Path) -> None:
+def test_layout_changes_preserve_the_weights(alone: Result, tmp_path: Path) -> None:
     parts, copies = Layout(tensor=2), Layout(optimizer=2)
     with crew(tmp_path, 1, 0, SPREAD, [*[parts] * 2, *[copies] * 2], **fields()) as made:
         for count in (2, 2):
@@ -40,7 +40,7 @@ def test_a_job_goes_through_layouts_without_a_trace(alone: Result, tmp_path: Pat
     assert set(made.points()) == set(range(1, ended.steps + 1))
 
 
-def test_givers_train_on_when_nobody_takes_their_state(alone: Result, tmp_path: Path) -> None:
+def test_senders_continue_after_a_failed_handover(alone: Result, tmp_path: Path) -> None:
     with crew(tmp_path, 2, 0, SPREAD, [Layout()], **fields(layout={"tensor": 2})) as made:
         made.until(3)
         before, taker = made.members, made.add()
@@ -53,7 +53,7 @@ def test_givers_train_on_when_nobody_takes_their_state(alone: Result, tmp_path: 
 
 
 @pytest.mark.parametrize("road", [pytest.param("", marks=pytest.mark.endurance), "copied"])
-def test_who_alone_holds_a_part_gives_it_to_a_newcomer(
+def test_sole_holder_hands_its_partition_to_a_joining_rank(
     road: str, alone: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MUSTER_ROAD", road)
@@ -64,8 +64,8 @@ def test_who_alone_holds_a_part_gives_it_to_a_newcomer(
 
 
 @pytest.mark.parametrize("ends_whole", [pytest.param(True, marks=pytest.mark.endurance), False])
-def test_what_is_left_of_a_replica_trains_on_cut_anew(ends_whole: bool, alone: Result, tmp_path: Path) -> None:
-    """Of two replicas with two ranks each one rank dies: its partner holds the whole network from then on."""
+def test_survivor_trains_as_a_degraded_replica(ends_whole: bool, alone: Result, tmp_path: Path) -> None:
+    """One rank of two two-rank replicas dies, and the survivor of that replica then holds the whole network."""
     with crew(tmp_path, 4, 2, SPREAD, [Layout()], **fields(layout={"tensor": 2})) as made:
         made.until(3)
         made.kill(3)

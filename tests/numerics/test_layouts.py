@@ -18,7 +18,7 @@ from workers.wire.reports import Result
 
 pytestmark = [pytest.mark.mindspore]
 SHORT = {"epochs": None, "steps": 10}
-"""Not a whole epoch: its tail compiles anew, and is tried elsewhere."""
+"""Less than an epoch, whose partial last batch needs another compilation and is tested elsewhere."""
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def alone(code: Path) -> Result:
 
 
 def spread(code: Path, ranks: int, scratch: Path, *, wrap: dict[str, Any] | None = None, **layout: Any) -> Result:
-    """Train with so many ranks in a layout; `wrap`: what is done to the process before (tests/programs/wrapped)."""
+    """Train in a layout. `wrap` modifies the rank process first (see tests/programs/wrapped)."""
     return trained(code, ranks, scratch, wrap, layout=layout).result
 
 
@@ -44,7 +44,7 @@ def trained(code: Path, ranks: int, scratch: Path, wrap: dict[str, Any] | None =
 
 
 def full(*values: Any) -> Any:
-    """A case of `make endurance`."""
+    """Mark a case as endurance-only."""
     return pytest.param(*values, marks=pytest.mark.endurance)
 
 
@@ -73,17 +73,17 @@ def test_every_layout_gives_the_same_weights(code: Path, ranks: int, layout: dic
 
 
 @pytest.mark.endurance
-def test_parameters_in_memory_of_their_own_give_them_too(
+def test_copied_transfer_mode_gives_the_same_weights(
     code: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As on devices: stages, and weights that others update, which here are no longer where MindSpore has them."""
+    """As on accelerators, host arrays do not alias the parameters. Covers pipeline stages and optimizer sharding."""
     before = alone(code)
     monkeypatch.setenv("MUSTER_ROAD", "copied")
     assert like(spread(code, 4, tmp_path, stages=2, optimizer=2), before)
 
 
 @pytest.mark.endurance
-def test_many_ranks_that_are_not_all_connected_give_them_too(
+def test_hierarchical_all_reduce_gives_the_same_weights(
     code: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("workers.numerics.grid.MAX_MESH", 1)
@@ -97,10 +97,10 @@ def test_many_ranks_that_are_not_all_connected_give_them_too(
      ({"compress": {"activations": "fp16"}}, False), ({"compress": {"gradients": "bf16"}}, False)],
     ids=str,
 )  # fmt: skip
-def test_other_numbers_are_others_in_every_layout_alike(
+def test_mixed_precision_results_are_independent_of_the_layout(
     code: Path, changes: dict[str, Any], is_same: bool, tmp_path: Path
 ) -> None:
-    """And to compute activations again changes none."""
+    """Activation recomputation does not change the results either."""
     one = trained(code, 1, tmp_path / "one", **changes).result
     four = trained(code, 4, tmp_path / "four", layout={"tensor": 2, "stages": 2}, **changes).result
     assert like(four, one)
@@ -109,7 +109,7 @@ def test_other_numbers_are_others_in_every_layout_alike(
 
 @pytest.mark.endurance
 def test_a_step_that_overflows_is_skipped_by_all(code: Path, tmp_path: Path) -> None:
-    """The scale of the loss is halved until the gradients fit 16 bits, and then stays."""
+    """The loss scale halves until the gradients fit in fp16, and then stays constant."""
     wrap, precision = {"first_scale": 2.0**18}, {"compute": "fp16"}
     one = trained(code, 1, tmp_path / "one", wrap, precision=precision)
     scales = [record.value for record in one.records if record.name == "loss_scale"]
@@ -121,24 +121,24 @@ def test_a_step_that_overflows_is_skipped_by_all(code: Path, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("wrap", [{"chained": True}, full({"shift_dropout": True})], ids=str)
-def test_another_order_of_sums_or_other_draws_would_show(code: Path, wrap: dict[str, Any], tmp_path: Path) -> None:
+def test_changed_summation_order_or_rng_changes_the_weights(code: Path, wrap: dict[str, Any], tmp_path: Path) -> None:
     assert spread(code, 1, tmp_path, wrap=wrap).weights_sha256 != alone(code).weights_sha256
 
 
-def test_a_step_that_others_have_applied_is_applied_by_all(code: Path, tmp_path: Path) -> None:
-    """The second rank leaves before it applies a step; nobody else has its parts."""
+def test_partially_applied_step_is_completed_by_all_ranks(code: Path, tmp_path: Path) -> None:
+    """The second rank, which is the sole holder of its partitions, aborts before it applies a step."""
     wrap = {"aborts": [["APPLY", 4]], "only": "rank-1"}
     assert like(spread(code, 2, tmp_path, wrap=wrap, tensor=2), alone(code))
 
 
-def test_shares_of_weights_that_did_not_arrive_are_sent_again(code: Path, tmp_path: Path) -> None:
-    """Each rank updates its share and sends it; the second one leaves before it has the other's."""
+def test_missing_zero1_weight_shards_are_resent(code: Path, tmp_path: Path) -> None:
+    """Each rank updates and sends its shard. The second rank aborts before it receives the other shard."""
     wrap = {"unshared": 4, "only": "rank-1"}
     assert like(spread(code, 2, tmp_path, wrap=wrap, optimizer=2), alone(code))
 
 
 @pytest.mark.endurance
-def test_a_replica_goes_on_alone_and_the_other_is_mended_from_it(code: Path, tmp_path: Path) -> None:
+def test_intact_replica_continues_and_restores_the_other(code: Path, tmp_path: Path) -> None:
     fields = read_spec(code)[0] | SHORT | {"layout": {"stages": 2}, "pace_ms": 20, "steps": 40}
     del fields["ranks"]
     with crew(tmp_path / "lost", 4, 1, code, **fields) as made:
@@ -182,7 +182,7 @@ def test_weights_tied_across_stages_are_refused(code: Path, tmp_path: Path) -> N
 
 
 @pytest.mark.endurance
-def test_a_network_that_cannot_be_cut_is_refused_with_a_remedy(code: Path, tmp_path: Path) -> None:
+def test_unpartitionable_network_is_refused_with_a_remedy(code: Path, tmp_path: Path) -> None:
     with pytest.raises(LocalFailed, match=pattern("refused_few_cells", stages=5, learning=4)):
         spread(code, 5, tmp_path, stages=5)
 

@@ -32,7 +32,7 @@ def test_each_run_leaves_its_own_checkpoint(tmp_path: Path, capsys: pytest.Captu
         assert (place / "rank-0" / "output.log").read_text().count("a sample that begins with") == lines / 2
 
 
-def test_ranks_that_share_nothing_are_told_so(tmp_path: Path) -> None:
-    """Both compute the whole network: the second one only takes room."""
+def test_redundant_model_parallel_ranks_cause_a_warning(tmp_path: Path) -> None:
+    """Both ranks compute the whole network, so the second one only wastes capacity."""
     ended = run_local(read_spec(TINY, ["steps=1", "layout.tensor=2"]), TINY, 2, tmp_path, servers=SERVERS)
     assert any(has_code(note, "heard_note_alike", ranks=2) for note in ended.reports[0].notes)

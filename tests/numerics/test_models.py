@@ -76,15 +76,15 @@ def test_the_digits_reach_97_percent(tmp_path: Path) -> None:
     assert ended.result.evaluation["eval_accuracy"] >= 0.97
 
 
-def test_gradients_that_are_written_over_are_nobody_elses(tmp_path: Path) -> None:
-    """A peer that is slow may still read its part of the result while this rank's update is under way."""
+def test_in_place_gradient_updates_do_not_affect_peers(tmp_path: Path) -> None:
+    """A slow peer may still be reading the all-reduce result while this rank runs its update."""
     spec = read_spec(TINY) | {"epochs": None, "steps": 20, "params": {"fault": "clip", "width": 8192}}
     ended = [run_local(spec, TINY, ranks, tmp_path / str(ranks), servers=SERVERS).result for ranks in (1, 2)]
     assert len({result.weights_sha256 for result in ended}) == 1
 
 
 class Items:
-    """Items of every kind that a dataset may hold, made anew each time."""
+    """Every supported item type, recreated on each access."""
 
     def __init__(self, last: Any) -> None:
         self.last = last
@@ -96,7 +96,7 @@ class Items:
         return {"x": np.arange(3.0) + index, "text": "词", "nested": [1, (2.5, None, b"x")], "last": self.last}
 
 
-def test_the_digest_of_data_sees_content_and_never_an_address() -> None:
+def test_data_digest_depends_on_content_not_addresses() -> None:
     digests = [data_digest(Feed(Items(last), Program(None, list, ()), 1), 1)
                for last in (np.array(["a", None], dtype=object), np.array(["a", None], dtype=object), "b")]  # fmt: skip
     assert digests[0] == digests[1] != digests[2]

@@ -20,7 +20,7 @@ TINY = ROOT / "tests" / "programs" / "tiny"
 
 @dataclass
 class Fakes:
-    """So many NPUs."""
+    """A fake of the given number of NPUs."""
 
     there: int
     chosen: list[str] = field(default_factory=list)
@@ -35,7 +35,7 @@ class Fakes:
         return "Ascend910B3"
 
 
-def test_bits_depend_on_the_chip_and_on_cann(tmp_path: Path) -> None:
+def test_numeric_class_includes_chip_and_cann_version(tmp_path: Path) -> None:
     (tmp_path / "compiler").mkdir()
     (tmp_path / "compiler" / "version.info").write_text("timestamp=1\nVersion=8.5.0\n")
     fakes = Fakes(1)
@@ -43,7 +43,7 @@ def test_bits_depend_on_the_chip_and_on_cann(tmp_path: Path) -> None:
     assert fakes.chosen == ["first"]
 
 
-def test_the_version_of_cann_is_also_found_where_its_installer_notes_it(tmp_path: Path) -> None:
+def test_cann_version_is_read_from_the_install_record(tmp_path: Path) -> None:
     assert cann_version(tmp_path) == "unknown"
     (tmp_path / "aarch64-linux").mkdir()
     noted = "package_name=Ascend-cann-toolkit\nversion=9.0.0\ninnerversion=V100R001\n"
@@ -51,7 +51,7 @@ def test_the_version_of_cann_is_also_found_where_its_installer_notes_it(tmp_path
     assert cann_version(tmp_path) == "9.0.0"
 
 
-def test_npus_that_cann_cannot_count_are_told_with_what_to_look_at(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_npu_enumeration_failure_is_reported_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     def count() -> int:
         raise RuntimeError("rtGetDeviceCount failed")
 
@@ -61,19 +61,19 @@ def test_npus_that_cann_cannot_count_are_told_with_what_to_look_at(monkeypatch: 
         Ascend().count()
 
 
-def test_a_compiler_that_cannot_be_loaded_is_told() -> None:
+def test_compiler_import_failure_is_reported() -> None:
     assert compiler_fault("json") == ""
     assert compiler_fault("nothing_of_that_name") == "ModuleNotFoundError: No module named 'nothing_of_that_name'"
 
 
-def test_a_rank_that_sees_other_npus_than_its_own_takes_none() -> None:
+def test_rank_with_unexpected_visible_npus_is_refused() -> None:
     fakes = Fakes(8)
     with pytest.raises(ProgramError, match="MindSpore sees 8: ASCEND_RT_VISIBLE_DEVICES is None; let Ray set it"):
         choose_npu(fakes, {})
     assert fakes.chosen == []
 
 
-def test_where_there_is_no_npu_a_job_for_one_is_refused_with_a_remedy(tmp_path: Path) -> None:
+def test_npu_job_without_a_device_is_refused_with_a_remedy(tmp_path: Path) -> None:
     spec = read_spec(TINY) | {"resources": {"npu": 1}}
     with pytest.raises(LocalFailed, match=pattern("refused_no_npu")):
         run_local(spec, TINY, 1, tmp_path, servers=SERVERS)

@@ -22,7 +22,7 @@ Json = dict[str, Any]
 
 
 def profiled(code: Path, folder: Path, **changes: Any) -> Result:
-    """Train on two ranks, of which the second one is asked twice for a profile."""
+    """Train on two ranks, and send the second one two profiling requests."""
     run = LocalRun(read_spec(code) | changes, code, 2, folder, SERVERS)
     try:
         run.wait_all(("ready",))

@@ -80,7 +80,7 @@ COPIED = {
     "kept": "a state of the program's own",
     "limited in fp16": "gradients that are clipped, of a loss with a scale that follows overflows",
 }
-"""Those that are trained once more with parameters in memory of their own, as on devices."""
+"""Cases that also run in the copied transfer mode, as on accelerators."""
 
 
 @pytest.fixture(scope="module")
@@ -97,7 +97,7 @@ def trained(folder: Path, cases: Iterable[str], **environment: str) -> dict[str,
     return read
 
 
-def test_parameters_in_memory_of_their_own_end_with_the_same_bits(found: dict[str, Any], tmp_path: Path) -> None:
+def test_copied_transfer_mode_gives_the_same_weights(found: dict[str, Any], tmp_path: Path) -> None:
     copied = trained(tmp_path, COPIED, MUSTER_ROAD="copied")
     assert {case: copied[case]["digests"] for case in COPIED} == {case: found[case]["digests"] for case in COPIED}
 
@@ -109,26 +109,26 @@ def test_any_number_of_ranks_gives_the_same_weights(case: str, found: dict[str, 
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_cannot_be_right_is_refused_in_words_that_help(case: str, found: dict[str, Any]) -> None:
+def test_invalid_programs_are_refused_with_a_remedy(case: str, found: dict[str, Any]) -> None:
     assert re.search(REFUSED[case], found[case]["refused"]), found[case]
 
 
 @pytest.mark.parametrize("case", NOTED)
-def test_what_trains_otherwise_than_its_author_may_think_is_told(case: str, found: dict[str, Any]) -> None:
+def test_surprising_behavior_causes_a_warning(case: str, found: dict[str, Any]) -> None:
     assert any(re.search(NOTED[case], note) for note in found[case]["notes"]), found[case]
 
 
 @pytest.mark.parametrize(("case", "other"), ALIKE.items())
-def test_programs_that_say_the_same_end_with_the_same_weights(case: str, other: str, found: dict[str, Any]) -> None:
+def test_equivalent_programs_give_the_same_weights(case: str, other: str, found: dict[str, Any]) -> None:
     assert found[case]["digests"] == found[other]["digests"]
 
 
-def test_programs_with_nothing_to_tell_are_left_alone(found: dict[str, Any]) -> None:
+def test_ordinary_programs_cause_no_warning(found: dict[str, Any]) -> None:
     quiet = {*TRAINED, "plain", "clipped", "evaluated", "open lengths"} - {"two optimizers"}
     assert {case: found[case]["notes"] for case in quiet} == {case: [] for case in quiet}
 
 
-def test_only_what_should_move_moves(found: dict[str, Any]) -> None:
+def test_only_trainable_parameters_change(found: dict[str, Any]) -> None:
     def moved(case: str) -> set[str]:
         return {name for name in found[case]["moved"] if not name.startswith("optimizer/")}
 
@@ -139,5 +139,5 @@ def test_only_what_should_move_moves(found: dict[str, Any]) -> None:
     assert not {"1.moving_mean", "1.moving_variance"} & moved("frozen")
 
 
-def test_one_graph_serves_all_lengths_that_the_network_leaves_open(found: dict[str, Any]) -> None:
+def test_one_graph_serves_all_dynamic_lengths(found: dict[str, Any]) -> None:
     assert found["open lengths"]["graphs"] == 1

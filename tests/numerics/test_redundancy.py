@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.mindspore]
 
 
 class Doubled(LocalRun):
-    """Half of its replicas compute no shards, as the controller plans it with `redundancy`."""
+    """A job in which half of the replicas are hot standbys, as with `redundancy`."""
 
     def _members(self, hosts: Sequence[int]) -> tuple[Member, ...]:
         busy = count_active_ranks(len(hosts), self.ranks[0].layout.ranks, 1)
@@ -42,10 +42,8 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Result:
     ],
     ids=str,
 )
-def test_a_rank_that_computes_is_killed_and_no_step_is_redone(
-    alone: Result, tmp_path: Path, layout: dict[str, Any]
-) -> None:
-    """The first and second compute; the third has what the first had, and computes with the second."""
+def test_killing_an_active_rank_repeats_no_step(alone: Result, tmp_path: Path, layout: dict[str, Any]) -> None:
+    """The first two ranks are active. The third is the standby of the first, and takes over next to the second."""
     with crew(tmp_path, 4, 1, SPREAD, kind=Doubled, **fields(layout=layout)) as made:
         made.until(5)
         repeats = made.run.ranks[2].report

@@ -28,11 +28,11 @@ from workers.wire.reports import Result
 pytestmark = [pytest.mark.mindspore]
 TINY = ROOT / "tests" / "programs" / "tiny"
 UNEVEN = {"samples": 101}
-"""With a smaller last batch in each epoch, of which some ranks have none."""
+"""Each epoch ends with a partial batch, in which some ranks have no samples."""
 SPEC: dict[str, Any] = read_spec(TINY) | {"epochs": 15, "pace_ms": 20, "params": UNEVEN}
 STEPS = 60
 WIDE = UNEVEN | {"width": 8192, "learning_rate": 0.001}
-"""Wide enough for the ranks to read each other's memory, and not only to send."""
+"""Large enough for the ranks to use shared memory instead of TCP."""
 
 
 @cache
@@ -52,7 +52,7 @@ def wide_alone(tmp_path_factory: pytest.TempPathFactory) -> Result:
 
 
 class Crew:
-    """Rank processes, and the controller's part in their generations. `spare`: hosts whose ranks are ready to join."""
+    """Rank processes with a stand-in controller. `spare` lists the hosts whose ranks are ready to join."""
 
     def __init__(self, run: LocalRun, spare: Sequence[int]) -> None:
         self.run = run
@@ -103,7 +103,7 @@ def crew(
     folder: Path, ranks: int, spare: int, code: Path = TINY, others: Sequence[Layout] = (),
     kind: type[LocalRun] = LocalRun, **changes: Any,
 ) -> Iterator[Crew]:  # fmt: skip
-    """Ranks that train, and spare ones beside them: as many as that, then those of other layouts."""
+    """Start training ranks and spare ones: first those of this layout, then those of other layouts."""
     run = kind(SPEC | changes, code, ranks, folder, SERVERS)
     try:
         joining = [run.add(layout) for layout in (*[None] * spare, *others)]
@@ -120,14 +120,14 @@ def like(result: Result, alone: Result) -> bool:
 
 
 @pytest.mark.endurance
-def test_more_ranks_than_are_all_connected_give_the_same_weights(tmp_path: Path) -> None:
+def test_hierarchical_all_reduce_gives_the_same_weights(tmp_path: Path) -> None:
     many = {"shards": 36, "shard_batch": 2, "epochs": None, "steps": 6, "pace_ms": 0, "ranks": {"max": 36}}
     one, each = (run_local(SPEC | many, TINY, ranks, tmp_path / str(ranks), servers=SERVERS) for ranks in (1, 36))
     assert like(each.result, one.result)
 
 
 @pytest.mark.endurance
-def test_survivors_go_on_and_a_newcomer_takes_the_state_from_them(tmp_path: Path, alone: Result) -> None:
+def test_survivors_continue_and_send_the_state_to_a_joining_rank(tmp_path: Path, alone: Result) -> None:
     with crew(tmp_path, 3, 1) as made:
         made.until(10)
         made.kill(1)
@@ -148,7 +148,7 @@ def test_survivors_go_on_and_a_newcomer_takes_the_state_from_them(tmp_path: Path
 
 
 @pytest.mark.parametrize("road", [pytest.param("", marks=pytest.mark.endurance), "copied"])
-def test_a_growth_and_a_shrink_happen_between_two_steps(
+def test_scale_up_and_down_happen_between_steps(
     road: str, tmp_path: Path, alone: Result, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MUSTER_ROAD", road)
@@ -162,8 +162,8 @@ def test_a_growth_and_a_shrink_happen_between_two_steps(
         assert like(made.result(), alone)
 
 
-def test_only_a_newcomer_is_left_to_nobody_and_says_so(tmp_path: Path) -> None:
-    """No old member lives: without a state or a checkpoint named, nothing is trained."""
+def test_joining_rank_without_a_state_holder_fails(tmp_path: Path) -> None:
+    """No previous member is alive and the plan names no checkpoint, so the rank must not train."""
     with crew(tmp_path, 1, 1) as made:
         made.until(5)
         newcomer = made.add()
@@ -178,8 +178,8 @@ def test_only_a_newcomer_is_left_to_nobody_and_says_so(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "is_growth", [True, pytest.param(False, marks=pytest.mark.endurance)], ids=["growth", "shrink"]
 )
-def test_death_in_the_switch(tmp_path: Path, alone: Result, is_growth: bool) -> None:
-    """A rank dies in the very change in which all others go on: that is just the next plan."""
+def test_rank_death_during_a_generation_switch(tmp_path: Path, alone: Result, is_growth: bool) -> None:
+    """A rank dies while the others switch generations, and the next plan recovers."""
     with crew(tmp_path, 3, 1) as made:
         made.until(8)
         made.kill(1, signal.SIGSTOP)
@@ -194,13 +194,13 @@ def test_death_in_the_switch(tmp_path: Path, alone: Result, is_growth: bool) -> 
 
 
 @pytest.mark.endurance
-def test_a_death_while_forming_is_just_the_next_plan(tmp_path: Path, alone: Result) -> None:
+def test_rank_death_during_rendezvous_leads_to_another_plan(tmp_path: Path, alone: Result) -> None:
     with crew(tmp_path, 3, 1) as made:
         made.until(8)
         made.kill(2)
         made.kill(1, signal.SIGSTOP)
         made.parked([0])
-        made.run.send_plan(2, [0, 1])  # 1 is stopped: nobody answers
+        made.run.send_plan(2, [0, 1])  # rank 1 is stopped and does not respond
         made.generation = 2
         newcomer = made.add()
         made.kill(1)
@@ -218,9 +218,10 @@ def test_a_death_while_forming_is_just_the_next_plan(tmp_path: Path, alone: Resu
         ],
     ],
 )
-def test_sleeper_wakes(tmp_path: Path, wide_alone: Result, phase: Activity) -> None:
-    """Its peers go on without it; woken, it finds closed connections, believes nothing that it reads in its peers'
-    memory any more, and publishes no save of long ago.
+def test_resumed_stale_rank_cannot_affect_the_job(tmp_path: Path, wide_alone: Result, phase: Activity) -> None:
+    """A stopped rank resumes after its peers have regrouped.
+
+    It must find its connections closed, discard what it reads from shared memory, and publish no stale checkpoint.
     """
     with crew(tmp_path, 3, 1, checkpoint={"every_steps": 4}, params=WIDE) as made:
         made.until(9)
@@ -245,8 +246,8 @@ def test_sleeper_wakes(tmp_path: Path, wide_alone: Result, phase: Activity) -> N
 @pytest.mark.parametrize(
     "step", [12, pytest.param(STEPS, marks=pytest.mark.endurance)], ids=["before the next save", "at the end"]
 )
-def test_a_writer_that_dies_is_not_waited_for(tmp_path: Path, alone: Result, step: int) -> None:
-    """The publisher waits for its piece, and takes up the next plan all the same."""
+def test_dead_checkpoint_writer_does_not_block(tmp_path: Path, alone: Result, step: int) -> None:
+    """The publisher is waiting for the dead writer's shard, but still accepts the next plan."""
     stuck = UNEVEN | {"path": str(TINY / "program.py"), "stuck": ["rank-1", step]}
     with crew(tmp_path, 3, 0, WRAPPED, checkpoint={"every_steps": 4}, params=stuck) as made:
         made.until(step - 1)
@@ -258,10 +259,10 @@ def test_a_writer_that_dies_is_not_waited_for(tmp_path: Path, alone: Result, ste
 
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.endurance)])
-def test_many_random_deaths_and_changes_leave_no_trace(
+def test_random_failures_and_rescales_preserve_the_weights(
     tmp_path: Path, alone: Result, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Connected as many ranks are: not each with each."""
+    """Uses the sparse topology of the hierarchical all-reduce."""
     monkeypatch.setattr("workers.numerics.grid.MAX_MESH", 1)
     random = Random(seed)
     with crew(tmp_path, 3, 3, checkpoint={"every_steps": 3}) as made:

@@ -33,7 +33,7 @@ JOB = "{name: resnet, program: 'program:build', shards: 1, steps: 1, shard_batch
 
 
 def needs(folder: Path, side: int, images: int) -> Needs:
-    """Measure it as `muster plan` does, without other ranks beside, and return what one rank needs."""
+    """Profile the network as `muster plan` does, without contention, and return the memory of one rank."""
     (folder / "program.py").write_text(PROGRAM)
     (folder / "job.yaml").write_text(JOB % (images, side, images))
     work = work_of(checked(read_spec(folder, ()), 1), folder, 0, str(folder))
@@ -45,7 +45,7 @@ def needs(folder: Path, side: int, images: int) -> Needs:
 
 
 @pytest.mark.endurance
-def test_it_has_94_megabytes_of_weights_and_as_much_of_gradients(tmp_path: Path) -> None:
+def test_weights_and_gradients_take_94_mb_each(tmp_path: Path) -> None:
     """With ten classes; with ImageNet's thousand it has 102. Batch norm's statistics are 0.2 MB more."""
     found = needs(tmp_path, 32, 2)
     assert found.weights == found.gradients == 4 * 23_528_522
@@ -53,5 +53,5 @@ def test_it_has_94_megabytes_of_weights_and_as_much_of_gradients(tmp_path: Path)
 
 
 @pytest.mark.endurance
-def test_it_keeps_more_than_a_gigabyte_for_32_images(tmp_path: Path) -> None:
+def test_activations_of_32_images_exceed_one_gigabyte(tmp_path: Path) -> None:
     assert 1e9 < needs(tmp_path, 224, 32).activations < 4e9

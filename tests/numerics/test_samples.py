@@ -42,7 +42,7 @@ def feed(dataset: Any, **parts: Any) -> Feed:
 
 
 def agreed(make: Callable[[], Feed]) -> tuple[Any, ...]:
-    """Return a batch of all samples, which two feeds must read alike, one at once and one in pieces out of order."""
+    """Return a batch of all samples, after checking that reading it whole and in shuffled parts gives equal data."""
     one, two = make(), make()
     ids = np.arange(one.length)
     two.fetch(ids[:5], 3)
@@ -68,7 +68,7 @@ def flips() -> Callable[..., Any]:
     return transform
 
 
-def test_operations_draw_anew_for_each_sample_and_apart_from_each_other() -> None:
+def test_random_transforms_are_independent_per_sample_and_operation() -> None:
     drawn = agreed(lambda: feed(IMAGES, transform=flips()))[0]
     assert len(np.unique(drawn, axis=0)) == 16, "two flips, half of a picture and numpy come in all combinations"
     assert not np.array_equal(feed(IMAGES, transform=flips()).fetch(np.arange(160), 2).arrays[0], drawn), (
@@ -76,7 +76,7 @@ def test_operations_draw_anew_for_each_sample_and_apart_from_each_other() -> Non
     )
 
 
-def test_lists_of_operations_draw_for_each_of_them() -> None:
+def test_composed_transforms_are_seeded_individually() -> None:
     from mindspore.dataset import transforms, vision
 
     applied = transforms.RandomApply([vision.RandomHorizontalFlip(0.5)], 0.5)
@@ -104,7 +104,7 @@ def _of_mindspore(item: Any) -> Any:
         lambda item: np.random.default_rng().random(2), lambda item: np.random.RandomState().rand(2),
     ],
 )  # fmt: skip
-def test_whatever_is_drawn_without_rng_is_the_samples_own(draw: Callable[[Any], Any]) -> None:
+def test_global_rngs_are_seeded_per_sample(draw: Callable[[Any], Any]) -> None:
     class Drawn:
         def __len__(self) -> int:
             return 20
@@ -116,7 +116,7 @@ def test_whatever_is_drawn_without_rng_is_the_samples_own(draw: Callable[[Any], 
         assert len(np.unique(agreed(make)[0], axis=0)) == 20
 
 
-def test_a_batch_that_is_mixed_by_numpy_is_the_same_whoever_reads_it() -> None:
+def test_numpy_batch_mixing_is_independent_of_the_rank() -> None:
     def mixed(items: Any) -> Any:
         return np.stack(items) * np.random.rand()
 
@@ -177,7 +177,7 @@ def test_a_pipeline_gives_the_samples_that_mindspore_gives(tmp_path: Path) -> No
             assert np.array_equal(array, wanted), name
 
 
-def test_a_pipeline_mixes_and_divides_as_it_says(tmp_path: Path) -> None:
+def test_pipeline_combinators_and_splits_are_respected(tmp_path: Path) -> None:
     import mindspore.dataset as ds
     from mindspore.dataset import vision
 
@@ -195,7 +195,7 @@ def test_a_pipeline_mixes_and_divides_as_it_says(tmp_path: Path) -> None:
     assert sorted(np.concatenate([part.fetch(np.arange(part.length), 0).arrays[0] for part in parts])) == Y.tolist()
 
 
-def test_a_pipeline_without_samples_by_index_is_refused_with_the_way_out() -> None:
+def test_pipeline_without_random_access_is_refused_with_a_remedy() -> None:
     import mindspore.dataset as ds
 
     def rows(**options: Any) -> Any:

@@ -28,12 +28,12 @@ def losses(ended: LocalResult) -> list[float]:
     [
         ("vit", 8, "'head'"),  # the first and last layer of each attention, and of each feed-forward part
         ("mindcv", 8, "'head'"),
-        ("bert", 15, "'positions'"),  # 6 in each block, the table of words, and the two behind the blocks
-        ("gpt", 8, "'wpe', 'wte'"),  # the table of tokens also gives the logits
+        ("bert", 15, "'positions'"),  # 6 per block, the embedding, and the two layers after the blocks
+        ("gpt", 8, "'wpe', 'wte'"),  # the embedding is tied to the output head
     ],
 )
 @pytest.mark.endurance
-def test_layers_are_cut_where_nothing_else_needs_the_whole(kind: str, layers: int, whole: str, tmp_path: Path) -> None:
+def test_only_partitionable_layers_are_sliced(kind: str, layers: int, whole: str, tmp_path: Path) -> None:
     one = made(kind, 1, tmp_path / "one")
     sliced = pattern("sliced_layers", count=layers, parts=2)
     assert any(has_code(note, "unsliced_layers", sliced=sliced, layers=f"{whole}$") for note in one.reports[0].notes)
@@ -43,7 +43,7 @@ def test_layers_are_cut_where_nothing_else_needs_the_whole(kind: str, layers: in
 
 
 @pytest.mark.endurance
-def test_the_initial_weights_stay_and_three_ranks_may_hold_four_parts(tmp_path: Path) -> None:
+def test_slicing_keeps_initial_weights_and_allows_uneven_partitions(tmp_path: Path) -> None:
     whole, one = made("gpt", 1, tmp_path / "whole", parts=0), made("gpt", 1, tmp_path / "one", parts=4)
     assert losses(one) == pytest.approx(losses(whole), rel=1e-4), "only rounding differs"
     assert made("gpt", 3, tmp_path / "three", parts=4).result.weights_sha256 == one.result.weights_sha256

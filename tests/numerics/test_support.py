@@ -20,12 +20,12 @@ def run(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-m", *words], cwd=folder, env=environment, capture_output=True, text=True)
 
 
-def test_what_the_page_says_of_mindspore_is_true(tmp_path: Path) -> None:
+def test_compatibility_matrix_is_up_to_date(tmp_path: Path) -> None:
     found = run(tmp_path, "benchmarks.support", "--sample")
     assert found.returncode == 0, found.stdout + found.stderr
 
 
-def test_two_networks_in_one_loss_train_alike_on_any_number_of_ranks(tmp_path: Path) -> None:
+def test_two_networks_in_one_loss_match_on_any_rank_count(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "guides" / "programs.md").read_text()
     [program] = [block for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "def build" in block]
     (tmp_path / "program.py").write_text(program)

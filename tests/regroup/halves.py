@@ -19,9 +19,9 @@ NEWCOMER = len(SEATS)
 
 
 class Rank(NamedTuple):
-    """One rank: `stage` says which exchange of its generation it waits in.
+    """One rank. `stage` is the exchange in which it waits.
 
-    Besides ACTIVE: 'idle' (no generation yet), 'parked', 'gone' (left in order), 'dead', 'done'.
+    The stages outside ACTIVE are 'idle' (no generation yet), 'parked', 'gone' (left gracefully), 'dead' and 'done'.
     """
 
     stage: str = "idle"
@@ -32,13 +32,13 @@ class Rank(NamedTuple):
     verdict: int = 0
     """The generation for which it leaves after this step, 0 for none."""
     is_summed: bool = False
-    """Whether it has the sums of the next step, which it may still have to apply."""
+    """Whether it holds the reduced gradients of the next step, which it may still have to apply."""
     sources: tuple[int, ...] = ()
     """The hosts from which it copies its half."""
 
 
 class Note(NamedTuple):
-    """What one rank sent in one exchange of one generation."""
+    """A rank's message in one exchange of one generation."""
 
     generation: int
     number: int
@@ -49,7 +49,7 @@ class Note(NamedTuple):
 
 
 class World(NamedTuple):
-    """All that there is. `plans`: members and leavers of each generation; `told`: (generation, host) on the way."""
+    """The global state. `plans` has each generation's members and leavers, `told` the (generation, host) in flight."""
 
     ranks: tuple[Rank, ...]
     seats: tuple[int, ...]
@@ -61,12 +61,12 @@ class World(NamedTuple):
     """The newest generation in which a rank has trained."""
     deaths: int = 1
     joins: int = 0
-    """How many newcomers may still come."""
+    """Number of ranks that may still join."""
     steps: int = 2
 
 
 def begin(deaths: int, joins: int, steps: int) -> World:
-    """Four ranks that hold their half of the state as built and know their first plan."""
+    """Return the initial state: four ranks, each with its half of the state and the first plan."""
     hosts = tuple(range(NEWCOMER))
     ranks = (*(Rank(applied=0) for _ in hosts), Rank())
     told = frozenset((1, host) for host in hosts)
@@ -82,7 +82,7 @@ def send(world: World, host: int) -> World:
 
 @cache
 def header_of(note: Note) -> Header:
-    """What travels with a note, as ranks read it."""
+    """Return the header of a message, as ranks read it."""
     state = b"%d" % note.applied
     return Header(note.applied, note.applied, note.plan, False, state, (), is_summed=note.is_summed)
 
@@ -94,7 +94,7 @@ def column(world: World, host: int) -> tuple[int, ...]:
 
 
 def advance(world: World, host: int) -> Iterator[tuple[str, World]]:
-    """A rank completes its exchange, or finds that a peer is gone: what that one sent may have been lost or not."""
+    """Let a rank complete its exchange or detect a lost peer, whose last message may or may not have arrived."""
     rank = world.ranks[host]
     match rank.stage:
         case "gather":
@@ -111,7 +111,7 @@ def advance(world: World, host: int) -> Iterator[tuple[str, World]]:
 
 
 def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: C901 - one exchange after another
-    """What a rank does after an exchange, as the trainer does."""
+    """Apply the trainer's transition after an exchange."""
     rank = world.ranks[host]
     match rank.stage:
         case "form":
@@ -180,7 +180,7 @@ def go(world: World, host: int, stage: str) -> World:
 
 
 def commit(world: World, step: int, generation: int) -> World:
-    """Note a step that a rank reports as applied by all members of its generation: it must never be redone."""
+    """Record a step that a rank reports as applied by all members. It must never be repeated."""
     if any(world.ranks[host].applied < step and world.ranks[host].generation == generation
            for host in world.plans[generation - 1][0] if world.ranks[host].stage != "dead"):  # fmt: skip
         raise Wrong(f"step {step} is said to be committed, and a member has not applied it")

@@ -26,7 +26,7 @@ ACTIVE = (
 )
 """The exchanges of a generation in which a rank may wait."""
 MAX_PLANS = 8
-"""More generations than this answer no event: they follow each other for ever."""
+"""Exceeding this number of generations indicates a livelock."""
 
 
 @cache
@@ -45,7 +45,7 @@ def put(world: World, host: int, **changes: object) -> World:
 
 
 def hear(world: World, generation: int, host: int) -> World:
-    """A plan arrives; what it ends at once is ended."""
+    """Deliver a plan, and abort the current exchange if the plan requires it."""
     rank = world.ranks[host]
     after = world._replace(told=world.told - {(generation, host)})
     if generation <= rank.plan:
@@ -60,7 +60,7 @@ def hear(world: World, generation: int, host: int) -> World:
 
 
 def takes(world: World, peer: int, note: Any) -> bool:
-    """Whether a peer may still take a note."""
+    """Return whether a peer can still receive a message."""
     rank = world.ranks[peer]
     return rank.generation < note.generation or (
         rank.generation == note.generation and rank.number <= note.number and rank.stage in ACTIVE
@@ -78,19 +78,19 @@ def is_closed(world: World, peer: int, generation: int) -> bool:
 
 
 def is_whole(world: World, generation: int) -> bool:
-    """Whether nobody has left a generation: whom it left behind may take what came long ago, and goes no further."""
+    """Return whether no member has left a generation. Otherwise the rest can only consume earlier messages."""
     return not any(is_closed(world, peer, generation) for peer in world.plans[generation - 1][0])
 
 
 def with_plan(world: World, hosts: tuple[int, ...], leaving: tuple[int, ...] = ()) -> World:
-    """Commit a plan and send it to all whom it concerns."""
+    """Commit a plan and send it to all affected hosts."""
     number = len(world.plans) + 1
     to = frozenset((number, host) for host in (*hosts, *leaving))
     return world._replace(plans=(*world.plans, (hosts, leaving)), told=world.told | to)
 
 
 def tidy(world: World) -> World:
-    """Drop what no rank can take any more, so that equal states are equal."""
+    """Drop messages that no rank can receive, so that equivalent states compare equal."""
     kept = frozenset(
         note for note in world.notes
         if any(host != note.sender and takes(world, host, note) for host in world.plans[note.generation - 1][0])

@@ -31,7 +31,7 @@ NEWCOMER = 3
 
 
 class Note(NamedTuple):
-    """What one rank sent to all in one exchange of one generation."""
+    """A rank's broadcast in one exchange of one generation."""
 
     generation: int
     number: int
@@ -43,10 +43,10 @@ class Note(NamedTuple):
 
 
 class Rank(NamedTuple):
-    """One rank: `stage` says which exchange of its generation it waits in.
+    """One rank. `stage` is the exchange in which it waits.
 
-    'form', 'compare', 'copy', 'confirm', 'collect', 'gather', 'leave', 'finish'; or 'idle' (no generation yet),
-    'parked', 'gone' (left in order), 'dead', 'done'.
+    The exchanges are 'form', 'compare', 'copy', 'confirm', 'collect', 'gather', 'leave' and 'finish'. The other stages
+    are 'idle' (no generation yet), 'parked', 'gone' (left gracefully), 'dead' and 'done'.
     """
 
     stage: str = "idle"
@@ -59,7 +59,7 @@ class Rank(NamedTuple):
 
 
 class World(NamedTuple):
-    """All that there is. `plans`: members and leavers of each generation; `told`: (generation, host) on the way."""
+    """The global state. `plans` has each generation's members and leavers, `told` the (generation, host) in flight."""
 
     ranks: tuple[Rank, ...]
     plans: tuple[Membership, ...]
@@ -80,7 +80,7 @@ class World(NamedTuple):
 
 
 def begin(deaths: int, changes: int, steps: int, cuts: int) -> World:
-    """Three ranks that hold the state as built and know their first plan; a newcomer that is ready."""
+    """Return the initial state: three ranks with the state and the first plan, and one rank that is ready to join."""
     ranks = tuple(Rank(applied=0 if host != NEWCOMER else -1) for host in range(RANKS + 1))
     first = (tuple(range(RANKS)), ())
     return World(ranks, (first,), frozenset((1, host) for host in range(RANKS)), frozenset(), deaths=deaths,
@@ -88,7 +88,7 @@ def begin(deaths: int, changes: int, steps: int, cuts: int) -> World:
 
 
 def following(world: World) -> Iterator[tuple[str, World]]:
-    """Every state that may come next, with what happened; environment's acts begin with '!'."""
+    """Generate each successor state with its event. Environment events start with '!'."""
     for generation, host in world.told:
         yield f"host {host} is told {generation}", hear(world, generation, host)
     for host, rank in enumerate(world.ranks):
@@ -107,7 +107,7 @@ def following(world: World) -> Iterator[tuple[str, World]]:
 
 
 def enter(world: World, host: int) -> World:
-    """A rank takes up the newest plan it holds: it is in it, or leaves in order."""
+    """Let a rank adopt its latest plan: it joins that generation, or leaves gracefully."""
     rank = world.ranks[host]
     hosts, _ = world.plans[rank.plan - 1]
     if host not in hosts:
@@ -124,7 +124,7 @@ def send(world: World, host: int) -> World:
 
 
 def advance(world: World, host: int) -> Iterator[tuple[str, World]]:
-    """A rank completes its exchange, or finds that a peer is gone: what that one sent may have been lost or not."""
+    """Let a rank complete its exchange or detect a lost peer, whose last message may or may not have arrived."""
     rank = world.ranks[host]
     hosts = world.plans[rank.generation - 1][0]
     sent = {
@@ -141,12 +141,12 @@ def advance(world: World, host: int) -> Iterator[tuple[str, World]]:
 
 
 def header_of(note: Note) -> Header:
-    """What travels with a note, as ranks read it."""
+    """Return the header of a message, as ranks read it."""
     return Header(note.applied, note.applied, note.plan, False, str(note.applied).encode(), ())
 
 
 def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: C901 - one exchange after another
-    """What a rank does after an exchange, by the rules of workers.rank.regroup."""
+    """Apply the transition after an exchange, by the rules of workers.rank.regroup."""
     rank = world.ranks[host]
     match rank.stage:
         case "form":
@@ -185,7 +185,7 @@ def complete(world: World, host: int, headers: list[Header]) -> World:  # noqa: 
 
 
 def first_stage(world: World, applied: int) -> str:
-    """Which exchange follows once so many steps are applied."""
+    """Return the next exchange, given the number of applied steps."""
     return "collect" if applied < world.steps else "finish"
 
 
@@ -210,13 +210,13 @@ def commit(world: World, host: int, known: int | None = None) -> World:
 
 
 def planned(world: World) -> Iterator[tuple[str, World]]:
-    """What the controller does: a plan without the lost when there is need, and one change at will."""
+    """Generate the controller's moves: a plan without the lost ranks if needed, and one optional change."""
     hosts, leaving = world.plans[-1]
     ranks = world.ranks
     if any(rank.stage == "done" for rank in ranks):
         return
     alive = tuple(host for host in hosts if ranks[host].stage != "dead")
-    # Who was to leave by a plan that came to nothing leaves by the next one.
+    # The leavers of an abandoned plan leave with the next one.
     still = tuple(host for host in leaving if ranks[host].stage not in ("dead", "gone"))
     holders = [host for host in alive if ranks[host].applied >= 0]
     is_broken = len(alive) < len(hosts) or any(
@@ -240,7 +240,7 @@ def planned(world: World) -> Iterator[tuple[str, World]]:
 
 
 def is_over(world: World) -> bool:
-    """Whether nothing more has to happen: the job is done, or nobody who holds its state is left."""
+    """Return whether the state is terminal: the job is done, or no state holder is left."""
     hosts = world.plans[-1][0]
     if any(rank.stage == "done" for rank in world.ranks):
         return True
@@ -264,7 +264,7 @@ def renamed(world: World, names: tuple[int, ...]) -> World:
 
 
 def canonical(world: World) -> World:
-    """One of the worlds that differ only in the names of the hosts that began alike: what goes for one goes for all."""
+    """Return a canonical state under renaming of initially identical hosts (symmetry reduction)."""
     marks = []
     for host in range(RANKS):
         told = sorted(generation for generation, other in world.told if other == host)

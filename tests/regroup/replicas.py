@@ -15,7 +15,7 @@ from tests.regroup.search import Wrong, run, search
 
 
 def following(world: World) -> Iterator[tuple[str, World]]:
-    """Every state that may come next, with what happened."""
+    """Generate each successor state with its event."""
     for generation, host in world.told:
         yield f"host {host} is told {generation}", hear(world, generation, host)
     for host, rank in enumerate(world.ranks):
@@ -30,13 +30,13 @@ def following(world: World) -> Iterator[tuple[str, World]]:
 
 
 def holders(world: World) -> set[int]:
-    """The living hosts of the newest plan that hold a half of the state for certain."""
+    """Return the live hosts of the latest plan that are certain to hold a half of the state."""
     trained = set(world.plans[-1][0]) & set(world.plans[world.lived - 1][0])
     return {host for host in trained if world.ranks[host].stage != "dead"}
 
 
 def planned(world: World) -> Iterator[tuple[str, World]]:
-    """What the controller does: a plan without the lost when there is need, and one with a newcomer."""
+    """Generate the controller's moves: a plan without the lost ranks if needed, and one with a joining rank."""
     newest, ranks = world.plans[-1][0], world.ranks
     if any(rank.stage == "done" for rank in ranks):
         return
@@ -58,7 +58,7 @@ def planned(world: World) -> Iterator[tuple[str, World]]:
 
 
 def choices(world: World, free: list[int]) -> set[tuple[int, ...]]:
-    """The members that the controller may choose, by whichever order its hosts came."""
+    """Return the member sets that the controller can select, over all host orders."""
     seats, bounds = dict(enumerate(world.seats)), Bounds(2, 2, 4)
     return {
         tuple(sorted(chosen))
@@ -68,7 +68,7 @@ def choices(world: World, free: list[int]) -> set[tuple[int, ...]]:
 
 
 def is_over(world: World) -> bool:
-    """Whether nothing more has to happen: the job is done, or nobody who lives holds one of the halves."""
+    """Return whether the state is terminal: the job is done, or one half has no live holder."""
     return any(rank.stage == "done" for rank in world.ranks) or len({world.seats[host] for host in holders(world)}) < 2
 
 
@@ -86,7 +86,7 @@ def renamed(world: World, names: tuple[int, ...]) -> World:
 
 
 def canonical(world: World) -> World:
-    """One of the worlds that differ only in the names of equal hosts: what goes for one goes for all."""
+    """Return a canonical state under renaming of identical hosts (symmetry reduction)."""
     marks = {
         host: (world.ranks[host]._replace(sources=()), len(world.ranks[host].sources),
                [host in members for members, _ in world.plans],
@@ -95,7 +95,7 @@ def canonical(world: World) -> World:
         for host in range(NEWCOMER)
     }  # fmt: skip
     halves = [sorted(hosts, key=marks.__getitem__) for hosts in ((0, 2), (1, 3))]
-    if world.seats[NEWCOMER] < 0:  # both halves are alike, too, until somebody comes for one of them
+    if world.seats[NEWCOMER] < 0:  # the two halves are also symmetric until a rank joins for one of them
         halves.sort(key=lambda half: [marks[host] for host in half])
     names = {halves[half][place]: half + 2 * place for half in (0, 1) for place in (0, 1)}
     after = renamed(world, (*(names[host] for host in range(NEWCOMER)), NEWCOMER))

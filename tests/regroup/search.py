@@ -8,19 +8,19 @@ from typing import TypeVar
 
 World = TypeVar("World")
 Steps = Mapping[World, tuple[World, str] | None]
-"""From which state each was reached first, and by what."""
+"""The predecessor and event by which each state was first reached."""
 
 
 class Wrong(AssertionError):
-    """A state that must not be."""
+    """An invariant violation."""
 
 
 def search(
     first: World, following: Callable[[World], Iterable[tuple[str, World]]], is_over: Callable[[World], bool]
 ) -> int:
-    """Visit every state; return how many. Wrong, with the way there, when one must not be.
+    """Visit every state and return their count. Raises Wrong with a trace if a state violates an invariant.
 
-    `following`: what may come next, with what happened. What begins with '!' may as well not happen.
+    `following` generates successor states with their events. Events that start with '!' are optional.
     """
     before: dict[World, tuple[World, str] | None] = {first: None}
     edges: dict[World, list[World]] = {}
@@ -45,7 +45,7 @@ def search(
 
 
 def check_ends(before: Steps[World], edges: Mapping[World, list[World]], is_over: Callable[[World], bool]) -> None:
-    """From every state the protocol alone comes to an end."""
+    """Check that the protocol terminates from every state without further environment events."""
     back: dict[World, list[World]] = {}
     for world, afters in edges.items():
         for after in afters:
@@ -63,7 +63,7 @@ def check_ends(before: Steps[World], edges: Mapping[World, list[World]], is_over
 
 
 def way(before: Steps[World], world: World) -> list[str]:
-    """What happened from the beginning to a state."""
+    """Return the events from the initial state to the given one."""
     told: list[str] = []
     while (step := before[world]) is not None:
         world, what = step
@@ -72,7 +72,7 @@ def way(before: Steps[World], world: World) -> list[str]:
 
 
 def run(question: str | None, explore: Callable[..., int], **most: int) -> int:
-    """Explore a model from the command line; `most`: its options, with their values by default."""
+    """Explore a model from the command line. `most` holds its options and their defaults."""
     parser = argparse.ArgumentParser(description=question)
     for name, value in most.items():
         parser.add_argument(f"--{name}", type=int, default=value)

@@ -47,8 +47,8 @@ def drill(job: str, body: DrillWish, back: Back) -> DrillView:
 def drills(job: str, back: Back) -> DrillList:
     """List the job's fire drills and the outcome of each fault."""
     row = back.queries.job(job)
-    found, generations = back.drills.of(job)
-    return DrillList(items=[_build_report(item, generations, row, back) for item in found])
+    stored, generations = back.drills.of(job)
+    return DrillList(items=[_build_report(item, generations, row, back) for item in stored])
 
 
 def sample_faults(faults: Sequence[str], count: int, seed: int) -> list[str]:
@@ -76,22 +76,22 @@ def _require_second_node(faults: Iterable[str], back: Backend) -> None:
 
 
 def _build_report(item: Drill, generations: Sequence[Generation], row: Json, back: Backend) -> DrillView:
-    found = outcomes(item, generations)
+    results = outcomes(item, generations)
     is_exact = None if item.ended is None else _verify_samples(item, row, back)
     is_equal = None if item.twin is None else same_weights(row, back.queries.job(item.twin))
     proofs = (is_exact,) if item.twin is None else (is_exact, is_equal)
     return DrillView(
         id=item.id, faults=list(item.faults), seed=item.seed, twin=item.twin, ended=item.ended,
-        strikes=[asdict(outcome) for outcome in found], steps_redone=sum(outcome.redone for outcome in found),
-        each_sample_once=is_exact, equals_twin=is_equal, holds=holds(found, Phase(row["phase"]), proofs),
+        strikes=[asdict(outcome) for outcome in results], steps_redone=sum(outcome.redone for outcome in results),
+        each_sample_once=is_exact, equals_twin=is_equal, holds=holds(results, Phase(row["phase"]), proofs),
     )  # fmt: skip
 
 
-def holds(found: Iterable[FaultOutcome], phase: Phase, proofs: Sequence[bool | None]) -> bool | None:
+def holds(results: Iterable[FaultOutcome], phase: Phase, proofs: Sequence[bool | None]) -> bool | None:
     """Return the drill's verdict, ignoring faults whose recovery was cut short by cancellation."""
     if phase is Phase.CANCELLED:
-        found = [outcome for outcome in found if outcome.back is not None]
-    return has_passed(found, phase, proofs)
+        results = [outcome for outcome in results if outcome.back is not None]
+    return has_passed(results, phase, proofs)
 
 
 def _verify_samples(item: Drill, row: Json, back: Backend) -> bool | None:
@@ -110,7 +110,7 @@ def _verify_samples(item: Drill, row: Json, back: Backend) -> bool | None:
 
 def same_weights(row: Json, twin: Json) -> bool | None:
     """Return whether the final weights match, or None if a job is unfinished or cancelled, or the baseline has none."""
-    mine, its = ((found["result"] or {}).get("weights_sha256") for found in (row, twin))
-    if row["phase"] not in TERMINAL or row["phase"] == Phase.CANCELLED or not its:
+    actual, expected = ((job["result"] or {}).get("weights_sha256") for job in (row, twin))
+    if row["phase"] not in TERMINAL or row["phase"] == Phase.CANCELLED or not expected:
         return None
-    return bool(mine == its)
+    return bool(actual == expected)

@@ -65,8 +65,8 @@ def export(
     with _export_lock(back), _create_temporary(job) as made:
         if format is None:
             entry = _select_checkpoint(back, job, checkpoint)
-            found = None if entry is None else read_weights(back.storage, entry, raw=raw)
-            _write_archive(made, back, job, shown, found, has_ckpt=ckpt)
+            exported = None if entry is None else read_weights(back.storage, entry, raw=raw)
+            _write_archive(made, back, job, shown, exported, has_ckpt=ckpt)
         else:
             entry = _require_checkpoint(back, job, checkpoint)
             _write_folder(made, encode_folder(back.storage, entry, shown["spec"], format))
@@ -93,13 +93,13 @@ def weights(
     """Download the weights of the job's best or latest checkpoint, as safetensors by default."""
     shown = back.queries.job(job)
     with _export_lock(back), _create_temporary(job) as made:
-        found = read_weights(back.storage, _require_checkpoint(back, job, checkpoint))
-        count = len(found.index.networks)
+        exported = read_weights(back.storage, _require_checkpoint(back, job, checkpoint))
+        count = len(exported.index.networks)
         if network is not None and network >= count:
             raise Problem(404, f"network is {network}, but the networks of job {job} are numbered 0 to {count - 1}")
-        origins = found.index.networks[found.index.main if network is None else network]
+        origins = exported.index.networks[exported.index.main if network is None else network]
         with made.open("wb") as file:
-            file.writelines(found.encode(origins, ckpt=ckpt))
+            file.writelines(exported.encode(origins, ckpt=ckpt))
     name = quote(f"{shown['name']}-{job}.{'ckpt' if ckpt else 'safetensors'}")
     return TemporaryResponse(made, 200, {"Content-Disposition": f"attachment; filename*=utf-8''{name}"}, BINARY)
 
@@ -147,14 +147,16 @@ class TemporaryResponse(FileResponse):
             Path(self.path).unlink()
 
 
-def _write_archive(target: Path, back: Backend, job: str, shown: Any, found: Weights | None, *, has_ckpt: bool) -> None:
+def _write_archive(
+    target: Path, back: Backend, job: str, shown: Any, exported: Weights | None, *, has_ckpt: bool
+) -> None:
     with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr("job.json", json.dumps(shown, indent=2))
         for part in ("generations", "events", "epochs", "checkpoints"):
             archive.writestr(f"{part}.json", json.dumps(jsonable_encoder(_rows(back, job, part)), indent=2))
         _add_stream(archive, "metrics.csv", map(str.encode, _csv(back, job)), zipfile.ZIP_DEFLATED)
-        if found is not None:
-            _add_weights(archive, found, has_ckpt=has_ckpt)
+        if exported is not None:
+            _add_weights(archive, exported, has_ckpt=has_ckpt)
         for name, path in _find_output_files(back, job, shown["spec"]):
             archive.write(path, f"files/{name}")
 
@@ -189,8 +191,8 @@ def _find_output_files(back: Backend, job: str, spec: dict[str, Any]) -> Iterato
 
 def _rows(back: Backend, job: str, part: str) -> list[dict[str, Any]]:
     if part != "events":
-        found: list[dict[str, Any]] = getattr(back.queries, part)(job)
-        return found
+        items: list[dict[str, Any]] = getattr(back.queries, part)(job)
+        return items
     rows: list[dict[str, Any]] = []
     while page := back.queries.events(job, rows[-1]["id"] if rows else 0, PAGE):
         rows += page
@@ -214,18 +216,18 @@ def _csv(back: Backend, job: str) -> Iterator[str]:
     yield text.getvalue()
 
 
-def _add_weights(archive: zipfile.ZipFile, found: Weights, *, has_ckpt: bool) -> None:
+def _add_weights(archive: zipfile.ZipFile, exported: Weights, *, has_ckpt: bool) -> None:
     # Floating-point weights barely compress.
-    for name, origins in found.list_files().items():
-        _add_stream(archive, f"{name}.safetensors", found.encode(origins), zipfile.ZIP_STORED)
+    for name, origins in exported.list_files().items():
+        _add_stream(archive, f"{name}.safetensors", exported.encode(origins), zipfile.ZIP_STORED)
         if has_ckpt:
-            _add_stream(archive, f"{name}.ckpt", found.encode(origins, ckpt=True), zipfile.ZIP_STORED)
+            _add_stream(archive, f"{name}.ckpt", exported.encode(origins, ckpt=True), zipfile.ZIP_STORED)
 
 
 def _require_checkpoint(back: Backend, job: str, choice: str | None) -> Checkpoint:
-    if (found := _select_checkpoint(back, job, choice)) is None:
+    if (entry := _select_checkpoint(back, job, choice)) is None:
         raise Problem(404, f"job {job} has saved no weights yet; `muster checkpoint {job}` requests a checkpoint")
-    return found
+    return entry
 
 
 def _select_checkpoint(back: Backend, job: str, choice: str | None) -> Checkpoint | None:
@@ -234,6 +236,6 @@ def _select_checkpoint(back: Backend, job: str, choice: str | None) -> Checkpoin
     if choice == "best" and best is None:
         raise Problem(404, f"job {job} has no best checkpoint; that needs keep_best and a finite evaluation")
     step = best if choice is None or choice == "best" else None if choice == "latest" else int(choice)
-    if (found := find(back.storage, job, step)) is None and step is not None:
+    if (entry := find(back.storage, job, step)) is None and step is not None:
         raise Problem(404, f"job {job} has no intact checkpoint of step {step}; choose another step, or latest")
-    return found
+    return entry

@@ -33,8 +33,8 @@ def ranks(job: str, back: Back) -> Rows:
 @router.get("/v1/jobs/{job}/advice")
 def advice(job: str, back: Back) -> Rows:
     """List suggestions for improving throughput, based on the ranks' step time breakdown."""
-    found = advise(back.queries.ranks(job), back.queries.balance(job))
-    return Rows(items=[{"text": str(text), "text_parts": text.parts} for text in found])
+    suggestions = advise(back.queries.ranks(job), back.queries.balance(job))
+    return Rows(items=[{"text": str(text), "text_parts": text.parts} for text in suggestions])
 
 
 @router.get("/v1/jobs/{job}/newcomers")

@@ -31,18 +31,18 @@ def layouts(
     memory: Annotated[str, Query(max_length=40, description="memory limit per rank, such as 2GB")] = "",
 ) -> Rows:
     """List layouts with estimated step time (seconds) and rank memory (bytes), the fastest that fits first."""
-    shown, found = back.queries.job(job), back.storage.read(survey_key(job))
-    if found is None:
+    status, encoded_profile = back.queries.job(job), back.storage.read(survey_key(job))
+    if encoded_profile is None:
         text = "one is available a few minutes after a job with goal: plan or layout: auto starts"
         raise Problem(404, f"job {job} has no cost profile: {text}")
-    survey = msgspec.json.decode(found, type=Survey)
+    survey = msgspec.json.decode(encoded_profile, type=Survey)
     try:
         limit = parse_memory_limit(memory)
     except ValueError as error:
         raise validation_problem(field_error("memory", memory, str(error))) from error
-    count = ranks or shown["ranks"] or _initial_ranks(shown["spec"])
+    count = ranks or status["ranks"] or _initial_ranks(status["spec"])
     return Rows(
-        items=listed(choices(survey, count, nodes=_count_nodes(back, shown["spec"], count), limit=limit), limit)
+        items=listed(choices(survey, count, nodes=_count_nodes(back, status["spec"], count), limit=limit), limit)
     )
 
 

@@ -41,8 +41,8 @@ files = APIRouter(include_in_schema=False)
 
 
 async def _auth(request: Request) -> AuthConfig:
-    found: AuthConfig = request.app.state.auth
-    return found
+    config: AuthConfig = request.app.state.auth
+    return config
 
 
 Auth = Annotated[AuthConfig, Depends(_auth)]
@@ -51,21 +51,21 @@ Auth = Annotated[AuthConfig, Depends(_auth)]
 @cache
 def _load_translations() -> dict[str, list[str]]:
     """Merge the UI string catalogs in `words/`."""
-    found: dict[str, list[str]] = {}
+    translations: dict[str, list[str]] = {}
     for path in sorted((WEB / "words").glob("*.json")):
         texts = json.loads(path.read_text(encoding="utf-8"))
-        if twice := found.keys() & texts.keys():
+        if twice := translations.keys() & texts.keys():
             raise ValueError(f"{path.name} redefines the keys {sorted(twice)}")
-        found |= texts
-    return found
+        translations |= texts
+    return translations
 
 
 def _render_page(request: Request, name: str, status: int = 200, **values: Any) -> HTMLResponse:
     asked = request.cookies.get("lang") or request.headers.get("accept-language", "")[:2]
-    place = LANGUAGES.index(asked) if asked in LANGUAGES else 0
-    words = {key: texts[place] for key, texts in _load_translations().items()}
+    language_index = LANGUAGES.index(asked) if asked in LANGUAGES else 0
+    strings = {key: texts[language_index] for key, texts in _load_translations().items()}
     role = getattr(request.state, "role", None)
-    context = {"t": words, "lang": LANGUAGES[place], "role": role, "page": name, **values}
+    context = {"t": strings, "lang": LANGUAGES[language_index], "role": role, "page": name, **values}
     return templates.TemplateResponse(request, f"{name}.html", context, status, HEADERS)
 
 

@@ -26,7 +26,7 @@ class _SummaryCollector:
         self._summary = summary
 
     def collect(self) -> Iterator[Metric]:
-        """Yield each family."""
+        """Yield each metric family."""
         summary = self._summary
         jobs = GaugeMetricFamily("muster_jobs", "Jobs by phase", labels=["phase"])
         for phase in Phase:

@@ -46,7 +46,7 @@ async function refresh() {
   if (live) warnIfStale(live);
 }
 
-/** Show the link to the comparison once two jobs are ticked. */
+/** Show the comparison link once two jobs are selected. */
 function showChosen() {
   byId("compare").hidden = chosen.size < 2;
   byId("compare").textContent = fill(words.compare_these, { count: chosen.size });

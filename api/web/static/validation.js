@@ -6,7 +6,7 @@ import { exact, isNumber, readYaml } from "./exact.js";
 const NUMERAL = /^[+-]?(\d[\d_]*(\.\d*)?|\.\d+)(e[+-]?\d+)?$/i;
 const COMMA = /^[+-]?\d+(,\d+)+$/;
 
-/** An error in a field's value; its message is in the page's language. */
+/** An error in a field's value; its message is in the UI language. */
 export class FieldError extends Error {}
 
 /** JSON Schema bounds: keyword, violation test, message key, and offset to the nearest valid integer. */

@@ -115,13 +115,15 @@ def _find_skip_reason(fault: str, victim: int, members: Sequence[Host], each: in
     return ""
 
 
-def has_passed(found: Iterable[FaultOutcome], phase: Phase, proofs: Collection[bool | None]) -> bool | None:
+def has_passed(results: Iterable[FaultOutcome], phase: Phase, proofs: Collection[bool | None]) -> bool | None:
     """Return whether the drill passed; None while a check is pending or if no fault was injected."""
-    struck = [outcome for outcome in found if not outcome.said]
-    if not struck or None in proofs:
+    injected = [outcome for outcome in results if not outcome.said]
+    if not injected or None in proofs:
         return None
-    trains_again = all(outcome.back is not None for outcome in struck) or phase is Phase.SUCCEEDED
-    return phase is not Phase.FAILED and trains_again and all(proofs) and not any(outcome.redone for outcome in struck)
+    trains_again = all(outcome.back is not None for outcome in injected) or phase is Phase.SUCCEEDED
+    return (
+        phase is not Phase.FAILED and trains_again and all(proofs) and not any(outcome.redone for outcome in injected)
+    )
 
 
 def outcomes(drill: Drill, generations: Iterable[Generation]) -> tuple[FaultOutcome, ...]:

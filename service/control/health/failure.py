@@ -45,18 +45,20 @@ def find_causes(
     was_there = bool(generation.addresses)
     members, rank = tuple(members), generation.hosts.index
     causes = {number: _of_host(rank(number), number, seen, was_there) for number in members}
-    found = {number: cause for number, cause in causes.items() if cause is not None}
-    hung = find_hung_ranks(generation, [number for number in members if number not in found], seen, holders or members)
-    return found | {
+    failures = {number: cause for number, cause in causes.items() if cause is not None}
+    hung = find_hung_ranks(
+        generation, [number for number in members if number not in failures], seen, holders or members
+    )
+    return failures | {
         number: Cause("HANG", describe_hang(rank(number), stuck), stuck.step, stuck.stack)
         for number, stuck in hung.items()
     }
 
 
-def gravest(found: Iterable[Cause], past: Iterable[PastFailure]) -> Cause:
+def gravest(causes: Iterable[Cause], past: Iterable[PastFailure]) -> Cause:
     """Return the most severe cause, reclassified by the job's failure history."""
     order = ("USER", "STEP", "MUSTER", "STORAGE", "MEMORY", "PREEMPTED", "NODE_LOST", "HANG", "STARTUP", "RANK_CRASH")
-    return _classify_repeat(min(found, key=lambda cause: order.index(cause.kind)), tuple(past))
+    return _classify_repeat(min(causes, key=lambda cause: order.index(cause.kind)), tuple(past))
 
 
 def symptoms(generation: Generation, seen: Seen) -> Reason | None:
@@ -155,7 +157,7 @@ def delay(spec: JobSpec, kind: str, past: Iterable[PastFailure], more: int = 0) 
     return timedelta(seconds=min(backoff.most, backoff.initial * 2.0 ** min(earlier, 64)))
 
 
-def budget_in_words(snapshot: Snapshot, kind: str) -> Reason:
+def describe_budget(snapshot: Snapshot, kind: str) -> Reason:
     """Describe the failure count and the retry budget for this kind of failure."""
     budget = snapshot.job.spec.budget(kind)
     count = sum(item.kind == kind for item in snapshot.past) + 1

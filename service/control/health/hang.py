@@ -35,24 +35,24 @@ def find_hung_ranks(
 
 
 def _find_suspects(generation: Generation, members: Sequence[int], seen: Seen) -> dict[int, Stuck]:
-    found, waits, silent = _evidence(generation, members, seen)
+    stalled, waits, silent = _evidence(generation, members, seen)
     # Blame an unresponsive host only if all other members wait. Otherwise they may be waiting for a busy rank.
     if waits and len(waits) + len(silent) == len(members):
         return {number: Stuck("silent", waits[0].phase, waits[0].step, waits[0].seconds) for number in silent}
-    are_few = 2 * len(found) <= len(members)
+    are_few = 2 * len(stalled) <= len(members)
     has_witness = bool(waits) or len(members) == 1  # a single rank has no peer that could wait for it
-    return {number: stuck for number, stuck in found.items()
+    return {number: stuck for number, stuck in stalled.items()
             if stuck.how == "stopped" or (has_witness and (are_few or stuck.is_certain))}  # fmt: skip
 
 
 def describe_stall(generation: Generation, seen: Seen) -> Reason:
     """Describe a stall of most members that no single rank explains; empty while training makes progress."""
-    found, _, _ = _evidence(generation, generation.hosts, seen)
-    if 2 * len(found) <= len(generation.hosts):
+    stalled, _, _ = _evidence(generation, generation.hosts, seen)
+    if 2 * len(stalled) <= len(generation.hosts):
         return NOTHING
-    first = next(iter(found.values()))
+    first = next(iter(stalled.values()))
     if first.how == "stopped":
-        return Reason.of("standstill_stopped", why=describe_hang(generation.hosts.index(next(iter(found))), first))
+        return Reason.of("standstill_stopped", why=describe_hang(generation.hosts.index(next(iter(stalled))), first))
     return Reason.of("standstill", phase=first.phase, step=first.step)
 
 
@@ -60,7 +60,7 @@ def _evidence(
     generation: Generation, members: Iterable[int], seen: Seen
 ) -> tuple[dict[int, Stuck], list[Stuck], list[int]]:
     """Return the stalled members, the evidence of members that wait for peers, and the unresponsive hosts."""
-    found: dict[int, Stuck] = {}
+    stalled: dict[int, Stuck] = {}
     waits: list[Stuck] = []
     silent = []
     for number in members:
@@ -77,8 +77,8 @@ def _evidence(
         elif stuck.how == "waiting":
             waits.append(stuck)
         else:
-            found[number] = stuck
-    return found, waits, silent
+            stalled[number] = stuck
+    return stalled, waits, silent
 
 
 def describe_hang(rank: int, stuck: Stuck) -> Reason:

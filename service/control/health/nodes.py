@@ -18,16 +18,16 @@ CORDON: Final = "cordon"
 DRAIN: Final = "drain"
 QUARANTINE: Final = "quarantine"
 CordonKind = Literal["cordon", "drain", "quarantine"]
-WORDS: Mapping[str, str] = {CORDON: "cordoned", DRAIN: "draining", QUARANTINE: "quarantined"}
+CORDON_LABELS: Mapping[str, str] = {CORDON: "cordoned", DRAIN: "draining", QUARANTINE: "quarantined"}
 QUARANTINE_FOR = timedelta(hours=1)
 """After this time the node accepts ranks again and is evaluated on new measurements."""
-MIN_JOBS_HARMED = 3
+MIN_JOBS_AFFECTED = 3
 """Quarantine threshold: the number of jobs that lost a rank on the node within an hour but run on other nodes."""
 UNREACHABLE: Final = "UNREACHABLE"
 """Fault of a host that cannot be terminated although Ray considers its node alive."""
-BLAMES = frozenset({"RANK_CRASH", "MEMORY", "HANG", "STARTUP"})
+NODE_FAILURE_KINDS = frozenset({"RANK_CRASH", "MEMORY", "HANG", "STARTUP"})
 """Kinds of failure that may be the node's fault."""
-SLOW_FROM = {"compute": (4.0, 0.0), "memory": (4.0, 0.0), "disk": (20.0, 2.0), "storage": (20.0, 2.0)}
+SLOW_THRESHOLDS = {"compute": (4.0, 0.0), "memory": (4.0, 0.0), "disk": (20.0, 2.0), "storage": (20.0, 2.0)}
 """Slow-node thresholds, both of which must be exceeded: (multiple of the other nodes' median, seconds)."""
 
 
@@ -72,37 +72,39 @@ def _cordon_node(node: Node, cordons: Iterable[Cordon], now: datetime) -> Node:
         # An expiry more than QUARANTINE_FOR away means that the clock was set back.
         if item.kind == QUARANTINE and item.by is not None and not now < item.by <= now + QUARANTINE_FOR:
             continue
-        node = replace(node, closed=_because(WORDS[item.kind], item.why))
+        node = replace(node, closed=_with_cause(CORDON_LABELS[item.kind], item.why))
         if item.kind == DRAIN:
             times = [by for by in (item.by, node.notice.by if node.notice else None) if by is not None]
-            return replace(node, notice=Notice(_because(Reason.of("node_drains"), item.why), min(times, default=None)))
+            return replace(
+                node, notice=Notice(_with_cause(Reason.of("node_drains"), item.why), min(times, default=None))
+            )
     if node.notice is not None and not node.closed:
-        return replace(node, closed=_because(WORDS[DRAIN], node.notice.why))
+        return replace(node, closed=_with_cause(CORDON_LABELS[DRAIN], node.notice.why))
     return node
 
 
-def _because(what: str, why: str) -> Reason:
+def _with_cause(what: str, why: str) -> Reason:
     return Reason.of("because", what=what, why=why) if why else Reason.recognize(what)
 
 
 def find_unhealthy_nodes(healths: Mapping[str, Health]) -> dict[str, Reason]:
     """Return the nodes that compute wrong results or are far slower than the others, with their measurements."""
-    found = {node: Reason.recognize(health.wrong) for node, health in healths.items() if health.wrong}
-    for part, (times, least) in SLOW_FROM.items():
+    unhealthy = {node: Reason.recognize(health.wrong) for node, health in healths.items() if health.wrong}
+    for part, (times, least) in SLOW_THRESHOLDS.items():
         for node, health in healths.items():
             others = [getattr(other, part) for name, other in healths.items() if name != node and not other.wrong]
             mine = getattr(health, part)
-            if node not in found and others and mine > max(least, times * median(others)):
+            if node not in unhealthy and others and mine > max(least, times * median(others)):
                 usual = f"{median(others):.3g}"
-                found[node] = Reason.of("slow_node", part=part, mine=f"{mine:.3g}", usual=usual)
-    return found
+                unhealthy[node] = Reason.of("slow_node", part=part, mine=f"{mine:.3g}", usual=usual)
+    return unhealthy
 
 
 def find_failing_nodes(fates: Iterable[HostOutcome]) -> dict[str, Reason]:
     """Return the nodes that are unreachable, or on which several otherwise healthy jobs lost a rank."""
     fates = tuple(fates)
     away = {item.node: Reason.of("unreachable_node") for item in fates if item.fault == UNREACHABLE}
-    lost = {(item.job, item.node) for item in fates if item.fault in BLAMES}
+    lost = {(item.job, item.node) for item in fates if item.fault in NODE_FAILURE_KINDS}
     lived = {(item.job, item.node) for item in fates} - lost
     jobs: dict[str, set[str]] = {}
     for job, node in lost:
@@ -111,5 +113,5 @@ def find_failing_nodes(fates: Iterable[HostOutcome]) -> dict[str, Reason]:
             jobs.setdefault(node, set()).add(job)
     return away | {
         node: Reason.of("deadly_node", count=len(its), jobs=", ".join(sorted(its)[:5]))
-        for node, its in jobs.items() if len(its) >= MIN_JOBS_HARMED
+        for node, its in jobs.items() if len(its) >= MIN_JOBS_AFFECTED
     }  # fmt: skip

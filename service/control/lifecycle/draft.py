@@ -13,7 +13,7 @@ from workers.messages.reason import Reason, is_repeat, kinds_in
 from workers.spec.model import Layout
 from workers.wire.reports import RankReport
 
-ROOM = "free"
+FREE_CAPACITY_CODE = "free"
 """Code of the message that lists free capacity."""
 
 
@@ -66,7 +66,7 @@ class Draft:
         A change in free capacity alone emits no event, because a job may be queued for days.
         """
         is_news = not is_repeat(reason, self.job.reason)
-        if is_news and ROOM in (kinds := kinds_in(reason)):
+        if is_news and FREE_CAPACITY_CODE in (kinds := kinds_in(reason)):
             is_news = kinds != kinds_in(self.job.reason)
         self.job = replace(self.job, reason=reason)  # even if equal: earlier releases stored no message arguments
         if is_news:
@@ -153,11 +153,11 @@ class Draft:
 
     def reports(self) -> list[RankReport] | None:
         """Return the rank reports of the generation's hosts in rank order, or None when one has not reported."""
-        found = []
+        collected = []
         for number in self.live.hosts:
             match self.seen.host(number):
                 case Reporting(report):
-                    found.append(report.rank)
+                    collected.append(report.rank)
                 case Starting() | Dead() | Unknown():
                     return None
-        return found
+        return collected

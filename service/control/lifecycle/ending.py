@@ -5,7 +5,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from service.control.health.failure import Cause, budget_in_words, delay, find_causes, gravest, is_last, symptoms
+from service.control.health.failure import Cause, delay, describe_budget, find_causes, gravest, is_last, symptoms
 from service.control.health.nodes import UNREACHABLE
 from service.control.lifecycle.draft import Draft
 from service.control.state.job import GenerationState, Host, HostState, Phase
@@ -110,7 +110,7 @@ def fail(draft: Draft, cause: Cause) -> None:
     past, spec = draft.snapshot.past, draft.job.spec
     is_over = is_last(draft.snapshot, cause)
     failure = {"kind": cause.kind, "text": str(cause.text), "step": cause.step, "traceback": cause.traceback}
-    counted = budget_in_words(draft.snapshot, cause.kind)
+    counted = describe_budget(draft.snapshot, cause.kind)
     emit_evidence(draft, [cause])
     if is_over:
         reason = Reason.of("failed", outcome=cause.kind, why=cause.text)
@@ -196,15 +196,15 @@ def _abandon_host(draft: Draft, host: Host) -> Host:
 
     If its rank is still alive, the next generation's lineage seal fences off its checkpoints.
     """
-    words = {"host": str(host.number), "seconds": f"{draft.job.spec.limits.lost_node:g}"}
+    arguments = {"host": str(host.number), "seconds": f"{draft.job.spec.limits.lost_node:g}"}
     if host.fault != UNREACHABLE:  # also quarantines the node, so that the job does not restart there
-        draft.emit("TROUBLE", Reason.of("node_away", **words))
+        draft.emit("TROUBLE", Reason.of("node_away", **arguments))
         host = replace(host, fault=UNREACHABLE, lost_at=draft.now)
     due = (host.lost_at or draft.now) + timedelta(seconds=draft.job.spec.limits.lost_node)
     if draft.now < due:
         draft.requeue_at(due)
         return host
-    draft.emit("TROUBLE", Reason.of("node_given_up", **words))
+    draft.emit("TROUBLE", Reason.of("node_given_up", **arguments))
     return replace(host, state=HostState.GONE)
 
 

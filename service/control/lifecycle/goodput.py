@@ -50,7 +50,7 @@ def summarize_goodput(generations: Iterable[Generation], until: datetime) -> Goo
             stalled += _gap_seconds(before, after)
         again = max(0, (before.ended_step or 0) - (after.from_step or 0))
         redone += again
-        replayed += again * _seconds_a_step(after)
+        replayed += again * _seconds_per_step(after)
     # A generation that lost members stalls until the next one is live, which can take a long time.
     planned = [item.planned_at for item in generations if item.number > last.number and last.outcome]
     stands_since = last.ended_at or last.parked_at or min(planned, default=None)
@@ -119,7 +119,7 @@ def _gap_seconds(before: Generation, after: Generation) -> float:
     return 0.0 if before.ended_at is None else max(0.0, (after.live_at - before.ended_at).total_seconds())
 
 
-def _seconds_a_step(generation: Generation) -> float:
+def _seconds_per_step(generation: Generation) -> float:
     if generation.live_at is None or generation.ended_at is None:
         return 0.0
     steps = (generation.ended_step or 0) - (generation.from_step or 0)

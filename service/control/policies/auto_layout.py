@@ -38,10 +38,10 @@ class Option:
     """Number of ranks that hold each partition of the state. Losing a sole holder replays steps."""
 
 
-def propose_layout(draft: Draft, room: int) -> Job | None:
+def propose_layout(draft: Draft, free_ranks: int) -> Job | None:
     """Return the job in a faster layout and emit an event, or return None to keep the current layout.
 
-    `room` is the number of additional ranks that could start now.
+    `free_ranks` is the number of additional ranks that could start now.
     """
     job, layout = draft.job, draft.job.spec.layout
     if not job.may_choose_layout or job.refused_layout is not None or not can_reshard(draft):
@@ -49,7 +49,7 @@ def propose_layout(draft: Draft, room: int) -> Job | None:
     for host in hosts_with_standby(draft):  # do not reevaluate a change in progress
         if host.next_layout is not None and (host.is_ahead or host.number in draft.live.whole):
             return job.in_layout(host.next_layout)
-    ranks = min(job.in_full_layout().wanted, len(draft.live.hosts) + room)
+    ranks = min(job.in_full_layout().wanted, len(draft.live.hosts) + free_ranks)
     survey, step = _await_cost_profile(draft), _measure_step(draft)
     # Let full replicas join or leave first.
     if survey is None or step is None or max(layout.ranks, ranks - ranks % layout.ranks) != len(draft.live.whole):
@@ -62,10 +62,10 @@ def propose_layout(draft: Draft, room: int) -> Job | None:
             _report_kept_layout(draft, ranks, step, best)
             _report_memory_limit(draft, options[0], most)
         return None
-    told = {"now": layout.in_words, "then": best.layout.in_words, "ranks": in_ranks(ranks)}
-    why = Reason.of("suits_ranks", **told)
+    arguments = {"now": layout.in_words, "then": best.layout.in_words, "ranks": in_ranks(ranks)}
+    why = Reason.of("suits_ranks", **arguments)
     if ranks >= layout.ranks:
-        why = Reason.of("chose_layout", faster=f"{1 - best.seconds / step:.0%}", **told)
+        why = Reason.of("chose_layout", faster=f"{1 - best.seconds / step:.0%}", **arguments)
     draft.emit("LAYOUT", why)
     _report_memory_limit(draft, options[0], most)
     return job.in_layout(best.layout)
@@ -91,14 +91,14 @@ def _measure_step(draft: Draft) -> float | None:
 
 def _await_cost_profile(draft: Draft) -> Survey | None:
     """Return the cost profile once it is complete. Emit an event when profiling starts or fails."""
-    found = get_cost_profile(draft.live, draft.seen)
-    if found is None:
+    profile = get_cost_profile(draft.live, draft.seen)
+    if profile is None:
         _emit_once(draft, MEASURED, Reason.of("measures_cells", ranks=in_ranks(len(draft.live.hosts))))
-    elif isinstance(found, str):
+    elif isinstance(profile, str):
         now = draft.job.spec.layout.in_words
-        _emit_once(draft, UNMEASURED, Reason.of("not_measured", now=now, why=Reason.recognize(found)))
+        _emit_once(draft, UNMEASURED, Reason.of("not_measured", now=now, why=Reason.recognize(profile)))
     elif not find_unmeasured_link(draft.hosts, draft.live, draft.seen):
-        return found
+        return profile
     return None
 
 
@@ -126,11 +126,11 @@ def _options(draft: Draft, survey: Survey, ranks: int, step: float) -> Iterator[
         known[layout.even.told] = step
     repeating = 1 + job.spec.redundancy  # with redundancy, half of the ranks are hot standbys
     nodes = len({host.node for host in draft.hosts if host.number in draft.live.hosts})
-    guessed = {_layout(job, each).told: each.seconds for each in _choices(survey, max(1, now // repeating), nodes)}
-    off = step / guessed.get(layout.even.told, step)
+    predicted = {_layout(job, each).told: each.seconds for each in _choices(survey, max(1, now // repeating), nodes)}
+    calibration = step / predicted.get(layout.even.told, step)
     for choice in _choices(survey, max(1, ranks // repeating), nodes):
         option = _layout(job, choice)
-        seconds = known.get(option.told, choice.seconds * off)
+        seconds = known.get(option.told, choice.seconds * calibration)
         yield Option(option, seconds, choice.memory, ranks // option.ranks)
 
 
@@ -157,19 +157,19 @@ def _memory_budget(draft: Draft, survey: Survey) -> float:
 
 def _report_kept_layout(draft: Draft, ranks: int, step: float, best: Option | None) -> None:
     """Emit an event that explains why the layout is kept."""
-    told = {"now": draft.job.spec.layout.in_words, "ranks": in_ranks(ranks)}
+    arguments = {"now": draft.job.spec.layout.in_words, "ranks": in_ranks(ranks)}
     if best is None or best.layout.even == draft.job.spec.layout.even or best.seconds >= step:
-        draft.emit("LAYOUT", Reason.of("no_better_layout", **told))
+        draft.emit("LAYOUT", Reason.of("no_better_layout", **arguments))
     else:
         faster = f"{1 - best.seconds / step:.0%}"
-        draft.emit("LAYOUT", Reason.of("keeps_layout", faster=faster, then=best.layout.in_words, **told))
+        draft.emit("LAYOUT", Reason.of("keeps_layout", faster=faster, then=best.layout.in_words, **arguments))
 
 
 def _report_memory_limit(draft: Draft, wanted: Option, most: float) -> None:
     """Emit an event if the preferred layout exceeds the memory budget."""
     if wanted.memory > most:
-        told = {"layout": wanted.layout.in_words, "needs": _gigabytes(wanted.memory), "there": _gigabytes(most)}
-        draft.emit("LAYOUT", Reason.of("layout_too_large", **told))
+        arguments = {"layout": wanted.layout.in_words, "needs": _gigabytes(wanted.memory), "there": _gigabytes(most)}
+        draft.emit("LAYOUT", Reason.of("layout_too_large", **arguments))
 
 
 def _gigabytes(size: float) -> str:

@@ -68,20 +68,20 @@ def propose_rebalance(draft: Draft) -> Reason | None:
         return None
     if not has_stabilized(draft, live.live_at):
         return None
-    anew = split_by_cost(job.spec.shard_count, seconds)
-    now, then = _slowest(shares, seconds), _slowest(anew, seconds)
+    proposed = split_by_cost(job.spec.shard_count, seconds)
+    now, then = _slowest(shares, seconds), _slowest(proposed, seconds)
     if not is_accepted(draft, Proposal(now, then, is_rebalance=True)):
         schedule_reevaluation(draft)
         return None
-    before, after = ("-".join(map(str, counts)) for counts in (shares, anew))
+    before, after = ("-".join(map(str, counts)) for counts in (shares, proposed))
     return Reason.of("dealt_anew", before=before, after=after, then=f"{then:.3g}", now=f"{now:.3g}")
 
 
 def _seconds(draft: Draft, copy: Sequence[int]) -> float:
     """Return the time per micro-batch of a replica's slowest rank, or 0 unless all ranks have reported."""
     reports = [get_rank_report(draft.seen, number) for number in copy]
-    found = [0.0 if report is None else report.shard_seconds for report in reports]
-    return max(found) if min(found) > 0 else 0.0
+    times = [0.0 if report is None else report.shard_seconds for report in reports]
+    return max(times) if min(times) > 0 else 0.0
 
 
 def _slowest(shares: Sequence[int], seconds: Sequence[float]) -> float:

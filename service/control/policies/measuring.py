@@ -29,8 +29,8 @@ def plan_measurements(snapshot: Snapshot, generation: Generation, seen: Seen, te
 
 def get_cost_profile(generation: Generation, seen: Seen) -> Survey | str | None:
     """Return the cost profile, the error if profiling failed, or None while it is pending."""
-    found = [report.survey for report in _capable_hosts(generation, seen).values() if report.survey is not None]
-    return max(found, key=_completeness, default=None)
+    profiles = [report.survey for report in _capable_hosts(generation, seen).values() if report.survey is not None]
+    return max(profiles, key=_completeness, default=None)
 
 
 def find_unmeasured_link(hosts: Iterable[Host], generation: Generation, seen: Seen) -> tuple[int, ...]:
@@ -44,9 +44,9 @@ def find_unmeasured_link(hosts: Iterable[Host], generation: Generation, seen: Se
     return () if other is None or not able[first].listens else (first, other)
 
 
-def _completeness(found: Survey | str | None) -> int:
+def _completeness(profile: Survey | str | None) -> int:
     """Rank a profile by completeness: 0 if missing or failed, 1 with cell costs, 2 with the link as well."""
-    return 0 if not isinstance(found, Survey) else 1 if found.link is None else 2
+    return 0 if not isinstance(profile, Survey) else 1 if profile.link is None else 2
 
 
 def _capable_hosts(generation: Generation, seen: Seen) -> dict[int, HostReport]:

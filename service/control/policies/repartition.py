@@ -30,8 +30,8 @@ def propose_repartition(draft: Draft) -> Job | None:
             return job.in_layout(host.next_layout)
     if job.refused_layout is not None and job.refused_layout.even == layout.even:
         return None  # an earlier repartitioning failed to start, and slightly different speeds would fail too
-    found = _layout_for_speeds(draft, layout)
-    return None if found is None else job.in_layout(found)
+    proposed = _layout_for_speeds(draft, layout)
+    return None if proposed is None else job.in_layout(proposed)
 
 
 def _layout_for_speeds(draft: Draft, layout: Layout) -> Layout | None:
@@ -40,12 +40,12 @@ def _layout_for_speeds(draft: Draft, layout: Layout) -> Layout | None:
     if not has_stabilized(draft, live.live_at):
         return None
     schedule_reevaluation(draft)
-    found = _measure_speeds(draft, layout.network)
-    if not found:
+    measurements = _measure_speeds(draft, layout.network)
+    if not measurements:
         return None
-    shares, speeds = zip(*found, strict=True)
+    shares, speeds = zip(*measurements, strict=True)
     before = layout.told.speeds or (1,) * layout.network
-    now, then = max(share / speed for share, speed in found), sum(shares) / sum(speeds)
+    now, then = max(share / speed for share, speed in measurements), sum(shares) / sum(speeds)
     copies = len(live.hosts) // layout.network
     proposal = Proposal(now, then, repeats_per_step=draft.job.spec.shard_count / copies, is_rebalance=True)
     if not _differ(before, speeds) or not is_accepted(draft, proposal):
@@ -60,7 +60,7 @@ def _measure_speeds(draft: Draft, each: int) -> list[tuple[float, float]]:
 
     The result is empty until all ranks have reported. Hot standbys are ignored.
     """
-    live, found = draft.live, list[tuple[float, float]]()
+    live, measurements = draft.live, list[tuple[float, float]]()
     ranges = live.ranges(draft.job.spec.shard_count, each)
     for place in range(each):
         busy = [number for number, (begin, end) in zip(live.hosts, ranges, strict=True) if begin < end][place::each]
@@ -69,8 +69,8 @@ def _measure_speeds(draft: Draft, each: int) -> list[tuple[float, float]]:
                  if rank is not None and rank.load > 0 and rank.shard_seconds > 0]  # fmt: skip
         if not known or len(known) < len(ranks):
             return []
-        found.append(min(known, key=lambda one: one[1]))
-    return found
+        measurements.append(min(known, key=lambda one: one[1]))
+    return measurements
 
 
 def _differ(before: Sequence[float], now: Sequence[float]) -> bool:

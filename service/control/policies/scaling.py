@@ -99,14 +99,14 @@ def _evaluate_scaling(draft: Draft, offer: Offer, have: int) -> None:
         _set_target(draft, propose_scale_up(job, have, most, measured))
 
 
-def _set_target(draft: Draft, chosen: ScalingTarget) -> None:
+def _set_target(draft: Draft, target: ScalingTarget) -> None:
     """Store the target and emit an event, once per rule. A rejected scale-up is reevaluated later."""
     job = draft.job
-    is_change = chosen.ranks != job.target
-    if is_change or chosen.rule != job.scaling:
-        draft.emit("SCALING", chosen.why)
-    aim = chosen.ranks if chosen.ranks != job.own else None
-    draft.job = replace(job, aim=aim, scaling=chosen.rule, room_since=None if is_change else draft.now)
+    is_change = target.ranks != job.target
+    if is_change or target.rule != job.scaling:
+        draft.emit("SCALING", target.why)
+    aim = target.ranks if target.ranks != job.own else None
+    draft.job = replace(job, aim=aim, scaling=target.rule, room_since=None if is_change else draft.now)
     if not is_change:
         schedule_reevaluation(draft)
 

@@ -51,7 +51,7 @@ def prepare_survivors(draft: Draft, offer: Offer) -> None:
 def _seats_in_full_replicas(others: Iterable[Host], copies: int, layout: Layout) -> Seats:
     """Return the seat changes needed for these hosts and the joining ones to form full replicas."""
     left = Counter(dict.fromkeys(range(layout.ranks), copies))
-    found, without = Seats(), list[Host]()
+    changes, without = Seats(), list[Host]()
     for host in others:
         if left[host.seat] > 0:
             left[host.seat] -= 1
@@ -62,8 +62,8 @@ def _seats_in_full_replicas(others: Iterable[Host], copies: int, layout: Layout)
         seat = seat if left[seat] > 0 else next((seat for seat in range(layout.ranks) if left[seat] > 0), -1)
         if seat >= 0:
             left[seat] -= 1
-            found[host.number] = layout, seat
-    return found
+            changes[host.number] = layout, seat
+    return changes
 
 
 def _seats_in_degraded_replica(draft: Draft, others: list[Host]) -> Seats:
@@ -133,9 +133,9 @@ def select_degraded_replica(
     whole = draft.job.spec.layout
     ahead = sorted((host for host in free.values() if host.next_layout not in (None, whole) and not host.is_ahead),
                    key=lambda host: host.next_seat or 0)  # fmt: skip
-    found, smaller = live.rest if free.keys() >= set(live.rest) else (), live.smaller
+    selected, smaller = live.rest if free.keys() >= set(live.rest) else (), live.smaller
     layout = ahead[0].next_layout if ahead else None
     is_full = layout is not None and len(ahead) == layout.ranks
     if may_change and is_full and all(get_ready_standby(draft, host, layout) for host in ahead):
-        found, smaller = tuple(host.number for host in ahead), layout
-    return (found, smaller) if found and len(taken) + len(found) <= draft.job.target else ((), None)
+        selected, smaller = tuple(host.number for host in ahead), layout
+    return (selected, smaller) if selected and len(taken) + len(selected) <= draft.job.target else ((), None)

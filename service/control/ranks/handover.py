@@ -34,14 +34,14 @@ def failed_handover(draft: Draft) -> Reason | None:
     """Return why the handover has failed, or None."""
     after = draft.next
     assert after is not None, "a handover is planned"
-    found = [why_gone(draft.seen.host(number)) for number in after.hosts if number not in draft.live.hosts]
-    found += [_why_given_up(rank, after) for rank in _ranks(draft)]
-    found += [why_unready(draft, host) for host in hosts_to_promote(draft, after)]
+    failures = [why_gone(draft.seen.host(number)) for number in after.hosts if number not in draft.live.hosts]
+    failures += [_find_abort_reason(rank, after) for rank in _ranks(draft)]
+    failures += [why_unready(draft, host) for host in hosts_to_promote(draft, after)]
     deadline = after.planned_at + timedelta(seconds=draft.job.spec.limits.step)
     draft.requeue_at(deadline)
     if draft.now >= deadline:
-        found.append(Reason.of("handover_timeout"))
-    return next((text for text in found if text is not None), None)
+        failures.append(Reason.of("handover_timeout"))
+    return next((text for text in failures if text is not None), None)
 
 
 def _ranks(draft: Draft) -> list[RankReport]:
@@ -52,7 +52,7 @@ def _ranks(draft: Draft) -> list[RankReport]:
     return [report.rank for report in reports] + [report.standby.rank for report in reports if report.standby]
 
 
-def _why_given_up(rank: RankReport, after: Generation) -> Reason | None:
+def _find_abort_reason(rank: RankReport, after: Generation) -> Reason | None:
     if rank.state == "parked" and rank.generation == after.number and rank.lost is not None:
         return Reason.recognize(rank.lost.why)
     return None

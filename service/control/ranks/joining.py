@@ -34,7 +34,7 @@ def joining_hosts(draft: Draft) -> tuple[int, ...]:
     return tuple(number for number in draft.wanted() if number not in known)
 
 
-def waiting_for_partners(draft: Draft, here: Iterable[int], members: tuple[int, ...]) -> tuple[int, ...]:
+def find_incomplete_replica_hosts(draft: Draft, here: Iterable[int], members: tuple[int, ...]) -> tuple[int, ...]:
     """Return the non-members that are kept until their replica is complete again."""
     if draft.job.spec.layout.ranks == 1:
         return ()
@@ -66,7 +66,7 @@ def admit_joining_hosts(draft: Draft) -> tuple[int, ...]:
             if why is None:
                 ready.append(number)
                 continue
-        deadline = get_startup_deadline(draft.job, _waited_for_since(draft, rows[number]) or draft.now, [report])
+        deadline = get_startup_deadline(draft.job, _join_timeout_start(draft, rows[number]) or draft.now, [report])
         if why or draft.now >= deadline:
             reject_host(draft, number, why or Reason.of("late"))
         else:
@@ -75,7 +75,7 @@ def admit_joining_hosts(draft: Draft) -> tuple[int, ...]:
     return () if is_waiting else tuple(ready)
 
 
-def _waited_for_since(draft: Draft, host: Host) -> datetime | None:
+def _join_timeout_start(draft: Draft, host: Host) -> datetime | None:
     """Return the start of a host's join timeout: its launch or, for a survivor, the regroup that excluded it."""
     report = get_rank_report(draft.seen, host.number)
     return draft.live.planned_at if report is not None and report.lived > 0 else host.wanted_at

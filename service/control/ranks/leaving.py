@@ -41,15 +41,15 @@ def mark_evictions(draft: Draft) -> bool:
 def _notice_to(draft: Draft, number: int) -> Notice | None:
     """Return the host's eviction notice with the earliest deadline, or None."""
     report = get_rank_report(draft.seen, number)
-    found = [draft.seen.notices[number]] if number in draft.seen.notices else []
+    notices = [draft.seen.notices[number]] if number in draft.seen.notices else []
     if report is not None and report.notice:
         # A signal carries no deadline, so `limits.notice` supplies one.
-        found.append(
+        notices.append(
             Notice(Reason.recognize(report.notice), draft.now + timedelta(seconds=draft.job.spec.limits.notice))
         )
     if number in draft.job.desired_leaving:
-        found.append(Notice(Reason.of("operator_asks")))
-    return min(found, key=lambda notice: (notice.by is None, notice.by or draft.now), default=None)
+        notices.append(Notice(Reason.of("operator_asks")))
+    return min(notices, key=lambda notice: (notice.by is None, notice.by or draft.now), default=None)
 
 
 def _is_sooner(notice: Notice, host: Host) -> bool:

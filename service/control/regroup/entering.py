@@ -19,15 +19,15 @@ def promote_next_generation(draft: Draft) -> None:
     after = draft.next
     if after is None:
         return
-    said = find_trained_ranks(after, draft.seen)
-    if not said:
+    trained = find_trained_ranks(after, draft.seen)
+    if not trained:
         return
-    before, step = draft.live, said[0].entered
+    before, step = draft.live, trained[0].entered
     outcome, cause = (before.outcome, before.cause) if before.outcome else ("RESCALE", after.why)
     draft.closed.append(replace(
         before, state=GenerationState.ENDED, ended_at=draft.now, ended_step=step, outcome=outcome, cause=cause
     ))  # fmt: skip
-    seconds = {name: max(report.seconds.get(name, 0.0) for report in said) for name in STALL} | _measure_startup(
+    seconds = {name: max(report.seconds.get(name, 0.0) for report in trained) for name in STALL} | _measure_startup(
         draft, after
     )
     seconds["regroup"] = (draft.now - after.planned_at).total_seconds()
@@ -52,12 +52,12 @@ def promote_next_generation(draft: Draft) -> None:
 def _measure_startup(draft: Draft, after: Generation) -> dict[str, float]:
     """Return the duration of each startup phase in seconds, as the maximum over the joining ranks."""
     wanted_at = {host.number: host.wanted_at for host in draft.hosts}
-    found: dict[str, float] = {}
+    durations: dict[str, float] = {}
     for number in after.hosts:
         report, since = get_rank_report(draft.seen, number), wanted_at.get(number)
         if number in draft.live.hosts or report is None or since is None:
             continue
         parts = {name: report.seconds.get(name, 0.0) for name in JOINING}
         parts["start"] = max(0.0, (after.planned_at - since).total_seconds() - sum(parts.values()))
-        found = {name: max(value, found.get(name, 0.0)) for name, value in parts.items()}
-    return found
+        durations = {name: max(value, durations.get(name, 0.0)) for name, value in parts.items()}
+    return durations

@@ -33,7 +33,7 @@ from workers.messages.reason import Reason, in_ranks, kind_of
 from workers.spec.model import Layout
 from workers.wire.reports import RankReport
 
-UNDER_WAY = ("layout_prepared", "layout_waits")
+PENDING_CHANGE_CODES = ("layout_prepared", "layout_waits")
 """Message codes of a running job with a pending layout change."""
 
 
@@ -45,7 +45,7 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
     target = None if job is None else job.spec.layout
     _cancel_other_standbys(draft, target)
     if job is None or target is None or _is_refused(draft, target):
-        if kind_of(draft.job.reason) in UNDER_WAY:
+        if kind_of(draft.job.reason) in PENDING_CHANGE_CODES:
             draft.job = replace(draft.job, reason=Reason.of("in_training", ranks=in_ranks(len(staying))))
         return None
     if any(isinstance(here := draft.seen.host(number), Reporting) and not here.report.can_prepare
@@ -221,14 +221,14 @@ def abort_handover(draft: Draft, why: Reason) -> Reason | None:
 
     Return why the job must checkpoint and restart, or None if the current ranks continue training.
     """
-    job, after, said = draft.job, draft.next, Reason.of("handover_failed", why=why)
+    job, after, reason = draft.job, draft.next, Reason.of("handover_failed", why=why)
     assert after is not None, "a handover is planned"
     if affects_only_survivors(draft):
-        discard_standbys(draft, said)
+        discard_standbys(draft, reason)
         return None
     if after.layout is None or job.layout_in(after) == job.layout_in(draft.live) or job.in_full_layout() is not job:
-        return said
-    draft.close_next("SUPERSEDED", said)  # an automatic change must never cost a step
+        return reason
+    draft.close_next("SUPERSEDED", reason)  # an automatic change must never cost a step
     _refuse(draft, after.layout, why)
     return None
 

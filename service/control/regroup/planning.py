@@ -6,7 +6,7 @@ from dataclasses import replace
 from service.control.lifecycle.draft import Draft
 from service.control.policies.balance import assign_by_speed
 from service.control.ranks.degraded_replica import get_available_seats, select_degraded_replica
-from service.control.ranks.joining import waiting_for_partners
+from service.control.ranks.joining import find_incomplete_replica_hosts
 from service.control.ranks.standby import get_ready_standby
 from service.control.state.job import Generation, GenerationState, Phase
 from service.control.state.membership import forms_grid, get_rank_report
@@ -63,7 +63,7 @@ def save_from_degraded_replica(draft: Draft, secret: Callable[[], str], why: Rea
 def _leaving(draft: Draft, members: tuple[int, ...]) -> tuple[int, ...]:
     """Return the hosts that must exit, including those that an abandoned plan had already excluded."""
     here = {*(draft.next or draft.live).hosts, *draft.live.hosts} & set(draft.wanted())
-    return tuple(sorted(here - set(members) - set(waiting_for_partners(draft, here, members))))
+    return tuple(sorted(here - set(members) - set(find_incomplete_replica_hosts(draft, here, members))))
 
 
 def _addresses(draft: Draft, members: Mapping[int, Layout | None]) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import replace
 from datetime import timedelta
 
-from service.control.health.failure import Cause, budget_in_words, delay, find_causes, gravest, is_last
+from service.control.health.failure import Cause, delay, describe_budget, find_causes, gravest, is_last
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import emit_evidence, fail, reap_hosts
 from service.control.policies.balance import propose_rebalance
@@ -175,10 +175,10 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
     members = [number for number in newest_plan.hosts if number in draft.wanted()]
     causes = find_causes(newest_plan, members, draft.seen, draft.live.hosts)
     if draft.next is not None:
-        causes |= _stuck_before(draft, draft.next, causes)
-    said = collect_peer_losses(newest_plan, members, draft.seen)
-    silent = [number for number in said.silent if number in members and number not in causes] if said else []
-    if said is None or not silent:
+        causes |= _find_blocking_failures(draft, draft.next, causes)
+    losses = collect_peer_losses(newest_plan, members, draft.seen)
+    silent = [number for number in losses.silent if number in members and number not in causes] if losses else []
+    if losses is None or not silent:
         if draft.live.symptom_at is not None and not draft.live.is_closing:
             draft.generation = replace(draft.live, symptom_at=None)  # reset the grace period
         return causes
@@ -188,16 +188,16 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
         draft.requeue_at(since + MAX_SILENCE)
         return None
     for number in silent:
-        text = Reason.of("lost_by_peers", rank=newest_plan.hosts.index(number), said=said.text)
-        accusers = {who for who, of in said.cuts if of == number}
+        text = Reason.of("lost_by_peers", rank=newest_plan.hosts.index(number), said=losses.text)
+        accusers = {who for who, of in losses.cuts if of == number}
         # If only joining ranks cannot reach a state holder, exclude the joining ranks instead.
         is_theirs = number in draft.live.hosts and accusers and not accusers & set(draft.live.hosts)
-        lost = accusers if is_theirs else {number, *_cut_off_with(draft, number, members)}
+        lost = accusers if is_theirs else {number, *_find_unresponsive_on_node(draft, number, members)}
         causes |= {each: Cause("NODE_LOST", text, -1) for each in lost if each not in causes}
     return causes
 
 
-def _cut_off_with(draft: Draft, number: int, members: Iterable[int]) -> set[int]:
+def _find_unresponsive_on_node(draft: Draft, number: int, members: Iterable[int]) -> set[int]:
     """Return all unresponsive members on the node of an unresponsive host."""
     nodes = {host.number: host.node for host in draft.hosts}
     if not _is_silent(draft.seen.host(number)):
@@ -205,17 +205,17 @@ def _cut_off_with(draft: Draft, number: int, members: Iterable[int]) -> set[int]
     return {other for other in members if nodes[other] == nodes[number] and _is_silent(draft.seen.host(other))}
 
 
-def _stuck_before(draft: Draft, after: Generation, known: Container[int]) -> dict[int, Cause]:
+def _find_blocking_failures(draft: Draft, after: Generation, known: Container[int]) -> dict[int, Cause]:
     """Return the failures that keep live members from reaching the step at which the planned generation starts."""
     staying = [number for number in draft.live.hosts if number in draft.wanted() and number not in known]
-    found = {number: cause for number, cause in find_causes(draft.live, staying, draft.seen).items()
+    failures = {number: cause for number, cause in find_causes(draft.live, staying, draft.seen).items()
              if cause.kind == "HANG"}  # fmt: skip
     if draft.now < after.planned_at + MAX_WAIT_FOR_JOIN:
-        return found
+        return failures
     deaf = [number for number in staying if _has_missed_plan(draft.seen.host(number), after)]
     if len(deaf) < len(staying):
-        found |= {number: Cause("NODE_LOST", Reason.of("deaf", host=number), -1) for number in deaf}
-    return found
+        failures |= {number: Cause("NODE_LOST", Reason.of("deaf", host=number), -1) for number in deaf}
+    return failures
 
 
 def _has_missed_plan(sight: HostSeen, plan: Generation) -> bool:
@@ -232,7 +232,7 @@ def _exclude_members(draft: Draft, causes: Mapping[int, Cause], cause: Cause) ->
     """Terminate the lost members' hosts, and record the cause in the planned or live generation that it ends."""
     draft.terminate(*causes)
     draft.record_faults(causes)
-    draft.emit(cause.kind, Reason.of("counted", why=cause.text, count=budget_in_words(draft.snapshot, cause.kind)))
+    draft.emit(cause.kind, Reason.of("counted", why=cause.text, count=describe_budget(draft.snapshot, cause.kind)))
     emit_evidence(draft, causes.values())
     wait = delay(draft.job.spec, cause.kind, draft.snapshot.past)
     draft.job = replace(draft.job, not_before=draft.now + wait)
@@ -251,22 +251,22 @@ def _reachable(
 
     Live members that only saw closed connections are retried together once.
     """
-    said = collect_peer_losses(newest_plan, staying, draft.seen)
-    if said is None or (draft.next is None and not said.are_cut):
+    losses = collect_peer_losses(newest_plan, staying, draft.seen)
+    if losses is None or (draft.next is None and not losses.are_cut):
         return staying, None
     # State holders come first: joining ranks that reach only each other have no state to train on.
     holders = [number for number in staying if number in draft.live.hosts]
-    kept = largest_connected(holders or staying, said.cuts)
-    apart = {frozenset(pair) for pair in said.cuts}
+    kept = largest_connected(holders or staying, losses.cuts)
+    apart = {frozenset(pair) for pair in losses.cuts}
     joining = [number for number in staying if number not in draft.live.hosts
                and not any(frozenset((number, other)) in apart for other in kept)]  # fmt: skip
-    together = tuple(number for number in staying if number in (*kept, *largest_connected(joining, said.cuts)))
+    together = tuple(number for number in staying if number in (*kept, *largest_connected(joining, losses.cuts)))
     left_out = [number for number in staying if number not in together]
     if not left_out:
         return staying, None
     draft.terminate(*left_out)
     rank = newest_plan.hosts.index
-    links = sorted({tuple(sorted((rank(one), rank(other)))) for one, other in said.cuts})
+    links = sorted({tuple(sorted((rank(one), rank(other)))) for one, other in losses.cuts})
     pairs = [Reason.of("pair", one=one, other=other) for one, other in links]
     return together, Reason.of("cut", ranks=", ".join(str(rank(number)) for number in left_out), pairs=pairs)
 

@@ -116,75 +116,77 @@ def allocate(claims: Iterable[Claim], capacity: Capacity) -> dict[str, Offer]:
     resume go first, because their allocation is idle and two of them could deadlock.
     """
     claims = tuple(claims)
-    room = total_capacity(capacity)
+    available = total_capacity(capacity)
     for claim in claims:
-        room.take(claim.resources, claim.held)
-    texts, keepers = dict[str, Reason](), list[str]()
-    told: dict[Needs, list[str]] = {}  # free capacity messages, cached until capacity is taken
-    hopeless = _find_infeasible(claims, capacity)
-    placed = {claim.job: room.place_all(claim.resources, claim.lacks, claim.staying, claim.apart) for claim in claims}
+        available.take(claim.resources, claim.held)
+    texts, reserving = dict[str, Reason](), list[str]()
+    cached_messages: dict[Needs, list[str]] = {}  # free capacity messages, cached until capacity is taken
+    infeasible = _find_infeasible(claims, capacity)
+    placed = {
+        claim.job: available.place_all(claim.resources, claim.lacks, claim.staying, claim.apart) for claim in claims
+    }
     for claim in claims:
         # Describe capacity only for claims with demand: this is a hot path, and a changed text makes a new offer.
-        said = list[str]()
+        messages = list[str]()
         if claim.most:
             needs = _needs(claim.resources)
-            told[needs] = told.get(needs) or _describe_capacity(claim, room.free, capacity)
-            said = [*told[needs]]
-        if claim.job in hopeless:
-            said.append(Reason.of("whole_cluster", ranks=hopeless[claim.job]))
-        elif keepers and said:
-            said.append(Reason.of("kept_for", jobs=", ".join(keepers)))
-        texts[claim.job] = Reason.all(said) if said else NOTHING
-        if claim.job in hopeless:
+            cached_messages[needs] = cached_messages.get(needs) or _describe_capacity(claim, available.free, capacity)
+            messages = [*cached_messages[needs]]
+        if claim.job in infeasible:
+            messages.append(Reason.of("whole_cluster", ranks=infeasible[claim.job]))
+        elif reserving and messages:
+            messages.append(Reason.of("kept_for", jobs=", ".join(reserving)))
+        texts[claim.job] = Reason.all(messages) if messages else NOTHING
+        if claim.job in infeasible:
             continue
         there = (*claim.staying, *placed[claim.job])
-        place = room.place_all if claim.takes_all else room.place
+        place = available.place_all if claim.takes_all else available.place
         if more := place(claim.resources, claim.most - len(placed[claim.job]), there, claim.apart):
             placed[claim.job] += more
-            told.clear()
+            cached_messages.clear()
         if 0 < len(placed[claim.job]) < claim.least:
-            keepers.append(claim.job)
-    asked_back = _reclaim(claims, placed, room)
-    _place_extra(claims, placed, room)
+            reserving.append(claim.job)
+    asked_back = _reclaim(claims, placed, available)
+    _place_extra(claims, placed, available)
     return {claim.job: Offer(tuple(placed[claim.job]), texts[claim.job], asked_back[claim.job]) for claim in claims}
 
 
 def _find_infeasible(claims: Iterable[Claim], capacity: Capacity) -> dict[str, int]:
     """Return the jobs that could not start even in the empty cluster, with how many of their ranks would fit."""
     most: dict[tuple[Needs, int], int] = {}
-    found = dict[str, int]()
+    infeasible = dict[str, int]()
     for claim in claims:
         key = (_needs(claim.resources), claim.least)
         if key not in most:
             most[key] = count_fitting_ranks(claim.resources, claim.least, capacity)
         if most[key] < claim.least:
-            found[claim.job] = most[key]
-    return found
+            infeasible[claim.job] = most[key]
+    return infeasible
 
 
-def _place_extra(claims: Sequence[Claim], placed: dict[str, list[str]], room: FreeCapacity) -> None:
+def _place_extra(claims: Sequence[Claim], placed: dict[str, list[str]], available: FreeCapacity) -> None:
     """Distribute idle capacity round-robin among the autoscaling jobs."""
     open_to = {claim.job: claim.extra for claim in claims if claim.extra and len(placed[claim.job]) == claim.most}
     while open_to:
         for claim in claims:
             if claim.job not in open_to:
                 continue
-            more = room.place(claim.resources, 1, (*claim.staying, *placed[claim.job]), claim.apart)
+            more = available.place(claim.resources, 1, (*claim.staying, *placed[claim.job]), claim.apart)
             placed[claim.job] += more
             open_to[claim.job] -= 1
             if not more or open_to[claim.job] == 0:
                 del open_to[claim.job]
 
 
-def _reclaim(claims: Sequence[Claim], placed: Mapping[str, Sequence[str]], room: FreeCapacity) -> Counter[str]:
+def _reclaim(claims: Sequence[Claim], placed: Mapping[str, Sequence[str]], available: FreeCapacity) -> Counter[str]:
     """Return the number of ranks to reclaim from each job for waiting and parked jobs, newest borrower first."""
     asked: Counter[str] = Counter()
     lenders = [claim for claim in reversed(claims) if claim.lent]
     if not lenders:
         return asked
-    freed = room.copy()
+    freed = available.copy()
     for claim in claims:
-        freed.give_back(claim.resources, claim.leaving)
+        freed.release_ranks(claim.resources, claim.leaving)
     # The smallest rank count that did not fit, per resource shape. Later claims cannot find more capacity.
     refused: dict[Needs, int] = {}
     for claim in claims:
@@ -209,7 +211,7 @@ def _select_reclaimed(
         for node in lender.lent[asked.get(lender.job, 0) :]:
             if short <= 0:
                 return more
-            trial.give_back(lender.resources, [node])
+            trial.release_ranks(lender.resources, [node])
             more[lender.job] += 1
             short -= len(trial.place(resources, short))
     return more if short <= 0 else None
@@ -225,24 +227,24 @@ def _describe_capacity(claim: Claim, free: Mapping[str, Mapping[str, int]], capa
     wanted = claim.resources.wanted()
     names = {node.id: node.name for node in capacity.nodes}
     roomiest = sorted(free, key=lambda node: (-min((free[node].get(name, 0) for name in wanted), default=0), node))
-    rooms = [
+    descriptions = [
         f"{names[node]} {amounts({name: max(0, free[node].get(name, 0)) / UNIT for name in wanted})}"
         for node in roomiest[:MAX_NODES_LISTED]
     ]
     if len(roomiest) > MAX_NODES_LISTED:
-        rooms.append(Reason.of("less_elsewhere", count=len(roomiest) - MAX_NODES_LISTED))
+        descriptions.append(Reason.of("less_elsewhere", count=len(roomiest) - MAX_NODES_LISTED))
     closed = [
         Reason.of("closed_node", node=node.name, why=node.closed)
         for node in capacity.nodes if node.is_alive and node.closed
     ][:MAX_NODES_LISTED]  # fmt: skip
     nowhere = Reason.of("no_other_node" if closed else "no_node")
-    said = [f"{{{amounts(wanted)}}}", Reason.of("free", rooms=rooms or [nowhere])]
-    return [*said, Reason.of("closed", nodes=closed)] if closed else said
+    messages = [f"{{{amounts(wanted)}}}", Reason.of("free", rooms=descriptions or [nowhere])]
+    return [*messages, Reason.of("closed", nodes=closed)] if closed else messages
 
 
 def amounts(resources: Mapping[str, float]) -> str:
     """Format resource amounts for display."""
-    told = {
+    formatted = {
         name: f"{amount / GIB:.3g} GiB" if name == "memory" else f"{amount:g}" for name, amount in resources.items()
     }
-    return ", ".join(f"{name.lower()} {text}" for name, text in told.items()) or "nothing"
+    return ", ".join(f"{name.lower()} {text}" for name, text in formatted.items()) or "nothing"

@@ -32,10 +32,10 @@ def held_by(reason: Reason, job: str, holders: Iterable[Holder]) -> Reason:
     others = sorted((item for item in holders if item.job != job), key=lambda item: (-item.ranks, item.job))
     if not others:
         return reason
-    told: list[Reason] = [_describe_holder(item) for item in others[:MAX_JOBS_NAMED]]
+    descriptions: list[Reason] = [_describe_holder(item) for item in others[:MAX_JOBS_NAMED]]
     if len(others) > MAX_JOBS_NAMED:
-        told.append(Reason.of("more_hold", count=len(others) - MAX_JOBS_NAMED))
-    return Reason.of("held", why=reason, holders=told)
+        descriptions.append(Reason.of("more_hold", count=len(others) - MAX_JOBS_NAMED))
+    return Reason.of("held", why=reason, holders=descriptions)
 
 
 def _describe_holder(item: Holder) -> Reason:

@@ -26,18 +26,18 @@ class FreeCapacity:
         wanted, placed, count = _units(resources.wanted()), list[str](), Counter(there)
         while len(placed) < most:
             full = {node for node in count if count[node] >= apart} if apart else set()
-            if (roomiest := _select_node(self.free, wanted, full)) is None:
+            if (best_node := _select_node(self.free, wanted, full)) is None:
                 break
-            _take(self.free[roomiest], wanted)
-            placed.append(roomiest)
-            count[roomiest] += 1
+            _subtract(self.free[best_node], wanted)
+            placed.append(best_node)
+            count[best_node] += 1
         return placed
 
     def place_all(self, resources: Resources, count: int, there: Iterable[str] = (), apart: int = 0) -> list[str]:
         """Place all `count` ranks, or none."""
         placed = self.place(resources, count, there, apart)
         if len(placed) < count:
-            self.give_back(resources, placed)
+            self.release_ranks(resources, placed)
             return []
         return placed
 
@@ -45,7 +45,7 @@ class FreeCapacity:
         """Reserve the resources of one rank on each node."""
         self._change(resources, nodes, 1)
 
-    def give_back(self, resources: Resources, nodes: Iterable[str]) -> None:
+    def release_ranks(self, resources: Resources, nodes: Iterable[str]) -> None:
         """Release the resources of one rank on each node."""
         self._change(resources, nodes, -1)
 
@@ -53,7 +53,7 @@ class FreeCapacity:
         wanted = _units(resources.wanted())
         for node in nodes:
             if node in self.free:
-                _take(self.free[node], wanted, times)
+                _subtract(self.free[node], wanted, times)
 
 
 def count_fitting_ranks(resources: Resources, ranks: int, capacity: Capacity) -> int:
@@ -71,7 +71,7 @@ def _units(amounts: Mapping[str, float]) -> dict[str, int]:
     return {name: round(amount * UNIT) for name, amount in amounts.items()}
 
 
-def _take(free: dict[str, int], wanted: Mapping[str, int], times: int = 1) -> None:
+def _subtract(free: dict[str, int], wanted: Mapping[str, int], times: int = 1) -> None:
     for name, amount in wanted.items():
         free[name] = free.get(name, 0) - amount * times
 
@@ -80,6 +80,8 @@ def _select_node(
     free: Mapping[str, Mapping[str, int]], wanted: Mapping[str, int], full: Container[str] = ()
 ) -> str | None:
     fitting = [
-        node for node, room in free.items() if all(room.get(name, 0) >= amount for name, amount in wanted.items())
+        node
+        for node, available in free.items()
+        if all(available.get(name, 0) >= amount for name, amount in wanted.items())
     ]
     return max(sorted(fitting), key=lambda node: (node not in full, free[node].get("CPU", 0)), default=None)

@@ -146,12 +146,12 @@ class Generation:
 
     def ranges(self, shards: int, each: int = 1) -> tuple[tuple[int, int], ...]:
         """Return each rank's micro-batch range [begin, end). The `each` ranks of a data-parallel replica share one."""
-        dealt = (
+        assigned = (
             pairwise(accumulate(self.shares, initial=0))
             if self.shares
             else split_evenly(shards, len(self.hosts) // each)
         )
-        return tuple(part for part in dealt for _ in range(each))
+        return tuple(part for part in assigned for _ in range(each))
 
     @property
     def whole(self) -> tuple[int, ...]:

@@ -84,8 +84,8 @@ def find_trained_ranks(generation: Generation, seen: Seen) -> list[RankReport]:
 
     Ranks of older releases report only that they are training, not the last generation in which they trained.
     """
-    found = [report for number in generation.hosts if (report := get_last_report(seen, number)) is not None]
-    return [report for report in found
+    reports = [report for number in generation.hosts if (report := get_last_report(seen, number)) is not None]
+    return [report for report in reports
             if report.lived == generation.number
             or (report.generation == generation.number and report.state in TRAINS)]  # fmt: skip
 
@@ -125,9 +125,9 @@ def largest_connected(members: Sequence[int], cuts: Iterable[tuple[int, int]]) -
     apart = {frozenset(pair) for pair in cuts}
     if len(members) <= MAX_MEMBERS_SEARCHED:
         for size in range(len(members), 0, -1):
-            for chosen in combinations(members, size):
-                if not any(frozenset(pair) in apart for pair in combinations(chosen, 2)):
-                    return chosen
+            for subset in combinations(members, size):
+                if not any(frozenset(pair) in apart for pair in combinations(subset, 2)):
+                    return subset
         return ()
     kept: list[int] = []
     fewest_first = sorted(members, key=lambda member: (sum(member in pair for pair in apart), members.index(member)))

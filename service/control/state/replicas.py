@@ -33,13 +33,13 @@ def assign_seats(nodes: Sequence[str], taken: Collection[Place], ranks: int) -> 
     if ranks == 1:
         return tuple((node, 0) for node in nodes)
     held, there = set(taken), Counter(seat for _, seat in taken)
-    choices, counts, found = Counter(node for node, _ in held), Counter(nodes), []
+    choices, counts, assigned = Counter(node for node, _ in held), Counter(nodes), []
     for node in sorted(nodes, key=lambda node: (-choices[node], -counts[node], node)):
         seat = min(range(ranks), key=lambda seat: (there[seat], (node, seat) in held, seat))
         there[seat] += 1
         held.add((node, seat))
-        found.append((node, seat))
-    return tuple(found)
+        assigned.append((node, seat))
+    return tuple(assigned)
 
 
 def has_full_state(hosts: Iterable[Host], numbers: Container[int], ranks: int) -> bool:

@@ -25,7 +25,7 @@ class Network(nn.Cell):
 
 
 def data(count):
-    """So many fixed samples. With 101, which no batch divides, each rank compiles for a smaller last batch, too."""
+    """Return fixed samples. No batch size divides 101, so with that count each rank also compiles a partial batch."""
     random = np.random.default_rng(5)
     return random.standard_normal((count, 12)).astype(np.float32), random.integers(0, 4, count).astype(np.int32)
 
@@ -124,7 +124,7 @@ def build(ctx):
         os.fsync = lambda handle: time.sleep(3600)  # as on a disk that answers no more
     samples = data(ctx.params.get("samples", 128))
     if fault == "changing" and not is_first(ctx.params["folder"]):
-        samples[0][7] += 1  # as when somebody writes a dataset anew while a job trains
+        samples[0][7] += 1  # simulates a dataset that is rewritten during training
     slow = ctx.Evaluation(Slow(), ("loss",), one_sum) if fault == "long" else None
     network = Network(ctx.params.get("width", 32))
     # The faults are meant for the rank process. Earlier releases, which also run this program, have no such option.

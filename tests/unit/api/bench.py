@@ -71,7 +71,7 @@ class Bench(Databases):
         return self.user.post("/v1/jobs", json=SPEC | {"bundle": self.upload()} | changes, headers=headers)
 
     def save(self, job: str) -> None:
-        """A checkpoint of the job at step 4, with one piece."""
+        """Save a checkpoint of the job at step 4, with one shard."""
         self.storage.put(f"jobs/{job}/saves/one/piece", b"state")
         piece = {"key": f"jobs/{job}/saves/one/piece", "size": 5, "sha256": bundle.digest_of(b"state")}
         head = {"sampling": asdict(Sampling(64, SPEC["shards"], SPEC["shard_batch"], 0))}

@@ -67,7 +67,7 @@ def test_a_refusal_names_field_and_remedy(bench: Bench, changes: Json, field: st
     assert bench.user.get("/v1/jobs").json()["jobs"] == []
 
 
-def test_a_bundle_must_be_what_its_name_says(bench: Bench) -> None:
+def test_bundle_must_match_its_digest(bench: Bench) -> None:
     headers = {"content-type": "application/zip"}
     other = bench.user.put(f"/v1/bundles/{'0' * 64}", content=bench.data, headers=headers)
     assert (other.status_code, "upload it again" in other.json()["detail"]) == (422, True)
@@ -83,7 +83,7 @@ def test_a_bundle_that_is_too_big_is_refused(bench: Bench, monkeypatch: pytest.M
     assert bench.user.put(f"/v1/bundles/{bench.digest}", content=bench.data, headers=headers).status_code == 413
 
 
-def test_nothing_is_open_without_a_token(bench: Bench) -> None:
+def test_all_routes_require_a_token(bench: Bench) -> None:
     for client in (bench.client(None), bench.client("x" * 64)):
         answer = client.get("/v1/jobs")
         assert (answer.status_code, answer.headers["www-authenticate"]) == (401, "Bearer")
@@ -104,7 +104,7 @@ def test_only_json_is_read(bench: Bench) -> None:
     assert (broken.status_code, broken.headers["content-type"]) == (400, "application/problem+json")
 
 
-def test_a_json_body_says_its_size_and_stays_within(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_json_body_needs_a_content_length_within_the_limit(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     json_type = {"content-type": "application/json"}
     assert bench.user.post("/v1/jobs", content=iter([b"{}"]), headers=json_type).status_code == 411
     monkeypatch.setattr(request_limits, "MAX_JSON_BYTES", 10)
@@ -113,7 +113,7 @@ def test_a_json_body_says_its_size_and_stays_within(bench: Bench, monkeypatch: p
 
 
 @pytest.mark.parametrize("media", ["application/json; charset=utf-8", "Application/JSON"])
-def test_a_media_type_is_known_in_any_spelling(bench: Bench, media: str) -> None:
+def test_media_type_is_case_insensitive(bench: Bench, media: str) -> None:
     body = json.dumps(SPEC | {"bundle": bench.upload()})
     assert bench.user.post("/v1/jobs", content=body, headers={"content-type": media}).status_code == 201
 
@@ -121,7 +121,7 @@ def test_a_media_type_is_known_in_any_spelling(bench: Bench, media: str) -> None
 @pytest.mark.parametrize(
     "text", ["[" * 100_000 + "]" * 100_000, '{"name": ' * 5000, "", "null", "[]", "7", '"job"', "\x00"]
 )
-def test_no_body_is_an_accident(bench: Bench, text: str) -> None:
+def test_no_request_body_causes_a_server_error(bench: Bench, text: str) -> None:
     for client, path in ((bench.user, "/v1/jobs"), (bench.operator, "/v1/jobs/j1/scale")):
         answer = client.post(path, content=text, headers={"content-type": "application/json"})
         assert answer.status_code in (400, 422)
@@ -137,7 +137,7 @@ def test_a_mistyped_dry_run_does_not_submit(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("token", ["é" * 64, "", " ", "u" * 65])
-def test_no_other_token_opens(bench: Bench, token: str) -> None:
+def test_invalid_tokens_are_rejected(bench: Bench, token: str) -> None:
     header = {b"authorization": f"Bearer {token}".encode()}
     assert bench.client(None).get("/v1/jobs", headers=header).status_code == 401
 
@@ -150,7 +150,7 @@ def test_only_an_operator_scales(bench: Bench) -> None:
     assert bench.operator.post("/v1/jobs/j1/scale", json={"ranks": "auto"}).json()["desired_ranks"] is None
 
 
-def test_an_operator_asks_for_another_layout(bench: Bench) -> None:
+def test_operator_requests_a_layout_change(bench: Bench) -> None:
     bench.submit(ranks={"initial": 4, "min": 2, "max": 4})
     assert bench.user.post("/v1/jobs/j1/layout", json={"tensor": 2}).status_code == 403
     answer = bench.operator.post("/v1/jobs/j1/layout", json={"tensor": 2})
@@ -167,7 +167,7 @@ def test_an_operator_asks_for_another_layout(bench: Bench) -> None:
         ({"schedule": "fastest"}, "1f1b"),
     ],
 )
-def test_a_layout_that_the_job_cannot_have_is_refused(bench: Bench, wish: Json, said: str) -> None:
+def test_invalid_layout_is_refused(bench: Bench, wish: Json, said: str) -> None:
     bench.submit(ranks={"initial": 4, "min": 4, "max": 4})
     answer = bench.operator.post("/v1/jobs/j1/layout", json=wish)
     assert answer.status_code == 422
@@ -192,12 +192,12 @@ def test_a_scale_outside_the_spec_is_refused(bench: Bench, ranks: Any) -> None:
          "`muster clone j1 --set ranks.max=5 --set shards=5`"),
     ],
 )  # fmt: skip
-def test_who_scales_beyond_the_spec_is_told_how_to_go_on(bench: Bench, spec: Json, ranks: int, remedy: str) -> None:
+def test_scale_outside_the_spec_suggests_a_remedy(bench: Bench, spec: Json, ranks: int, remedy: str) -> None:
     bench.submit(ranks=spec)
     assert remedy in bench.operator.post("/v1/jobs/j1/scale", json={"ranks": ranks}).json()["detail"]
 
 
-def test_only_an_operator_lets_a_rank_leave(bench: Bench) -> None:
+def test_only_an_operator_evicts_a_rank(bench: Bench) -> None:
     bench.submit()
     path = "/v1/jobs/j1/ranks/1/leave"
     assert bench.user.post(path).status_code == 403
@@ -209,7 +209,7 @@ def test_only_an_operator_lets_a_rank_leave(bench: Bench) -> None:
     assert bench.operator.post(path).status_code == 202
 
 
-def test_advice_follows_how_the_job_says_that_shards_are_dealt(bench: Bench) -> None:
+def test_advice_depends_on_the_balance_field(bench: Bench) -> None:
     term = new_term(bench.engine, "test", NOW)
     for job, changes, count in (("j1", {}, 1), ("j2", {"balance": "measured"}, 0)):
         bench.submit(**changes)
@@ -218,7 +218,7 @@ def test_advice_follows_how_the_job_says_that_shards_are_dealt(bench: Bench) -> 
         assert len(bench.user.get(f"/v1/jobs/{job}/advice").json()["items"]) == count
 
 
-def test_a_cancel_is_stored_while_no_controller_lives(bench: Bench) -> None:
+def test_cancel_is_stored_without_a_controller(bench: Bench) -> None:
     bench.submit()
     answer = bench.user.post("/v1/jobs/j1/cancel")
     assert (answer.status_code, answer.json()["desired_run"]) == (202, "cancel")
@@ -251,7 +251,7 @@ def test_an_etag_answers_304_until_something_changes(bench: Bench) -> None:
     assert bench.user.get("/v1/jobs/j1", headers={"if-none-match": etag}).status_code == 200
 
 
-def test_a_wait_without_news_ends_after_its_time(bench: Bench) -> None:
+def test_long_poll_times_out_without_changes(bench: Bench) -> None:
     bench.submit()
     etag = bench.user.get("/v1/jobs/j1").headers["etag"]
     assert bench.user.get("/v1/jobs/j1?wait=0.2", headers={"if-none-match": etag}).status_code == 304
@@ -266,7 +266,7 @@ def test_a_job_that_ended_cannot_be_scaled(bench: Bench) -> None:
     assert bench.user.post("/v1/jobs/j1/cancel").status_code == 202
 
 
-def test_readiness_tells_whether_a_controller_leads(bench: Bench) -> None:
+def test_readiness_reports_the_controller_state(bench: Bench) -> None:
     assert bench.client(None).get("/readyz").status_code == 503
     term = new_term(bench.engine, "test", NOW)
     assert "last heartbeat: never" in bench.client(None).get("/readyz").json()["detail"]
@@ -276,7 +276,7 @@ def test_readiness_tells_whether_a_controller_leads(bench: Bench) -> None:
     assert bench.client(None).get("/readyz").status_code == 503, "a controller that was stopped leads nobody"
 
 
-def test_a_spec_of_another_release_is_shown_and_cancelled_though_it_is_not_valid_any_more(bench: Bench) -> None:
+def test_invalid_spec_of_another_release_can_be_shown_and_cancelled(bench: Bench) -> None:
     bench.submit()
     with writing(bench.engine) as connection:
         body: Json = connection.execute(sa.select(tables.jobs.c.spec)).scalar_one() | {"shard_batch": 0}
@@ -287,7 +287,7 @@ def test_a_spec_of_another_release_is_shown_and_cancelled_though_it_is_not_valid
     assert (answer.status_code, "shard_batch" in answer.json()["detail"]) == (409, True)
 
 
-def test_the_schema_of_a_job_is_there(bench: Bench) -> None:
+def test_job_schema_is_served(bench: Bench) -> None:
     schema = bench.user.get("/v1/schema/job").json()
     assert {"name", "program", "ranks", "shards", "pace_ms"} <= set(schema["properties"])
     assert schema["additionalProperties"] is False
@@ -307,7 +307,7 @@ def test_the_schema_of_a_job_is_there(bench: Bench) -> None:
         ('"shards": 4', '"shards": 4, "labels": {"text": "\\u0000"}', "labels"),
     ],
 )
-def test_what_json_or_the_store_cannot_carry_is_refused_by_name(bench: Bench, old: str, new: str, field: str) -> None:
+def test_unstorable_values_are_refused_by_field_name(bench: Bench, old: str, new: str, field: str) -> None:
     text = json.dumps(SPEC | {"bundle": bench.upload()})
     assert old in text
     answer = bench.user.post("/v1/jobs", content=text.replace(old, new), headers={"content-type": "application/json"})
@@ -315,6 +315,6 @@ def test_what_json_or_the_store_cannot_carry_is_refused_by_name(bench: Bench, ol
 
 
 @pytest.mark.parametrize("rows", ["events", "metrics"])
-def test_a_place_beyond_every_row_is_refused(bench: Bench, rows: str) -> None:
+def test_out_of_range_row_id_is_refused(bench: Bench, rows: str) -> None:
     bench.submit()
     assert bench.user.get(f"/v1/jobs/j1/{rows}?after=99999999999999999999").status_code == 422

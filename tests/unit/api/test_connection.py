@@ -20,21 +20,21 @@ from tests.unit.api.bench import Bench
         (httpx.Response(200, text="<html>Sign in</html>"), "not a Muster API"),
     ],
 )
-def test_an_address_that_is_not_musters_is_said_to_be_none(answer: httpx.Response, words: str) -> None:
+def test_non_muster_address_is_reported(answer: httpx.Response, words: str) -> None:
     client = Client("http://muster", "t")
     client._http = httpx.Client(base_url="http://muster", transport=httpx.MockTransport(lambda _: answer))
     with client, pytest.raises(NotReachable, match=f"http://muster.*{words}"):
         client.jobs()
 
 
-def test_a_wrong_token_is_not_said_to_be_missing(bench: Bench) -> None:
+def test_wrong_token_is_not_reported_as_missing(bench: Bench) -> None:
     wrong, none = (bench.client(token).get("/v1/jobs").json()["detail"] for token in ("x" * 64, None))
     assert "invalid token" in wrong
     assert "send 'Authorization: Bearer TOKEN'" in none
 
 
-def test_a_port_that_no_machine_has_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The system would take the lowest 16 bits of it, and browsers none of it."""
+def test_out_of_range_port_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The operating system would truncate the port to 16 bits, and browsers would reject it."""
     monkeypatch.setenv("MUSTER_HOME", str(tmp_path))
     words = ["configure", "--ray", "head:6379", "--database", "postgresql+psycopg://h/d", "--port", "80800"]
     refused = CliRunner().invoke(app, words)
@@ -45,7 +45,7 @@ def test_a_port_that_no_machine_has_is_refused(tmp_path: Path, monkeypatch: pyte
     ("ray", "database", "words"),
     [("head", "postgresql://h/d", "HOST:PORT"), ("head:6379", "h/d", "postgresql://")],
 )
-def test_an_address_that_lacks_a_part_is_refused_before_anything_starts(
+def test_incomplete_address_is_refused_before_startup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ray: str, database: str, words: str
 ) -> None:
     monkeypatch.setenv("MUSTER_HOME", str(tmp_path))
@@ -54,9 +54,7 @@ def test_an_address_that_lacks_a_part_is_refused_before_anything_starts(
 
 
 @pytest.mark.parametrize("scheme", ["postgres", "postgresql", "postgresql+psycopg"])
-def test_a_database_s_address_may_be_as_its_provider_writes_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str
-) -> None:
+def test_provider_database_urls_are_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str) -> None:
     monkeypatch.setenv("MUSTER_HOME", str(tmp_path))
     done = CliRunner().invoke(app, ["configure", "--ray", "[::1]:6379", "--database", f"{scheme}://u:p@h/d"])
     assert (done.exit_code, load_settings(tmp_path).database) == (0, "postgresql+psycopg://u:p@h/d")

@@ -12,14 +12,14 @@ from tests.unit.api.bench import Bench
 KEPT = Path(__file__).parent / "openapi.json"
 
 
-def test_the_contract_changes_only_on_purpose(bench: Bench) -> None:
-    """Write the new one with `python -m tests.unit.api.keep`, and read its difference."""
+def test_openapi_snapshot_is_up_to_date(bench: Bench) -> None:
+    """Regenerate the snapshot with `python -m tests.unit.api.keep`, and review the diff."""
     assert bench.user.get("/v1/openapi.json").json() == json.loads(KEPT.read_text())
 
 
 @pytest.mark.slow
-def test_no_request_gets_an_answer_that_is_not_in_the_contract(bench: Bench) -> None:
-    """Requests made from the contract, right and wrong ones: no 5xx, no status, type or body that it does not name."""
+def test_responses_conform_to_the_openapi_schema(bench: Bench) -> None:
+    """Generated valid and invalid requests cause no 5xx, and no undocumented status, media type or body."""
     import schemathesis  # too slow to import when `make check` collects this file
     from schemathesis.checks import not_a_server_error
     from schemathesis.core.result import Ok

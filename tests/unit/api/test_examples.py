@@ -16,7 +16,7 @@ def test_a_user_submits_the_example_once(bench: Bench) -> None:
     assert [job["name"] for job in bench.user.get("/v1/jobs").json()["jobs"]] == ["digits"]
 
 
-def test_where_no_example_is_the_answer_says_where_it_would_be(
+def test_missing_example_reports_its_expected_path(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(examples, "EXAMPLES", tmp_path)

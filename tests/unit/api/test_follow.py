@@ -24,7 +24,7 @@ Json = dict[str, Any]
 
 
 class Watched:
-    """A job as it is at each look, and the one event it has."""
+    """A fake job with one status per poll, and one event."""
 
     def __init__(self, *looks: Json, event: Json | None = None, output: tuple[str, ...] = ()) -> None:
         self._looks = looks
@@ -58,13 +58,13 @@ def test_a_watched_job_may_have_any_metric_names() -> None:
     assert "a [/b]" in text
 
 
-def test_it_says_once_that_no_controller_looks() -> None:
+def test_controller_outage_is_reported_once() -> None:
     waits = JOB | {"phase": "WAITING", "reason": "submitted"}
     text = shown(Watched(waits | {"as_of": ago(1)}, waits | {"as_of": ago(20)}, waits | {"as_of": ago(25)}, JOB))
     assert text.count("no controller update since then; see `muster up`") == 1
 
 
-def test_who_holds_the_room_is_told_with_what_it_waits_for() -> None:
+def test_waiting_reason_names_the_capacity_holders() -> None:
     needs = "needs 1 × {cpu 1}"
     waits = JOB | {"phase": "WAITING", "reason": f"{needs}; held by a (a): 3 ranks", "as_of": ago(0)}
     text = shown(Watched(waits, waits, JOB, event={"kind": "WAITING", "text": needs}))
@@ -74,7 +74,7 @@ def test_who_holds_the_room_is_told_with_what_it_waits_for() -> None:
     assert text.count("held by") == 1
 
 
-def test_why_a_job_failed_is_told_once_with_the_users_own_line() -> None:
+def test_failure_is_reported_once_with_the_user_frame() -> None:
     frame = '  File "{}", line {}, in f\n    {}\n'
     traceback = (
         "Traceback (most recent call last):\n" + frame.format("/x/workers/program.py", 9, "function()")
@@ -94,7 +94,7 @@ def test_why_a_job_failed_is_told_once_with_the_users_own_line() -> None:
     assert "its last words" in shown(Watched(failed | {"phase": "FAILED", "failure": crashed}))
 
 
-def test_a_script_is_heard_while_it_is_watched_each_line_once() -> None:
+def test_script_output_is_printed_once_per_line() -> None:
     printed = ("epoch: 1 step: 1, loss is 2.3", "", "[/x] \x1b[31mred", "trained")
     text = shown(Watched(JOB | {"phase": "RUNNING", "as_of": ago(0)}, JOB, output=printed), is_script=True)
     heard = text.splitlines()[:4]
@@ -103,7 +103,7 @@ def test_a_script_is_heard_while_it_is_watched_each_line_once() -> None:
     assert "trained" not in shown(Watched(JOB, output=printed)), "a program's curves say how it goes"
 
 
-def test_an_api_that_is_away_for_a_moment_is_asked_again() -> None:
+def test_brief_api_outage_is_retried() -> None:
     class Restarted(Watched):
         asked = 0
 
@@ -120,7 +120,7 @@ def test_an_api_that_is_away_for_a_moment_is_asked_again() -> None:
         shown(Restarted(JOB, output=("one", "two", "three")), is_script=True)
 
 
-def test_the_own_line_of_a_script_is_found_in_its_job_s_folder() -> None:
+def test_user_frame_of_a_script_is_found_in_its_job_folder() -> None:
     traceback = (
         'Traceback (most recent call last):\n  File "/s/jobs/j1/files/tools/train.py", line 3, in <module>\n    f()\n'
     )
@@ -145,11 +145,11 @@ def test_no_number_is_cut_in_a_narrow_terminal() -> None:
 @pytest.mark.parametrize(
     ("seconds", "text"), [(None, None), (89.0, "89 s"), (300.0, "5 min"), (7500.0, "2 h 5 min"), (90_000.0, "1 d 1 h")]
 )
-def test_times_are_said_as_people_say_them(seconds: float | None, text: str | None) -> None:
+def test_durations_are_human_readable(seconds: float | None, text: str | None) -> None:
     assert format_duration(seconds) == text
 
 
-def test_the_status_tells_what_befell_a_job_and_how_long_it_takes() -> None:
+def test_status_shows_faults_and_remaining_time() -> None:
     job = JOB | {"phase": "RUNNING", "generation": 4, "faults": 3, "rescales": 1, "as_of": ago(0),
                  "steps_per_second": 12.0, "seconds_left": 300.0}  # fmt: skip
     text = job_text(job)
@@ -157,27 +157,27 @@ def test_the_status_tells_what_befell_a_job_and_how_long_it_takes() -> None:
     assert "3 faults  1 rescale  0 steps redone" in text
 
 
-def test_epochs_are_counted_as_people_count_them_and_an_ended_job_asks_for_no_ranks() -> None:
+def test_epochs_count_from_one_and_ended_job_requests_no_ranks() -> None:
     job = JOB | {"phase": "RUNNING", "epoch": 3, "ranks": 2, "desired_ranks": 3, "as_of": ago(0), "spec": {"epochs": 4}}
     assert "epoch 4/4  samples 9  ranks 2 (requested: 3)" in job_text(job)
     assert "epoch 4  samples 9  ranks 0  generation" in job_text(job | {"phase": "CANCELLED", "ranks": 0, "spec": {}})
 
 
-def test_a_job_that_made_a_plan_names_the_command_that_lists_it() -> None:
+def test_planning_job_suggests_the_plan_command() -> None:
     ended = {"phase": "SUCCEEDED", "as_of": ago(0), "result": {"weights_sha256": None}}
     text = job_text(JOB | ended | {"id": "abc", "spec": {"goal": "plan", "ranks": {"initial": 4}}})
     assert "`muster plan abc --ranks 4` lists its layouts" in text
     assert "weights_sha256" not in text
 
 
-def test_a_look_comes_again_though_nothing_changed() -> None:
+def test_watch_yields_an_unchanged_job_again() -> None:
     client = client_of_a_still_job()
     looks = client.watch("j1", every=0.01)
     assert [next(looks)["phase"] for _ in range(3)] == ["WAITING"] * 3
     client.close()
 
 
-def test_a_script_waits_for_a_phase_and_not_for_each_change(bench: Bench) -> None:
+def test_wait_returns_on_a_terminal_phase_only(bench: Bench) -> None:
     bench.submit()
     began = time.monotonic()
     assert bench.user.get("/v1/jobs/j1?wait=30&until=WAITING").json()["phase"] == "WAITING"
@@ -188,7 +188,7 @@ def test_a_script_waits_for_a_phase_and_not_for_each_change(bench: Bench) -> Non
     assert bench.user.get("/v1/jobs/j1?until=never").status_code == 422
 
 
-def test_a_twin_that_came_to_no_weights_proves_nothing() -> None:
+def test_baseline_without_weights_is_inconclusive() -> None:
     def ended(phase: str, weights: str | None = None) -> Json:
         return {"phase": phase, "result": None if weights is None else {"weights_sha256": weights}}
 
@@ -199,14 +199,14 @@ def test_a_twin_that_came_to_no_weights_proves_nothing() -> None:
     assert same_weights(ended("FAILED"), ended("SUCCEEDED", "a")) is False
 
 
-def test_a_job_that_is_cancelled_right_after_a_strike_broke_no_promise() -> None:
+def test_cancellation_right_after_a_fault_does_not_fail_the_drill() -> None:
     back, open_ = (FaultOutcome("kill", 1, NOW, 0.1, seconds, 0, "") for seconds in (0.2, None))
     assert [holds([back, open_], phase, [True]) for phase in (Phase.CANCELLED, Phase.FAILED)] == [True, False]
     assert holds([open_], Phase.CANCELLED, [True]) is None
     assert holds([replace(back, redone=3)], Phase.CANCELLED, [True]) is False
 
 
-def test_nobody_waits_for_the_twin_of_a_job_that_was_cancelled() -> None:
+def test_baseline_of_a_cancelled_job_is_not_awaited() -> None:
     report = {"id": 1, "ended": "2026-12-09T15:39:36Z", "twin": "j2", "strikes": [], "holds": None}
 
     class Cancelled:
@@ -223,7 +223,7 @@ def test_nobody_waits_for_the_twin_of_a_job_that_was_cancelled() -> None:
     assert follow_drill(cast(Client, Cancelled()), "j1", 1, Console(file=io.StringIO())) == report
 
 
-def test_a_drill_is_reported_though_its_job_ends_before_it_can_save() -> None:
+def test_drill_is_reported_if_the_job_ends_before_a_checkpoint() -> None:
     report = {"id": 1, "ended": "2026-12-09T15:39:36Z", "twin": None, "strikes": [], "holds": True}
 
     class Ending:

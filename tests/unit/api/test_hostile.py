@@ -47,7 +47,7 @@ def test_malformed_cursors_are_rejected(bench: Bench) -> None:
     assert [len(get_page(["-created", day, "x"]).json()["jobs"]) for day in ("1999-01-01", "2999-01-01")] == [0, 1]
 
 
-def test_labels_are_all_asked_for(bench: Bench) -> None:
+def test_all_label_filters_apply(bench: Bench) -> None:
     bench.submit(labels={"team": "a"})
 
     def found(*labels: str) -> int:
@@ -70,7 +70,7 @@ def test_nul_in_url_is_rejected_without_a_database_query(bench: Bench) -> None:
     assert queries
 
 
-def test_a_file_with_a_long_name_is_not_there(bench: Bench) -> None:
+def test_overlong_file_name_is_not_found(bench: Bench) -> None:
     assert bench.client(None).get("/static/" + "a" * 300).status_code == 404
 
 
@@ -80,7 +80,7 @@ def test_lists_leave_out_params(bench: Bench) -> None:
     assert bench.user.get(f"/v1/jobs/{job}").json()["spec"]["params"] == {"table": [1, 2]}
 
 
-def test_one_archive_is_made_at_a_time(bench: Bench) -> None:
+def test_one_export_runs_at_a_time(bench: Bench) -> None:
     job = bench.submit().json()["id"]
     with bench.app.state.backend.exporting:
         answer = bench.user.get(f"/v1/jobs/{job}/export")
@@ -88,7 +88,7 @@ def test_one_archive_is_made_at_a_time(bench: Bench) -> None:
     assert bench.user.get(f"/v1/jobs/{job}/export").status_code == 200
 
 
-def test_what_was_acceptable_once_is_not_judged_anew_and_leaves_nothing(bench: Bench) -> None:
+def test_retried_submission_is_not_revalidated_and_leaves_no_files(bench: Bench) -> None:
     first = bench.submit().json()["id"]
     bench.save(first)
     made = bench.submit(key="k", start_from={"job": first})
@@ -103,7 +103,7 @@ def test_what_was_acceptable_once_is_not_judged_anew_and_leaves_nothing(bench: B
 
 
 @pytest.mark.slow
-def test_a_huge_table_of_contents_is_refused_before_it_is_read() -> None:
+def test_huge_zip_directory_is_refused_before_it_is_read() -> None:
     memory = BytesIO()
     with zipfile.ZipFile(memory, "w") as archive:
         for number in range(60_000):
@@ -112,12 +112,12 @@ def test_a_huge_table_of_contents_is_refused_before_it_is_read() -> None:
         bundle.files(memory.getvalue())
 
 
-def test_what_a_rank_writes_commands_no_terminal() -> None:
+def test_control_characters_in_rank_output_are_escaped() -> None:
     row = {"rank": 0, "at": "2026-01-01T00:00:00Z", "generation": 1, "text": "\x1b]52;c;ZXZpbA==\x07 done"}
     assert log_line(row).endswith("�]52;c;ZXZpbA==� done")
 
 
-def test_an_empty_token_opens_nothing(tmp_path: Path) -> None:
+def test_empty_token_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "operator.token").touch()
     with pytest.raises(ValueError, match="is empty"):
         read_token(tmp_path, "operator")

@@ -22,7 +22,7 @@ def test_layouts_are_listed_once_the_program_is_measured(bench: Bench) -> None:
     assert [each["fits"] for each in few] == sorted((each["memory"] <= 420e6 for each in few), reverse=True)
 
 
-def test_ranks_that_need_several_nodes_count_as_apart(bench: Bench) -> None:
+def test_layouts_spanning_nodes_use_the_inter_node_link(bench: Bench) -> None:
     bench.submit(ranks={"initial": 4, "max": 4}, shards=4)
     slow = msgspec.structs.replace(SURVEY, link=Link(1.0, 1e3))
     bench.storage.put(survey_key("j1"), msgspec.json.encode(slow))
@@ -37,7 +37,7 @@ def test_ranks_that_need_several_nodes_count_as_apart(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("query", ["memory=much", "memory=-1", "ranks=0", "ranks=9999", "rank=2"])
-def test_a_query_that_means_nothing_is_refused(bench: Bench, query: str) -> None:
+def test_invalid_query_is_refused(bench: Bench, query: str) -> None:
     bench.submit()
     bench.storage.put(survey_key("j1"), msgspec.json.encode(SURVEY))
     assert bench.user.get(f"/v1/jobs/j1/layouts?{query}").status_code == 422

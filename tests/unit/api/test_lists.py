@@ -20,7 +20,7 @@ from workers.wire.reports import Record
 
 @pytest.fixture
 def bench(tmp_path: Path, database: str | None) -> Iterator[Bench]:
-    """On SQLite and on PostgreSQL: these are the questions whose SQL differs."""
+    """Run on both SQLite and PostgreSQL, because the SQL of these queries differs."""
     made = Bench(tmp_path, database)
     yield made
     made.close()
@@ -37,7 +37,7 @@ def some(bench: Bench, count: int) -> None:
         bench.submit(name=f"job-{index}", labels={"team": "red" if index % 2 else "blue"})
 
 
-def test_a_list_goes_on_where_the_page_before_ended_whatever_came_meanwhile(bench: Bench) -> None:
+def test_pagination_is_stable_under_inserts(bench: Bench) -> None:
     some(bench, 5)
     first = bench.user.get("/v1/jobs?limit=2")
     assert names(first) == ["job-4", "job-3"]
@@ -58,7 +58,7 @@ def test_jobs_are_found_by_phase_label_name_and_text(bench: Bench) -> None:
     assert names(bench.user.get("/v1/jobs?phase=WAITING&sort=name&limit=2")) == ["job-0", "job-1"]
 
 
-def test_a_wish_for_a_list_that_cannot_be_names_its_field(bench: Bench) -> None:
+def test_invalid_list_query_names_its_field(bench: Bench) -> None:
     some(bench, 3)
     other = bench.user.get("/v1/jobs?limit=1&sort=name").json()["next"]
     for query, field in (("cursor=zzz", "cursor"), (f"cursor={other}", "cursor"), ("label=team", "label"),
@@ -67,7 +67,7 @@ def test_a_wish_for_a_list_that_cannot_be_names_its_field(bench: Bench) -> None:
         assert (answer.status_code, answer.json()["errors"][0]["field"]) == (422, field)
 
 
-def test_a_submission_that_is_tried_again_makes_one_job(bench: Bench) -> None:
+def test_retried_submission_creates_one_job(bench: Bench) -> None:
     first, again = bench.submit(key="k1"), bench.submit(key="k1")
     assert (first.status_code, again.status_code) == (201, 200)
     assert first.json()["id"] == again.json()["id"]
@@ -76,7 +76,7 @@ def test_a_submission_that_is_tried_again_makes_one_job(bench: Bench) -> None:
     assert len(names(bench.user.get("/v1/jobs"))) == 1
 
 
-def test_a_clone_has_other_values_where_it_is_told_so(bench: Bench) -> None:
+def test_clone_applies_overrides(bench: Bench) -> None:
     bench.submit(seed=5)
     made = bench.user.post("/v1/jobs/j1/clone", json={"name": "again", "steps": None, "epochs": 3})
     assert made.status_code == 201
@@ -87,7 +87,7 @@ def test_a_clone_has_other_values_where_it_is_told_so(bench: Bench) -> None:
     assert bench.user.post("/v1/jobs/nobody/clone", json={}).status_code == 404
 
 
-def test_a_job_that_no_node_could_take_is_taken_with_a_warning(bench: Bench) -> None:
+def test_unschedulable_job_is_accepted_with_a_warning(bench: Bench) -> None:
     bench.lead().jobs.show_nodes([node("a", 4.0)], bench.now)
     assert bench.submit().json()["warnings"] == []
     (warning,) = bench.submit(resources={"cpu": 100}).json()["warnings"]
@@ -100,7 +100,7 @@ def node(name: str, cpus: float) -> Any:
     return Node(name, name, {"CPU": cpus})
 
 
-def test_a_paused_job_says_so_and_goes_on(bench: Bench) -> None:
+def test_pause_and_resume(bench: Bench) -> None:
     bench.submit()
     assert bench.user.post("/v1/jobs/j1/pause").json()["desired_paused"] is True
     assert bench.user.post("/v1/jobs/j1/pause").status_code == 202
@@ -111,7 +111,7 @@ def test_a_paused_job_says_so_and_goes_on(bench: Bench) -> None:
     assert (answer.status_code, "is not training" in answer.json()["detail"]) == (409, True)
 
 
-def test_a_look_that_fails_leaves_no_later_watcher_waiting(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_etag_query_does_not_block_later_polls(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     job = bench.submit().json()["id"]
     known = {"If-None-Match": bench.user.get(f"/v1/jobs/{job}").headers["etag"]}
 
@@ -125,7 +125,7 @@ def test_a_look_that_fails_leaves_no_later_watcher_waiting(bench: Bench, monkeyp
     assert bench.user.get(f"/v1/jobs/{job}", headers=known).status_code == 304
 
 
-def test_a_chart_gets_few_points_of_many(bench: Bench) -> None:
+def test_metrics_are_downsampled(bench: Bench) -> None:
     bench.submit()
     records = [Record("metric", 1, step, "loss", float(step % 10)) for step in range(1, 1001)]
     bench.lead().bulk.take("j1", 1, 1000, records, bench.now)
@@ -138,7 +138,7 @@ def test_a_chart_gets_few_points_of_many(bench: Bench) -> None:
     assert [row["step"] for row in part] == [11, 12]
 
 
-def test_the_output_of_ranks_is_searched_and_read_from_its_end(bench: Bench) -> None:
+def test_logs_support_search_and_tail(bench: Bench) -> None:
     bench.submit()
     lines = [Record("line", 0, 0, text, at(index).timestamp()) for index, text in enumerate(("one", "two", "Three"))]
     bench.lead().bulk.take("j1", 1, 3, lines, bench.now)
@@ -152,7 +152,7 @@ def test_the_output_of_ranks_is_searched_and_read_from_its_end(bench: Bench) -> 
     assert texts("after=2") == ["Three"]
 
 
-def test_a_stream_tells_what_there_is_and_ends_with_the_job(bench: Bench) -> None:
+def test_stream_sends_the_backlog_and_ends_with_the_job(bench: Bench) -> None:
     bench.submit()
     bench.user.post("/v1/jobs/j1/cancel")
     stores = bench.lead()
@@ -169,7 +169,7 @@ def test_a_stream_tells_what_there_is_and_ends_with_the_job(bench: Bench) -> Non
 
 
 @pytest.mark.parametrize("place", ["1" * 40 + ".0", "0.99999999999999999999", "x.1", "-1.2"])
-def test_a_stream_begins_anew_for_a_place_that_is_none(bench: Bench, place: str) -> None:
+def test_invalid_last_event_id_restarts_the_stream(bench: Bench, place: str) -> None:
     bench.submit()
     stores = bench.lead()
     before = stores.jobs.load("j1")
@@ -178,16 +178,16 @@ def test_a_stream_begins_anew_for_a_place_that_is_none(bench: Bench, place: str)
     assert answer.text.count("event: event") == 1
 
 
-def test_a_cursor_that_no_database_could_read_is_refused(bench: Bench) -> None:
+def test_out_of_range_cursor_is_refused(bench: Bench) -> None:
     text = json.dumps(["-created", "2026-01-01T00:00:00+00:00", "\0"]).encode()
     answer = bench.user.get("/v1/jobs", params={"cursor": base64.urlsafe_b64encode(text).decode()})
     assert answer.status_code == 422
 
 
-def test_an_archive_is_sent_whole_and_none_is_kept(
+def test_archive_ignores_ranges_and_is_deleted_after_sending(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A second part would come from another archive."""
+    """A second range request would get bytes of a different archive."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     bench.submit()
     for part in ("bytes=10-", "bytes=99999999-", "nonsense"):
@@ -206,7 +206,7 @@ def ended(before: Any, phase: Phase) -> Any:
 
 
 def test_stale_status(bench: Bench) -> None:
-    """A state carries its age: when the controller that told it last looked."""
+    """A status includes the time of the controller's last heartbeat."""
     stores = bench.lead()
     stores.jobs.show_nodes([node("a", 4.0)], at(0))
     bench.submit()

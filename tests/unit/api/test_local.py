@@ -31,7 +31,7 @@ def local(folder: Path, monkeypatch: pytest.MonkeyPatch, end: LocalResult | Loca
     return CliRunner().invoke(app, ["local", str(folder), *more])
 
 
-def test_a_result_is_a_few_lines_and_whole_as_json(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_result_is_summarized_or_printed_as_json(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     end = LocalResult(LEFT, (), (REPORT, REPORT), 1)
     done = local(tmp_path, monkeypatch, end, "--ranks", "2")
     assert done.exit_code == 0
@@ -42,7 +42,7 @@ def test_a_result_is_a_few_lines_and_whole_as_json(tmp_path: Path, monkeypatch: 
     assert (body["evaluation"], len(body["rank_seconds"])) == ({"eval_accuracy": 0.97}, 2)
 
 
-def test_a_failure_is_told_once_and_a_refusal_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_is_printed_once_and_differs_from_a_refusal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = LocalFailed("rank 0 failed at step 1: ValueError: a bug\nTraceback: ValueError: a bug")
     failed = local(tmp_path, monkeypatch, bug)
     assert (failed.exit_code, failed.output.count("Traceback")) == (1, 1)
@@ -53,7 +53,7 @@ def test_a_failure_is_told_once_and_a_refusal_is_none(tmp_path: Path, monkeypatc
     )  # fmt: skip
 
 
-def test_its_help_is_for_its_users() -> None:
+def test_help_text_is_user_facing() -> None:
     told = CliRunner().invoke(app, ["local", "--help"], env={"COLUMNS": "200"}).output
     assert "Train a job on this machine without the service" in told
     assert all(word in told for word in ("--ranks", "--set", "--scratch", "--json"))

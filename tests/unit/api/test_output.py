@@ -16,7 +16,7 @@ Json = dict[str, Any]
 
 
 class Told:
-    """A job with 25,000 lines and a metric, as the API answers: at most 10,000 lines at once."""
+    """A fake API for a job with 25,000 log lines and one metric, which returns at most 10,000 lines per request."""
 
     def rows(self, name: str, part: str, **query: Any) -> list[Json]:
         if part == "metrics":
@@ -42,7 +42,7 @@ def _connected(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("count", [3, 12_000, 90_000])
-def test_as_many_lines_are_shown_as_were_asked_for(count: int) -> None:
+def test_log_line_limit_is_respected(count: int) -> None:
     lines = CliRunner().invoke(app, ["logs", "j1", "-n", str(count)]).output.splitlines()
     there = range(max(1, 25_001 - count), 25_001)
     assert [line.rpartition(" ")[2] for line in lines] == [str(number) for number in there]
@@ -53,7 +53,7 @@ def test_a_metric_may_have_a_comma_in_its_name() -> None:
     assert list(rows) == [["name", "step", "value", "generation"], ['top,"5"', "0", "0.5", "1"]]
 
 
-def test_json_is_all_that_stands_on_the_output_of_a_followed_submission(tmp_path: Any) -> None:
+def test_followed_submission_prints_only_json_on_stdout(tmp_path: Any) -> None:
     (tmp_path / "job.yaml").write_text("name: x")
     done = CliRunner().invoke(app, ["submit", str(tmp_path), "--follow", "--json"])
     assert json.loads(done.stdout)["id"] == "j1"

@@ -18,12 +18,12 @@ def planned(*words: str) -> tuple[int, str]:
 
 @pytest.fixture
 def measured(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Take the measurement as made."""
-    monkeypatch.setattr("api.cli.plan._measured", lambda folder, changes, cores: SURVEY)
+    """Replace profiling with a fixed cost profile."""
+    monkeypatch.setattr("api.cli.plan._profile_program", lambda folder, changes, cores: SURVEY)
 
 
 @pytest.mark.usefixtures("measured")
-def test_a_long_table_says_how_much_it_leaves_out(tmp_path: Path) -> None:
+def test_long_table_reports_omitted_rows(tmp_path: Path) -> None:
     code, shown = planned(str(tmp_path), "--ranks", "12")
     _, all_ = planned(str(tmp_path), "--ranks", "12", "--json")
     assert code == 0
@@ -31,7 +31,7 @@ def test_a_long_table_says_how_much_it_leaves_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("measured")
-def test_what_does_not_fit_says_by_how_much_and_what_memory_is_for(tmp_path: Path) -> None:
+def test_oversized_layout_shows_the_excess_and_a_memory_breakdown(tmp_path: Path) -> None:
     _, all_ = planned(str(tmp_path), "--ranks", "1", "--memory", "300MiB", "--json")
     (only,) = json.loads(all_)
     assert sum(only["needs"].values()) == only["memory"]
@@ -41,7 +41,7 @@ def test_what_does_not_fit_says_by_how_much_and_what_memory_is_for(tmp_path: Pat
 
 
 @pytest.mark.usefixtures("measured")
-def test_more_ranks_than_can_share_the_shards_are_refused(tmp_path: Path) -> None:
+def test_more_replicas_than_micro_batches_are_refused(tmp_path: Path) -> None:
     assert planned(str(tmp_path), "--ranks", "997") == (
         3, "error: no layout on 997 ranks gives each replica a micro-batch; raise shards or lower --ranks"
     )  # fmt: skip
@@ -59,7 +59,7 @@ def test_more_ranks_than_can_share_the_shards_are_refused(tmp_path: Path) -> Non
         ("--cores 4 --device A100", "--cores has no effect with --device"),
     ],
 )
-def test_what_means_nothing_is_refused_before_anything_is_measured(words: str, problem: str, tmp_path: Path) -> None:
+def test_invalid_options_are_refused_before_profiling(words: str, problem: str, tmp_path: Path) -> None:
     code, shown = planned(str(tmp_path), "--ranks", "4", *words.split())
     assert code == 3
     assert problem in shown
@@ -71,6 +71,6 @@ def test_a_misspelt_field_of_a_config_is_refused(tmp_path: Path) -> None:
     assert (code, "did you mean n_layer? the config has n_embd, n_head, n_layer" in shown) == (3, True)
 
 
-def test_a_job_is_planned_as_it_was_measured() -> None:
+def test_job_is_planned_from_its_cost_profile() -> None:
     code, shown = planned("a1b2c3d4e5", "--ranks", "4", "--set", "shards=8")
     assert (code, "--set has no effect for a job" in shown) == (3, True)

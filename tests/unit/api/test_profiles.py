@@ -28,7 +28,7 @@ def end(bench: Bench, job: str, said: Reason = NOTHING) -> None:
     stores.profiles.end(stores.profiles.list_active()[job], said, stores.jobs.term, at(1))
 
 
-def test_a_job_that_does_not_train_is_refused_with_what_to_do(bench: Bench) -> None:
+def test_profiling_an_idle_job_is_refused_with_a_remedy(bench: Bench) -> None:
     job = bench.submit().json()["id"]
     waits = bench.user.post(f"/v1/jobs/{job}/profile", json={"steps": 3})
     assert (waits.status_code, f"`muster status {job}`" in waits.json()["detail"]) == (409, True)
@@ -43,7 +43,7 @@ def test_a_job_that_does_not_train_is_refused_with_what_to_do(bench: Bench) -> N
     assert (wrong.status_code, wrong.json()["errors"][0]["field"]) == (422, "steps")
 
 
-def test_the_steps_of_a_script_cannot_be_recorded_nor_its_network_spread(bench: Bench) -> None:
+def test_script_refuses_profiling_and_layout_changes(bench: Bench) -> None:
     body = {"name": "s", "bundle": bench.upload(), "script": "program.py", "ranks": {"initial": 2}}
     job = bench.user.post("/v1/jobs", json=body).json()["id"]
     refused = bench.user.post(f"/v1/jobs/{job}/profile", json={"steps": 3})
@@ -69,7 +69,7 @@ def test_one_profile_is_made_at_a_time_and_the_newest_are_kept(bench: Bench) -> 
     assert "has expired" in bench.user.get(f"/v1/jobs/{job}/profiles/1").json()["detail"]
 
 
-def test_the_parts_of_all_ranks_are_one_timeline(bench: Bench) -> None:
+def test_rank_traces_merge_into_one_timeline(bench: Bench) -> None:
     job = running(bench)
     bench.user.post(f"/v1/jobs/{job}/profile", json={})
     for place in (1, 2):
@@ -88,7 +88,7 @@ def test_the_parts_of_all_ranks_are_one_timeline(bench: Bench) -> None:
     assert len(without) == len(events) - 2
 
 
-def test_a_profile_without_any_part_says_why(bench: Bench) -> None:
+def test_empty_profile_reports_the_cause(bench: Bench) -> None:
     job = running(bench)
     bench.user.post(f"/v1/jobs/{job}/profile", json={})
     end(bench, job, Reason.of("profile_old", job=job))

@@ -36,7 +36,7 @@ def test_the_version_is_that_of_the_project() -> None:
 
 
 @pytest.mark.slow
-def test_modules_of_the_folder_where_it_is_called_do_not_stand_in_its_way(tmp_path: Path) -> None:
+def test_modules_in_the_working_directory_do_not_shadow_the_cli(tmp_path: Path) -> None:
     made = re.search(r"printf '(.+)' .+> \$\(BIN\)/muster", (ROOT / "Makefile").read_text())
     assert made is not None
     (tmp_path / "muster").write_text(
@@ -49,7 +49,7 @@ def test_modules_of_the_folder_where_it_is_called_do_not_stand_in_its_way(tmp_pa
     assert "--scratch" in done.stdout
 
 
-def test_a_curve_shows_gaps_and_a_flat_line() -> None:
+def test_sparkline_shows_gaps_and_constant_values() -> None:
     assert sparkline([0.0, None, 7.0]) == "▁ █"
     assert sparkline([3.0, 3.0]) == "▁▁"
     assert sparkline([]) == ""
@@ -110,7 +110,7 @@ def test_status_and_events_show_the_error_code() -> None:
     assert list(event_lines([event]))[1].endswith("cause [refused_empty]")
 
 
-def test_what_users_wrote_is_shown_as_they_wrote_it() -> None:
+def test_user_text_is_not_interpreted_as_markup() -> None:
     text = "ValueError: bad [/tag] in [red]data[/red] :warning:"
     assert text in " ".join(printed([{"text": text}], "text", 200))
     with out.capture() as captured:
@@ -130,7 +130,7 @@ def test_a_list_of_jobs_keeps_to_one_line_a_job_however_long_a_reason_is() -> No
     ]
 
 
-def test_a_list_says_what_a_job_needs_and_the_job_alone_who_has_it() -> None:
+def test_list_shows_the_demand_and_status_shows_the_holders() -> None:
     room = Reason.all(["{cpu 1}", Reason.of("free", rooms=["node-a cpu 0"])])
     holder = Holder("j2", "digits", ranks=3, pinned=None, initial=2, least=1)
     reason = held_by(Reason.of("needs", ranks=2, room=room), "j1", [holder])
@@ -140,7 +140,7 @@ def test_a_list_says_what_a_job_needs_and_the_job_alone_who_has_it() -> None:
 
 
 @pytest.mark.parametrize("command", ["status", "generations"])
-def test_why_a_generation_began_does_not_read_as_why_it_ended(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_generation_reason_and_outcome_are_distinct(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
     row = {"number": 2, "outcome": "HANG", "why": "1 rank more", "seconds": {"form": 0.5, "all": 9.0}}
 
     class Told:
@@ -156,15 +156,15 @@ def test_why_a_generation_began_does_not_read_as_why_it_ended(command: str, monk
     assert (head[-1], told[-3:]) == ("start_reason", ["1", "rank", "more"])
 
 
-def test_waiting_for_a_job_ends_after_its_limit_though_nothing_changes() -> None:
+def test_wait_times_out_without_changes() -> None:
     client = client_of_a_still_job()
     with pytest.raises(TimeoutError, match=r"did not end within 0\.2 s"):
         client.wait("j1", 0.2)
     client.close()
 
 
-def test_who_watches_a_job_waits_for_an_api_that_is_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The job goes on without it."""
+def test_watch_tolerates_an_api_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The job continues during the outage."""
     monkeypatch.setattr("api.client.RETRY_SECONDS", 0.0)
     view = {"id": "j1", "etag": "1.1"}
     answers: Iterator[httpx.Response | Exception] = iter([
@@ -188,9 +188,7 @@ def test_who_watches_a_job_waits_for_an_api_that_is_away(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(("holds", "verdict"), [(False, "FAILED"), (None, "inconclusive"), (True, "passed")])
-def test_a_drill_that_comes_to_nothing_ends_too_and_its_report_says_what_was_seen(
-    holds: bool | None, verdict: str
-) -> None:
+def test_inconclusive_drill_ends_with_a_report(holds: bool | None, verdict: str) -> None:
     strike = {"fault": "kill", "host": 3, "at": "2026-12-09T15:39:36Z", "found": 0.05, "back": 0.1, "redone": 0,
               "said": ""}  # fmt: skip
     report = {"id": 1, "ended": "2026-12-09T15:39:36Z", "twin": None, "equals_twin": None, "holds": holds, "seed": 7,
@@ -209,8 +207,8 @@ def test_a_drill_that_comes_to_nothing_ends_too_and_its_report_says_what_was_see
     assert ("| kill | 3 | 0.05 | 0.1 | 0 |" in text) == (holds is not None)
 
 
-def test_only_a_start_asks_whether_a_port_is_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`muster configure` is for an API that runs, here or elsewhere; its port must stay."""
+def test_only_up_checks_for_a_free_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`muster configure` must keep the port of an API that is already running, here or elsewhere."""
     monkeypatch.setenv("MUSTER_HOME", str(tmp_path))
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -231,9 +229,7 @@ def test_in_a_narrow_terminal_numbers_keep_all_digits(monkeypatch: pytest.Monkey
     assert printed.getvalue().splitlines()[1].split() == ["1", "1234567", "127.0.0.1", "training"]
 
 
-def test_a_dry_run_with_graphs_says_where_they_are_or_why_there_are_none(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_dry_run_reports_the_graph_folder_or_the_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Checking:
         def submit(self, *_: Any) -> dict[str, Any]:
             return {"id": None, "warnings": []}

@@ -13,7 +13,7 @@ from workers.storage.lineage import publish
 from workers.storage.tensors import pack, unpack
 
 
-def test_what_may_be_meant_otherwise_is_said_and_taken(bench: Bench) -> None:
+def test_suspicious_spec_is_accepted_with_a_warning(bench: Bench) -> None:
     params = {"rate": "0,25", "deep": {"norm": "None"}, "opt": "adam", "layers": 3, "dash": "-"}
     answer = bench.submit(params=params, resources={"memory": 2048}).json()
     assert answer["warnings"] == [
@@ -24,7 +24,7 @@ def test_what_may_be_meant_otherwise_is_said_and_taken(bench: Bench) -> None:
     assert bench.submit(resources={"memory": "2048MiB"}).json()["spec"]["resources"]["memory"] == 2 << 30
 
 
-def test_a_device_that_would_not_be_used_is_refused(bench: Bench) -> None:
+def test_unused_device_request_is_refused(bench: Bench) -> None:
     first = bench.submit().json()["id"]
     wish = {"resources": {"gpu": 1}}
     for answer in (bench.submit(**wish), bench.user.post(f"/v1/jobs/{first}/clone", json=wish)):
@@ -33,7 +33,7 @@ def test_a_device_that_would_not_be_used_is_refused(bench: Bench) -> None:
         assert "only CPUs and NPUs are supported" in error["problem"]
 
 
-def test_a_job_for_npus_is_taken_with_a_warning_and_what_they_cannot_do_refused(bench: Bench) -> None:
+def test_npu_job_warns_and_refuses_unsupported_options(bench: Bench) -> None:
     assert "untested on NPU hardware" in bench.submit(resources={"npu": 1}).json()["warnings"][0]
     for wish, field in (
         ({"resources": {"npu": 2}}, "resources.npu"),
@@ -44,21 +44,21 @@ def test_a_job_for_npus_is_taken_with_a_warning_and_what_they_cannot_do_refused(
         assert (answer.status_code, [error["field"] for error in answer.json()["errors"]]) == (422, [field])
 
 
-def test_a_body_that_is_no_json_is_refused_with_its_place(bench: Bench) -> None:
+def test_invalid_json_is_refused_with_its_position(bench: Bench) -> None:
     answer = bench.user.post("/v1/jobs", content=b'{"name": }', headers={"content-type": "application/json"})
     assert (answer.status_code, answer.json()["detail"]) == (
         400, "the body is not JSON: Expecting value, at character 9"
     )  # fmt: skip
 
 
-def test_who_lacks_the_operators_token_learns_what_each_may_do(bench: Bench) -> None:
+def test_forbidden_response_explains_the_roles(bench: Bench) -> None:
     job = bench.submit().json()["id"]
     said = bench.user.post(f"/v1/jobs/{job}/scale", json={"ranks": 2}).json()["detail"]
     assert "require the operator role" in said
     assert "operator.token" in said
 
 
-def test_the_weights_of_the_newest_checkpoint_can_be_had_alone(bench: Bench) -> None:
+def test_latest_weights_can_be_downloaded_alone(bench: Bench) -> None:
     job = bench.submit(name="螺旋").json()["id"]
     missing = bench.user.get(f"/v1/jobs/{job}/weights")
     assert (missing.status_code, "saved no weights yet" in missing.json()["detail"]) == (404, True)
@@ -73,7 +73,7 @@ def test_the_weights_of_the_newest_checkpoint_can_be_had_alone(bench: Bench) -> 
     assert answer.headers["content-disposition"].endswith(f"%E8%9E%BA%E6%97%8B-{job}.safetensors")
 
 
-def test_the_sdk_says_what_stayed_behind(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sdk_reports_excluded_files(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.jobfolder.packing.MAX_BYTES", 100)
     code = write(tmp_path / "big", program="def build(ctx):\n    return 1\n")
     (code / "model.ckpt").write_bytes(b"0" * 200)

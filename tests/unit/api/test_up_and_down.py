@@ -39,7 +39,7 @@ def job(name: str, **changes: Any) -> Json:
         (None, ["the API did not respond"]),
     ],
 )
-def test_who_stops_muster_learns_which_jobs_wait(jobs: list[Json] | None, said: list[str]) -> None:
+def test_down_lists_the_interrupted_jobs(jobs: list[Json] | None, said: list[str]) -> None:
     text = describe_interrupted_jobs(jobs)
     assert [part for part in said if part not in text] == []
     assert bool(text) == bool(said)
@@ -47,7 +47,7 @@ def test_who_stops_muster_learns_which_jobs_wait(jobs: list[Json] | None, said: 
 
 @pytest.fixture
 def stopped(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The supervisors that were told to end, where one with process id 7 is up."""
+    """Record the supervisors that are stopped, while one with process id 7 appears to be running."""
     ended: list[int] = []
     monkeypatch.setattr(lifetime, "pid_of", lambda home: 7)
     monkeypatch.setattr(lifetime, "stop", lambda pid: ended.append(pid) or True)
@@ -60,9 +60,7 @@ def client_over(transport: httpx.BaseTransport) -> Client:
     return client
 
 
-def test_the_jobs_are_named_beside_what_scripts_read(
-    bench: Bench, stopped: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_down_keeps_job_names_off_stdout(bench: Bench, stopped: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     bench.submit(name="spiral")
     client = Client("http://muster", "t")
     client._http = bench.user
@@ -73,7 +71,7 @@ def test_the_jobs_are_named_beside_what_scripts_read(
 
 
 @pytest.mark.parametrize("is_gone", [True, False])
-def test_muster_goes_down_though_the_api_is_gone_or_hangs(
+def test_down_works_without_a_responsive_api(
     is_gone: bool, stopped: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_over = Event()
@@ -92,10 +90,10 @@ def test_muster_goes_down_though_the_api_is_gone_or_hangs(
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])
-def test_a_start_says_on_a_terminal_alone_which_parts_are_up(is_terminal: bool, tmp_path: Path) -> None:
+def test_up_shows_component_status_only_on_a_terminal(is_terminal: bool, tmp_path: Path) -> None:
     console = Console(file=io.StringIO(), force_terminal=is_terminal, width=120)
     with socket.create_server(("127.0.0.1", 0)) as ray, socket.socket() as api_:
-        api_.bind(("127.0.0.1", 0))  # nobody listens there
+        api_.bind(("127.0.0.1", 0))  # an unused port
         settings = Settings(
             home=tmp_path, ray_address=f"127.0.0.1:{ray.getsockname()[1]}", api_port=api_.getsockname()[1]
         )
@@ -112,7 +110,7 @@ def test_an_interrupted_benchmark_stops_its_muster(when: str, monkeypatch: pytes
 
     def run(home: Path, word: str, *_: str) -> None:
         asked.append(word)
-        if word in (when, "down"):  # the second time by somebody impatient
+        if word in (when, "down"):  # a second interrupt during the shutdown
             os.kill(os.getpid(), signal.SIGTERM)
 
     monkeypatch.setattr("benchmarks.service.run_cli", run)

@@ -35,7 +35,7 @@ GIB = 1 << 30
 @pytest.mark.parametrize(
     ("config", "published"), [(GPT2, 124_439_808), (LLAMA2, 6_738_415_616), (LLAMA3, 8_030_261_248)]
 )
-def test_weights_are_counted_as_published(config: dict[str, object], published: int) -> None:
+def test_parameter_counts_match_published_values(config: dict[str, object], published: int) -> None:
     assert parse_config(config).model.weights == published
 
 
@@ -47,7 +47,7 @@ def test_gpt3_has_700_gigabytes_of_weights_in_single_precision_and_350_in_half()
 
 
 @pytest.mark.parametrize("name", ["single", "multi"])
-def test_steps_are_as_long_as_measured_ones_within_eight_percent(name: str) -> None:
+def test_step_times_are_within_eight_percent_of_measurements(name: str) -> None:
     assert mean(abs(factor - 1) for factor in errors(read(name), REACHED)) <= 0.08
 
 
@@ -55,7 +55,7 @@ def test_steps_are_as_long_as_measured_ones_within_eight_percent(name: str) -> N
     ("layers", "hidden", "tensor", "stages", "published"),
     [(48, 6144, 8, 1, 45.56), (96, 12288, 8, 8, 45.56), (105, 20480, 8, 35, 31.64), (128, 25600, 8, 64, 32.96)],
 )
-def test_weights_and_optimizer_take_what_is_published(
+def test_weight_and_optimizer_memory_match_published_values(
     layers: int, hidden: int, tensor: int, stages: int, published: float
 ) -> None:
     """Korthikanti et al., Reducing Activation Recomputation in Large Transformer Models, arXiv 2205.05198, figure 1."""
@@ -65,20 +65,20 @@ def test_weights_and_optimizer_take_what_is_published(
 
 
 @pytest.mark.parametrize(("tables", "limit"), [(steps(on_a100()), 0.08), (peaks(), 0.05)])
-def test_the_figures_of_papers_are_met(tables: dict[str, list[float]], limit: float) -> None:
+def test_published_results_are_reproduced(tables: dict[str, list[float]], limit: float) -> None:
     assert len(tables) > 1
     for name, factors in tables.items():
         assert mean(abs(factor - 1) for factor in factors) <= limit, name
 
 
 @pytest.mark.slow
-def test_a_model_that_needs_more_than_there_is_does_not_fit() -> None:
+def test_oversized_model_does_not_fit() -> None:
     assert plans(GPT3, on_a100(), 512, 1536)[0].fits
     assert not any(plan.fits for plan in plans(GPT3, on_a100(), 8, 8)), "its weights alone have 350 GB"
 
 
 @pytest.mark.parametrize("row", rows("recomputation"), ids=lambda row: str(row["hidden"]))
-def test_what_takes_more_than_a_device_has_by_its_authors_count_does_not_fit(row: dict[str, float]) -> None:
+def test_layouts_published_as_too_large_do_not_fit(row: dict[str, float]) -> None:
     assert row["state"] + row["kept_none"] > 80
     assert memory(*recomputed(row, "none")) > SAFE * on_a100().device.memory
 
@@ -90,7 +90,7 @@ def test_the_layout_chosen_for_gpt3_is_among_the_best_measured() -> None:
     assert times[measured[0]] <= 1.03 * min(times.values())
 
 
-def test_a_step_is_as_long_as_its_stages_were_said_to_make_it() -> None:
+def test_step_time_matches_the_stage_times() -> None:
     of = Spread(8, 16, 4, 2, 192, sequence=True)
     for runs in (1, 3):
         stages = stages_of(GPT3, of, on_a100(), ("selective",), runs)
@@ -99,8 +99,8 @@ def test_a_step_is_as_long_as_its_stages_were_said_to_make_it() -> None:
 
 
 @pytest.mark.slow
-def test_a_stage_computes_again_only_what_has_no_room() -> None:
-    """The first stages keep more shards than the last ones."""
+def test_stage_recomputes_only_if_memory_requires_it() -> None:
+    """Earlier stages keep more micro-batches in flight than later ones."""
     plan = next(plan for plan in plans(GPT3, on_a100(), 512, 1536) if len(set(plan.cut.recompute)) > 1)
     needed = [("none", "selective", "full").index(each) for each in plan.cut.recompute]
     assert needed == sorted(needed, reverse=True)
@@ -113,7 +113,7 @@ def told(tmp_path: Path, config: object, *words: str) -> tuple[int, str]:
     return ended.exit_code, ended.output
 
 
-def test_the_command_reads_what_model_hubs_have(tmp_path: Path) -> None:
+def test_plan_reads_hub_configs(tmp_path: Path) -> None:
     code, text = told(tmp_path, CONFIG, "--device", "H200", "--json")
     assert (code, json.loads(text)[0]["fits"]) == (0, True)
 
@@ -130,13 +130,13 @@ def test_the_command_reads_what_model_hubs_have(tmp_path: Path) -> None:
         (CONFIG, "none.yaml", "none.yaml: No such file"),
     ],
 )
-def test_what_it_cannot_plan_is_said(config: object, device: str, text: str, tmp_path: Path) -> None:
+def test_unsupported_input_is_reported(config: object, device: str, text: str, tmp_path: Path) -> None:
     code, output = told(tmp_path, config, "--device", *device.split())
     assert code == 3
     assert text in " ".join(output.split())
 
 
-def test_flash_attention_makes_room_for_long_samples(tmp_path: Path) -> None:
+def test_flash_attention_fits_longer_sequences(tmp_path: Path) -> None:
     usual, flash = (
         json.loads(told(tmp_path, LLAMA3, "--device", "A100", "--recompute", "none", "--json", *more)[1])[0]
         for more in ((), ("--flash",))
@@ -144,7 +144,7 @@ def test_flash_attention_makes_room_for_long_samples(tmp_path: Path) -> None:
     assert flash["seconds"] < usual["seconds"]
 
 
-def test_a_device_of_ones_own_is_read_from_a_file(tmp_path: Path) -> None:
+def test_custom_device_is_read_from_a_file(tmp_path: Path) -> None:
     mine = tmp_path / "mine.yaml"
     mine.write_text(MINE)
     code, output = told(tmp_path, LLAMA3, "--device", str(mine), "--json")
@@ -161,7 +161,7 @@ def test_a_device_of_ones_own_is_read_from_a_file(tmp_path: Path) -> None:
         ("[", "is neither YAML nor JSON"),
     ],
 )
-def test_what_is_wrong_in_such_a_file_is_said(text: str, problem: str, tmp_path: Path) -> None:
+def test_invalid_device_file_is_reported(text: str, problem: str, tmp_path: Path) -> None:
     mine = tmp_path / "mine.yaml"
     mine.write_text(text)
     code, output = told(tmp_path, CONFIG, "--device", str(mine))
@@ -169,7 +169,7 @@ def test_what_is_wrong_in_such_a_file_is_said(text: str, problem: str, tmp_path:
     assert problem in " ".join(output.split())
 
 
-def test_few_devices_of_a_mesh_reach_each_other_slowly() -> None:
+def test_mesh_subset_has_lower_bandwidth() -> None:
     """Each pair has a link of its own."""
     meshed, switched = (replace(on_a100(), device=devices()[name]) for name in ("910B", "A100"))
     assert meshed.link(2, 1) == pytest.approx(meshed.link(8, 1) / 7)

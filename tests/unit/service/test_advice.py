@@ -26,7 +26,7 @@ def rank(number: int, seconds: float = 0.1, stage: int = 0, shards: int = 8, **s
     ],
     ids=["a slow rank", "too few shards", "small shards"],
 )
-def test_what_would_help_is_said_with_its_figures(ranks: list[dict[str, Any]], text: str) -> None:
+def test_advice_includes_its_measurements(ranks: list[dict[str, Any]], text: str) -> None:
     [found] = advice(ranks, "even")
     assert re.search(text, found)
 
@@ -37,9 +37,9 @@ def test_what_would_help_is_said_with_its_figures(ranks: list[dict[str, Any]], t
      [rank(0, bubble_share=0.3), rank(1, stage=1, bubble_share=0.3)]],
     ids=["none train", "one rank", "alike", "not measured", "shards enough"],
 )  # fmt: skip
-def test_a_healthy_job_is_left_alone(ranks: list[dict[str, Any]]) -> None:
+def test_healthy_job_gets_no_advice(ranks: list[dict[str, Any]]) -> None:
     assert advice(ranks, "even") == []
 
 
-def test_a_slow_rank_that_has_less_to_do_already_needs_no_word() -> None:
+def test_already_balanced_straggler_gets_no_advice() -> None:
     assert advice([rank(0), rank(1, 0.3)], "measured") == []

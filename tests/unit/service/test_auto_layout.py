@@ -33,11 +33,11 @@ SIX = takes(6)
 
 
 LATER = at(2400)
-"""A hundred steps later, 24 seconds each: two shards."""
+"""The time after 100 steps of two micro-batches, at 24 seconds per step."""
 
 
 def seen(count: int = 4, survey: Survey | str | None = SIX) -> dict[int, HostSeen]:
-    """Ranks that train, of which the first one knows what cells take."""
+    """Return reports of training ranks, the first of which has a cost profile."""
     found = dict[int, HostSeen]()
     for number in range(1, count + 1):
         told = {"can_prepare": True, "survey": survey if number == 1 else None}
@@ -53,7 +53,7 @@ def job(**changes: Any) -> Job:
 def choice(
     of: Job, sights: dict[int, HostSeen] | None = None, room: int = 0, lived: tuple[GenerationSpeed, ...] = ()
 ) -> tuple[Layout | None, list[str]]:
-    """The layout that is chosen for the ranks, and what is said of it."""
+    """Return the selected layout and its event messages."""
     sights = seen() if sights is None else sights
     numbers = tuple(sights)
     snapshot = Snapshot(of, live(hosts=numbers), tuple(host(n) for n in numbers), (), None, 1, lived)
@@ -62,15 +62,15 @@ def choice(
     return None if found is None else found.spec.layout, [event.text for event in draft.events]
 
 
-def test_ranks_come_to_the_fastest_layout_with_the_reason() -> None:
-    """Six shards on four ranks: two of these have two, unless each shard is shared by two ranks."""
+def test_fastest_layout_is_selected_with_a_reason() -> None:
+    """With six micro-batches, two of four data-parallel ranks get two. Tensor parallelism balances the load."""
     layout, told = choice(job())
     assert layout is not None
     assert (layout.choice, layout.in_words, layout.min) == ("auto", "tensor=2", 1)
     assert told == [Reason.of("chose_layout", ranks="4 ranks", faster="25%", then="tensor=2", now="tensor=1, stages=1")]
 
 
-def test_a_layout_that_is_no_faster_stays() -> None:
+def test_layout_is_kept_without_a_speedup() -> None:
     assert choice(job(shards=4), seen(survey=takes(4)))[0] is None, "one shard each"
     assert choice(job(steps=100))[0] is None, "nearly done"
     assert choice(job(scaling={"least_gain": 0.3}))[0] is None, "less than is asked for"
@@ -83,27 +83,27 @@ def test_job_with_a_coupled_optimizer_keeps_its_layout():
     assert choice(job(), seen(survey=survey))[0] is None
 
 
-def test_no_part_of_the_state_loses_its_second_holder_for_speed() -> None:
-    """Three shards on two ranks would be faster if these shared each one."""
+def test_speed_does_not_sacrifice_the_second_state_holder() -> None:
+    """With three micro-batches on two ranks, tensor parallelism would be faster."""
     two = {"shards": 3, "ranks": {"initial": 2, "max": 2}}
     assert choice(job(**two), seen(2, takes(3)))[0] is None
 
 
-def test_what_needs_too_much_memory_is_left_out_and_named() -> None:
+def test_oversized_layout_is_excluded_and_reported() -> None:
     layout, told = choice(job(resources={"memory": "325MB"}))
     assert layout is not None
     assert layout.in_words == "tensor=4"
     assert told[1:] == [Reason.of("layout_too_large", layout="tensor=2", needs="0.354 GB", there="0.325 GB")]
 
 
-def test_what_was_measured_counts_more_than_what_is_expected() -> None:
+def test_measurements_override_predictions() -> None:
     """The job has had this layout, and it was slower."""
     before = GenerationSpeed(4, 100, 3000.0, 0.1, 0.0, Layout(tensor=2))
     assert choice(job(), lived=(before,))[0] is None
     assert choice(job(), lived=(replace(before, seconds=1500.0),))[0] is not None
 
 
-def test_other_numbers_of_ranks_get_layouts_that_suit_them() -> None:
+def test_layout_follows_the_rank_count() -> None:
     shared = {"layout": {"choice": "auto", "tensor": 4}}
     pinned = replace(job(**shared), desired_ranks=2)
     assert pinned.target == 4, "whole replicas stay until there is another layout"
@@ -115,7 +115,7 @@ def test_other_numbers_of_ranks_get_layouts_that_suit_them() -> None:
     assert layout.ranks in (1, 2, 3)
 
 
-def test_a_host_measures_what_cells_take_once() -> None:
+def test_one_host_profiles_the_cells_once() -> None:
     of = job()
     snapshot = Snapshot(of, live(hosts=(1, 2)), (host(1), host(2)), (), None, 1)
 
@@ -128,7 +128,7 @@ def test_a_host_measures_what_cells_take_once() -> None:
     assert told(seen(2, "its program needs a network")) == [], "it would fail again"
 
 
-def test_two_hosts_on_different_nodes_measure_the_way_between_them_once() -> None:
+def test_two_hosts_measure_the_inter_node_link_once() -> None:
     hosts = (host(1), host(2), host(3, node="b"))
 
     def told(survey: Survey | str, listens: str = "10.0.0.1:99") -> dict[int, Plan | None]:
@@ -150,7 +150,7 @@ def test_two_hosts_on_different_nodes_measure_the_way_between_them_once() -> Non
     assert told(SIX, "") == {}, "hosts of an earlier release cannot"
 
 
-def test_it_is_told_once_that_cells_are_measured_or_cannot_be() -> None:
+def test_profiling_start_or_failure_is_reported_once() -> None:
     assert choice(job(), seen(survey=None)) == (None, [
         Reason.of("measures_cells", ranks="4 ranks")
     ])  # fmt: skip
@@ -161,7 +161,7 @@ def test_it_is_told_once_that_cells_are_measured_or_cannot_be() -> None:
     assert choice(job(), seen(survey="the program reads a file that is gone"), lived=(before,)) == (None, [])
 
 
-def test_it_is_told_once_a_generation_why_a_layout_stays() -> None:
+def test_kept_layout_is_explained_once_per_generation() -> None:
     of, hosts = job(scaling={"least_gain": 0.3}), tuple(host(number) for number in range(1, 5))
     first = turn(of, live(hosts=(1, 2, 3, 4)), hosts, seen(), now=LATER)
     assert [str(event.text) for event in first.events] == [
@@ -181,7 +181,7 @@ def test_ranks_prepare_the_chosen_layout_while_they_train() -> None:
 
 
 def beside(sight: HostSeen, standby: Standby) -> HostSeen:
-    """What a host says that has this rank beside its own."""
+    """Build the report of a host with this standby rank."""
     assert isinstance(sight, Reporting)
     return Reporting(msgspec.structs.replace(sight.report, standby=standby))
 
@@ -206,12 +206,12 @@ def test_a_chosen_layout_that_cannot_start_is_not_tried_again(rank: RankReport, 
     assert again(replace(later, job=given), seen(), now=at(2404)).job.refused_layout is None, "another wish"
 
 
-def test_the_only_rank_left_of_a_job_with_redundancy_keeps_its_layout() -> None:
+def test_last_rank_of_a_redundant_job_keeps_its_layout() -> None:
     two = job(redundancy=1, ranks={"initial": 2, "max": 4})
     assert choice(two, seen(1, msgspec.structs.replace(SIX, link=LINK)))[0] is None
 
 
-def test_ranks_of_a_chosen_layout_that_do_not_take_over_cost_no_restart() -> None:
+def test_failed_automatic_handover_causes_no_restart() -> None:
     begun = turn(job(), live(hosts=(1, 2, 3, 4)), tuple(host(n) for n in range(1, 5)), seen(), now=LATER)
     sights = seen()
     for item in begun.hosts:
@@ -231,8 +231,8 @@ def test_ranks_of_a_chosen_layout_that_do_not_take_over_cost_no_restart() -> Non
     assert str(late.events[0].text) == (Reason.of("layout_refused", why=Reason.of("handover_timeout")))
 
 
-def test_a_layout_that_is_left_to_muster_later_is_stored_so_that_the_job_can_be_read() -> None:
-    """It suits the ranks there are, and not those with which the job began."""
+def test_job_stays_readable_after_switching_to_auto_layout() -> None:
+    """The layout fits the current rank count, but not the initial one."""
     begun = job(layout={}, resources={"memory": "335MB"}, shards=8, ranks={"initial": 4, "max": 6})
     later = replace(begun, desired_layout=Layout(choice="auto"), aim=6)
     layout, _ = choice(later, seen(6, takes(8)))

@@ -26,9 +26,7 @@ def bench(tmp_path: Path, database: str | None) -> Iterator[Databases]:
     made.close()
 
 
-def test_what_came_after_the_backup_is_gone_and_the_rest_is_there(
-    bench: Databases, tmp_path: Path, database: str | None
-) -> None:
+def test_restore_discards_only_later_changes(bench: Databases, tmp_path: Path, database: str | None) -> None:
     settings = Settings(home=tmp_path, database=database or "")
     settings.save()
     wishes = RequestStore(bench.engine)
@@ -52,7 +50,7 @@ def test_what_came_after_the_backup_is_gone_and_the_rest_is_there(
         assert (tmp_path / "before-1" / "muster.db").exists(), "what was there is kept"
 
 
-def test_an_archive_that_was_unpacked_and_packed_again_is_taken_too(tmp_path: Path) -> None:
+def test_repacked_archive_is_accepted(tmp_path: Path) -> None:
     databases, settings = Databases(tmp_path), Settings(home=tmp_path)
     settings.save()
     RequestStore(databases.engine).submit("before", spec(), NOW)
@@ -79,7 +77,7 @@ def test_nothing_is_restored_over_the_tables_of_a_newer_release(tmp_path: Path, 
     bench.close()
 
 
-def test_an_archive_that_is_none_changes_nothing(bench: Databases, tmp_path: Path) -> None:
+def test_invalid_archive_changes_nothing(bench: Databases, tmp_path: Path) -> None:
     settings = Settings(home=tmp_path)
     RequestStore(bench.engine).submit("mine", spec(), NOW)
     bench.close()
@@ -90,7 +88,7 @@ def test_an_archive_that_is_none_changes_nothing(bench: Databases, tmp_path: Pat
     assert Queries(bench.engine, bench.bulk_engine).job("mine")["phase"] == "WAITING"
 
 
-def test_an_archive_is_never_written_over(bench: Databases, tmp_path: Path) -> None:
+def test_archive_is_never_overwritten(bench: Databases, tmp_path: Path) -> None:
     Settings(home=tmp_path).save()
     (tmp_path / "archive").write_text("mine")
     with pytest.raises(FileExistsError):
@@ -99,7 +97,7 @@ def test_an_archive_is_never_written_over(bench: Databases, tmp_path: Path) -> N
 
 
 @pytest.mark.postgres
-def test_a_backup_that_fails_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_backup_reports_the_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = Settings(home=tmp_path, database="postgresql+psycopg://nobody@127.0.0.1:1/nothing")
     with pytest.raises(Unsupported, match="pg_dump failed"):
         back_up(settings, tmp_path / "archive")

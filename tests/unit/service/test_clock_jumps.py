@@ -13,18 +13,18 @@ from tests.builders import NOW, at, generation, host, job, live, report
 HOUR = timedelta(hours=1)
 
 
-def test_what_began_in_the_future_begins_now() -> None:
+def test_future_timestamps_are_clamped() -> None:
     before = live(planned_at=NOW + HOUR, live_at=NOW + 2 * HOUR)
     after = clamp_row(NOW, before)
     assert (after.planned_at, after.live_at, after.ended_at) == (NOW, NOW, None)
 
 
-def test_a_row_of_the_past_stays_the_same_one() -> None:
+def test_past_timestamps_are_unchanged() -> None:
     before = live()
     assert clamp_row(at(1), before) is before
 
 
-def test_a_start_that_hangs_is_given_up_though_the_clock_went_back_meanwhile() -> None:
+def test_startup_times_out_despite_a_backward_clock_jump() -> None:
     waiting = Snapshot(job(Phase.LAUNCHING, generation=1), generation(planned_at=NOW + HOUR), (host(1), host(2)))
     seen, offer = Seen({1: report(1, "starting"), 2: report(2, "starting")}), Offer((), "")
     first = decide(waiting, offer, seen, NOW, lambda: "")
@@ -36,7 +36,7 @@ def test_a_start_that_hangs_is_given_up_though_the_clock_went_back_meanwhile() -
     assert later.job.phase is Phase.DRAINING
 
 
-def test_a_quarantine_from_the_future_is_over() -> None:
+def test_quarantine_from_the_future_expires() -> None:
     (node,) = apply_cordons(
         [Node("a", "a", {})], [Cordon("a", "a", QUARANTINE, "slow", NOW + QUARANTINE_FOR + HOUR)], NOW
     )

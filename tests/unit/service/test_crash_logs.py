@@ -35,12 +35,12 @@ OURS = json.dumps({"event": "ready to lead"}) + "\n" + json.dumps(
     ],
     ids=["ray", "python", "ours", "no error", "empty"],
 )
-def test_the_line_that_says_most(tmp_path: Path, log: str, wanted: str) -> None:
+def test_most_informative_log_line_is_selected(tmp_path: Path, log: str, wanted: str) -> None:
     (tmp_path / "log").write_text(log)
     assert read_last_error(tmp_path / "log") == wanted
 
 
-def test_a_part_that_ends_again_and_again_is_trouble_and_one_end_is_none(tmp_path: Path) -> None:
+def test_only_repeated_exits_are_a_crash_loop(tmp_path: Path) -> None:
     log = tmp_path / "log"
     end = json.dumps({"event": "service exited", "service": "ray", "why": "no room"}) + "\n"
     log.write_text(3 * end)

@@ -21,7 +21,7 @@ TWO = job(Phase.RUNNING, generation=1)
 HOSTS = (host(1), host(2))
 
 
-def test_it_strikes_once_all_ranks_are_there_and_have_found_their_pace() -> None:
+def test_fault_is_injected_once_all_ranks_train_steadily() -> None:
     rows = Snapshot(TWO, live(), HOSTS)
     assert plan_next_fault(DRILL, rows, 1, at(1), 0.9) is None
     assert plan_next_fault(DRILL, rows, 1, at(3), 0.9) == Strike(0, "kill", 2, 1, 1, at(3))
@@ -31,12 +31,12 @@ def test_it_strikes_once_all_ranks_are_there_and_have_found_their_pace() -> None
     assert plan_next_fault(DRILL, replace(rows, next=generation(2)), 1, at(30), 0.0) is None
 
 
-def test_a_clock_that_was_set_back_holds_up_no_drill() -> None:
+def test_backward_clock_jump_does_not_block_a_drill() -> None:
     struck = replace(DRILL, strikes=(replace(STRIKE, at=at(3600)),))
     assert plan_next_fault(struck, Snapshot(TWO, live(), HOSTS), 1, at(30), 0.0) is not None
 
 
-def test_the_last_replica_is_not_struck_and_the_report_says_why() -> None:
+def test_last_replica_is_spared_with_a_reason() -> None:
     alone = Snapshot(TWO, live(hosts=(1,)), (host(1),))
     spared = plan_next_fault(DRILL, alone, 1, at(61), 0.0)
     assert spared is not None
@@ -52,8 +52,8 @@ def test_the_last_replica_is_not_struck_and_the_report_says_why() -> None:
     [("kill", "aabb", False), ("node", "aabb", False), ("node", "abba", False), ("node", "abab", True),
      ("kill", "aa", True), ("stop", "aa", True), ("drain", "aa", False)],
 )  # fmt: skip
-def test_the_last_holder_of_a_part_is_not_struck(fault: Fault, nodes: str, is_spared: bool) -> None:
-    """Seats 0 and 1 in turns: of `abab` each node holds one part, twice."""
+def test_last_holder_of_a_partition_is_spared(fault: Fault, nodes: str, is_spared: bool) -> None:
+    """Mesh positions alternate between 0 and 1, so with `abab` each node holds one partition twice."""
     hosts = tuple(replace(host(number, node=node), seat=(number - 1) % 2) for number, node in enumerate(nodes, 1))
     pairs = replace(TWO, spec=spec(layout={"tensor": 2}, ranks={"initial": len(nodes)}))
     rows = Snapshot(pairs, live(hosts=tuple(each.number for each in hosts)), hosts)
@@ -62,7 +62,7 @@ def test_the_last_holder_of_a_part_is_not_struck(fault: Fault, nodes: str, is_sp
     assert (has_code(strike.said, "last_holder")) is is_spared
 
 
-def test_a_strike_is_over_when_the_job_trains_without_its_victim() -> None:
+def test_fault_ends_when_the_job_trains_without_its_target() -> None:
     assert not is_over(STRIKE, Snapshot(TWO, live(), ()), 1, at(11))
     assert not is_over(STRIKE, Snapshot(replace(TWO, phase=Phase.REGROUPING), live(2, (1,)), ()), 1, at(11))
     assert is_over(STRIKE, Snapshot(TWO, live(2, (1,)), ()), 1, at(11))
@@ -71,7 +71,7 @@ def test_a_strike_is_over_when_the_job_trains_without_its_victim() -> None:
     assert [is_over(of_controller, Snapshot(TWO, live(), ()), term, at(11)) for term in (1, 2)] == [False, True]
 
 
-def test_the_report_says_how_long_it_took_and_what_was_redone() -> None:
+def test_report_has_recovery_times_and_repeated_steps() -> None:
     ended = live(1, state=GenerationState.ENDED, ended_at=at(10.5), ended_step=30)
     after = live(2, (1,), planned_at=at(10.1), live_at=at(10.5), from_step=28)
     (found,) = outcomes(replace(DRILL, strikes=(STRIKE,)), [ended, after])
@@ -86,7 +86,7 @@ def bench(tmp_path: Path, database: str | None) -> Iterator[Bench]:
     made.close()
 
 
-def test_one_drill_at_a_time_and_its_faults_cost_no_node(bench: Bench) -> None:
+def test_drills_are_exclusive_and_do_not_quarantine_nodes(bench: Bench) -> None:
     made = bench.submit().json()["id"]
     stores, store = bench.lead(), DrillStore(bench.engine)
     store.begin(made, ["kill"], 1, None, NOW)

@@ -17,21 +17,21 @@ def launching() -> Job:
     return job(Phase.LAUNCHING, generation=1, next_host=3)
 
 
-def test_missing_hosts_are_launched_and_the_border_is_sealed() -> None:
+def test_missing_hosts_are_launched_and_the_lineage_is_sealed() -> None:
     found = effects(launching(), generation(), (host(1), host(2)), {1: Starting()})
     assert found == [SealLineage("j1", 1, 0), LaunchHost("j1", 2, "a", ())]
 
 
-def test_hosts_of_generations_before_are_named_for_the_sweep() -> None:
+def test_earlier_hosts_are_listed_for_cleanup() -> None:
     found = effects(launching(), generation(2, (3, 4), seal=1), (host(3),), {})
     assert found == [LaunchHost("j1", 3, "a", (1, 2))]
 
 
-def test_a_host_that_was_there_is_never_launched_again() -> None:
+def test_previously_ready_host_is_never_relaunched() -> None:
     assert effects(job(Phase.RUNNING, generation=1), live(), (host(1), host(2)), {1: report(1)}) == []
 
 
-def test_the_plan_is_told_until_the_host_shows_it() -> None:
+def test_plan_is_resent_until_acknowledged() -> None:
     planned = generation(seal=1, addresses=("x:1", "y:2"))
     found = effects(launching(), planned, (host(1), host(2)), {1: report(1, told=0), 2: report(2, told=1)})
     assert len(found) == 1
@@ -45,28 +45,28 @@ def test_the_plan_is_told_until_the_host_shows_it() -> None:
     ]  # fmt: skip
 
 
-def test_doomed_hosts_are_ended_until_they_are_seen_swept() -> None:
+def test_doomed_hosts_are_terminated_until_cleanup_is_confirmed() -> None:
     doomed = tuple(replace(item, state=HostState.DOOMED) for item in (host(1), host(2), host(3)))
     seen: dict[int, HostSeen] = {1: report(1), 2: Dead("x", False, False), 3: Dead("x", False, True)}
     found = effects(job(Phase.DRAINING, generation=1, ending=Phase.WAITING), live(), doomed, seen)
     assert found == [EndHost("j1", 1, "a"), EndHost("j1", 2, "a")]
 
 
-def test_a_rank_is_told_all_it_must_know_and_no_secret_of_the_service() -> None:
+def test_rank_configuration_is_complete_and_has_no_service_secret() -> None:
     work = work_of(job(spec=spec(pace_ms=50, params={"rate": 1})), 2, "/storage")
     assert (work.host, work.shards, work.shard_batch, work.steps, work.pace_seconds) == (2, 4, 8, 12, 0.05)
     assert work.params == {"rate": 1}
 
 
-def test_a_job_goes_on_on_the_device_on_which_it_began() -> None:
-    """An earlier release took `npu`, and trained on the CPU."""
+def test_job_keeps_its_original_device() -> None:
+    """An earlier release accepted `npu` but trained on the CPU."""
     asked = job(spec=spec(resources={"npu": 1}))
     assert work_of(asked, 1, "/storage").npu == 1
     assert work_of(replace(asked, numeric_class={"device": "NPU Ascend910B3"}), 1, "/storage").npu == 1
     assert work_of(replace(asked, numeric_class={"device": "CPU Intel(R) Xeon(R)"}), 1, "/storage").npu == 0
 
 
-def test_a_checkpoint_is_asked_for_until_one_is_published() -> None:
+def test_checkpoint_is_requested_until_published() -> None:
     state, hosts = job(Phase.RUNNING, generation=1, desired_save=7), (host(1), host(2))
     asked = effects(state, live(), hosts, {1: report(1, saved_step=4), 2: report(2)})
     assert asked == [SendCommand("j1", 1, SaveCommand(1, 3, 7))]

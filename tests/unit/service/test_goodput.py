@@ -28,7 +28,7 @@ def test_an_undisturbed_job_wastes_nothing() -> None:
     assert summarize_goodput([live(live_at=at(0))], at(10)) == GoodputSummary(1.0, 0.0, 0)
 
 
-def test_a_regroup_costs_what_its_parts_took() -> None:
+def test_regroup_stall_is_the_sum_of_its_phases() -> None:
     parts = {"detect": 0.1, "decide": 0.2, "form": 0.1, "copy": 0.1, "import": 7.0, "cause_step": 5}
     generations = [
         ended(1, 0, 4, from_step=0, ended_step=40),
@@ -40,7 +40,7 @@ def test_a_regroup_costs_what_its_parts_took() -> None:
     assert told.steps_redone == 0
 
 
-def test_a_restart_costs_the_time_until_it_trains_and_the_steps_it_redoes() -> None:
+def test_restart_costs_startup_time_and_repeated_steps() -> None:
     generations = [
         ended(1, 0, 4, from_step=0, ended_step=40),
         ended(2, 6, 10, from_step=20, ended_step=60, outcome="FINISHED"),
@@ -50,12 +50,12 @@ def test_a_restart_costs_the_time_until_it_trains_and_the_steps_it_redoes() -> N
     assert (told.stalled, told.steps_redone) == (2.0, 20)
 
 
-def test_what_stands_now_counts_until_now() -> None:
+def test_ongoing_stall_counts_until_now() -> None:
     parked = live(live_at=at(0), parked_at=at(6), from_step=0)
     assert summarize_goodput([parked], at(10)).goodput == pytest.approx(0.6)
 
 
-def test_a_regroup_that_does_not_come_about_is_a_standstill() -> None:
+def test_unfinished_regroup_is_a_stall() -> None:
     broken = live(live_at=at(0), from_step=0, outcome="RANK_CRASH")
     tried = [generation(2, (1,), planned_at=at(6)), generation(3, (1,), planned_at=at(8))]
     assert summarize_goodput([broken, *tried], at(10)).goodput == pytest.approx(0.6)
@@ -64,7 +64,7 @@ def test_a_regroup_that_does_not_come_about_is_a_standstill() -> None:
     )
 
 
-def test_a_pause_is_no_standstill() -> None:
+def test_pause_is_not_a_stall() -> None:
     generations = [ended(1, 0, 4, from_step=0, ended_step=40, outcome="PAUSED"), live(2, live_at=at(90), from_step=40)]
     assert summarize_goodput(generations, at(96)) == GoodputSummary(1.0, 0.0, 0)
     assert summarize_goodput(generations[:1], at(96)) == GoodputSummary(1.0, 0.0, 0)
@@ -85,7 +85,7 @@ def test_a_lost_rank_that_was_replaced_is_one_fault_and_no_rescale() -> None:
     assert (told.faults, told.rescales) == (1, 1)
 
 
-def test_a_rank_that_is_told_to_go_is_a_fault_that_was_lived_through() -> None:
+def test_eviction_counts_as_a_recovered_fault() -> None:
     leaves = Reason.of("leaves", rank=0, why="told to go by SIGTERM")
     generations = [
         grown(1, (1, 2), Reason.of("first_start")),
@@ -95,7 +95,7 @@ def test_a_rank_that_is_told_to_go_is_a_fault_that_was_lived_through() -> None:
     assert (told.faults, told.rescales) == (1, 0)
 
 
-def test_a_fault_that_also_ends_the_planned_generation_is_one() -> None:
+def test_fault_that_ends_two_generations_counts_once() -> None:
     generations = [
         grown(1, (1, 2), Reason.of("first_start"), "HANG", "rank 1 is stopped"),
         generation(2, (1, 2, 3), outcome="HANG", cause="rank 1 is stopped"),
@@ -105,7 +105,7 @@ def test_a_fault_that_also_ends_the_planned_generation_is_one() -> None:
     assert summarize_goodput(generations, at(99)).faults == 2, "the last one ended the job"
 
 
-def test_speed_is_that_of_the_newest_generation_that_made_enough_steps() -> None:
+def test_throughput_uses_the_latest_generation_with_enough_steps() -> None:
     first = ended(1, 0, 10, from_step=0, ended_step=40)
     fresh = live(2, live_at=at(12), from_step=40)
     assert measure_throughput([first, fresh], 42, at(13)) == 4.0

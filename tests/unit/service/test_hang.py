@@ -30,13 +30,13 @@ def blamed(**seen: HostSeen) -> dict[int, str]:
     return {number: cause.text for number, cause in find_causes(GROUP, GROUP.hosts, Seen(hosts)).items()}
 
 
-def test_one_that_stands_still_while_others_wait_for_it_is_given_up() -> None:
+def test_stalled_rank_with_waiting_peers_is_hung() -> None:
     found = blamed(h1=stuck(1, "waiting"), h2=stuck(2, "idle"), h3=stuck(3, "waiting"))
     assert found == {2: Reason.of("hangs_in", rank=1, phase="compute", step=7, how=Reason.of("hangs_idle"))}
 
 
 @pytest.mark.parametrize("how", ["idle", "busy"])
-def test_where_most_stand_still_alike_nobody_is_blamed(how: str) -> None:
+def test_shared_stall_is_not_a_rank_hang(how: str) -> None:
     assert blamed(h1=stuck(1, how), h2=stuck(2, how), h3=stuck(3, how)) == {}
     assert blamed(h1=stuck(1, how), h2=stuck(2, how), h3=stuck(3, "waiting")) == {}
     assert blamed(h1=stuck(1, how)) == {}, "the others have not even come to wait for it"
@@ -48,7 +48,7 @@ def test_where_most_stand_still_alike_nobody_is_blamed(how: str) -> None:
     assert set(find_causes(alone, (1,), Seen({1: long["h1"]}))) == {1}, "no peer will ever wait for this one"
 
 
-def test_two_that_are_stopped_at_once_are_both_given_up() -> None:
+def test_two_stopped_ranks_are_both_hung() -> None:
     assert set(blamed(h1=stuck(1, "stopped"), h3=stuck(3, "stopped"))) == {1, 3}
     planned = generation(2, (1, 3))
     assert set(find_causes(planned, planned.hosts, Seen({1: stuck(1, "stopped"), 3: report(3)}))) == {1}, (
@@ -56,8 +56,8 @@ def test_two_that_are_stopped_at_once_are_both_given_up() -> None:
     )
 
 
-def test_silence_alone_is_no_evidence_and_with_peers_that_wait_it_is() -> None:
-    """unreachable-is-not-dead: the control channel is blocked, and the ranks step on."""
+def test_unresponsive_host_is_hung_only_if_peers_wait() -> None:
+    """An unreachable host is not dead: its ranks may keep training while the control channel is blocked."""
     silent = replace(report(2), is_reachable=False, is_silent=True)
     assert blamed(h2=silent) == {}
     found = blamed(h1=stuck(1, "waiting"), h2=silent, h3=stuck(3, "waiting"))
@@ -66,20 +66,20 @@ def test_silence_alone_is_no_evidence_and_with_peers_that_wait_it_is() -> None:
     assert set(blamed(h1=stuck(1, "waiting"), h2=silent, h3=other)) == {3}, "the wait has a cause that is seen"
 
 
-def test_a_silent_host_is_not_blamed_for_whom_all_wait() -> None:
+def test_unresponsive_host_is_not_blamed_for_a_busy_rank() -> None:
     silent = replace(report(2), is_reachable=False, is_silent=True)
     assert blamed(h1=stuck(1, "waiting"), h2=silent, h3=report(3, "evaluating")) == {}
 
 
-def test_a_host_that_never_answered_this_controller_is_silent_too() -> None:
+def test_host_that_never_reported_is_unresponsive() -> None:
     waits = {"h1": stuck(1, "waiting"), "h3": stuck(3, "waiting")}
     assert blamed(h2=Starting(), **waits) == {}, "its first word may be on the way"
     assert set(blamed(h2=Starting(is_silent=True), **waits)) == {2}
 
 
 @pytest.mark.parametrize("how", ["idle", "stopped"])
-def test_the_last_one_that_holds_the_state_gets_the_time_of_one_that_is_alone(how: str) -> None:
-    """Its peer has died: nobody waits for it, and without it steps would be redone."""
+def test_sole_holder_gets_the_single_rank_timeout(how: str) -> None:
+    """Its peer has died, so no rank waits for it, and killing it would repeat steps."""
     group = live(hosts=(1, 2))
     assert set(find_causes(group, group.hosts, Seen({1: stuck(1, how), 2: killed(2)}))) == {2}
     assert find_causes(group, (1,), Seen({1: stuck(1, how)})) == {}
@@ -90,14 +90,14 @@ def test_the_last_one_that_holds_the_state_gets_the_time_of_one_that_is_alone(ho
     )
 
 
-def test_a_hung_save_is_never_the_programs_fault() -> None:
+def test_hung_save_is_not_a_user_error() -> None:
     slow = replace(stuck(2, "busy"))
     slow = replace(slow, report=msgspec.structs.replace(slow.report, stuck=Stuck("busy", "save", 7, 600.0)))
     cause = find_causes(GROUP, GROUP.hosts, Seen({1: stuck(1, "waiting"), 2: slow, 3: report(3)}))[2]
     assert gravest([cause], [PastFailure("HANG", 7, cause.text)]).kind == "HANG"
 
 
-def test_the_same_hang_a_second_time_is_the_programs_but_for_a_signal() -> None:
+def test_repeated_hang_is_a_user_error_unless_caused_by_a_signal() -> None:
     for how, kind in (("busy", "USER"), ("stopped", "HANG")):
         hosts = {1: stuck(1, "waiting"), 2: stuck(2, how), 3: report(3)}
         cause = find_causes(GROUP, GROUP.hosts, Seen(hosts))[2]

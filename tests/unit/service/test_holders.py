@@ -47,11 +47,11 @@ def describe(remedy, code, count, name="digits", job="a", **arguments):
         (holder(2, least=2), describe("pause_frees", "holds", 2)),
     ],
 )
-def test_the_command_that_gives_room_back_is_named(found: Holder, said: str) -> None:
+def test_message_names_the_command_that_releases_capacity(found: Holder, said: str) -> None:
     assert held_by(NEEDS, "mine", [found]) == Reason.of("held", why=NEEDS, holders=said)
 
 
-def test_a_few_jobs_are_named_and_never_the_one_that_asks() -> None:
+def test_holder_list_is_limited_and_excludes_the_waiting_job() -> None:
     many = [holder(count, job=name) for name, count in zip("abcdef", (1, 2, 3, 4, 5, 6), strict=True)]
     said = held_by(NEEDS, "f", many)
     assert [name in said for name in ("(f)", "(e)", "(d)", "(c)", "(b)", "2 more")] == [
@@ -65,7 +65,7 @@ def test_a_few_jobs_are_named_and_never_the_one_that_asks() -> None:
     assert held_by(NEEDS, "a", many[:1]) == NEEDS
 
 
-def test_nobody_holds_the_room_that_a_cluster_never_had() -> None:
+def test_no_holders_are_named_for_an_infeasible_job() -> None:
     small = Reason.of("needs", ranks=9, room=Reason.all([Reason("{cpu 1}"), Reason.of("whole_cluster", ranks=2)]))
     assert [waits_for_capacity(reason) for reason in (NEEDS, small, Reason.of("submitted"))] == [True, False, False]
 
@@ -74,7 +74,7 @@ def using(number: int, usage: Usage) -> Reporting:
     return Reporting(structs.replace(report(number).report, usage=usage))
 
 
-def test_the_api_names_them_to_a_job_that_waits(tmp_path: Path, database: str | None) -> None:
+def test_api_names_the_holders_to_a_waiting_job(tmp_path: Path, database: str | None) -> None:
     databases = Databases(tmp_path, database)
     wishes, queries = RequestStore(databases.engine), Queries(databases.engine, databases.bulk_engine)
     store = JobStore(databases.engine, new_term(databases.engine, "test", NOW))
@@ -105,7 +105,7 @@ def test_the_api_names_them_to_a_job_that_waits(tmp_path: Path, database: str | 
     databases.close()
 
 
-def test_a_job_is_told_to_give_back_no_part_of_a_replica(tmp_path: Path, database: str | None) -> None:
+def test_suggestion_releases_only_full_replicas(tmp_path: Path, database: str | None) -> None:
     databases = Databases(tmp_path, database)
     store = JobStore(databases.engine, new_term(databases.engine, "test", NOW))
     RequestStore(databases.engine).submit("busy", spec(ranks={"initial": 4, "min": 1}, layout={"stages": 2}), NOW)
@@ -118,7 +118,7 @@ def test_a_job_is_told_to_give_back_no_part_of_a_replica(tmp_path: Path, databas
     databases.close()
 
 
-def test_a_job_that_waited_through_an_upgrade_is_told_too_and_only_once(tmp_path: Path, database: str | None) -> None:
+def test_holders_are_named_once_after_an_upgrade(tmp_path: Path, database: str | None) -> None:
     databases = Databases(tmp_path, database)
     RequestStore(databases.engine).submit("waits", spec(), NOW)
     store = JobStore(databases.engine, new_term(databases.engine, "test", NOW))

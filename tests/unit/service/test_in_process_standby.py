@@ -8,7 +8,7 @@ from service.control.effects import plan_of, required_effects
 from service.control.state.job import Snapshot
 from service.control.state.observation import Seen
 from tests.builders import live
-from tests.unit.service.test_leftovers import PAIR, beside, hosts, mixed, running, trains
+from tests.unit.service.test_degraded_replica import PAIR, beside, hosts, mixed, running, trains
 from workers.wire.protocol import Prepare
 
 

@@ -37,7 +37,7 @@ def of_new(sight: HostSeen) -> HostSeen:
 
 
 def ready(number: int, seat: int, **changes: Any) -> HostSeen:
-    """A host that trains, and has a rank beside that."""
+    """Build the report of a training host with a ready standby rank."""
     rank = RankReport(**{"state": "ready", "address": f"x:{number}", "numeric_class": {"device": "CPU"}} | changes)
     sight = of_new(report(number))
     assert isinstance(sight, Reporting)
@@ -49,7 +49,7 @@ def new(*numbers: int) -> dict[int, HostSeen]:
 
 
 def first(seen: Mapping[int, HostSeen] | None = None, **changes: Any) -> Decision:
-    """The turn after the wish: two ranks train."""
+    """Run the first reconciliation after the request, with two ranks training."""
     return turn(asked(**changes), live(), (host(1), host(2)), seen or new(1, 2))
 
 
@@ -71,7 +71,7 @@ def test_hosts_prepare_the_layout_while_their_ranks_train() -> None:
     assert told(decision, {1: ready(1, 0), 2: ready(2, 1)}) == {}, "once is enough"
 
 
-def test_they_take_over_once_all_are_ready() -> None:
+def test_standbys_take_over_once_all_are_ready() -> None:
     waiting = again(first(), {1: ready(1, 0), 2: ready(2, 1, state="compiling")})
     assert waiting.next is None
     decision = taken_over()
@@ -87,7 +87,7 @@ def test_they_take_over_once_all_are_ready() -> None:
     assert [item.seat for item in after.hosts] == [0, 1]
 
 
-def test_hosts_that_are_missing_start_ahead() -> None:
+def test_additional_hosts_are_launched_in_advance() -> None:
     decision = turn(asked(), live(hosts=(1,)), (host(1),), new(1), offer=ONE)
     ahead = decision.hosts[-1]
     assert (ahead.node, ahead.seat, ahead.is_ahead) == ("b", 1, True)
@@ -97,7 +97,7 @@ def test_hosts_that_are_missing_start_ahead() -> None:
     assert taken.next.hosts == (1, 4)
 
 
-def test_a_host_ahead_that_fails_costs_the_job_no_step_and_the_next_one_waits() -> None:
+def test_failed_additional_host_costs_no_step_and_backs_off() -> None:
     first_one = turn(asked(), live(hosts=(1,)), (host(1),), new(1), offer=ONE)
     decision = again(first_one, {1: ready(1, 0), 4: killed(4)}, offer=ONE)
     assert (states(decision), decision.next) == ({1: "WANTED", 4: "DOOMED"}, None)
@@ -105,13 +105,13 @@ def test_a_host_ahead_that_fails_costs_the_job_no_step_and_the_next_one_waits() 
     assert decision.job.not_before > at(1)
 
 
-def test_a_job_trains_on_until_there_is_room() -> None:
+def test_job_keeps_training_until_capacity_is_free() -> None:
     decision = turn(asked(), live(hosts=(1,)), (host(1),), new(1))
     assert (decision.next, decision.job.phase, len(decision.hosts)) == (None, Phase.RUNNING, 1)
     assert has_code(decision.job.reason, "layout_waits")
 
 
-def test_a_layout_that_cannot_be_costs_no_step() -> None:
+def test_unsupported_layout_costs_no_step() -> None:
     refused = ready(1, 0, state="failed", failure=Failure("user", "it has too few cells", "", 0))
     decision = again(first(), {1: refused, 2: ready(2, 1)})
     assert (decision.next, decision.job.phase, decision.job.refused_layout) == (None, Phase.RUNNING, PAIR)
@@ -119,7 +119,7 @@ def test_a_layout_that_cannot_be_costs_no_step() -> None:
     assert told(decision, {1: refused, 2: ready(2, 1)}) == {1: Prepare(2, 1, None), 2: Prepare(2, 1, None)}
 
 
-def test_ranks_of_an_earlier_release_save_and_start_anew() -> None:
+def test_ranks_of_an_earlier_release_checkpoint_and_restart() -> None:
     decision = first(trains(1, 2))
     assert decision.next is not None
     assert decision.next.is_closing
@@ -134,7 +134,7 @@ def test_hosts_with_an_npu_prepare_no_second_rank_on_it() -> None:
     )  # fmt: skip
 
 
-def test_ranks_that_cannot_take_over_leave_the_state_where_it_is() -> None:
+def test_failed_handover_keeps_the_state_on_the_old_ranks() -> None:
     decision = again(taken_over(), {1: parked(1, 3, 2), 2: ready(2, 1)})
     assert decision.next is not None
     assert (decision.next.number, decision.next.is_closing) == (3, True)
@@ -153,21 +153,21 @@ def test_a_lost_rank_is_left_out_before_the_layout_changes() -> None:
     assert states(decision)[2] == "DOOMED"
 
 
-def test_a_wish_taken_back_ends_what_was_prepared() -> None:
+def test_withdrawn_request_cancels_the_standbys() -> None:
     before = first()
     decision = again(replace(before, job=replace(before.job, desired_layout=None)), {1: ready(1, 0), 2: ready(2, 1)})
     assert [item.next_layout for item in decision.hosts] == [None, None]
 
 
-def test_another_layout_changes_no_number_of_shards() -> None:
-    """They may follow from the number of ranks, of which a replica of two needs two."""
+def test_layout_change_keeps_the_micro_batch_count() -> None:
+    """The default micro-batch count depends on the rank count and the replica size."""
     state = job(spec=spec(shards=None, ranks={}))
     assert state.in_layout(spec_model.Layout(tensor=2)).spec.shard_count == 1
     row = {"spec": state.spec.model_dump(mode="json"), "layout": PAIR.model_dump(), "whole_layout": None}
     assert JobSpec.model_validate(spec_in_layout(row)).shard_count == 1
 
 
-def test_a_layout_that_ranks_have_already_is_taken_without_any_change() -> None:
+def test_current_layout_is_adopted_without_a_change() -> None:
     """As when an operator wants to keep what Muster chose."""
     chosen = {"tensor": 2, "choice": "auto", "min": 1}
     spread = running(
@@ -181,8 +181,8 @@ def test_a_layout_that_ranks_have_already_is_taken_without_any_change() -> None:
     assert (decision.job.has_layout_request, decision.job.probe) == (False, spread.probe)
 
 
-def test_a_job_that_is_to_have_fewer_ranks_than_its_layout_takes_keeps_them_until_it_has_another_one() -> None:
-    """A part of a replica would hold a part of the state."""
+def test_scale_down_below_a_replica_waits_for_a_new_layout() -> None:
+    """A partial replica would hold only part of the state."""
     one = spec_model.Layout()
     spread = running(spec=spec(ranks={"initial": 2}, layout=PAIR), desired_layout=one, desired_ranks=1)
     decision = turn(spread, live(layout=PAIR), (host(1), replace(host(2), seat=1)), new(1, 2))

@@ -22,13 +22,13 @@ pytestmark = pytest.mark.postgres
 
 @pytest.fixture
 def engine(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> Iterator[Engine]:
-    monkeypatch.setattr(lease, "LEASE_LASTS", timedelta(seconds=0.5))
+    monkeypatch.setattr(lease, "LEASE_DURATION", timedelta(seconds=0.5))
     made = open_engine(postgres.fresh())
     yield made
     made.dispose()
 
 
-def test_one_controller_leads_as_long_as_it_says_so(engine: Engine) -> None:
+def test_leader_keeps_the_lease_while_it_renews(engine: Engine) -> None:
     first, second = ClockLease(engine, "a"), ClockLease(engine, "b")
     assert first.is_held()
     until = time.monotonic() + 1
@@ -38,7 +38,7 @@ def test_one_controller_leads_as_long_as_it_says_so(engine: Engine) -> None:
         time.sleep(0.05)
 
 
-def test_a_controller_that_was_stopped_leads_no_more(engine: Engine) -> None:
+def test_stopped_controller_loses_the_lease(engine: Engine) -> None:
     first, second = ClockLease(engine, "a"), ClockLease(engine, "b")
     assert first.is_held()
     term = new_term(engine, "a", NOW)
@@ -49,8 +49,8 @@ def test_a_controller_that_was_stopped_leads_no_more(engine: Engine) -> None:
         check_term(connection, term)
 
 
-def test_a_controller_whose_own_clock_is_wrong_leads_no_longer(engine: Engine) -> None:
-    """The row runs out by the database's clock: `taken` and `until` come from there."""
+def test_wrong_local_clock_does_not_extend_the_lease(engine: Engine) -> None:
+    """The lease expires by the database's clock, which supplies `taken` and `until`."""
     assert ClockLease(engine, "a").is_held()
     with engine.connect() as connection:
         now = lease.clock(connection)
@@ -59,7 +59,7 @@ def test_a_controller_whose_own_clock_is_wrong_leads_no_longer(engine: Engine) -
     assert until - now < timedelta(seconds=0.5)
 
 
-def test_of_two_controllers_that_start_on_an_empty_database_one_leads(engine: Engine) -> None:
+def test_one_of_two_controllers_wins_on_an_empty_database(engine: Engine) -> None:
     """The second one waits for the first one's row, which no other transaction sees yet."""
     second, found = ClockLease(engine, "b"), list[bool]()
     with writing(engine) as connection:
@@ -75,7 +75,7 @@ def test_of_two_controllers_that_start_on_an_empty_database_one_leads(engine: En
     assert found == [False]
 
 
-def test_no_statement_is_prepared_on_a_session_that_a_pooler_may_change(engine: Engine) -> None:
+def test_prepared_statements_are_disabled_for_poolers(engine: Engine) -> None:
     with engine.connect() as connection:
         for _ in range(10):
             connection.execute(sa.select(tables.lease.c.term))

@@ -34,7 +34,7 @@ def files(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 @pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.postgres)])
 def kept(request: pytest.FixtureRequest, files: Path) -> Iterator[Databases]:
-    """A release's rows, migrated to today: in its own files, or in a PostgreSQL that had the same rows."""
+    """Provide a release's rows, migrated to the current schema, in SQLite or PostgreSQL."""
     url = None
     if request.param == "postgres":
         url = request.getfixturevalue("postgres").empty()
@@ -47,7 +47,7 @@ def kept(request: pytest.FixtureRequest, files: Path) -> Iterator[Databases]:
 
 
 def renew(files: Path) -> None:
-    """Migrate a release's own files to today."""
+    """Migrate a release's SQLite files to the current schema."""
     for name, schema in SCHEMAS.items():
         engine = open_engine(f"sqlite:///{files / name}")
         migrate(engine, schema)
@@ -55,7 +55,7 @@ def renew(files: Path) -> None:
 
 
 def move(files: Path, url: str) -> None:
-    """Bring a release's rows into PostgreSQL as that release would have had them, and migrate it to today."""
+    """Copy a release's rows into PostgreSQL with that release's schema, and migrate them."""
     target = open_engine(url)
     for name, schema in SCHEMAS.items():
         source = sa.create_engine(f"sqlite:///{files / name}")
@@ -90,11 +90,11 @@ def named(queries: Queries, name: str) -> str:
     return str(job)
 
 
-def test_the_releases_were_kept() -> None:
+def test_release_fixtures_exist() -> None:
     assert [path.name for path in RELEASES] == ["6bc8056", "f36d8d5", "v0.1.0"]
 
 
-def test_jobs_keep_their_ends(kept: Databases) -> None:
+def test_jobs_keep_their_outcomes(kept: Databases) -> None:
     queries = Queries(kept.engine, kept.bulk_engine)
     assert {row["name"]: row["phase"] for row in queries.jobs(Listing())[0]} == {
         "trained": "SUCCEEDED", "failed": "FAILED", "cancelled": "CANCELLED", "running": "RUNNING",
@@ -103,7 +103,7 @@ def test_jobs_keep_their_ends(kept: Databases) -> None:
     assert "shard 3 is nan" in queries.job(named(queries, "failed"))["failure"]["traceback"]
 
 
-def test_the_job_that_lost_a_rank_keeps_its_story(kept: Databases) -> None:
+def test_job_that_lost_a_rank_keeps_its_history(kept: Databases) -> None:
     queries = Queries(kept.engine, kept.bulk_engine)
     job = named(queries, "trained")
     result = queries.job(job)["result"]
@@ -114,7 +114,7 @@ def test_the_job_that_lost_a_rank_keeps_its_story(kept: Databases) -> None:
     assert [row["step"] for row in queries.metrics(job, Series("loss"))] == list(range(1, result["steps"] + 1))
 
 
-def test_a_job_in_training_is_found_by_todays_controller(kept: Databases) -> None:
+def test_running_job_is_loaded_by_the_current_controller(kept: Databases) -> None:
     queries = Queries(kept.engine, kept.bulk_engine)
     jobs = JobStore(kept.engine, term=1)
     snapshot = jobs.load(named(queries, "running")).snapshot
@@ -123,7 +123,7 @@ def test_a_job_in_training_is_found_by_todays_controller(kept: Databases) -> Non
     assert {host.number for host in snapshot.hosts} >= set(snapshot.generation.hosts)
 
 
-def test_checkpoints_are_read_whole(kept: Databases, files: Path) -> None:
+def test_checkpoints_are_readable(kept: Databases, files: Path) -> None:
     job, storage = named(Queries(kept.engine, kept.bulk_engine), "goes-on"), FolderStorage(files / "storage")
     loaded = load_newest(storage, job, below=read_lineage(storage, job)[-1].number + 1)
     assert (loaded.step, loaded.skipped) == (80, ())
@@ -137,7 +137,7 @@ def test_a_migrated_database_takes_new_events(kept: Databases) -> None:
     assert queries.events(job, 0, 1000)[-1]["kind"] == "CANCEL"
 
 
-def test_charts_have_the_old_points_too(kept: Databases) -> None:
+def test_old_metric_points_are_aggregated(kept: Databases) -> None:
     queries = Queries(kept.engine, kept.bulk_engine)
     job = named(queries, "trained")
     (row,) = queries.metrics(job, Series("loss", buckets=1))

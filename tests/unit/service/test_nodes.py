@@ -37,25 +37,25 @@ def stands(kind: CordonKind, **changes: object) -> tuple[Node, ...]:
     return apply_cordons(TWO, [replace(Cordon("a", "node-a", kind, "new disks"), **changes)], NOW)  # type: ignore[arg-type]
 
 
-def test_a_closed_node_takes_no_rank_and_who_waits_reads_why() -> None:
+def test_cordoned_node_takes_no_rank_and_is_named_in_the_reason() -> None:
     offer = allocate([claim("j", 8)], Capacity(stands(CORDON)))["j"]
     assert set(offer.nodes) <= {"b"}
     assert "node-a (cordoned: new disks)" in offer.text
 
 
-def test_only_a_node_that_drains_is_left_and_the_deadline_is_told() -> None:
+def test_only_draining_nodes_evict_ranks_with_a_deadline() -> None:
     assert [node.notice for node in stands(CORDON)] == [None, None]
     assert stands(DRAIN, by=at(60))[0].notice == Notice(
         Reason.of("because", what=Reason.of("node_drains"), why="new disks"), at(60)
     )
 
 
-def test_what_ray_was_told_counts_too() -> None:
+def test_ray_drain_notices_apply() -> None:
     told = replace(TWO[0], notice=Notice("its node was told to go", at(30)))
     assert apply_cordons([told], [], NOW)[0].closed == "draining: its node was told to go"
 
 
-def test_a_node_that_comes_back_under_its_name_is_still_meant_and_another_one_is_not() -> None:
+def test_cordon_follows_the_node_name() -> None:
     assert stands(CORDON, node="gone")[0].closed
     twins = (replace(TWO[0], id="x"), TWO[0])
     assert [bool(node.closed) for node in apply_cordons(twins, [Cordon("a", "node-a", CORDON, "")], NOW)] == [
@@ -64,7 +64,7 @@ def test_a_node_that_comes_back_under_its_name_is_still_meant_and_another_one_is
     ]
 
 
-def test_a_quarantine_ends_by_itself() -> None:
+def test_quarantine_expires() -> None:
     assert stands(QUARANTINE, by=at(1))[0].closed
     assert not stands(QUARANTINE, by=at(-1))[0].closed
 
@@ -77,7 +77,7 @@ def test_a_quarantine_ends_by_itself() -> None:
         ({"wrong": "it lies"}, "it lies"),
     ],
 )
-def test_a_node_far_behind_the_others_is_unfit(changes: dict[str, float], words: str) -> None:
+def test_much_slower_node_is_unhealthy(changes: dict[str, float], words: str) -> None:
     slow = Health(**({name: getattr(WELL, name) for name in WELL.__struct_fields__} | changes))
     found = find_unhealthy_nodes({"a": WELL, "b": slow, "c": WELL})
     assert list(found) == ["b"]
@@ -94,26 +94,26 @@ def fell(job: str, node: str, fault: str = "RANK_CRASH") -> HostOutcome:
     return HostOutcome(job, node, fault)
 
 
-def test_a_node_that_cost_three_jobs_a_rank_is_deadly() -> None:
+def test_node_that_lost_ranks_of_three_jobs_is_failing() -> None:
     fates = [fell(job, node, fault) for job in "xyz" for node, fault in (("a", "RANK_CRASH"), ("b", ""))]
     assert list(find_failing_nodes(fates)) == ["a"]
     assert find_failing_nodes(fates[:4]) == {}, "two jobs are not enough"
 
 
-def test_a_node_that_does_not_answer_takes_no_ranks() -> None:
-    """The job that it held would start there again, and wait in vain."""
+def test_unresponsive_node_takes_no_ranks() -> None:
+    """Otherwise the job would restart on the same node and block again."""
     found = find_failing_nodes([fell("x", "a", UNREACHABLE), fell("x", "b", "")])
     assert found == {"a": Reason.of("unreachable_node")}
 
 
-def test_a_bad_job_blames_no_node() -> None:
-    """one-bad-job-blames-nodes: its ranks die wherever they are, however often it is submitted again."""
+def test_failing_job_does_not_quarantine_nodes() -> None:
+    """The job's ranks die on any node, however often it is resubmitted."""
     assert find_failing_nodes([fell(job, node) for job in "vwxyz" for node in "abc"]) == {}
     assert find_failing_nodes([fell(job, "a") for job in "vwxyz"]) == {}, "it never lived elsewhere"
     assert find_failing_nodes([fell("x", "a") for _ in range(9)] + [fell("x", "b", "")]) == {}, "nine losses of one job"
 
 
-def test_the_warden_quarantines_but_never_the_last_node(database: str | None, tmp_path: object) -> None:
+def test_last_node_is_never_quarantined(database: str | None, tmp_path: object) -> None:
     databases = Databases(tmp_path, database)  # type: ignore[arg-type]
     term, store = new_term(databases.engine, "test", NOW), CordonStore(databases.engine)
     JobStore(databases.engine, term).show_nodes(TWO, NOW)
@@ -138,7 +138,7 @@ def test_the_warden_quarantines_but_never_the_last_node(database: str | None, tm
     databases.close()
 
 
-def test_wishes_about_nodes_replace_each_other(database: str | None, tmp_path: object) -> None:
+def test_node_requests_replace_each_other(database: str | None, tmp_path: object) -> None:
     databases = Databases(tmp_path, database)  # type: ignore[arg-type]
     store = CordonStore(databases.engine)
     same = replace(TWO[0], id="ax"), replace(TWO[0], id="ay"), TWO[1]

@@ -14,7 +14,7 @@ MB = 1 << 20
 
 
 def cost(share: float = 1.0, blocks: int = 8, sums: int = 0) -> Cost:
-    """A network of equal blocks, or of a share of their parts."""
+    """Return the cost of a network of equal blocks, or of a share of their partitions."""
     cell = CellCost(0.01 * share, round(4 * MB * share), MB)
     weights = blocks * cell.weights
     return Cost((cell,) * blocks, 0.03 * blocks * share, 0.008 * share, 3 * weights, round(80 * MB * share), sums)
@@ -30,14 +30,14 @@ def by_layout(found: list[Choice]) -> dict[tuple[int, int, str, int], Choice]:
 
 
 @given(st.integers(1, 6), st.integers(1, 20), st.floats(0.1, 3))
-def test_equal_stages_wait_only_while_the_pipeline_fills_and_empties(stages: int, shards: int, forward: float) -> None:
-    """The last stage goes forward and backward at once, as the others do in two passes."""
+def test_equal_stages_idle_only_during_fill_and_drain(stages: int, shards: int, forward: float) -> None:
+    """The last stage fuses the forward and backward passes that the others run separately."""
     costs = [StageCost(forward, 2 * forward)] * (stages - 1) + [StageCost(0, 3 * forward)]
     found = pipeline_seconds("1f1b", costs, {shards: 1})
     assert found == pytest.approx(3 * forward * (shards + stages - 1))
 
 
-def test_two_shorter_stages_on_each_rank_wait_less() -> None:
+def test_virtual_stages_shrink_the_bubble() -> None:
     whole, half = StageCost(1, 2), StageCost(0.5, 1)
     assert pipeline_seconds("interleaved", [half] * 4 * VIRTUAL_STAGES, {16: 1}) < pipeline_seconds(
         "1f1b", [whole] * 4, {16: 1}
@@ -45,7 +45,7 @@ def test_two_shorter_stages_on_each_rank_wait_less() -> None:
 
 
 @given(st.integers(1, 16), st.integers(1, 6), st.integers(1, 16))
-def test_every_layout_has_all_ranks_and_each_copy_a_shard(ranks: int, parts: int, shards: int) -> None:
+def test_every_layout_uses_all_ranks_and_gives_each_copy_a_micro_batch(ranks: int, parts: int, shards: int) -> None:
     found = choices(survey(parts, shards), ranks)
     assert all(each.tensor * each.stages * each.copies == ranks for each in found)
     assert all(each.tensor <= parts and each.copies <= shards and each.copies % each.optimizer == 0 for each in found)
@@ -53,25 +53,25 @@ def test_every_layout_has_all_ranks_and_each_copy_a_shard(ranks: int, parts: int
     assert bool(found) or ranks > shards
 
 
-def test_a_step_takes_what_its_slowest_rank_computes() -> None:
+def test_slowest_rank_determines_the_step_time() -> None:
     found = by_layout(choices(survey(), 4))
     assert found[1, 1, "1f1b", 1].seconds == pytest.approx(2 * 0.24 + 0.008, rel=0.01), "two shards each"
     assert found[4, 1, "1f1b", 1].seconds == pytest.approx(8 * 0.06 + 0.002, rel=0.01), "a quarter of all eight"
 
 
-def test_what_is_spread_takes_less_memory() -> None:
+def test_model_parallelism_reduces_memory() -> None:
     found = by_layout(choices(survey(), 4))
     whole = found[1, 1, "1f1b", 1].memory
     assert found[1, 1, "1f1b", 4].memory == whole - 2 * 0.75 * 2 * 32 * MB, "three quarters of what Adam keeps"
     assert found[4, 1, "1f1b", 1].memory - 400 * MB == pytest.approx((whole - 400 * MB) / 4)
 
 
-def test_parts_that_cannot_be_shared_evenly_count_as_the_fullest_rank_has_them() -> None:
+def test_uneven_partitions_cost_as_much_as_the_largest() -> None:
     found = by_layout(choices(survey(parts=4), 3))
     assert found[3, 1, "1f1b", 1].seconds == pytest.approx(8 * 0.12 + 0.004, rel=0.01), "one rank holds two of four"
 
 
-def test_a_slow_way_between_ranks_speaks_for_few_exchanges() -> None:
+def test_slow_link_favors_less_communication() -> None:
     assert choices(survey(copied=1e7, sums=32), 2)[0].stages == 2, "a stage gives less than gradients take"
     assert choices(survey(copied=1e12, sums=32), 2)[0].copies == 2
 
@@ -84,47 +84,47 @@ def on_cores(cores: int, pause: float = 0.0, shards: int = 8) -> Survey:
     return Survey(whole, 1, None, 400 * MB, 1e12, shards, cores, pause)
 
 
-def test_ranks_slow_each_other_as_was_measured_for_so_many_a_core() -> None:
+def test_cpu_contention_follows_the_measurement() -> None:
     whole = on_cores(2).whole
     assert [slowness(whole, each) for each in (0.1, 0.5, 1.0, 2.0)] == pytest.approx([1.0, 1.0, 1.4, 2.6])
     assert slowness(whole, 0.75) == pytest.approx(1.2), "between two measured numbers"
     assert slowness(whole, 4.0) == pytest.approx(5.2), "cores cannot do more than when they were full"
 
 
-def test_ranks_without_a_core_each_take_longer_and_not_with_many_cores() -> None:
+def test_oversubscribed_cores_slow_the_step() -> None:
     few, many = (by_layout(choices(on_cores(cores), 4))[1, 1, "1f1b", 1].seconds for cores in (2, 64))
     assert many == pytest.approx(2 * 0.24 + 0.008, rel=0.01)
     assert few == pytest.approx(2.6 * many, rel=0.01)
 
 
-def test_pauses_need_no_core() -> None:
-    """Four ranks sleep at the same time, and two cores do their computing between."""
+def test_pacing_uses_no_core() -> None:
+    """Four ranks sleep concurrently, and compute on two cores in between."""
     found = by_layout(choices(on_cores(2, pause=10.0), 4))
     assert found[1, 1, "1f1b", 1].seconds == pytest.approx(2 * (10 + 2.6 * 0.24), rel=0.01)
     assert found[1, 4, "1f1b", 1].seconds == pytest.approx(10 / 4 * (8 + 3), rel=0.2), "a pipeline of four stages"
 
 
-def test_a_copy_with_fewer_shards_leaves_the_cores_to_others() -> None:
-    """Three copies compute three, three and two shards: for the last third of the time two ranks are left."""
+def test_copy_with_fewer_micro_batches_frees_its_cores() -> None:
+    """Three copies get three, three and two micro-batches, so only two ranks compute in the last third."""
     found = by_layout(choices(on_cores(2), 3))[1, 1, "1f1b", 1].seconds
     assert found == pytest.approx((2 * 2.0 + 1.4) * 0.24, rel=0.02)
 
 
-def test_ranks_that_are_alike_need_no_speeds() -> None:
+def test_equal_speeds_change_nothing() -> None:
     assert choices(survey(), 4, (7, 7, 7, 7)) == choices(survey(), 4)
 
 
-def test_a_faster_copy_computes_more_shards() -> None:
+def test_faster_copy_gets_more_micro_batches() -> None:
     found = by_layout(choices(survey(), 2, (3, 1)))
     assert found[1, 1, "1f1b", 1].seconds == pytest.approx(6 * 0.24 + 3 * 0.008, rel=0.01), "six shards and two"
 
 
-def test_slow_ranks_among_fast_ones_speak_for_stages_where_shards_are_few() -> None:
-    """A slow rank can hold a small stage, but no less than a shard."""
+def test_stragglers_favor_pipelines_when_micro_batches_are_few() -> None:
+    """A slow rank can hold a small stage, but cannot compute less than one micro-batch."""
     two = survey(parts=1, shards=2)
     assert (choices(two, 2)[0].copies, choices(two, 2, (3, 1))[0].copies) == (2, 1)
 
 
-def test_the_slowest_rank_of_a_row_counts() -> None:
+def test_slowest_tensor_parallel_rank_determines_the_time() -> None:
     alike, one_slow = (by_layout(choices(survey(), 2, speeds))[2, 1, "1f1b", 1] for speeds in ((1, 1), (2, 1)))
     assert one_slow.seconds == pytest.approx(2 * alike.seconds)

@@ -22,7 +22,7 @@ def able(number: int, **changes: Any) -> HostSeen:
     return Reporting(msgspec.structs.replace(said.report, can_profile=True))
 
 
-def test_one_rank_is_asked_until_a_part_is_there_and_the_others_are_waited_for() -> None:
+def test_request_repeats_until_the_first_trace_then_awaits_the_rest() -> None:
     command = ProfileCommand(3, 2, 7, 5)
     assert next_profile_action(PROFILE, ROWS, Seen({1: able(1), 2: able(2)}), 2) == StartProfile(1, command)
     assert next_profile_action(PROFILE, ROWS, Seen({1: killed(1), 2: able(2)}), 2) == StartProfile(2, command)
@@ -30,11 +30,11 @@ def test_one_rank_is_asked_until_a_part_is_there_and_the_others_are_waited_for()
     assert next_profile_action(PROFILE, ROWS, Seen({1: able(1, profiled=7), 2: able(2, profiled=7)}), 2) == EndProfile()
 
 
-def test_a_rank_that_dies_costs_only_its_own_part() -> None:
+def test_dead_rank_loses_only_its_own_trace() -> None:
     assert next_profile_action(PROFILE, ROWS, Seen({1: killed(1), 2: able(2, profiled=7)}), 2) == EndProfile()
 
 
-def test_ranks_of_an_older_release_are_left_out_and_alone_they_end_it_with_a_remedy() -> None:
+def test_old_ranks_are_skipped_or_end_the_profile_with_a_remedy() -> None:
     assert next_profile_action(PROFILE, ROWS, Seen({1: report(1), 2: able(2)}), 2) == StartProfile(
         2, ProfileCommand(3, 2, 7, 5)
     )
@@ -47,12 +47,12 @@ def test_ranks_of_an_older_release_are_left_out_and_alone_they_end_it_with_a_rem
 @pytest.mark.parametrize(
     ("phase", "said"), [(Phase.LAUNCHING, None), (Phase.DRAINING, None), (Phase.WAITING, "profile_stopped")]
 )
-def test_a_restart_is_waited_for_and_a_pause_is_not(phase: Phase, said: str | None) -> None:
+def test_profile_waits_through_a_restart_but_not_a_pause(phase: Phase, said: str | None) -> None:
     ending = {"ending": Phase.SUCCEEDED} if phase is Phase.DRAINING else {}
     rows = Snapshot(job(phase, generation=1, **ending), None, ())
     found = next_profile_action(PROFILE, rows, Seen(), 2)
     assert (None if found is None else kind_of(found.said)) == said  # type: ignore[union-attr]
 
 
-def test_nobody_is_asked_while_no_rank_reports() -> None:
+def test_no_request_is_sent_before_a_rank_reports() -> None:
     assert next_profile_action(PROFILE, ROWS, Seen(), 2) is None

@@ -22,7 +22,7 @@ VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "HTTP_PROXY", "HTTPS_PROX
 
 @contextmanager
 def answering(body: bytes) -> Iterator[tuple[str, list[str]]]:
-    """A server on loopback that answers everything with `body`: its address, and the requests it heard."""
+    """Run a loopback server that responds with `body`. Yield its address and the requests it received."""
     heard: list[str] = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -34,7 +34,7 @@ def answering(body: bytes) -> Iterator[tuple[str, list[str]]]:
             self.wfile.write(body)
 
         def log_message(self, *_: object) -> None:
-            """Say nothing."""
+            """Disable request logging."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()
@@ -44,7 +44,7 @@ def answering(body: bytes) -> Iterator[tuple[str, list[str]]]:
 
 @pytest.fixture
 def proxied(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """An environment that sends everything to a proxy; yields what that heard."""
+    """Route all traffic through a proxy, and yield the requests that it received."""
     with answering(b"{}") as (place, heard):
         for name in VARIABLES:
             monkeypatch.setenv(name, f"http://{place}")
@@ -54,7 +54,7 @@ def proxied(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize("all_proxy", ["", "socks5://127.0.0.1:9", "socks://127.0.0.1:9"])
-def test_a_command_reaches_a_muster_on_loopback_past_every_proxy(
+def test_loopback_requests_bypass_proxies(
     proxied: list[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path, all_proxy: str
 ) -> None:
     for name in ("all_proxy", "ALL_PROXY") if all_proxy else ():
@@ -69,7 +69,7 @@ def test_a_command_reaches_a_muster_on_loopback_past_every_proxy(
     assert proxied == []
 
 
-def test_a_muster_elsewhere_is_asked_through_the_proxy_that_is_set(proxied: list[str]) -> None:
+def test_remote_requests_use_the_proxy(proxied: list[str]) -> None:
     with Client("http://muster.invalid", "t") as client:
         assert client.job("j1") == {}
     assert proxied == ["GET http://muster.invalid/v1/jobs/j1 HTTP/1.1"]
@@ -81,8 +81,8 @@ def test_a_proxy_that_cannot_be_used_is_named(proxied: list[str], monkeypatch: p
         Client("http://muster.invalid", "t")
 
 
-def test_libraries_of_the_services_reach_loopback_too(proxied: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """MLflow's client asks by `requests`."""
+def test_service_libraries_bypass_proxies_on_loopback(proxied: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    """MLflow's client uses `requests`."""
     for name, value in bypass_proxies(os.environ).items():
         monkeypatch.setenv(name, value)
     with answering(b"{}") as (place, heard):
@@ -91,7 +91,7 @@ def test_libraries_of_the_services_reach_loopback_too(proxied: list[str], monkey
     assert proxied == []
 
 
-def test_what_the_environment_already_sends_past_proxies_stays_so() -> None:
+def test_existing_no_proxy_entries_are_kept() -> None:
     assert bypass_proxies({"NO_PROXY": "*"})["no_proxy"] == "*"
     assert bypass_proxies({"no_proxy": "db.lan, localhost"})["NO_PROXY"] == "db.lan,localhost,127.0.0.1,::1"
 
@@ -104,5 +104,5 @@ def test_what_the_environment_already_sends_past_proxies_stays_so() -> None:
         ("http://192.0.2.7:8080", False), ("https://muster.example", False),
     ],
 )  # fmt: skip
-def test_this_machine_is_known_by_its_names(url: str, expected: bool) -> None:
+def test_local_host_names_are_recognized(url: str, expected: bool) -> None:
     assert is_local_url(url) is expected

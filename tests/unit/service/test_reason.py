@@ -31,7 +31,7 @@ def find_calls():
 
 
 def made() -> Iterator[tuple[str, set[str], bool]]:
-    """Each sentence that the source makes: its kind, its values, and whether these are all."""
+    """Find each message in the source: its code, its argument names, and whether that list is complete."""
     for node in find_calls():
         match node:
             case ast.Call(ast.Attribute(ast.Name("Reason"), "of"), [kind], keywords):
@@ -47,10 +47,10 @@ def kinds_of(node: ast.expr) -> list[str]:
         case ast.IfExp(_, first, second):
             return kinds_of(first) + kinds_of(second)
         case _:
-            return []  # chosen at another place; the simulation says them all
+            return []  # computed elsewhere; the simulation covers these codes
 
 
-def test_each_sentence_that_is_made_has_its_values_in_each_language() -> None:
+def test_every_message_call_supplies_its_template_arguments() -> None:
     told = list(made())
     assert len(told) > 60
     for kind, names, are_all in told:
@@ -59,12 +59,12 @@ def test_each_sentence_that_is_made_has_its_values_in_each_language() -> None:
         assert wanted - names == set() or not are_all, f"{kind} lacks values"
 
 
-def test_the_languages_tell_the_same_values() -> None:
+def test_translations_use_the_same_arguments() -> None:
     for kind, (english, chinese) in SENTENCES.items():
         assert values_in(english) == values_in(chinese), kind
 
 
-def test_words_are_chinese_in_chinese() -> None:
+def test_chinese_templates_are_translated() -> None:
     for kind, (english, chinese) in SENTENCES.items():
         words = re.sub(r"\{\w+\}|rank", "", english)
         assert re.search("[一-鿿]", chinese) or not re.search("[a-z]", words), kind
@@ -85,7 +85,7 @@ def test_released_codes_keep_their_arguments() -> None:
         assert set(re.findall(r"\{(\w+)\}", template)) == values_in(SENTENCES[code][0]), code
 
 
-def test_a_reason_is_its_english_text_and_knows_what_it_is_made_of() -> None:
+def test_reason_is_english_text_with_its_code_and_arguments() -> None:
     reason = Reason.of("parked", count=1, least=in_ranks(2))
     assert reason == SENTENCES["parked"][0].format(count=1, least="2 ranks")
     least = {"kind": "ranks", "values": {"count": 2}}

@@ -12,8 +12,8 @@ from tests.builders import NOW, host, job, live, report
 RANKS = range(1, 17)
 
 
-def test_a_node_that_went_away_keeps_the_loop_waiting_once() -> None:
-    """Each call waits for three seconds, in which all other jobs stand unattended."""
+def test_unreachable_node_blocks_the_loop_once() -> None:
+    """Each call blocks the loop, and therefore all other jobs, for three seconds."""
     reports = {number: msgspec.structs.replace(report(number).report, pending=1) for number in RANKS}
     cluster, stores = MagicMock(), MagicMock()
     cluster.drain.return_value = None

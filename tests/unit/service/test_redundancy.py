@@ -41,7 +41,9 @@ def running(made: JobSpec) -> Job:
         ({"stages": 2}, 6, (2, 2, 0)),
     ],
 )
-def test_half_of_the_replicas_compute_all_shards(layout: dict[str, int], ranks: int, shares: tuple[int, ...]) -> None:
+def test_half_of_the_replicas_compute_all_micro_batches(
+    layout: dict[str, int], ranks: int, shares: tuple[int, ...]
+) -> None:
     made = doubled(layout=layout, ranks={"initial": 8})
     assert assign_evenly(made, ranks) == shares
 
@@ -52,7 +54,7 @@ def test_only_ranks_that_compute_are_measured() -> None:
     assert assign_evenly(made, 4) == (4, 4, 0, 0)
 
 
-def test_the_job_starts_with_the_second_replica_on_another_node_and_without_shards() -> None:
+def test_hot_standby_starts_on_another_node_without_micro_batches() -> None:
     state = job(spec=spec(**PAIRS))
     offer = allocate([claim_of(Snapshot(state, None, ()), at(0))], capacity(a=4, b=2))["j1"]
     decision = decide(Snapshot(state, None, ()), offer, Seen({}), at(0), lambda: "ab" * 32)
@@ -61,19 +63,19 @@ def test_the_job_starts_with_the_second_replica_on_another_node_and_without_shar
     assert decision.generation.shares == (4, 0)
 
 
-def test_two_whole_ranks_are_on_two_nodes_while_both_have_room() -> None:
+def test_redundant_ranks_use_two_nodes_if_capacity_allows() -> None:
     claim = claim_of(Snapshot(job(spec=doubled()), None, ()), at(0))
     assert allocate([claim], capacity(a=4, b=1))["j1"].nodes == ("a", "b")
     assert allocate([claim], capacity(a=4))["j1"].nodes == ("a", "a"), "better there than nowhere"
 
 
-def test_a_newcomer_starts_on_the_node_that_does_not_hold_all() -> None:
+def test_joining_rank_avoids_the_node_with_the_full_state() -> None:
     state, hosts = running(doubled()), (Host(1, 1, "a"),)
     claim = claim_of(Snapshot(state, live(hosts=(1,)), hosts), at(9))
     assert allocate([claim], capacity(a=4, b=1))["j1"].nodes[0] == "b"
 
 
-def test_when_a_rank_that_computes_is_lost_the_others_compute_at_once_what_it_did() -> None:
+def test_hot_standby_takes_over_immediately() -> None:
     current = live(hosts=(1, 2, 3, 4), shares=(4, 0))
     seen: dict[int, HostSeen] = {number: report(number) for number in (1, 3, 4)} | {2: killed(2, applied=7)}
     snapshot = Snapshot(running(spec(**PAIRS)), current, FOUR, last=1)
@@ -88,13 +90,13 @@ def test_when_a_rank_that_computes_is_lost_the_others_compute_at_once_what_it_di
     assert (decision.next.hosts, decision.next.shares, decision.next.is_in_place) == ((1, 4), (), True)
 
 
-def test_a_rank_that_only_repeats_updates_makes_no_step_faster() -> None:
+def test_hot_standby_adds_no_throughput() -> None:
     state = running(doubled(shards=8, ranks={"initial": 2, "max": 8}))
     measured = Timings(step=8.0, shard=1.0, stall=0.1, start=1.0, step_by_ranks={})
     assert [predict_step_time(state, 2, ranks, measured) for ranks in (2, 3, 4, 5)] == [8.0, 4.0, 4.0, 3.0]
 
 
-def test_shards_follow_the_ranks_that_compute() -> None:
+def test_micro_batches_go_to_active_ranks() -> None:
     assert spec(**PAIRS, shards=None).shard_count == 2
     assert doubled(shards=2).shard_count == 2, "two of at most four ranks compute"
     with pytest.raises(ValidationError, match=r"shards is 1, below ranks\.max 4"):
@@ -109,7 +111,7 @@ def test_shards_follow_the_ranks_that_compute() -> None:
         ({"redundancy": 2}, "less than or equal to 1"),
     ],
 )
-def test_redundancy_takes_a_second_replica(changes: dict[str, Any], said: str) -> None:
+def test_redundancy_requires_a_second_replica(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(ValidationError, match=said):
         spec(**{"redundancy": 1} | changes)
 
@@ -123,10 +125,10 @@ def test_redundancy_takes_a_second_replica(changes: dict[str, Any], said: str) -
     ],
     ids=["both holders of a part", "a replica", "fewer ranks"],
 )
-def test_somebody_who_holds_it_stays_for_each_part(
+def test_each_partition_keeps_a_holder(
     changes: dict[str, Any], members: tuple[int, ...], leaving: tuple[int, ...]
 ) -> None:
-    """The third has no partner in the first case, and waits for one."""
+    """In the first case, the third rank's replica is incomplete, and it waits for a replacement."""
     seen: dict[int, HostSeen] = {number: report(number) for number in (1, 2, 3, 4)}
     snapshot = Snapshot(replace(running(spec(**PAIRS)), **changes), live(hosts=(1, 2, 3, 4), shares=(4, 0)), FOUR)
     marked = decide(snapshot, Offer(("c", "c"), ""), Seen(seen), at(1), lambda: "ab" * 32)

@@ -76,7 +76,7 @@ def lost_one(**changes: Any) -> Decision:
     return turn(running(**changes), of_three(), three(), trains(1, 3) | {2: killed(2, applied=7)})
 
 
-def test_survivors_are_planned_at_once_and_nobody_else_is_ended() -> None:
+def test_survivors_are_planned_immediately_and_no_other_host_ends() -> None:
     decision = lost_one()
     assert decision.next is not None
     assert (decision.next.number, decision.next.hosts, decision.next.is_in_place) == (2, (1, 3), True)
@@ -93,7 +93,7 @@ def test_survivors_are_planned_at_once_and_nobody_else_is_ended() -> None:
     ) in kinds
 
 
-def test_one_whose_host_is_silent_since_the_controller_began_holds_up_nobody() -> None:
+def test_host_that_never_reported_does_not_block_a_regroup() -> None:
     decision = turn(running(), of_three(), three(), {1: parked(1, 1), 2: killed(2), 3: Starting()})
     assert decision.next is not None
     assert decision.next.hosts == (1, 3)
@@ -118,8 +118,8 @@ def test_the_next_generation_is_live_when_one_member_trains_in_it() -> None:
     )
 
 
-def test_a_newcomer_that_trained_unseen_holds_the_state_when_the_others_die() -> None:
-    """It joined at step 50 while the controller was away, and then the only other rank was killed."""
+def test_joining_rank_that_trained_unobserved_counts_as_a_holder() -> None:
+    """It joined at step 50 during a controller outage, and then the only other rank was killed."""
     state = running(step=49, next_host=3, spec=spec(ranks={"initial": 1, "max": 2}))
     joining = generation(2, (1, 2), addresses=("x:1", "x:2"), is_in_place=True)
     newcomer = report(2, "parked", generation=2, told=2, lived=2, entered=50, step=70, applied=71)
@@ -130,7 +130,7 @@ def test_a_newcomer_that_trained_unseen_holds_the_state_when_the_others_die() ->
     assert (decision.next.hosts, decision.next.is_in_place) == ((2,), True)
 
 
-def test_a_second_death_while_forming_is_just_the_next_plan() -> None:
+def test_second_death_during_rendezvous_leads_to_another_plan() -> None:
     second = again(lost_one(), {1: parked(1, 1), 3: killed(3, applied=7)})
     assert second.next is not None
     assert (second.next.number, second.next.hosts) == (3, (1,))
@@ -138,7 +138,7 @@ def test_a_second_death_while_forming_is_just_the_next_plan() -> None:
     assert (dropped.number, dropped.state, dropped.outcome) == (2, GenerationState.ENDED, "RANK_CRASH")
 
 
-def test_when_the_last_holder_of_the_state_dies_a_newcomer_alone_cannot_go_on() -> None:
+def test_joining_rank_cannot_continue_without_a_state_holder() -> None:
     four = (*three(), host(4))
     grown = turn(running(desired_ranks=4), of_three(), four, trains(1, 2, 3) | {4: report(4, "ready", told=0)})
     assert grown.next is not None
@@ -149,8 +149,8 @@ def test_when_the_last_holder_of_the_state_dies_a_newcomer_alone_cannot_go_on() 
     assert decision.next is None
 
 
-def test_peers_complaints_leave_out_who_is_silent_and_not_who_is_parked() -> None:
-    """Rank 2 saw rank 0 close, which had seen rank 1 die: only the silent one is lost, and only after a moment."""
+def test_peer_reports_exclude_unresponsive_but_not_parked_ranks() -> None:
+    """Rank 0 closed its connections after rank 1 died. Only rank 1 is excluded, after a grace period."""
     seen = {1: parked(1, 1), 2: report(2), 3: parked(3, 0)}
     waits = turn(running(), of_three(), three(), seen)
     assert waits.next is None
@@ -165,8 +165,8 @@ def test_peers_complaints_leave_out_who_is_silent_and_not_who_is_parked() -> Non
     assert with_cause.generation.outcome == "RANK_CRASH"
 
 
-def test_each_silence_has_a_moment_of_its_own() -> None:
-    """Whoever parked for an earlier trouble, or after a storage refused, must not be given up at once for the next."""
+def test_each_suspicion_gets_its_own_grace_period() -> None:
+    """An earlier failure or storage error must not use up the grace period of the next failure."""
     seen = {1: parked(1, 1), 2: report(2), 3: parked(3, 0)}
     first = turn(running(), of_three(), three(), seen)
     over = again(first, trains(1, 2, 3), now=at(2))
@@ -175,7 +175,7 @@ def test_each_silence_has_a_moment_of_its_own() -> None:
     assert again(troubled, seen, now=at(60)).look_again == at(60.3)
 
 
-def test_one_link_cut() -> None:
+def test_single_link_failure() -> None:
     first = turn(running(), of_three(), three(), {1: parked(1, 2), 2: parked(2, 0), 3: parked(3, 0)})
     assert first.next is not None
     assert first.next.hosts == (1, 2, 3), "a connection may break without a rank's fault: once they try again"
@@ -186,8 +186,8 @@ def test_one_link_cut() -> None:
     assert states(second)[3] == "DOOMED"
 
 
-def test_step_goes_back() -> None:
-    """The only rank that had applied step 8 dies: shown was what all had, and that stays."""
+def test_reported_step_never_decreases() -> None:
+    """The only rank that had applied step 8 dies. The reported step is the one that all ranks had applied."""
     ahead = {1: report(1, step=7, applied=7), 2: killed(2, step=7, applied=8), 3: report(3, step=7, applied=7)}
     before = turn(running(step=6), of_three(), three(), trains(1, 2, 3, step=7, applied=7))
     lost = again(before, ahead)
@@ -206,7 +206,7 @@ def test_the_largest_connected_set_is_taken(cuts: tuple[tuple[int, int], ...], f
     assert kept == many[1:]
 
 
-def test_a_replacement_is_launched_after_its_backoff_beside_the_ranks_that_train() -> None:
+def test_replacement_launches_after_its_backoff_during_training() -> None:
     entered = again(lost_one(), trains(1, 3, generation=2, entered=8), now=at(1.1))
     assert entered.look_again == at(2.1), "not while the survivors find their pace"
     joining = again(entered, trains(1, 3, generation=2), now=at(2.2), offer=Offer(("b",), "x"))
@@ -221,7 +221,7 @@ def test_a_replacement_is_launched_after_its_backoff_beside_the_ranks_that_train
     assert grown.job.phase is Phase.RUNNING, "the others train on until they agree on a step"
 
 
-def test_other_class() -> None:
+def test_rank_of_another_numeric_class_is_refused() -> None:
     other = report(4, "ready", told=0, numeric_class={"device": "Ascend"})
     decision = turn(running(), of_three(), (*three(), host(4)), trains(1, 2, 3) | {4: other})
     assert decision.next is None
@@ -232,14 +232,14 @@ def test_other_class() -> None:
 @pytest.mark.parametrize(
     "sight", [Dead("its actor died", False, True), failed(4), killed(4)], ids=["host gone", "failed", "killed"]
 )
-def test_a_newcomer_that_fails_harms_nobody(sight: HostSeen) -> None:
+def test_failed_joining_rank_does_not_affect_the_members(sight: HostSeen) -> None:
     decision = turn(running(), of_three(), (*three(), host(4)), trains(1, 2, 3) | {4: sight})
     assert (decision.job.phase, decision.next) == (Phase.RUNNING, None)
     assert states(decision)[4] == "DOOMED"
     assert "JOIN_FAILED" in [event.kind for event in decision.events]
 
 
-def test_a_shrink_lets_the_last_ranks_leave_in_order() -> None:
+def test_scale_down_evicts_the_last_ranks_gracefully() -> None:
     decision = turn(running(desired_ranks=1), of_three(), three(), trains(1, 2, 3))
     assert decision.next is not None
     assert (decision.next.hosts, decision.next.leaving) == ((1,), (2, 3))
@@ -257,7 +257,7 @@ def asked(number: int = 2, **changes: Any) -> Job:
     return running(desired_leaving=(number,), **changes)
 
 
-def test_a_rank_that_is_asked_to_leave_goes_at_once_where_enough_stay_and_another_takes_its_place() -> None:
+def test_evicted_rank_leaves_immediately_if_enough_remain() -> None:
     marked = turn(asked(), of_three(), three(), trains(1, 2, 3))
     assert [event.text for event in marked.events] == [
         Reason.of("is_to_leave", rank=1, host=2, why=Reason.of("operator_asks"))
@@ -273,7 +273,7 @@ def test_a_rank_that_is_asked_to_leave_goes_at_once_where_enough_stay_and_anothe
     assert states(joining)[4] == "WANTED"
 
 
-def test_a_rank_that_was_told_to_go_leaves_as_if_its_operator_had_asked() -> None:
+def test_preempted_rank_leaves_like_an_evicted_one() -> None:
     seen = trains(1, 3) | {2: report(2, notice="told to go by SIGTERM")}
     leaving = again(turn(running(), of_three(), three(), seen), seen)
     assert leaving.next is not None
@@ -283,7 +283,7 @@ def test_a_rank_that_was_told_to_go_leaves_as_if_its_operator_had_asked() -> Non
     assert states(refused)[4] == "DOOMED"
 
 
-def test_where_all_are_needed_the_replacement_comes_before_a_rank_leaves() -> None:
+def test_replacement_joins_before_an_indispensable_rank_leaves() -> None:
     state = asked(spec=spec(ranks={"initial": 3, "min": 3, "max": 4}))
     room = Offer(("b",), "x")
     starting = again(turn(state, of_three(), three(), trains(1, 2, 3)), trains(1, 2, 3), offer=room)
@@ -298,7 +298,7 @@ def test_where_all_are_needed_the_replacement_comes_before_a_rank_leaves() -> No
     )
 
 
-def test_a_change_that_cannot_happen_in_place_goes_by_checkpoint_and_says_so() -> None:
+def test_change_falls_back_to_a_checkpoint_with_an_event() -> None:
     state = asked(spec=spec(ranks={"initial": 3, "min": 3, "max": 4}))
     closing = again(turn(state, of_three(), three(), trains(1, 2, 3)), trains(1, 2, 3))
     assert closing.next is not None
@@ -313,7 +313,7 @@ def test_a_change_that_cannot_happen_in_place_goes_by_checkpoint_and_says_so() -
     assert has_code(stopped.job.reason, "saved_and_waits", step=7)
 
 
-def test_where_all_are_to_leave_one_stays_until_a_newcomer_holds_the_state() -> None:
+def test_one_evicted_rank_stays_until_a_joining_rank_has_the_state() -> None:
     state = running(desired_leaving=(1, 2, 3), spec=spec(ranks={"initial": 1, "max": 4}))
     hosts = (replace(host(1), leaves="its operator asks"), host(4))
     current = live(hosts=(1,))
@@ -327,7 +327,7 @@ def test_where_all_are_to_leave_one_stays_until_a_newcomer_holds_the_state() -> 
     assert (third.next.hosts, third.next.leaving) == ((4,), (1,))
 
 
-def test_the_only_rank_of_a_job_with_one_shard_leaves_by_checkpoint() -> None:
+def test_sole_rank_with_one_micro_batch_leaves_by_checkpoint() -> None:
     state = running(spec=spec(shards=1, ranks={"initial": 1}))
     hosts = (replace(host(1), leaves="its operator asks"),)
     decision = turn(state, live(hosts=(1,)), hosts, trains(1), offer=Offer(("b",), "x"))
@@ -335,7 +335,7 @@ def test_the_only_rank_of_a_job_with_one_shard_leaves_by_checkpoint() -> None:
     assert decision.next.is_closing
 
 
-def test_a_death_while_all_save_to_give_their_hosts_back_is_just_the_next_plan() -> None:
+def test_death_during_a_closing_generation_leads_to_another_plan() -> None:
     closing = live(2, (1, 2, 3), is_closing=True, is_in_place=True, why="parked")
     seen = {1: parked(1, 2, 2), 2: parked(2, 2, 2), 3: killed(3)}
     decision = turn(running(generation=2), closing, three(), seen)
@@ -343,7 +343,7 @@ def test_a_death_while_all_save_to_give_their_hosts_back_is_just_the_next_plan()
     assert (decision.next.hosts, decision.next.is_closing, decision.next.why) == ((1, 2), True, "parked")
 
 
-def test_ranks_that_wait_in_memory_for_too_long_save_and_give_their_hosts_back() -> None:
+def test_parked_ranks_checkpoint_and_release_hosts_after_the_timeout() -> None:
     state = running(spec=spec(ranks={"initial": 3, "min": 2, "max": 4}, limits={"park_for": 60}))
     parking = turn(state, of_three(), three(), {1: parked(1, 1), 2: killed(2), 3: killed(3)})
     assert again(parking, {1: parked(1, 1)}, now=at(2)).look_again == at(61)
@@ -354,8 +354,8 @@ def test_ranks_that_wait_in_memory_for_too_long_save_and_give_their_hosts_back()
     assert closing.next.why == Reason.of("parked_long", count=1, least="2 ranks", seconds=60)
 
 
-def test_a_newcomer_that_is_not_enough_keeps_nobody_waiting_for_ever() -> None:
-    """Two of four are left, and there is room for one more: they would hold it, and train no step."""
+def test_insufficient_joining_rank_does_not_extend_parking() -> None:
+    """Two of four ranks remain and one more fits, so they would occupy capacity without training."""
     state = running(spec=spec(ranks={"initial": 4, "min": 4, "max": 4}), next_host=5)
     four = live(hosts=(1, 2, 3, 4))
     hosts = tuple(host(number) for number in (1, 2, 3, 4))
@@ -368,7 +368,7 @@ def test_a_newcomer_that_is_not_enough_keeps_nobody_waiting_for_ever() -> None:
     assert late.next.is_closing
 
 
-def test_too_few_are_parked_in_memory_until_there_are_more() -> None:
+def test_too_few_ranks_park_until_more_join() -> None:
     state = running(spec=spec(ranks={"initial": 3, "min": 2, "max": 4}))
     parking = turn(state, of_three(), three(), {1: parked(1, 1), 2: killed(2), 3: killed(3)})
     assert (parking.job.phase, parking.next) == (Phase.REGROUPING, None)
@@ -385,7 +385,7 @@ def test_too_few_are_parked_in_memory_until_there_are_more() -> None:
     assert again(grown, trains(1, 4, generation=2, entered=7), now=at(6)).job.phase is Phase.RUNNING
 
 
-def test_an_exception_is_retried_once_by_the_survivors_and_then_is_the_programs() -> None:
+def test_exception_is_retried_once_then_is_a_user_error() -> None:
     first = turn(running(), of_three(), three(), trains(1, 3) | {2: failed(2, "step", "ValueError: x")})
     assert first.next is not None
     past = (PastFailure("USER", 3, "rank 2: ValueError: x"),)
@@ -395,7 +395,7 @@ def test_an_exception_is_retried_once_by_the_survivors_and_then_is_the_programs(
 
 
 def test_exit_zero_in_the_middle() -> None:
-    """Success is the end record; an exit code is not one, and twice at one step it is the program's fault."""
+    """Only the end record means success. A second early exit at the same step is a user error."""
     sight = report(2)
     ended = replace(sight, report=msgspec.structs.replace(sight.report, exit=Exit(0, None, False, "")))
     assert turn(running(), of_three(), three(), trains(1, 3) | {2: ended}).next is not None
@@ -405,7 +405,7 @@ def test_exit_zero_in_the_middle() -> None:
     assert second.job.reason.startswith("USER")
 
 
-def test_a_rank_killed_twice_at_one_step_is_not_the_programs_fault() -> None:
+def test_repeated_kill_at_one_step_is_not_a_user_error() -> None:
     past = (PastFailure("RANK_CRASH", 7, "rank 1 ended with signal 9 and no end record"),)
     seen = trains(1, 3) | {2: killed(2, applied=7)}
     assert turn(running(), of_three(), three(), seen, past=past).next is not None
@@ -419,7 +419,7 @@ def test_a_lost_node_has_its_own_budget(sight: HostSeen | None) -> None:
     assert decision.generation.outcome == "NODE_LOST"
 
 
-def test_a_growth_without_room_says_so_and_trains_on() -> None:
+def test_scale_up_without_capacity_is_reported_and_training_continues() -> None:
     decision = turn(running(desired_ranks=4), of_three(), three(), trains(1, 2, 3))
     assert (decision.job.phase, decision.next) == (Phase.RUNNING, None)
     assert decision.job.reason == Reason.of(
@@ -433,7 +433,7 @@ def test_a_growth_without_room_says_so_and_trains_on() -> None:
     assert back.job.reason == Reason.of("in_training", ranks="3 ranks")
 
 
-def test_a_wish_taken_back_sends_the_newcomers_away() -> None:
+def test_withdrawn_scale_up_terminates_the_joining_ranks() -> None:
     hosts = (*three(), host(4))
     seen: dict[int, HostSeen] = trains(1, 2, 3) | {4: Starting()}
     decision = turn(running(desired_ranks=3), of_three(), hosts, seen)
@@ -447,12 +447,12 @@ def test_a_cancel_ends_the_planned_generation_too() -> None:
     assert [item.number for item in decision.closed] == [2]
 
 
-def test_what_was_seen_gone_is_free_while_the_others_train() -> None:
+def test_capacity_of_gone_hosts_is_released_during_training() -> None:
     decision = again(lost_one(), trains(1, 3, generation=2, entered=8) | {2: Dead("ended", False, True)})
     assert states(decision)[2] == HostState.GONE.value
 
 
-def test_a_newcomer_that_never_begins_to_form_is_left_out() -> None:
+def test_joining_rank_that_never_starts_rendezvous_is_excluded() -> None:
     waiting = {4: report(4, "ready", told=2)}
     four = (*three(), host(4))
     grown = turn(running(desired_ranks=4), of_three(), four, trains(1, 2, 3) | {4: report(4, "ready", told=0)})
@@ -466,7 +466,7 @@ def test_a_newcomer_that_never_begins_to_form_is_left_out() -> None:
     assert states(late)[4] == "DOOMED"
 
 
-def test_a_newcomer_that_dies_while_forming_is_not_the_live_generations_loss() -> None:
+def test_joining_rank_death_during_rendezvous_spares_the_live_generation() -> None:
     four = (*three(), host(4))
     grown = turn(running(desired_ranks=4), of_three(), four, trains(1, 2, 3) | {4: report(4, "ready", told=0)})
     died = again(grown, trains(1, 2, 3) | {4: killed(4)})
@@ -476,8 +476,8 @@ def test_a_newcomer_that_dies_while_forming_is_not_the_live_generations_loss() -
     assert died.generation.outcome == ""
 
 
-def test_a_newcomer_whose_plan_came_to_nothing_joins_by_the_next_one() -> None:
-    """It is parked then, in a generation that nobody entered."""
+def test_joining_rank_of_an_abandoned_plan_joins_the_next() -> None:
+    """The rank is then parked in a generation that never went live."""
     state = running(spec=spec(ranks={"initial": 3, "min": 3, "max": 4}))
     waits = of_three(outcome="RANK_CRASH", parked_at=at(0))
     hosts = (host(1), replace(host(2), state=HostState.GONE), host(3), host(4))
@@ -486,7 +486,7 @@ def test_a_newcomer_whose_plan_came_to_nothing_joins_by_the_next_one() -> None:
     assert decision.next.hosts == (1, 3, 4)
 
 
-def test_a_newcomer_of_a_plan_that_is_given_up_is_planned_once() -> None:
+def test_joining_rank_of_an_abandoned_plan_is_planned_once() -> None:
     four = (*three(), host(4))
     grown = turn(running(desired_ranks=4), of_three(), four, trains(1, 2, 3) | {4: report(4, "ready", told=0)})
     lost = again(grown, {1: parked(1, 2, 2), 2: killed(2), 3: parked(3, 1, 2), 4: report(4, "ready", told=0)})
@@ -494,8 +494,8 @@ def test_a_newcomer_of_a_plan_that_is_given_up_is_planned_once() -> None:
     assert lost.next.hosts == (1, 3, 4)
 
 
-def test_one_that_is_to_leave_stays_while_it_alone_holds_the_state() -> None:
-    """Those of a plan that came to nothing hold none."""
+def test_evicted_sole_holder_stays() -> None:
+    """The joining ranks of an abandoned plan hold no state."""
     state = running(desired_leaving=(1,), spec=spec(ranks={"initial": 3, "min": 1, "max": 4}))
     hosts = (replace(host(1), leaves="its operator asks"), host(2), host(3), host(4))
     planned = generation(2, (1, 2, 3, 4), is_in_place=True, addresses=("a", "b", "c", "d"))
@@ -519,7 +519,7 @@ def noticed(before: Decision, seen: Seen, now: float, offer: Offer = NO_ROOM) ->
     return decide(rows, offer, seen, at(now), lambda: "ab" * 32)
 
 
-def test_ranks_of_a_node_that_drains_leave_at_once_when_others_hold_the_state() -> None:
+def test_draining_ranks_leave_immediately_if_others_hold_the_state() -> None:
     start = Decision(running(), of_three(), three())
     marked = noticed(start, told(60, 2), 1)
     decision = noticed(marked, told(60, 2), 1)
@@ -528,8 +528,8 @@ def test_ranks_of_a_node_that_drains_leave_at_once_when_others_hold_the_state() 
     assert "its node drains" in decision.next.why
 
 
-def test_the_only_replica_saves_at_the_notice_and_gives_up_its_place_in_time() -> None:
-    """grace-too-short: alone it saves first, and is through with it before its place is gone."""
+def test_sole_replica_checkpoints_on_notice_and_leaves_before_the_deadline() -> None:
+    """The grace period is too short for a replacement, so the save must finish before the deadline."""
     start = Decision(running(spec=spec(ranks={"initial": 1, "max": 4})), live(hosts=(1,)), (host(1),))
     seen, room = told(60, 1), Offer(("b",), "")
     marked = noticed(start, seen, 1, room)
@@ -546,19 +546,19 @@ def test_the_only_replica_saves_at_the_notice_and_gives_up_its_place_in_time() -
     assert has_code(late.next.why, "places_go")
 
 
-def test_a_signal_names_no_time_so_the_spec_does() -> None:
+def test_signal_deadline_comes_from_the_spec() -> None:
     there = trains(1, 2) | {3: report(3, notice="told to go by SIGTERM")}
     decision = turn(running(), of_three(), three(), there)
     assert [item.leaves_by for item in decision.hosts] == [None, None, at(31)]
 
 
-def test_a_later_word_that_names_an_earlier_time_counts() -> None:
+def test_earlier_deadline_overrides_a_previous_notice() -> None:
     start = Decision(running(spec=spec(ranks={"initial": 1, "max": 4})), live(hosts=(1,)), (host(1),))
     marked = noticed(noticed(start, told(None, 1), 1), told(20, 1), 2)
     assert [item.leaves_by for item in marked.hosts] == [at(20)]
 
 
-def test_one_that_hangs_while_the_next_generation_is_planned_is_found_too() -> None:
+def test_hang_is_detected_while_a_generation_is_planned() -> None:
     grown = turn(
         running(desired_ranks=4), of_three(), (*three(), host(4)), trains(1, 2, 3) | {4: report(4, "ready", told=0)}
     )

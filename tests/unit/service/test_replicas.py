@@ -45,14 +45,14 @@ def lost_the_second() -> Decision:
     return turn(running(), live(hosts=(1, 2, 3, 4)), FOUR, seen | {2: killed(2, applied=7)})
 
 
-def test_hosts_make_a_replica_whichever_they_were_in_before() -> None:
+def test_hosts_form_a_replica_regardless_of_their_previous_ones() -> None:
     seats = {1: 0, 2: 1, 3: 0, 4: 1}
     assert group_replicas((1, 4), seats, 2) == (1, 4)
     assert group_replicas((1, 3, 4), seats, 2) == (1, 4)
     assert group_replicas((1, 3), seats, 2) == ()
 
 
-def test_the_emptiest_seats_are_filled_first() -> None:
+def test_least_occupied_mesh_positions_are_filled_first() -> None:
     def seats(taken: str, count: int) -> list[int]:
         there = [("a", int(seat)) for seat in taken]
         return [seat for _, seat in assign_seats(("a",) * count, there, 2)]
@@ -66,23 +66,27 @@ def test_the_emptiest_seats_are_filled_first() -> None:
     [
         ("abab", (), "a0 a1 b0 b1"),  # each replica on a node of its own
         ("ab", ("a0", "b1"), "a1 b0"),  # crosswise: either node could be lost
-        ("ab", ("b1", "c0"), "b0 a1"),  # the node with a choice to lose comes first
+        ("ab", ("b1", "c0"), "b0 a1"),  # the node with fewer options is assigned first
         ("b", ("a0", "a1", "b1"), "b0"),
-        ("a", ("a0", "a1", "b1"), "a0"),  # only whole replicas train: the missing part comes before the better node
+        (
+            "a",
+            ("a0", "a1", "b1"),
+            "a0",
+        ),  # only full replicas train, so the missing partition takes precedence over the better node
     ],
 )
-def test_a_new_host_gets_a_part_that_its_node_does_not_hold_yet(nodes: str, there: Sequence[str], placed: str) -> None:
+def test_new_host_gets_a_partition_that_its_node_lacks(nodes: str, there: Sequence[str], placed: str) -> None:
     def place(text: str) -> Place:
         return text[0], int(text[1])
 
     assert assign_seats(nodes, [place(text) for text in there], 2) == tuple(map(place, placed.split()))
 
 
-def test_one_rank_is_lost_and_the_others_that_make_whole_replicas_go_on() -> None:
+def test_full_replicas_continue_after_a_rank_is_lost() -> None:
     decision = lost_the_second()
     assert decision.next is not None
     assert decision.next.hosts == (1, 4)
-    # The third has lost its partner: it stays, and waits for another one.
+    # The third rank's replica is incomplete, so it stays and waits for a replacement.
     assert decision.next.leaving == ()
     assert {item.number: item.state.value for item in decision.hosts} == {
         1: "WANTED", 2: "DOOMED", 3: "WANTED", 4: "WANTED",
@@ -108,7 +112,7 @@ def test_only_the_lost_rank_is_replaced_and_then_all_train_again() -> None:
     assert fourth.next.hosts == (1, 4, 3, 5)
 
 
-def test_a_rank_that_waits_for_a_partner_goes_on_for_one_that_is_lost_before_the_others_do() -> None:
+def test_waiting_survivor_replaces_a_lost_rank_first() -> None:
     first = lost_the_second()
     said = Lost((1,), "closed its connection")
     seen: dict[int, HostSeen] = {number: report(number, "parked", lost=said) for number in (3, 4)}
@@ -120,8 +124,8 @@ def test_a_rank_that_waits_for_a_partner_goes_on_for_one_that_is_lost_before_the
     assert set(second.next.hosts) == {3, 4}
 
 
-def test_what_shares_a_node_with_a_rank_that_nobody_reaches_is_lost_with_it() -> None:
-    """Else the others would go on with it, and lose what only it held by then."""
+def test_ranks_on_the_node_of_an_unreachable_rank_are_lost_too() -> None:
+    """Otherwise the next generation would include it, and lose any state that only it held."""
     hosts = tuple(replace(host, node="b" if host.number in (1, 2) else "a") for host in FOUR)
     said = Lost((1,), "its machine has not answered for 5 s", is_cut=True)
     seen: dict[int, HostSeen] = {number: report(number, "parked", lost=said) for number in (3, 4)}
@@ -133,7 +137,7 @@ def test_what_shares_a_node_with_a_rank_that_nobody_reaches_is_lost_with_it() ->
     assert decision.next.hosts == (3, 4)
 
 
-def test_a_part_that_nobody_holds_any_more_comes_from_the_checkpoint() -> None:
+def test_lost_partition_is_restored_from_the_checkpoint() -> None:
     seen: dict[int, HostSeen] = {1: report(1), 3: report(3), 2: killed(2), 4: killed(4)}
     decision = turn(running(), live(hosts=(1, 2, 3, 4)), FOUR, seen)
     assert decision.job.phase is Phase.DRAINING
@@ -146,7 +150,7 @@ def only_replica() -> tuple[Job, Generation, tuple[Host, ...]]:
     return state, live(hosts=(1, 2)), FOUR[:2]
 
 
-def test_who_alone_holds_a_part_saves_it_before_it_leaves() -> None:
+def test_sole_holder_checkpoints_before_it_leaves() -> None:
     state, current, hosts = only_replica()
     leaving = replace(state, desired_leaving=(2,))
     first = turn(leaving, current, hosts, {1: report(1), 2: report(2)})
@@ -157,15 +161,15 @@ def test_who_alone_holds_a_part_saves_it_before_it_leaves() -> None:
     assert has_code(str(second.next.why), "only_holders")
 
 
-def test_only_whole_replicas_save_when_a_job_is_paused_as_it_loses_a_rank() -> None:
-    """The third would take the place of the lost second, and its piece for that one's."""
+def test_only_full_replicas_save_on_pause_during_a_failure() -> None:
+    """Otherwise the third rank would replace the lost second, and its checkpoint shard would count as the second's."""
     seen: dict[int, HostSeen] = {number: report(number) for number in (1, 3, 4)} | {2: killed(2, applied=7)}
     decision = turn(replace(running(), desired_paused=True), live(hosts=(1, 2, 3, 4)), FOUR, seen)
     assert decision.next is not None
     assert (decision.next.hosts, decision.next.is_closing) == ((1, 4), True)
 
 
-def test_who_alone_holds_a_part_gives_it_to_a_newcomer_if_there_is_room() -> None:
+def test_sole_holder_hands_over_its_partition_if_capacity_allows() -> None:
     state, current, hosts = only_replica()
     seen: dict[int, HostSeen] = {1: report(1), 2: report(2)}
     marked = turn(replace(state, desired_leaving=(2,)), current, hosts, seen, room=1)
@@ -180,7 +184,7 @@ def test_who_alone_holds_a_part_gives_it_to_a_newcomer_if_there_is_room() -> Non
 
 
 @pytest.mark.parametrize("is_told", [True, False], ids=["of this release", "of one that stored no layout with it"])
-def test_a_part_that_did_not_change_hands_is_saved(is_told: bool) -> None:
+def test_failed_handover_falls_back_to_a_checkpoint(is_told: bool) -> None:
     state, current, hosts = only_replica()
     layout = state.spec.layout
     current = replace(current, layout=layout if is_told else None)
@@ -192,7 +196,7 @@ def test_a_part_that_did_not_change_hands_is_saved(is_told: bool) -> None:
     assert (decision.next.is_closing, decision.job.refused_layout) == (True, None)
 
 
-def test_a_cut_within_the_only_replica_sends_the_job_back_to_its_checkpoint() -> None:
+def test_link_failure_in_the_only_replica_causes_a_restart() -> None:
     state, current, hosts = only_replica()
     seen: dict[int, HostSeen] = {
         1: report(1, "parked", lost=Lost((1,), "cannot be reached", is_cut=True)),
@@ -203,7 +207,7 @@ def test_a_cut_within_the_only_replica_sends_the_job_back_to_its_checkpoint() ->
     assert decision.job.failure is None
 
 
-def test_the_ranks_of_a_replica_compute_the_same_shards() -> None:
+def test_ranks_of_a_replica_share_their_micro_batches() -> None:
     snapshot = Snapshot(running(), live(hosts=(1, 2, 3, 4)), FOUR)
     assert snapshot.generation is not None
     plan = plan_of(snapshot, snapshot.generation, 1)
@@ -211,7 +215,7 @@ def test_the_ranks_of_a_replica_compute_the_same_shards() -> None:
     assert plan.layout.tensor == 2
 
 
-def test_a_start_takes_whole_replicas_on_as_few_nodes_as_possible() -> None:
+def test_startup_places_full_replicas_on_few_nodes() -> None:
     state = job(spec=spec(**PAIRS))
     decision = decide(Snapshot(state, None, ()), Offer(("a", "b", "a", "b"), ""), Seen({}), at(0), lambda: "ab" * 32)
     assert [(item.node, item.seat) for item in decision.hosts] == [("a", 0), ("a", 1), ("b", 0), ("b", 1)]
@@ -219,7 +223,7 @@ def test_a_start_takes_whole_replicas_on_as_few_nodes_as_possible() -> None:
     assert len(decision.hosts) == 2
 
 
-def test_a_wish_for_half_a_replica_is_refused_with_the_nearest_numbers() -> None:
+def test_scale_to_a_partial_replica_suggests_valid_counts() -> None:
     assert check_scale_request("j1", spec(**PAIRS), 3) == "must be a multiple of the replica size (2 ranks); use 2 or 4"
     assert check_scale_request("j1", spec(**PAIRS), 4) is None
 
@@ -230,13 +234,13 @@ def test_a_rank_of_a_release_without_layouts_does_not_join() -> None:
     assert find_numeric_mismatch(running(), report(5, "ready", probe={"result of seat 1": "p"}).report.rank) is None
 
 
-def test_one_rank_stands_for_one_replica() -> None:
+def test_default_replica_is_one_rank() -> None:
     made = spec(layout={"tensor": 2, "stages": 2}, ranks={})
     assert (made.first_ranks, made.least_ranks, made.most_ranks) == (4, 4, 4)
 
 
 @pytest.mark.parametrize(("ranks", "near"), [(3, "2 or 4"), (5, "4 or 6")])
-def test_ranks_that_make_no_whole_replicas_are_refused_with_those_that_do(ranks: int, near: str) -> None:
+def test_partial_replica_rank_counts_are_refused_with_valid_ones(ranks: int, near: str) -> None:
     said = rf"ranks.initial is {ranks}, but must be a multiple of the replica size \(2 ranks\); use {near}"
     changes = {"layout": {"tensor": 2}, "shards": 8, "ranks": {"initial": ranks, "max": 8}}
     with pytest.raises(ValidationError, match=said):

@@ -47,7 +47,7 @@ def said(decision: Decision) -> list[str]:
     return [event.text for event in decision.events if event.kind == "SCALING"]
 
 
-def test_room_that_stays_free_is_taken_up() -> None:
+def test_stable_free_capacity_is_used() -> None:
     first = turn(running(), ROOM, 10)
     assert (first.job.target, first.job.room_since, said(first)) == (2, at(10), [])
     assert first.look_again == at(60)
@@ -67,7 +67,7 @@ def test_rescale_loop() -> None:
     assert (back.job.target, back.job.room_since) == (2, at(71))
 
 
-def test_before_anything_is_measured_nothing_is_decided() -> None:
+def test_no_scaling_before_measurements() -> None:
     waits = turn(running(room_since=at(0)), ROOM, 70, pace={})
     assert (waits.job.target, said(waits), waits.look_again) == (2, [], at(71))
 
@@ -77,7 +77,7 @@ def test_ranks_that_a_user_pinned_stay_pinned() -> None:
     assert (pinned.job.target, pinned.job.aim, pinned.job.room_since, pinned.job.scaling) == (2, None, None, "")
 
 
-def test_a_refusal_has_its_reason_and_is_said_once() -> None:
+def test_rejected_scale_up_is_explained_once() -> None:
     short = turn(running(room_since=at(0), step=997), ROOM, 70)
     assert short.job.target == 2
     assert said(short) == [Reason.of("no_time", ranks="2 ranks", most=8, saved=0.9, stall="1.00")]
@@ -85,26 +85,26 @@ def test_a_refusal_has_its_reason_and_is_said_once() -> None:
     assert said(turn(short.job, ROOM, 130)) == []
 
 
-def test_without_patience_a_refusal_is_not_weighed_again_at_once() -> None:
-    """The loop would turn without a pause."""
+def test_zero_stabilization_window_does_not_busy_loop() -> None:
+    """Otherwise the reconcile loop would spin."""
     hasty = spec(ranks=RANKS, shards=8, steps=1000, scaling={"patience": 0})
     assert turn(running(room_since=at(0), step=997, spec=hasty), ROOM, 70).look_again == at(71)
 
 
-def test_the_fewest_ranks_that_are_as_fast_are_taken() -> None:
-    """With eight shards, five, six or seven ranks are no faster than four."""
+def test_smallest_equally_fast_rank_count_is_selected() -> None:
+    """With eight micro-batches, five, six or seven ranks are no faster than four."""
     assert propose_scale_up(running(), 2, 7, Timings(0.4, 0.1, 1.0, 0.0, {})).ranks == 4
     assert propose_scale_up(running(), 4, 7, Timings(0.2, 0.1, 1.0, 0.0, {})).rule == "no gain"
 
 
-def test_what_was_measured_with_more_ranks_outweighs_what_is_expected() -> None:
+def test_measurements_override_predictions() -> None:
     paces = {4: 0.395, 8: 0.41}
     assert predict_step_time(running(), 2, 4, Timings(0.4, 0.1, 1.0, 0.0, paces)) == 0.395
     refused = propose_scale_up(running(), 2, 8, Timings(0.4, 0.1, 1.0, 0.0, dict.fromkeys(range(3, 9), 0.395)))
     assert refused.why == Reason.of("no_gain", ranks="2 ranks", most=8, faster="1%", least="5%")
 
 
-def test_a_growth_that_brought_nothing_is_given_back() -> None:
+def test_scale_up_without_gain_is_reverted() -> None:
     before = GenerationSpeed(2, 100, 40.0, 0.0, 8.0)
     grown = turn(running(aim=4), NONE, 61, hosts=4, lived=(before,))
     assert grown.job.target == 2
@@ -113,38 +113,38 @@ def test_a_growth_that_brought_nothing_is_given_back() -> None:
     assert faster.job.target == 4
 
 
-def test_a_measured_standstill_is_what_a_change_costs() -> None:
+def test_measured_stall_is_the_cost_of_a_change() -> None:
     lived = (GenerationSpeed(2, 10, 4.0, 0.0, 8.0), GenerationSpeed(3, 10, 4.0, 90.0, 8.0))
     costly = turn(running(room_since=at(0)), ROOM, 70, lived=lived)
     assert said(costly) == [Reason.of("no_time", ranks="2 ranks", most=8, saved=294.0, stall="90.00")]
 
 
-def test_the_room_of_a_lost_rank_is_let_go_when_nothing_replaces_it() -> None:
+def test_capacity_of_an_unreplaced_rank_is_released() -> None:
     less = turn(running(aim=4, next_host=5), NONE, 5, hosts=3)
     assert (less.job.target, said(less)) == (3, [Reason.of("room_lost", ranks="3 ranks")])
 
 
-def test_what_was_lent_is_given_back_to_a_job_that_waits() -> None:
+def test_borrowed_ranks_are_reclaimed_for_a_waiting_job() -> None:
     asked = turn(running(aim=4, next_host=5), replace(NONE, asked_back=1), 5, hosts=4)
     assert (asked.job.target, said(asked)) == (3, [Reason.of("asked_back", ranks="1 rank")])
     assert asked.next is not None
     assert (asked.next.hosts, asked.next.leaving) == ((1, 2, 3), (4,))
 
 
-def test_a_job_without_a_larger_max_neither_grows_nor_gives() -> None:
+def test_fixed_size_job_neither_borrows_nor_releases() -> None:
     own = running(spec=spec(ranks={"initial": 2, "min": 1, "max": 2}, shards=8))
     decision = turn(own, replace(ROOM, asked_back=1), 70)
     assert (decision.job.target, decision.next, decision.job.room_since) == (2, None, None)
 
 
-def test_what_nobody_needs_is_offered_round_by_round_to_jobs_that_may_grow() -> None:
+def test_idle_capacity_is_offered_round_robin() -> None:
     grows = [Claim(name, Resources(), 0, ("a",), extra=5) for name in ("x", "y")]
     waits = Claim("z", Resources(), 1, (), least=1)
     offers = allocate([*grows, waits], capacity(a=8))
     assert [len(offers[name].nodes) for name in ("x", "y", "z")] == [3, 2, 1]
 
 
-def test_a_job_that_waits_asks_back_no_more_than_it_needs() -> None:
+def test_waiting_job_reclaims_only_what_it_needs() -> None:
     lends = Claim("x", Resources(), 0, ("a",) * 4, lent=("a", "a"))
     waits = Claim("y", Resources(), 2, (), least=1)
     assert allocate([lends, waits], capacity(a=4))["x"].asked_back == 1
@@ -154,7 +154,7 @@ def test_a_job_that_waits_asks_back_no_more_than_it_needs() -> None:
     assert allocate([lends, too_large], capacity(a=4))["x"].asked_back == 0
 
 
-def test_a_claim_tells_what_is_lent_and_what_may_still_come() -> None:
+def test_claim_lists_borrowed_ranks_and_possible_growth() -> None:
     four = tuple(Host(number, 1, f"n{number}") for number in (1, 2, 3, 4))
     grown = Snapshot(running(aim=4), live(hosts=(1, 2, 3, 4)), four)
     claim = claim_of(grown, at(1))
@@ -175,7 +175,7 @@ def uneven(shard: tuple[float, float], seconds: float = 70, **changes: Any) -> t
     return draft, propose_rebalance(draft)
 
 
-def test_shards_are_dealt_anew_when_a_rank_is_slow() -> None:
+def test_micro_batches_are_rebalanced_around_a_straggler() -> None:
     _, why = uneven((0.1, 0.3))
     assert why == (Reason.of("dealt_anew", before="4-4", after="6-2", then=0.6, now=1.2))
 
@@ -185,11 +185,11 @@ def test_shards_are_dealt_anew_when_a_rank_is_slow() -> None:
     [((0.1, 0.11), 70, 0), ((0.1, 0.0), 70, 0), ((0.1, 0.3), 59, 0), ((0.1, 0.3), 70, 995)],
     ids=["alike", "not measured", "too soon", "nearly done"],
 )  # fmt: skip
-def test_shards_stay_where_they_are_when_it_does_not_pay(shard: tuple[float, float], seconds: float, step: int) -> None:
+def test_unprofitable_rebalancing_is_skipped(shard: tuple[float, float], seconds: float, step: int) -> None:
     assert uneven(shard, seconds, step=step)[1] is None
 
 
-def test_the_next_generation_holds_its_shares() -> None:
+def test_next_generation_stores_its_assignment() -> None:
     measured = spec(ranks=RANKS, shards=8, steps=1000, balance="measured")
     seen: dict[int, HostSeen] = {
         1: report(1, step_seconds=1.0, shard_seconds=0.1), 2: report(2, step_seconds=1.0, shard_seconds=0.3),

@@ -48,13 +48,13 @@ def trains(**changes: Any) -> dict[int, HostSeen]:
     return {number: report(number, step=7, **changes) for number in (1, 2)}
 
 
-def test_the_first_step_of_a_script_tells_from_where_it_went_on() -> None:
+def test_first_step_reveals_the_resume_step() -> None:
     decision = turn(running(), trains(entered=5))
     assert decision.generation is not None
     assert decision.generation.from_step == 5
 
 
-def test_with_the_first_lost_rank_all_end_and_the_job_starts_again() -> None:
+def test_one_lost_rank_restarts_all() -> None:
     decision = turn(running(), trains() | {2: killed(2)})
     assert (decision.job.phase, decision.job.ending) == (Phase.DRAINING, Phase.WAITING)
     assert [item.state for item in decision.hosts] == ["DOOMED", "DOOMED"]
@@ -62,7 +62,7 @@ def test_with_the_first_lost_rank_all_end_and_the_job_starts_again() -> None:
     assert decision.next is None
 
 
-def test_the_traceback_that_is_told_is_that_of_the_rank_at_fault() -> None:
+def test_traceback_comes_from_the_failing_rank() -> None:
     decision = turn(running(), {1: killed(1), 2: failed(2, "user", "ValueError: bad", trace="line 3")})
     assert decision.job.ending is Phase.FAILED
     assert decision.job.failure is not None
@@ -77,9 +77,9 @@ def test_the_traceback_that_is_told_is_that_of_the_rank_at_fault() -> None:
         ({"desired_leaving": (2,)}, Reason.of("leaves", rank=1, why=Reason.of("operator_asks"))),
     ],
 )
-def test_a_change_ends_the_generation_in_order(wish: dict[str, Any], why: str) -> None:
+def test_change_ends_the_generation_gracefully(wish: dict[str, Any], why: str) -> None:
     decision = turn(running(**wish), trains())
-    if decision.next is None:  # marking a rank that leaves takes a turn of its own
+    if decision.next is None:  # marking an evicted rank takes a separate reconciliation
         marked = Snapshot(decision.job, decision.generation, decision.hosts, last=1)
         decision = decide(marked, NO_ROOM, Seen(trains()), at(1), lambda: "ab" * 32)
     assert decision.next is not None
@@ -94,7 +94,7 @@ def closing() -> Generation:
     return live(2, planned_at=at(1), is_closing=True, is_in_place=True, why=Reason.of("less", ranks="1 rank"))
 
 
-def test_ranks_that_have_saved_give_their_hosts_back() -> None:
+def test_hosts_are_released_after_the_save() -> None:
     said = {number: report(number, "stopped", told=2, step=9, lived=2, entered=9) for number in (1, 2)}
     decision = turn(running(desired_ranks=1), said, closing(), now=3)
     assert (decision.job.phase, decision.job.ending, decision.job.step) == (Phase.DRAINING, Phase.WAITING, 9)
@@ -102,7 +102,7 @@ def test_ranks_that_have_saved_give_their_hosts_back() -> None:
     assert decision.closed[0].outcome == "RESCALE"
 
 
-def test_ranks_that_do_not_stop_in_time_are_ended_which_is_no_failure() -> None:
+def test_stop_timeout_terminates_ranks_without_a_failure() -> None:
     state = running(desired_ranks=1, spec={"limits": {"stop": 20}})
     assert turn(state, trains(), closing(), now=20).job.phase is Phase.RUNNING
     decision = turn(state, trains(), closing(), now=21)
@@ -111,7 +111,7 @@ def test_ranks_that_do_not_stop_in_time_are_ended_which_is_no_failure() -> None:
     assert decision.generation.outcome == "RESCALE"
 
 
-def test_more_ranks_come_when_there_is_room_for_all_and_it_has_lasted() -> None:
+def test_scale_up_waits_for_stable_capacity_for_all_ranks() -> None:
     one = live(hosts=(1,), live_at=at(0))
     state = running(spec={"ranks": {"initial": 2, "min": 1}, "scaling": {"patience": 30}})
     seen = {1: report(1, step=7)}
@@ -122,7 +122,7 @@ def test_more_ranks_come_when_there_is_room_for_all_and_it_has_lasted() -> None:
     assert turn(state, seen, now=99, current=one).next is None
 
 
-def test_an_operator_hears_what_keeps_a_script_from_the_ranks_asked_for() -> None:
+def test_missing_capacity_for_requested_ranks_is_reported() -> None:
     asked = turn(running(desired_ranks=3, spec={"ranks": {"initial": 2, "max": 3}}), trains())
     assert (asked.next, asked.job.reason) == (
         None,
@@ -132,7 +132,7 @@ def test_an_operator_hears_what_keeps_a_script_from_the_ranks_asked_for() -> Non
     assert taken_back.job.reason == Reason.of("in_training", ranks="2 ranks")
 
 
-def test_room_that_is_too_little_for_a_script_to_grow_is_free_for_others() -> None:
+def test_insufficient_capacity_stays_free_for_other_jobs() -> None:
     state = running(spec={"ranks": {"initial": 4, "min": 2}})
     claims = [claim_of(Snapshot(state, live(), HOSTS), at(1)), Claim("other", Resources(cpu=1), 1, (), least=1)]
     assert allocate(claims, capacity(a=3))["other"].nodes == ("a",)
@@ -144,7 +144,7 @@ def standing(number: int) -> HostSeen:
     return Reporting(msgspec.structs.replace(report(number).report, stuck=stuck))
 
 
-def test_ranks_that_all_stand_still_are_ended_with_the_stack_of_each() -> None:
+def test_deadlocked_ranks_are_terminated_with_their_stacks() -> None:
     stuck = {number: standing(number) for number in (1, 2)}
     first = turn(running(spec={"limits": {"step": 30}}), stuck)
     assert first.job.phase is Phase.RUNNING
@@ -155,7 +155,7 @@ def test_ranks_that_all_stand_still_are_ended_with_the_stack_of_each() -> None:
     assert "stack 2" in told
 
 
-def test_a_script_is_read_as_people_write_it_and_keeps_its_number_of_ranks() -> None:
+def test_script_command_is_parsed_and_the_rank_count_is_fixed() -> None:
     spec = script()
     assert spec.script == ["train.py", "--epochs", "10"]
     assert script(script=["train.py", "--epochs", 10]) == spec
@@ -178,7 +178,7 @@ def test_a_script_is_read_as_people_write_it_and_keeps_its_number_of_ranks() -> 
         ("script", ["gpt2/config.json"], "cannot launch 'gpt2/config.json'"),
     ],
 )
-def test_what_says_nothing_to_a_script_is_refused_by_name(field: str, value: Any, words: str) -> None:
+def test_program_only_fields_are_refused_by_name(field: str, value: Any, words: str) -> None:
     with pytest.raises(ValidationError, match=field) as caught:
         script(**{field: value})
     assert words in str(caught.value)

@@ -9,7 +9,7 @@ from service.planning.genetic import genetic
 from service.planning.search import Stages, dynamic, exhaustive, greedy
 
 UNEVEN = Stages(
-    # Two stages for three layers, of which the first has memory for one, unless it computes it again.
+    # Three layers on two stages. Without recomputation, the first stage has memory for only one layer.
     np.array([[[np.inf, np.inf], [1, 2], [np.inf, 4], [np.inf, 6]], [[np.inf, np.inf], [1, 2], [2, 4], [3, 6]]]),
     np.zeros(4),
     shards=8,
@@ -33,7 +33,7 @@ def problems(draw: st.DrawFn) -> Stages:
 @given(problems())
 @settings(max_examples=500, deadline=None)
 @pytest.mark.slow
-def test_dynamic_programming_finds_what_trying_everything_finds(of: Stages) -> None:
+def test_dynamic_programming_matches_exhaustive_search(of: Stages) -> None:
     best, found = exhaustive(of), dynamic(of)
     assert (best is None) == (found is None)
     if best and found:
@@ -42,7 +42,7 @@ def test_dynamic_programming_finds_what_trying_everything_finds(of: Stages) -> N
 
 @given(problems())
 @settings(max_examples=50, deadline=None)
-def test_no_quicker_search_finds_a_shorter_step(of: Stages) -> None:
+def test_heuristics_do_not_beat_the_optimum(of: Stages) -> None:
     for search in (greedy, genetic):
         if found := search(of):
             assert sum(layers for layers, _ in found) == of.layers
@@ -55,7 +55,7 @@ def test_a_stage_without_memory_gets_fewer_layers(search: object) -> None:
     assert search(UNEVEN) == ((1, 0), (2, 0))
 
 
-def test_an_exhaustive_search_says_when_it_is_too_much() -> None:
+def test_exhaustive_search_refuses_large_problems() -> None:
     many = Stages(np.ones((32, 97, 3)), np.zeros(97), 64)
     with pytest.raises(ValueError, match="--search dynamic"):
         exhaustive(many)

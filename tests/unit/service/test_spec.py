@@ -22,7 +22,7 @@ def refusal(**changes: Any) -> str:
     return str(caught.value)
 
 
-def test_a_plain_spec_fills_in_what_is_not_said() -> None:
+def test_minimal_spec_gets_defaults() -> None:
     plain = JobSpec(name="a", program="p:build", bundle="0" * 64, shard_batch=4, epochs=2)
     assert (plain.ranks.initial, plain.ranks.min, plain.ranks.most, plain.shard_count) == (1, 1, 1, 1)
     assert (plain.threads, plain.checkpoint.keep, plain.budget("RANK_CRASH"), plain.budget("USER")) == (1, 3, 5, 1)
@@ -101,26 +101,26 @@ def test_max_follows_initial_and_shards_follow_max() -> None:
         ({"environment": {f"A{i}": "x" for i in range(65)}}, "has 65 variables, above 64"),
     ],
 )
-def test_a_spec_that_cannot_be_is_refused_with_its_reason(changes: dict[str, Any], words: str) -> None:
+def test_invalid_spec_is_refused_with_a_reason(changes: dict[str, Any], words: str) -> None:
     assert words in refusal(**changes)
 
 
-def test_a_spec_does_not_change() -> None:
+def test_spec_is_immutable() -> None:
     with pytest.raises(ValidationError):
         spec().name = "other"
 
 
-def test_every_field_says_what_it_is_for() -> None:
+def test_every_field_has_a_description() -> None:
     properties = JobSpec.model_json_schema()["properties"]
     assert [name for name, field in properties.items() if not field.get("description")] == []
 
 
-def test_what_is_nested_within_bounds_is_stored() -> None:
+def test_nesting_within_the_limits_is_stored() -> None:
     assert spec(params={"a": nested(63)}).params == {"a": nested(63)}
 
 
 @pytest.mark.parametrize("cpu", [0, 0.0001, 0.1, 0.3, 1 / 4, 2.9999, 1e6])
-def test_what_ray_can_count_is_taken(cpu: float) -> None:
+def test_resource_amounts_that_ray_supports_are_accepted(cpu: float) -> None:
     assert spec(resources={"cpu": cpu}).resources.cpu == cpu
 
 
@@ -144,7 +144,7 @@ def test_what_ray_can_count_is_taken(cpu: float) -> None:
         ({"name": "👨\u200d🎨"}, "name", "👨\u200d🎨"),
     ],
 )  # fmt: skip
-def test_what_is_typed_loosely_is_stored_as_what_it_means(changes: dict[str, Any], field: str, plain: Any) -> None:
+def test_loosely_typed_values_are_normalized(changes: dict[str, Any], field: str, plain: Any) -> None:
     found = getattr(spec(**changes), field)
     assert (found, type(found)) == (plain, type(plain))
     assert getattr(JobSpec.model_validate(spec(**changes).model_dump()), field) == plain
@@ -161,6 +161,6 @@ def test_memory_may_have_a_unit(written: Any, size: int) -> None:
     assert spec(resources={"memory": written}).resources.memory == size
 
 
-def test_a_plan_needs_one_rank_and_at_best_two_whatever_layout_the_job_will_train_in() -> None:
+def test_planning_job_needs_one_or_two_ranks_in_any_layout() -> None:
     made = spec(goal="plan", layout={"tensor": 2}, redundancy=1, ranks={"initial": 4, "max": 4})
     assert (made.layout, made.first_ranks, made.least_ranks) == (Layout(), 2, 1)

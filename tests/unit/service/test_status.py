@@ -15,7 +15,7 @@ from tests.builders import NOW, host, live, report, spec
 from tests.databases import Databases
 
 
-def test_a_newcomer_says_what_it_is_at_and_is_no_rank_yet(tmp_path: Path, database: str | None) -> None:
+def test_joining_rank_has_a_status_but_no_rank_number(tmp_path: Path, database: str | None) -> None:
     databases = Databases(tmp_path, database)
     RequestStore(databases.engine).submit("j1", spec(), NOW)
     store = JobStore(databases.engine, new_term(databases.engine, "test", NOW))

@@ -78,7 +78,7 @@ def launched(bench: Bench) -> Versioned:
     return bench.commit(before, job, generation(), (host(1), host(2)), Event("LAUNCHING", "starting"))
 
 
-def test_the_migrations_make_exactly_the_tables(bench: Bench) -> None:
+def test_migrations_match_the_schema(bench: Bench) -> None:
     for engine, metadata, table in (
         (bench.engine, t.metadata, "alembic_version"),
         (bench.bulk_engine, bulk_metadata, "alembic_version_bulk"),
@@ -100,7 +100,7 @@ def test_migrating_again_changes_nothing(bench: Bench) -> None:
     assert bench.queries.job("j1")["phase"] == "WAITING"
 
 
-def test_what_is_committed_is_loaded_whole(bench: Bench) -> None:
+def test_committed_rows_round_trip(bench: Bench) -> None:
     after = launched(bench)
     again = bench.jobs.load("j1")
     assert again == after
@@ -115,7 +115,7 @@ def test_an_unchanged_decision_writes_nothing(bench: Bench) -> None:
     assert bench.commit(before, snapshot.job, snapshot.generation, snapshot.hosts) is before
 
 
-def test_a_row_that_moved_on_is_not_overwritten(bench: Bench) -> None:
+def test_concurrently_changed_row_is_not_overwritten(bench: Bench) -> None:
     before = bench.submit()
     bench.wishes.scale("j1", 3, at(1))
     with pytest.raises(Fenced):
@@ -123,8 +123,8 @@ def test_a_row_that_moved_on_is_not_overwritten(bench: Bench) -> None:
     assert bench.jobs.load("j1").snapshot.job.desired_ranks == 3
 
 
-def test_old_controller_wakes(bench: Bench) -> None:
-    """The store refuses every write of a term that is over."""
+def test_deposed_controller_cannot_write(bench: Bench) -> None:
+    """The store refuses every write of an expired term."""
     before, old = bench.submit(), bench.jobs
     old_bulk = bench.bulk
     bench.lead()
@@ -156,7 +156,7 @@ def test_the_database_allows_no_success_without_a_result(bench: Bench) -> None:
         bench.commit(before, replace(before.snapshot.job, phase=Phase.SUCCEEDED))
 
 
-def test_failures_of_the_past_are_read_from_generations(bench: Bench) -> None:
+def test_past_failures_are_read_from_generations(bench: Bench) -> None:
     before = launched(bench)
     ended = live(
         state=GenerationState.ENDED, ended_at=at(2), outcome="RANK_CRASH", cause="why", seconds={"cause_step": 4}
@@ -169,9 +169,7 @@ def test_failures_of_the_past_are_read_from_generations(bench: Bench) -> None:
     assert bench.jobs.gone_hosts(["j1"]) == {("j1", 1): "a", ("j1", 2): "a"}
 
 
-def test_a_commit_reads_only_the_generations_again_that_it_may_have_changed(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_commit_reloads_only_generations_that_may_have_changed(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """A job may have thousands, and is committed twice a second."""
     after, read = launched(bench), list[int]()
 
@@ -192,8 +190,8 @@ def test_a_commit_reads_only_the_generations_again_that_it_may_have_changed(
     assert len(after.snapshot.lived) == 5
 
 
-def test_a_job_that_has_ended_shows_no_ranks_even_if_its_controller_died_right_then(bench: Bench) -> None:
-    """The next one looks at open jobs alone."""
+def test_ended_job_shows_no_ranks_after_a_controller_crash(bench: Bench) -> None:
+    """The next controller reconciles only active jobs."""
     before = launched(bench)
     bench.jobs.show_ranks("j1", [RankRow(1, 0, 1, 0, 2, "a", 7, "training")])
     bench.commit(before, replace(before.snapshot.job, phase=Phase.CANCELLED), before.snapshot.generation)
@@ -207,7 +205,7 @@ def test_versions_show_only_jobs_that_have_not_ended(bench: Bench) -> None:
     assert set(bench.jobs.versions()) == {"j1"}
 
 
-def test_a_wish_moves_the_version_that_etags_show(bench: Bench) -> None:
+def test_request_changes_the_etag(bench: Bench) -> None:
     bench.submit()
     before = bench.queries.etag("j1")
     bench.wishes.scale("j1", 2, at(1))
@@ -215,7 +213,7 @@ def test_a_wish_moves_the_version_that_etags_show(bench: Bench) -> None:
     assert bench.queries.job("j1")["etag"] == bench.queries.etag("j1")
 
 
-def test_each_wish_for_a_checkpoint_is_another_one_while_steps_are_made_again(bench: Bench) -> None:
+def test_checkpoint_requests_are_distinct_during_a_replay(bench: Bench) -> None:
     before = launched(bench)
     bench.commit(before, replace(before.snapshot.job, phase=Phase.RUNNING, step=70, replaying_from=40))
     for wanted in (70, 71, 72):
@@ -236,7 +234,7 @@ def test_cancel_is_stored_once_and_refused_after_another_end(bench: Bench) -> No
         bench.wishes.scale("j1", 2, at(3))
 
 
-def test_a_rank_is_asked_to_leave_by_its_number_and_known_by_its_host(bench: Bench) -> None:
+def test_eviction_by_rank_number_is_stored_by_host(bench: Bench) -> None:
     launched(bench)
     bench.jobs.show_ranks("j1", [RankRow(7, 0, 1, 0, 2, "a", 7, "training")])
     before = bench.queries.etag("j1")
@@ -266,7 +264,7 @@ def points(*steps: int, value: float = 1.0, generation: int = 1) -> list[Record]
 
 
 def test_gaps_in_metrics(bench: Bench) -> None:
-    """All ranks report each point; it is stored once, and a repeat says nothing new."""
+    """All ranks report each point. It is stored once, and a duplicate causes no event."""
     launched(bench)
     assert bench.bulk.take("j1", 1, 3, points(1, 2, 3), NOW) == []
     assert bench.bulk.take("j1", 2, 3, points(1, 2, 3), NOW) == []
@@ -279,8 +277,8 @@ def plainly(values: dict[int, float], low: int, high: int) -> tuple[int, float, 
     return len(part), min(part), max(part), sum(part) / len(part)
 
 
-def test_a_chart_of_many_points_says_what_they_come_to(bench: Bench) -> None:
-    """Whole blocks are read for most of it; both ends are exact."""
+def test_many_points_are_aggregated(bench: Bench) -> None:
+    """Most of the range comes from block aggregates, and both ends come from raw points."""
     launched(bench)
     values = {step: float(step * 7919 % 1000) for step in range(1, 4100) if step % 900}
     records = [Record("metric", 1, step, "loss", value) for step, value in values.items()]
@@ -302,7 +300,7 @@ def check_downsampling(bench, values, after, until, buckets):
         assert (row["count"], row["min"], row["max"], row["mean"]) == pytest.approx(expected)
 
 
-def test_a_curve_without_values_has_a_chart_without_values(bench: Bench) -> None:
+def test_nan_metric_has_empty_aggregates(bench: Bench) -> None:
     launched(bench)
     bench.bulk.take("j1", 1, 2, [Record("metric", 1, step, "loss", float("nan")) for step in (1, 2)], NOW)
     (row,) = bench.queries.metrics("j1", Series("loss", buckets=1))
@@ -331,8 +329,8 @@ def test_nan_equals_nan(bench: Bench) -> None:
     assert bench.bulk.take("j1", 2, 1, nan, NOW) == []
 
 
-def test_numbers_beyond_every_database_hold_up_no_job(bench: Bench) -> None:
-    """PostgreSQL knows no NaN in JSON, and refuses a sum that overflows."""
+def test_extreme_values_do_not_block_a_job(bench: Bench) -> None:
+    """PostgreSQL rejects NaN in JSON, and sums that overflow."""
     before = launched(bench)
     result = {"evaluation": {"perplexity": float("inf"), "accuracy": 0.5}, "steps": [1, float("nan")]}
     after = bench.commit(before, replace(before.snapshot.job, result=result), generation(), before.snapshot.hosts)
@@ -341,7 +339,7 @@ def test_numbers_beyond_every_database_hold_up_no_job(bench: Bench) -> None:
     assert bench.bulk.take("j1", 2, 9, points(*range(1, 10), value=1.7e308), NOW) == []
 
 
-def test_times_are_ours_wherever_the_database_is(bench: Bench) -> None:
+def test_timestamps_are_utc_in_any_database_time_zone(bench: Bench) -> None:
     bench.submit()
     if bench.engine.dialect.name == "postgresql":
         with writing(bench.engine) as connection:
@@ -351,14 +349,14 @@ def test_times_are_ours_wherever_the_database_is(bench: Bench) -> None:
     assert str(bench.queries.job("j1")["created"]) == str(NOW)
 
 
-def test_the_queue_is_as_long_as_its_first_job_has_waited(bench: Bench) -> None:
-    """Its row changes with every word about the room there is."""
+def test_queueing_time_is_that_of_the_oldest_waiting_job(bench: Bench) -> None:
+    """The job's row changes with every update of the free capacity."""
     before = bench.submit()
     bench.commit(before, replace(before.snapshot.job, reason="needs 2; free: 1"))
     assert bench.queries.summary(at(7200)).queue == 7200
 
 
-def test_an_epoch_fed_otherwise_is_a_divergence(bench: Bench) -> None:
+def test_different_epoch_ledger_is_a_divergence(bench: Bench) -> None:
     launched(bench)
     assert bench.bulk.take("j1", 1, 1, [Record("epoch", 1, 4, "aa", 0.0)], NOW) == []
     assert bench.bulk.take("j1", 2, 1, [Record("epoch", 1, 4, "aa", 0.0)], NOW) == []
@@ -386,7 +384,7 @@ def texts(bench: Bench, rank: int | None = None, number: int | None = None, **wa
     return [row["text"] for row in bench.queries.lines("j1", Wanted(**wanted), rank, number)]
 
 
-def test_a_line_taken_twice_is_kept_once(bench: Bench) -> None:
+def test_redelivered_log_line_is_stored_once(bench: Bench) -> None:
     """A crash between the two databases repeats what was not acknowledged."""
     launched(bench)
     bench.bulk.take("j1", 1, 2, written("one", "two"), NOW)
@@ -408,7 +406,7 @@ def test_lines_are_found_by_text_rank_and_generation(bench: Bench) -> None:
     assert [row["rank"] for row in bench.queries.lines("j1", Wanted(), None, None)] == [0, 0, 1, 1]
 
 
-def test_old_lines_go_and_so_do_too_many(bench: Bench) -> None:
+def test_log_retention_by_age_and_count(bench: Bench) -> None:
     launched(bench)
     bench.bulk.take("j1", 1, 6, written(*"abcdef"), NOW)
     assert bench.bulk.drop_lines(at(2), 100) == 2
@@ -471,7 +469,7 @@ def test_a_crash_within_a_transaction_leaves_nothing(bench: Bench) -> None:
         assert connection.execute(sa.select(t.bundles)).all() == []
 
 
-def test_a_node_that_cost_three_jobs_a_rank_is_found_until_somebody_opens_it_again(bench: Bench) -> None:
+def test_failing_node_is_reported_until_it_is_uncordoned(bench: Bench) -> None:
     cordons = CordonStore(bench.engine)
     bench.jobs.show_nodes([Node("a", "node-a", {"CPU": 2}), Node("b", "node-b", {"CPU": 2})], NOW)
     for name in "xyz":

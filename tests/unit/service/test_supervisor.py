@@ -16,7 +16,7 @@ from tests.service_fixture import has_ended
 
 
 @pytest.mark.parametrize(("address", "wanted"), [("127.0.0.1:1", []), ("head:6379", ["1000", "2000", "3"])])
-def test_nodes_are_given_up_quickly_between_machines_and_with_patience_on_one(
+def test_health_checks_are_strict_across_machines_and_lenient_on_one(
     tmp_path: Path, address: str, wanted: list[str]
 ) -> None:
     environment = service_environment(Settings(home=tmp_path, ray_address=address))
@@ -24,9 +24,7 @@ def test_nodes_are_given_up_quickly_between_machines_and_with_patience_on_one(
     assert [environment[name] for name in names if name in environment] == wanted
 
 
-def test_a_shell_that_speaks_of_another_ray_is_not_believed_but_its_limits_are(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_inherited_ray_address_is_ignored_but_limits_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (*((name, "theirs") for name in FOREIGN), ("RAY_min_memory_free_bytes", "7")):
         monkeypatch.setenv(name, value)
     environment = service_environment(Settings(home=tmp_path, ray_address="127.0.0.1:1"))
@@ -34,12 +32,12 @@ def test_a_shell_that_speaks_of_another_ray_is_not_believed_but_its_limits_are(
     assert environment["RAY_min_memory_free_bytes"] == "7"
 
 
-def test_a_service_that_cannot_be_started_is_tried_again_and_takes_nothing_down(tmp_path: Path) -> None:
+def test_component_that_fails_to_start_is_retried_in_isolation(tmp_path: Path) -> None:
     supervisor = Supervisor(Settings(home=tmp_path), ("tracker",))
     service = Service("tracker", [str(tmp_path / "not-there")])
-    supervisor._tend(service)
+    supervisor._supervise(service)
     assert service.popen is None
-    supervisor._tend(service)
+    supervisor._supervise(service)
     assert service.not_before > service.started, "after a while"
 
 
@@ -50,16 +48,16 @@ if os.fork() == 0:
 """
 
 
-def test_what_a_service_leaves_behind_goes_though_it_lost_the_mark(tmp_path: Path) -> None:
-    """As Ray's agents do, whose raylet was killed."""
+def test_orphans_are_killed_without_their_marker(tmp_path: Path) -> None:
+    """Ray's agents lose their marker and outlive a killed raylet."""
     supervisor = Supervisor(Settings(home=tmp_path), ("tracker",))
     service = Service("tracker", [sys.executable, "-c", LEAVES])
-    supervisor._tend(service)
+    supervisor._supervise(service)
     assert service.popen is not None
     leader = service.popen.pid
     (child,) = eventually(lambda: [each for each in session(leader) if each.pid != leader])
     eventually(lambda: has_ended(psutil.Process(leader)))
-    supervisor._tend(service)
+    supervisor._supervise(service)
     eventually(lambda: has_ended(child))
 
 

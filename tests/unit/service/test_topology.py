@@ -17,34 +17,34 @@ def between(nodes: list[int], link: Link | None = SLOW) -> Topology:
     return Topology(nodes, 1e10, link)
 
 
-def test_neighbours_share_a_node_and_all_do_while_no_way_is_known() -> None:
+def test_adjacent_ranks_share_a_node_and_all_do_without_a_link() -> None:
     assert list(build_topology(KNOWN, 5, 2).nodes) == [0, 0, 0, 1, 1]
     assert list(build_topology(KNOWN, 2, 3).nodes) == [0, 1]
     assert list(build_topology(survey(), 5, 2).nodes) == [0] * 5
 
 
-def test_ranks_that_share_cells_wait_for_the_link_only_where_it_lies_between_them() -> None:
+def test_tensor_parallelism_uses_the_link_only_across_nodes() -> None:
     assert between([0, 0, 1, 1]).adding(2, MB) == between([0, 0], None).adding(2, MB)
     assert between([0, 1]).adding(2, MB) == pytest.approx(0.001 + MB / 1e8)
     assert between([0, 0, 1, 1]).adding(4, MB) == pytest.approx(0.001 + 4 * MB / 1e8), "two of them to two others"
     assert between([0, 0, 0, 1]).adding(2, MB) == between([0, 1]).adding(2, MB), "the slowest row counts"
 
 
-def test_a_stage_gives_over_the_link_only_to_the_stage_behind_it() -> None:
+def test_stage_uses_the_link_only_to_the_next_stage() -> None:
     near, far = MB / 1e10, 0.001 + MB / 1e8
     assert between([0, 0, 1, 1]).hops(1, 4, MB) == pytest.approx([near, far, near, far])
     assert between([0, 0, 1, 1]).hops(1, 2, MB) == pytest.approx([near, near]), "each copy has a node"
     assert between([0, 0, 1, 1]).hops(2, 2, MB) == pytest.approx([far + MB / 1e8] * 2), "two ranks at once"
 
 
-def test_gradients_leave_a_node_once_for_each_of_its_ranks() -> None:
+def test_gradients_cross_the_link_once_per_rank() -> None:
     assert between([0, 0]).exchange(1, MB) == pytest.approx(MB / 1e10)
     assert between([0, 1]).exchange(1, MB) == pytest.approx(2 * 0.001 + MB / 1e8), "half of them there, the sums back"
     assert between([0, 0, 1, 1]).exchange(1, MB) == pytest.approx(2 * 0.001 + 2 * MB / 1e8)
     assert between([0, 1, 0, 1]).exchange(2, MB) == pytest.approx(2 * MB / 2 / 1e10), "those that add share a node"
 
 
-def test_compressed_gradients_take_half_as_long_between_nodes_and_activations_from_stage_to_stage() -> None:
+def test_compression_halves_the_inter_node_transfer_time() -> None:
     packed = Topology([0, 1], 1e10, SLOW, has_half_gradients=True)
     assert packed.exchange(1, MB) == pytest.approx(2 * 0.001 + MB / 2 / 1e8)
     assert packed.adding(2, MB) == between([0, 1]).adding(2, MB), "what neighbours add is no gradient of a weight"
@@ -60,7 +60,7 @@ def fastest(of: Survey, nodes: int) -> Choice:
     return choices(of, 4, nodes=nodes)[0]
 
 
-def test_a_slow_way_between_nodes_speaks_for_layouts_that_hardly_use_it() -> None:
+def test_slow_link_favors_layouts_with_little_inter_node_traffic() -> None:
     one, two = (by_layout(choices(KNOWN, 4, nodes=nodes)) for nodes in (1, 2))
     assert one == by_layout(choices(survey(sums=32), 4, nodes=2)), "a way that nobody has measured takes no time"
     assert two[2, 1, "1f1b", 1].seconds > one[2, 1, "1f1b", 1].seconds, "gradients go between nodes"

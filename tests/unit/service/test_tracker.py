@@ -23,7 +23,7 @@ from workers.wire.reports import Record
 
 @dataclass
 class Kept:
-    """Curves that only remember; `broken`: they take nothing."""
+    """An in-memory metric writer, which fails every write if `broken`."""
 
     points: list[tuple[str, int]] = field(default_factory=list)
     is_over: bool = False
@@ -74,7 +74,7 @@ def bench(tmp_path: Path, database: str | None) -> Iterator[Bench]:
     made.close()
 
 
-def test_points_are_copied_while_they_come(bench: Bench) -> None:
+def test_points_are_exported_during_training(bench: Bench) -> None:
     bench.report(1, 2, 3)
     bench.tracker.turn()
     assert bench.begun[0].points == [("loss", 1), ("loss", 2)], "the newest step may not be complete"
@@ -90,8 +90,8 @@ def test_points_are_copied_while_they_come(bench: Bench) -> None:
     assert len(bench.begun) == 1, "it is done"
 
 
-def test_points_that_come_late_are_not_missed(bench: Bench) -> None:
-    """A checkpoint brings those of a rank that was lost, below steps that are copied."""
+def test_late_points_are_exported(bench: Bench) -> None:
+    """A checkpoint supplies a lost rank's points for steps that were already exported."""
     bench.report(1, 2, 5, 6)
     bench.tracker.turn()
     bench.report(3, 4)
@@ -102,7 +102,7 @@ def test_points_that_come_late_are_not_missed(bench: Bench) -> None:
     assert bench.begun[-1].is_over
 
 
-def test_what_keeps_curves_away_is_told_once_and_tried_again(bench: Bench) -> None:
+def test_export_failure_is_reported_once_and_retried(bench: Bench) -> None:
     bench.broken = "no route"
     bench.report(1, 2)
     for _ in range(3):
@@ -117,7 +117,7 @@ def test_what_keeps_curves_away_is_told_once_and_tried_again(bench: Bench) -> No
     assert bench.begun[-1].points == [("loss", 1), ("loss", 2)]
 
 
-def test_a_tracker_that_starts_anew_copies_all_again(bench: Bench) -> None:
+def test_restarted_tracker_exports_everything_again(bench: Bench) -> None:
     bench.report(1, 2, 3)
     bench.tracker.turn()
     bench.tracker.copies.clear()

@@ -8,7 +8,7 @@ from tests.builders import NOW, at
 ROUND, LONG = timedelta(seconds=0.01), timedelta(seconds=99)
 
 
-def test_a_job_is_due_once_now_and_again_at_its_moment() -> None:
+def test_job_is_due_immediately_and_at_its_timer() -> None:
     queue = WorkQueue()
     queue.add_now("a")
     queue.add_at("a", at(5), None)
@@ -17,15 +17,15 @@ def test_a_job_is_due_once_now_and_again_at_its_moment() -> None:
     assert queue.wait(at(2), ROUND, LONG) == timedelta(seconds=3)
 
 
-def test_who_waited_longest_for_its_round_comes_first() -> None:
+def test_longest_waiting_resync_comes_first() -> None:
     queue = WorkQueue()
     for job, seconds in (("a", 3), ("b", 1), ("c", 9)):
         queue.add_at(job, None, at(seconds))
-    assert queue.due_rounds(at(4)) == ["b", "a"]
+    assert queue.due_resyncs(at(4)) == ["b", "a"]
     assert queue.wait(at(4), ROUND, LONG) == ROUND, "news shall come in between"
 
 
-def test_a_job_whose_visits_fail_rests_ever_longer_and_says_why_once() -> None:
+def test_failing_job_backs_off_exponentially_and_reports_once() -> None:
     queue = WorkQueue()
     assert [queue.back_off("a", "full disk", NOW), queue.back_off("a", "full disk", at(1))] == [True, False]
     assert [queue.rests("a", at(seconds)) for seconds in (2.9, 3)] == [True, False]
@@ -33,7 +33,7 @@ def test_a_job_whose_visits_fail_rests_ever_longer_and_says_why_once() -> None:
     assert queue.back_off("a", "full disk", at(9))
 
 
-def test_a_clock_that_was_set_back_leaves_nobody_waiting() -> None:
+def test_backward_clock_jump_requeues_all_jobs() -> None:
     queue = WorkQueue()
     queue.add_at("a", at(3600), None)
     queue.back_off("b", "why", at(3600))

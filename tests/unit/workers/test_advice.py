@@ -12,17 +12,17 @@ WHOLE = Given(("float32", "int32"), 8, 8)
 
 
 def advice(error: Exception, *files: str) -> str:
-    """What is said of an error in build, when these files came with the program."""
+    """Return the hint for an error in `build`, given the files in the bundle."""
     return of_build(error, lambda name: name if name in files else "")
 
 
-def test_a_program_that_starts_a_communication_is_told_to_leave_that_out() -> None:
+def test_communication_init_gets_a_hint() -> None:
     error = ProgramError("program:build raised RuntimeError: Maybe you call init() without using 'mpirun'")
     assert has_code(advice(error), "advice_init")
 
 
 @pytest.mark.parametrize("text", ["program:build raised ProgramError: asset 'x' is not a file", "KeyError: 'metrics'"])
-def test_what_says_itself_is_left_alone(text: str) -> None:
+def test_self_explanatory_error_gets_no_hint(text: str) -> None:
     assert advice(ProgramError(text)) == ""
     assert of_graph(ValueError(text), WHOLE) == ""
 
@@ -37,12 +37,12 @@ def test_what_says_itself_is_left_alone(text: str) -> None:
         ValueError("The following patterns did not match any files: ['data/train.npz']."),
     ],
 )
-def test_a_file_that_came_with_the_program_is_found_by_its_asset(error: Exception) -> None:
+def test_bundled_file_gets_an_asset_hint(error: Exception) -> None:
     assert has_code(advice(error, "data/train.npz"), "advice_asset", call=r"ctx.asset\('data/train.npz'\)")
     assert advice(error) == "", "it is nowhere"
 
 
-def test_a_space_in_a_path_hides_nothing() -> None:
+def test_hint_works_with_a_space_in_the_path() -> None:
     error = ValueError("For 'load_checkpoint', the checkpoint file: my data/train.npz does not exist, please check")
     assert has_code(advice(error, "my data/train.npz"), "advice_asset", call=r"ctx.asset\('my data/train.npz'\)")
     text = "Unsupported exception\n# 5 In file /home/a b/workers/program.py:143, 8~29\n  if name"
@@ -61,23 +61,23 @@ def test_a_space_in_a_path_hides_nothing() -> None:
         ({"epochs": 1}, Reason.of("advice_takes", form="Program", what="epochs.", names="network,")),
     ],
 )
-def test_an_argument_that_a_program_has_not_is_told_with_those_it_has(given: dict[str, int], said: str) -> None:
+def test_unknown_program_argument_lists_the_valid_ones(given: dict[str, int], said: str) -> None:
     with pytest.raises(TypeError) as raised:
         Program(**given)  # type: ignore[arg-type]
     assert said in advice(raised.value)
 
 
-def test_a_path_where_mindspore_wants_a_text_is_told() -> None:
+def test_path_passed_instead_of_a_string_gets_a_hint() -> None:
     error = TypeError("Argument dataset_dir is not of type [<class 'str'>], but got <class 'pathlib.PosixPath'>.")
     assert "str(path)" in advice(error)
 
 
-def test_what_a_graph_says_of_a_loss_is_found_among_mindspores_words() -> None:
+def test_loss_error_is_extracted_from_the_mindspore_message() -> None:
     text = "'Muster[refused_dict who_loss f ]'\n\n------\n- C++ Call Stack"
     assert of_graph(TypeError(text), WHOLE) == Reason.of("refused_dict", who=Reason.of("who_loss", name="f"))
 
 
-def test_a_column_is_blamed_for_errors_of_types_alone() -> None:
+def test_column_hint_is_given_only_for_type_errors() -> None:
     given = Given(("int32", "float64"), 8, 8)
     assert "column 1 (0-based) of the batch is float64" in of_graph(TypeError("the input type must be same"), given)
     assert of_graph(ValueError("shapes {2, 8} and {3, 8} do not match"), given) == ""

@@ -17,7 +17,7 @@ def asset(tmp_path: Path) -> Asset:
     return Context(1, {}, tmp_path).asset("data")
 
 
-def test_a_program_uses_it_as_a_path(asset: Asset, tmp_path: Path) -> None:
+def test_asset_works_as_a_path(asset: Asset, tmp_path: Path) -> None:
     points = asset / "points.csv"
     with points.open() as file:
         assert file.read() == points.read_text() == "1,2"
@@ -28,11 +28,11 @@ def test_a_program_uses_it_as_a_path(asset: Asset, tmp_path: Path) -> None:
     assert list(asset.iterdir()) == [points]
 
 
-def test_libraries_that_want_a_text_get_one(asset: Asset, tmp_path: Path) -> None:
+def test_asset_works_as_a_string(asset: Asset, tmp_path: Path) -> None:
     for given in (asset / "points.csv", copy.deepcopy(asset / "points.csv")):  # MindSpore copies its datasets
         assert isinstance(given, str)
         assert "".join(["", given]) == f"{tmp_path}/data/points.csv"
 
 
-def test_another_process_gets_a_plain_path(asset: Asset) -> None:
+def test_asset_pickles_as_a_plain_path(asset: Asset) -> None:
     assert type(pickle.loads(pickle.dumps(asset))) is type(Path())

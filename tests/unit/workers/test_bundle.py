@@ -35,7 +35,7 @@ def archive(*members: tuple[str, str], mode: int = stat.S_IFREG | 0o644, method:
 
 
 def changed(data: bytes, at: bytes, offset: int, value: bytes) -> bytes:
-    """Overwrite bytes at an offset behind every place where a signature stands."""
+    """Overwrite bytes at an offset from every occurrence of a signature."""
     made, place = bytearray(data), data.find(at)
     while place >= 0:
         made[place + offset : place + offset + len(value)] = value
@@ -71,7 +71,7 @@ def test_a_bundle_is_unpacked_whole_and_verified(tmp_path: Path, storage: Folder
         bundle.unpack(storage, "1" * 64, tmp_path / "out3")
 
 
-def test_what_can_be_executed_still_can_be_when_it_is_unpacked(tmp_path: Path, storage: FolderStorage) -> None:
+def test_executable_bit_survives_unpacking(tmp_path: Path, storage: FolderStorage) -> None:
     (tmp_path / "code").mkdir()
     for name, mode in (("tool.sh", 0o755), ("train.py", 0o644)):
         (tmp_path / "code" / name).write_text("#!/bin/sh\n")
@@ -82,7 +82,7 @@ def test_what_can_be_executed_still_can_be_when_it_is_unpacked(tmp_path: Path, s
     assert [os.access(made / name, os.X_OK) for name in ("tool.sh", "train.py")] == [True, False]
 
 
-def test_a_kill_while_unpacking_leaves_no_half_program(
+def test_kill_during_unpacking_leaves_no_partial_folder(
     tmp_path: Path, storage: FolderStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     digest, data = packing.pack(code(tmp_path))
@@ -101,7 +101,7 @@ def test_a_kill_while_unpacking_leaves_no_half_program(
     assert len(list(bundle.unpack(storage, digest, tmp_path / "out").iterdir())) == 2
 
 
-def test_two_who_unpack_at_once_share_one_folder(
+def test_concurrent_unpacking_shares_one_folder(
     tmp_path: Path, storage: FolderStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     digest, data = packing.pack(code(tmp_path))
@@ -118,7 +118,7 @@ def test_two_who_unpack_at_once_share_one_folder(
     assert {path.name for path in tmp_path.iterdir()} == {"code", "s", "out"}
 
 
-def test_what_cannot_be_in_a_bundle_is_refused_by_name(tmp_path: Path) -> None:
+def test_unsupported_files_are_refused_by_name(tmp_path: Path) -> None:
     folder = code(tmp_path)
     (folder / "secret").symlink_to("/etc/passwd")
     with pytest.raises(BundleError, match="secret is a link"):
@@ -143,13 +143,13 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path, monkeypatch: pytest
     def refuse(path: Path) -> bytes:
         raise PermissionError(13, "Permission denied", str(path))
 
-    monkeypatch.setattr(Path, "read_bytes", refuse)  # root, who often runs tests, may read everything
+    monkeypatch.setattr(Path, "read_bytes", refuse)  # tests often run as root, which can read any file
     with pytest.raises(BundleError, match=r"other\.py cannot be read: Permission denied"):
         packing.pack(folder)
 
 
 @pytest.mark.parametrize("name", ["../x.py", "/etc/x.py", "a/../../x.py", "a\\..\\x.py", "."])
-def test_a_bundle_that_leaves_its_folder_is_refused(name: str) -> None:
+def test_path_traversal_is_refused(name: str) -> None:
     with pytest.raises(BundleError, match="leaves the bundle's folder"):
         bundle.files(archive((name, "x")))
 
@@ -175,12 +175,12 @@ def test_a_bundle_that_leaves_its_folder_is_refused(name: str) -> None:
         (changed(archive(("词.py", "x")), "词".encode(), 0, b"\xff"), "not a readable zip"),
     ],
 )
-def test_an_archive_that_is_not_plain_files_is_refused_with_its_reason(data: bytes, words: str) -> None:
+def test_archive_with_special_files_is_refused(data: bytes, words: str) -> None:
     with pytest.raises(BundleError, match=words):
         bundle.files(data)
 
 
-def test_whatever_is_broken_in_an_archive_is_a_refusal_and_no_accident(tmp_path: Path) -> None:
+def test_corrupt_archive_is_refused_without_a_crash(tmp_path: Path) -> None:
     whole, random_ = packing.pack(code(tmp_path))[1], random.Random(7)
     refused = 0
     for _ in range(3000):
@@ -235,6 +235,6 @@ def test_a_function_may_be_bound_in_any_way(source: str) -> None:
         ("#" * (1 << 20) + "\n", "at most 1048576"),
     ],
 )
-def test_a_module_that_cannot_be_the_program_is_refused_with_its_place(source: str, words: str) -> None:
+def test_invalid_entry_module_is_refused_with_its_location(source: str, words: str) -> None:
     with pytest.raises(BundleError, match=words):
         bundle.check_program(archive(("p.py", source)), "p:build")

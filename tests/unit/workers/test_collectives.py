@@ -55,7 +55,7 @@ def members(
     layout: Layout = Layout(),  # noqa: B008 - it never changes
     is_grid: bool = False,
 ) -> Iterator[list[Rank]]:
-    """Ranks on so many nodes by their addresses; the first `near` of them let their memory be read."""
+    """Create ranks on the given number of nodes. The first `near` ranks enable shared memory."""
     listeners = [
         listen(hosts.format(1 + rank % nodes), SharedMemory() if rank < near else None) for rank in range(count)
     ]
@@ -72,7 +72,7 @@ def members(
 
 
 def together(ranks: list[Rank], act: Callable[[Rank, HostGroup], Any]) -> list[Any]:
-    """Form the group with a thread a member and run `act` in each; exceptions are results."""
+    """Form the group with one thread per member and run `act` in each. Exceptions are returned as results."""
     results: dict[int, Any] = {}
 
     def one(rank: Rank) -> None:
@@ -94,7 +94,7 @@ def together(ranks: list[Rank], act: Callable[[Rank, HostGroup], Any]) -> list[A
     return [results[rank.rank] for rank in ranks]
 
 
-def test_ranks_speak_ipv6_too() -> None:
+def test_ranks_connect_over_ipv6() -> None:
     def swap(rank: Rank, group: HostGroup) -> bytes:
         peer = 1 - rank.rank
         return group.exchange({peer: Outgoing(b"from %d" % rank.rank)}, {peer: ()})[peer].header
@@ -125,7 +125,7 @@ def sums_of(shards: int, begin: int, end: int) -> dict[Subtree, Floats]:
 
 
 def reduce_with(count: int, occupied: int, *, near: int = 0, nodes: int = 1, is_grid: bool = False) -> bytes:
-    """Reduce over so many ranks, twice; all must hold the same bytes."""
+    """Run two all-reduces, and check that all ranks hold the same bytes."""
 
     def act(rank: Rank, group: HostGroup) -> bytes:
         ranges = tuple((member.begin, member.end) for member in rank.plan.members)
@@ -135,7 +135,7 @@ def reduce_with(count: int, occupied: int, *, near: int = 0, nodes: int = 1, is_
         zeros = aligned_zeros if group.memory is None else group.memory.floats
         place, result = find_groups(rank.plan, rank.rank), LAYOUT.empty()
         tree = create_all_reduce(rank.plan, group, place, LAYOUT, zeros)
-        for _ in range(2):  # that a peer reads one's memory is known from its first message on
+        for _ in range(2):  # a peer's first message shows whether it uses shared memory
             mine = {}
             for node, flat in sums_of(occupied, begin, end).items():
                 mine[node] = LAYOUT.empty(zeros)
@@ -143,7 +143,7 @@ def reduce_with(count: int, occupied: int, *, near: int = 0, nodes: int = 1, is_
             totals = tree.collect(header, occupied, mine)
             assert totals.weight == 2.0 * occupied
             tree.finish(totals, result)
-        tree.gather_headers(header)  # all have read what was lent
+        tree.gather_headers(header)  # all peers have read the shared buffers
         return result.tobytes()
 
     with members(count, near=near, nodes=nodes, is_grid=is_grid) as ranks:
@@ -155,19 +155,19 @@ def reduce_with(count: int, occupied: int, *, near: int = 0, nodes: int = 1, is_
 
 
 @pytest.mark.parametrize("occupied", [1, 3, 5])
-def test_the_bits_do_not_depend_on_the_number_of_ranks(occupied: int) -> None:
+def test_sum_is_independent_of_the_rank_count(occupied: int) -> None:
     assert len({reduce_with(count, occupied) for count in (1, 2, 3, 4, 5)}) == 1
 
 
 @pytest.mark.parametrize("occupied", [1, 3, 5])
-def test_the_bits_do_not_depend_on_the_road(occupied: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sum_is_independent_of_the_transport(occupied: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.collectives.exchange.MIN_SHARED_BYTES", 1)
     assert {reduce_with(count, occupied, near=5) for count in (1, 2, 3, 4, 5)} == {reduce_with(2, occupied)}
 
 
 @pytest.mark.parametrize("near", [0, 2, 4])
-def test_the_bits_do_not_depend_on_the_pieces_that_travel(near: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Between nodes one piece is added while others are on their way; some ranks may read each other's memory."""
+def test_sum_is_independent_of_the_chunk_size(near: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Between nodes, summation overlaps the transfer of later chunks. Some ranks may also share memory."""
     whole = reduce_with(2, SHARDS)
     monkeypatch.setattr("workers.collectives.exchange.MIN_SHARED_BYTES", 1)
     for piece in (1 << 18, 16, 5):
@@ -176,14 +176,14 @@ def test_the_bits_do_not_depend_on_the_pieces_that_travel(near: int, monkeypatch
 
 
 @pytest.mark.parametrize("near", [0, 7])
-def test_the_bits_do_not_depend_on_who_is_connected_with_whom(near: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sum_is_independent_of_the_topology(near: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.collectives.exchange.MIN_SHARED_BYTES", 1)
     for occupied in (1, 5, SHARDS):
         found = {reduce_with(count, occupied, near=near, is_grid=True) for count in (1, 2, 3, 4, 5, 7, 9)}
         assert found == {reduce_with(2, occupied)}
 
 
-def test_peer_death_hangs_the_group() -> None:
+def test_peer_death_is_detected_immediately() -> None:
     """A peer that leaves is noticed at once."""
 
     def act(rank: Rank, group: HostGroup) -> float:
@@ -202,7 +202,7 @@ def test_peer_death_hangs_the_group() -> None:
     assert all(isinstance(wait, float) and wait < 1.0 for wait in waits), waits
 
 
-def test_an_abort_ends_an_exchange_that_waits() -> None:
+def test_abort_interrupts_a_waiting_exchange() -> None:
     def act(rank: Rank, group: HostGroup) -> str:
         if rank.rank == 1:
             time.sleep(0.5)
@@ -223,7 +223,7 @@ def look(group: HostGroup) -> bool:
     return False
 
 
-def test_a_look_between_shards_sees_a_closed_end_behind_what_was_sent() -> None:
+def test_poll_between_micro_batches_detects_a_close_behind_pending_data() -> None:
     def act(rank: Rank, group: HostGroup) -> str:
         if rank.rank == 1:
             group.poll()
@@ -238,7 +238,7 @@ def test_a_look_between_shards_sees_a_closed_end_behind_what_was_sent() -> None:
         assert together(ranks, act) == ["seen", "left"]
 
 
-def test_a_dead_member_ends_a_formation_at_once() -> None:
+def test_dead_member_ends_the_rendezvous_immediately() -> None:
     with members(3) as ranks:
         ranks[0].listener.socket.close()
         began = time.monotonic()
@@ -247,7 +247,7 @@ def test_a_dead_member_ends_a_formation_at_once() -> None:
     assert time.monotonic() - began < LIMIT.total_seconds() / 2
 
 
-def test_a_bell_ends_a_formation_that_a_stopped_member_holds_up() -> None:
+def test_wakeup_interrupts_a_rendezvous_blocked_by_a_stopped_member() -> None:
     """The listener of a stopped process takes connections and never answers."""
     with members(3) as ranks:
         abort_signal = AbortSignal()
@@ -256,7 +256,7 @@ def test_a_bell_ends_a_formation_that_a_stopped_member_holds_up() -> None:
             form_group(ranks[2].plan, 2, ranks[2].listener, LIMIT, abort_signal)
 
 
-def test_a_member_that_gives_up_ends_the_formation_of_the_others() -> None:
+def test_aborting_member_ends_the_rendezvous_of_the_others() -> None:
     with members(3) as ranks:
         abort_signal = AbortSignal()
         threading.Timer(0.5, abort_signal.set, args=("a newer plan",)).start()
@@ -281,8 +281,8 @@ def test_a_member_that_gives_up_ends_the_formation_of_the_others() -> None:
 
 @pytest.mark.parametrize("change", [{"secret": "cd" * 32}, {"generation": 2}, {"job": "other"}])
 @pytest.mark.slow
-def test_a_stranger_is_not_let_in(change: dict[str, Any]) -> None:
-    """Another secret, generation or job: no group is formed, and nothing is exchanged."""
+def test_unauthenticated_peer_is_rejected(change: dict[str, Any]) -> None:
+    """A peer with a different secret, generation or job forms no group and exchanges no data."""
     with members(2) as ranks:
         ranks[1].plan = msgspec.structs.replace(ranks[1].plan, **change)
         waits = timedelta(seconds=1)
@@ -301,7 +301,7 @@ def test_a_stranger_is_not_let_in(change: dict[str, Any]) -> None:
         assert results == ["refused", "refused"]
 
 
-def test_noise_at_the_door_does_not_disturb_a_formation() -> None:
+def test_garbage_connections_do_not_disturb_the_rendezvous() -> None:
     with members(2) as ranks:
         host, _, port = ranks[0].listener.address.partition(":")
         with socket.create_connection((host, int(port))) as noise:
@@ -309,7 +309,7 @@ def test_noise_at_the_door_does_not_disturb_a_formation() -> None:
             assert together(ranks, lambda rank, group: group.size) == [2, 2]
 
 
-def test_sizes_that_were_not_agreed_are_refused() -> None:
+def test_mismatched_sizes_are_refused() -> None:
     def act(rank: Rank, group: HostGroup) -> str:
         other = 1 - rank.rank
         buffer = bytearray(8 if rank.rank == 0 else 4)
@@ -317,7 +317,7 @@ def test_sizes_that_were_not_agreed_are_refused() -> None:
             group.exchange({other: Outgoing(b"h", [memoryview(b"12345678")])}, {other: [memoryview(buffer)]})
         except PeerLost:
             return "refused"
-        # The one whose sizes fitted learns from the other's closed connection.
+        # The rank with the correct sizes sees the other's connection close.
         with pytest.raises(PeerLost):
             group.exchange({other: Outgoing(b"h")}, {other: ()})
         return "refused"

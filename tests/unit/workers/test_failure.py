@@ -5,7 +5,7 @@ from workers.wire.protocol import decode, encode
 from workers.wire.reports import Failure
 
 
-def test_a_name_that_is_no_utf_8_is_told() -> None:
-    """As of files that were packed on a Chinese Windows."""
+def test_non_utf8_name_is_reported() -> None:
+    """Such names occur in archives created on Chinese Windows."""
     failure = failure_of("user", "no such file: '\udcb2\udce2.csv'", "Traceback '\udcb2'", 3)
     assert decode(Failure, encode(failure)).summary == r"no such file: '\udcb2\udce2.csv'"

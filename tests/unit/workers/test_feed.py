@@ -19,7 +19,7 @@ from workers.program import Context, Program
 
 X, Y = np.arange(40, dtype=np.float32).reshape(10, 4), np.arange(10, dtype=np.int32)
 LOSS = max
-"""Any function: that there is one is what counts."""
+"""A placeholder, because only the presence of a loss matters."""
 
 
 def feed(dataset: Any, **parts: Any) -> Feed:
@@ -44,7 +44,7 @@ class Array:
         return self.values[index]
 
 
-def test_columns_side_by_side_are_taken_whatever_holds_them() -> None:
+def test_columns_are_accepted_in_any_container() -> None:
     import pandas as pd
 
     table = pd.DataFrame(X.astype(np.float64), columns=list("abcd"))
@@ -72,7 +72,7 @@ def test_arrays_in_a_tuple_are_columns_however_few_samples_they_have() -> None:
 
 
 def test_jobs_of_older_releases_find_the_same_data() -> None:
-    """What they keep is a digest of these, with the tuple around a numpy array's row."""
+    """Older jobs store a digest of these values, in which a NumPy row is wrapped in a tuple."""
     assert [type(feed(dataset).sample(3)) for dataset in (X, (X, Y), Array(X))] == [tuple, tuple, np.ndarray]
 
 
@@ -88,7 +88,7 @@ def test_an_item_of_one_array_is_its_row() -> None:
     assert alone == in_a_tuple == batch(X)
 
 
-def test_named_parts_go_where_the_network_has_parameters_of_these_names() -> None:
+def test_named_columns_map_to_network_arguments() -> None:
     def construct(ids: Any, mask: Any, kind: Any = None) -> None:
         """See nn.Cell."""
 
@@ -116,7 +116,7 @@ def test_what_cannot_be_stacked_is_named() -> None:
             batch(dataset)
 
 
-def test_a_transform_may_write_into_what_it_is_given() -> None:
+def test_transform_may_modify_its_input() -> None:
     def double(item: Any, rng: Any) -> Any:
         item[0][...] *= 2
         return item
@@ -128,7 +128,7 @@ def test_a_transform_may_write_into_what_it_is_given() -> None:
 
 
 def own_draws(generator: Any, share: float = 1.0, seeded: bool = False) -> Any:
-    """A transform that draws for every sample, and changes some of them by what it drew."""
+    """Return a transform that samples a random number for every item, and modifies some items with it."""
 
     def transform(item: Any, rng: Any) -> Any:
         if seeded:
@@ -138,7 +138,7 @@ def own_draws(generator: Any, share: float = 1.0, seeded: bool = False) -> Any:
     return transform
 
 
-def test_a_generator_of_the_programs_own_is_refused_where_it_makes_a_difference() -> None:
+def test_user_rng_is_refused_if_it_affects_the_result() -> None:
     GENERATOR_MONITOR.begin(nullcontext)
     for generator in (np.random.default_rng(3), np.random.RandomState(3), random.Random(3)):
         read = feed(np.ones((1000, 1)), transform=own_draws(generator, share=0.002))
@@ -148,7 +148,7 @@ def test_a_generator_of_the_programs_own_is_refused_where_it_makes_a_difference(
     batch(X, transform=own_draws(random.Random(3), seeded=True))
 
 
-def test_a_source_that_nobody_sees_is_found_soon_and_comparing_leaves_no_trace() -> None:
+def test_hidden_randomness_is_detected_without_side_effects() -> None:
     context = Context(0, {}, Path())
     GENERATOR_MONITOR.begin(context.aside)
 
@@ -166,7 +166,7 @@ def test_a_source_that_nobody_sees_is_found_soon_and_comparing_leaves_no_trace()
             hidden.fetch(Y, 0)
 
 
-def test_what_numpy_and_random_draw_is_the_samples_own() -> None:
+def test_numpy_and_random_are_seeded_per_sample() -> None:
     def drawn(item: Any, rng: Any) -> Any:
         return np.array([np.random.rand(), random.random()])
 

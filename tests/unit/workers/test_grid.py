@@ -19,7 +19,7 @@ def plan(count: int, layout: Layout) -> Plan:
 
 
 @given(COUNTS)
-def test_what_is_passed_on_reaches_all_in_few_turns(count: int) -> None:
+def test_dissemination_reaches_all_ranks_in_few_rounds(count: int) -> None:
     heard = [{rank} for rank in range(count)]
     turns = distances(count)
     for turn in turns:
@@ -29,7 +29,7 @@ def test_what_is_passed_on_reaches_all_in_few_turns(count: int) -> None:
 
 
 @given(COUNTS)
-def test_each_lane_has_a_rank_of_each_block(count: int) -> None:
+def test_each_cross_block_group_has_one_rank_per_block(count: int) -> None:
     grid = Grid(tuple(range(count)))
     assert [rank for block in grid.blocks for rank in block] == list(range(count))
     for lane in grid.lanes:
@@ -42,14 +42,14 @@ def test_each_lane_has_a_rank_of_each_block(count: int) -> None:
     st.integers(1, 12),
     st.sampled_from([Layout(), Layout(tensor=2), Layout(stages=3), Layout(2, 2, optimizer=2), Layout(optimizer=3)]),
 )
-def test_who_is_connected_with_a_rank_knows_it(replicas: int, layout: Layout) -> None:
+def test_connections_are_symmetric(replicas: int, layout: Layout) -> None:
     members = plan(replicas * layout.ranks, layout)
     peers = [peers_of(members, rank) for rank in range(len(members.members))]
     assert all(rank in peers[other] and other != rank for rank, others in enumerate(peers) for other in others)
 
 
 @given(st.data())
-def test_a_state_reaches_all_that_are_behind_over_those_that_have_it(data: st.DataObject) -> None:
+def test_state_is_relayed_to_all_lagging_ranks(data: st.DataObject) -> None:
     count = data.draw(st.integers(2, 120))
     sources = tuple(sorted(data.draw(st.sets(st.integers(0, count - 1), min_size=1))))
     behind = tuple(rank for rank in range(count) if rank not in sources)

@@ -15,7 +15,7 @@ USUAL = 0.05
 def after(
     seconds: float, phase: Activity, *, state: str = "S", cpu: float = 0.0, usual: float = USUAL, every: float = 0.5
 ) -> Stuck | None:
-    """What is suspected of a rank that has been in a phase for so long, using `cpu` seconds of CPU time a second."""
+    """Return the hang evidence for a rank after some time in an activity, at a CPU utilization of `cpu`."""
     return judged(
         [ProcessSample(at * every, state, at * every * cpu, phase, 7) for at in range(int(seconds / every) + 1)], usual
     )
@@ -30,7 +30,7 @@ def judged(looks: Iterable[ProcessSample], usual: float = USUAL) -> Stuck | None
 
 
 @pytest.mark.parametrize("phase", list(Activity))
-def test_a_stopped_rank_is_known_after_a_second_wherever_it_is(phase: Activity) -> None:
+def test_stopped_rank_is_detected_after_a_second_in_any_activity(phase: Activity) -> None:
     assert after(0.5, phase, state="T") is None
     found = after(1.0, phase, state="T")
     assert found is not None
@@ -52,38 +52,38 @@ def test_a_stopped_rank_is_known_after_a_second_wherever_it_is(phase: Activity) 
         (Activity.GATHER, 0.0, 10, "waiting"),
     ],
 )
-def test_each_phase_has_a_limit_of_its_own(phase: Activity, cpu: float, limit: float, how: str) -> None:
+def test_each_activity_has_its_own_timeout(phase: Activity, cpu: float, limit: float, how: str) -> None:
     assert after(limit - 1, phase, cpu=cpu) is None
     found = after(limit, phase, cpu=cpu)
     assert found is not None
     assert found.how == how
 
 
-def test_who_has_no_plan_may_take_any_time() -> None:
+def test_rank_without_a_plan_has_no_timeout() -> None:
     assert after(10_000, Activity.IDLE) is None
 
 
-def test_limits_follow_the_usual_step_and_are_wide_before_there_was_one() -> None:
+def test_timeouts_follow_the_typical_step_time() -> None:
     assert after(59, Activity.COMPUTE, usual=3.0) is None
     assert after(60, Activity.COMPUTE, usual=3.0) is not None
     assert after(100, Activity.COMPUTE, usual=0.0) is None
 
 
-def test_who_waits_for_a_disk_may_take_any_time() -> None:
+def test_disk_wait_has_no_timeout() -> None:
     assert after(10_000, Activity.FETCH, state="D") is None
 
 
 @pytest.mark.parametrize("state", ["D", "R"])
-def test_who_waits_for_a_disk_or_a_core_is_not_idle(state: str) -> None:
+def test_waiting_for_disk_or_cpu_is_not_idleness(state: str) -> None:
     assert after(59, Activity.COMPUTE, state=state) is None
 
 
-def test_a_node_that_stood_still_as_a_whole_is_looked_at_anew() -> None:
+def test_node_wide_pause_resets_the_observation() -> None:
     before = [ProcessSample(at * 0.5, "S", 0.0, Activity.COMPUTE, 7) for at in range(4)]
     assert judged([*before, ProcessSample(500.0, "S", 0.0, Activity.COMPUTE, 7)]) is None
     assert judged([*before, ProcessSample(500.0, "T", 0.0, Activity.COMPUTE, 7)]) is None
 
 
-def test_a_rank_that_moves_is_never_suspected() -> None:
+def test_progressing_rank_is_never_suspected() -> None:
     looks = [ProcessSample(at * 0.5, "S", 0.0, Activity.COMPUTE, at // 10) for at in range(1000)]
     assert judged(looks) is None

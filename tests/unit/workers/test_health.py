@@ -8,7 +8,7 @@ from workers.host.health import examine
 from workers.storage.folder import FolderStorage
 
 
-def test_a_node_is_measured_and_told_why_it_is_not_fit(tmp_path: Path) -> None:
+def test_health_check_measures_the_node_and_reports_faults(tmp_path: Path) -> None:
     storage = FolderStorage(tmp_path / "storage")
     storage.put("nonce", b"n")
     well = examine(tmp_path, storage, "n", "")

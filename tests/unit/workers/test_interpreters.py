@@ -14,14 +14,14 @@ from workers.host.packages.pip_config import read_settings, uv_environment
 
 
 def says(folder: Path, answer: str) -> str:
-    """An interpreter that answers so to whatever it is asked."""
+    """Create a fake interpreter with a fixed output."""
     made = folder / "python"
     made.write_text(f"#!/bin/sh\necho '{answer}'\n")
     made.chmod(0o755)
     return str(made)
 
 
-def test_muster_runs_ranks_in_its_own_python_unless_asked(tmp_path: Path) -> None:
+def test_ranks_use_the_service_python_by_default(tmp_path: Path) -> None:
     assert interpreter("", tmp_path, tmp_path) == sys.executable
     other = says(tmp_path, "[[3, 12], []]")
     assert interpreter(other, tmp_path, tmp_path) == other
@@ -35,14 +35,14 @@ def test_muster_runs_ranks_in_its_own_python_unless_asked(tmp_path: Path) -> Non
         ("hello", "does not run on this node"),
     ],
 )
-def test_an_unfit_python_is_refused_with_its_remedy(tmp_path: Path, answer: str, problem: str) -> None:
+def test_unsuitable_python_is_refused_with_a_remedy(tmp_path: Path, answer: str, problem: str) -> None:
     with pytest.raises(UnfitPython, match=problem):
         interpreter(says(tmp_path, answer), tmp_path, tmp_path)
 
 
 @pytest.fixture
 def made(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The requirements of which environments are made, which this keeps from being made."""
+    """Record the requirements of each environment instead of building it."""
     asked = list[str]()
     monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)
 
@@ -55,7 +55,7 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
-def test_requirements_may_have_the_encoding_of_windows(tmp_path: Path, made: list[str], encoding: str) -> None:
+def test_requirements_may_use_windows_encodings(tmp_path: Path, made: list[str], encoding: str) -> None:
     """PowerShell writes UTF-16 by `pip freeze > requirements.txt`."""
     mark = "\ufeff" if encoding == "utf-16-be" else ""
     (tmp_path / "requirements.txt").write_text(f"{mark}msgspec\n", encoding=encoding)
@@ -80,7 +80,7 @@ def test_requirements_may_have_the_encoding_of_windows(tmp_path: Path, made: lis
         ("tools @ file:./tools", True),
     ],
 )
-def test_an_environment_is_made_anew_with_other_code_only_where_the_list_names_files_of_it(
+def test_environment_is_rebuilt_only_if_requirements_refer_to_changed_code(
     tmp_path: Path, made: list[str], line: str, names_files: bool
 ) -> None:
     (tmp_path / "requirements.txt").write_text(f"msgspec\n{line}\n")
@@ -124,6 +124,6 @@ def test_summary_names_an_incompatible_numpy(monkeypatch):
     assert summarize("ValueError: unrelated") == "ValueError: unrelated"
 
 
-def test_a_python_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_python_is_reported(tmp_path: Path) -> None:
     with pytest.raises(UnfitPython, match="python is /nowhere/python, which does not run on this node"):
         interpreter("/nowhere/python", tmp_path, tmp_path)

@@ -27,13 +27,13 @@ FIELDS = {"name": "spiral", "params": {"rate": 0.0001, "note": "é"}}
         '{name: spiral, params: {rate: 1E-4, "note": "é"}}'.encode(),
     ],
 )
-def test_a_file_says_the_same_however_it_was_saved(tmp_path: Path, data: bytes) -> None:
+def test_job_file_encoding_does_not_matter(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "job.yaml").write_bytes(data)
     assert read_spec(tmp_path) == (FIELDS, tmp_path)
 
 
 @pytest.mark.parametrize("name", ["job.yml", "job.json"])
-def test_a_folders_job_file_may_have_another_ending(tmp_path: Path, name: str) -> None:
+def test_job_file_may_have_another_extension(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_text('{"steps": 3}')
     assert read_spec(tmp_path)[0] == read_spec(tmp_path / name)[0] == {"steps": 3}
 
@@ -54,7 +54,7 @@ def test_a_value_means_the_same_in_a_file_and_on_the_command_line(written: str, 
         assert type(found["params"]["x"]) is type(meant)
 
 
-def test_where_text_is_wanted_a_number_stays_as_it_is_written() -> None:
+def test_number_in_a_string_field_keeps_its_spelling() -> None:
     text = "name: 007\nlabels: {version: 1.10, on: yes, 3: 4}\nenvironment:\n  DEBUG: true\n"
     found = {"name": "007", "labels": {"version": "1.10", "on": "yes", "3": "4"}, "environment": {"DEBUG": "true"}}
     assert parse_job_file(text) == found
@@ -90,14 +90,14 @@ def test_where_text_is_wanted_a_number_stays_as_it_is_written() -> None:
         (b"# coding: klingon\nname: \xd6", "klingon; save it as UTF-8"),
     ],
 )
-def test_a_file_that_is_unclear_is_refused_by_its_name_and_place(tmp_path: Path, text: str | bytes, words: str) -> None:
+def test_ambiguous_file_is_refused_with_name_and_position(tmp_path: Path, text: str | bytes, words: str) -> None:
     (tmp_path / "job.yaml").write_bytes(text if isinstance(text, bytes) else text.encode())
     with pytest.raises(ValueError, match=words) as caught:
         read_spec(tmp_path)
     assert "job.yaml" in str(caught.value)
 
 
-def test_a_change_reaches_into_its_field() -> None:
+def test_override_sets_a_nested_field() -> None:
     fields = {"name": "x", "params": {"rate": 1, "deep": {"a": 1}}}
     assert with_field(fields, "steps=5") == fields | {"steps": 5}
     assert with_field(fields, "ranks={initial: 2}") == with_field(fields, "ranks.initial=2")
@@ -112,12 +112,12 @@ def test_a_change_reaches_into_its_field() -> None:
         ("p=[1", "not JSON"), ("p='tis", r"quote it: 'p=\"text\"'"), ("p={lr:0.5}", "has no value"),
     ],
 )  # fmt: skip
-def test_a_change_of_another_form_is_refused(change: str, words: str) -> None:
+def test_malformed_override_is_refused(change: str, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         with_field({}, change)
 
 
-def test_steps_and_epochs_take_each_others_place() -> None:
+def test_steps_and_epochs_replace_each_other() -> None:
     assert changed({"epochs": 20, "seed": 1}, ["steps=5"]) == {"steps": 5, "seed": 1}
     assert changed({"steps": 20}, ["epochs=2"]) == {"epochs": 2}
     assert changed({"steps": 20}, ["epochs=2", "steps=3"]) == {"epochs": 2, "steps": 3}, "the API refuses what is said"

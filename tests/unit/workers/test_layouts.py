@@ -21,7 +21,7 @@ def plan(replicas: int, layout: Layout) -> Plan:
     return Plan("job", 1, 1, members, "", None, layout=layout)
 
 
-def test_each_rank_of_two_by_two_by_two_has_its_twin_its_partner_and_its_neighbour() -> None:
+def test_mesh_groups_of_a_two_by_two_by_two_layout() -> None:
     place = find_groups(plan(2, Layout(tensor=2, stages=2)), 5)
     assert place.dp_group == (1, 5)
     assert place.tp_group == (4, 5)
@@ -31,13 +31,13 @@ def test_each_rank_of_two_by_two_by_two_has_its_twin_its_partner_and_its_neighbo
     assert find_groups(plan(2, Layout(tensor=2, stages=2)), 6).reports_loss
 
 
-def test_all_ranks_are_one_column_without_a_layout() -> None:
+def test_default_layout_is_one_data_parallel_group() -> None:
     place = find_groups(plan(3, Layout()), 1)
     assert (place.dp_group, place.tp_group, place.reports_loss) == ((0, 1, 2), (1,), True)
 
 
 @given(st.integers(1, 5), st.integers(0, 4), st.integers(0, 9), st.sampled_from(["1f1b", "gpipe"]))
-def test_each_shard_goes_forward_once_and_then_backward_in_order(
+def test_each_micro_batch_runs_forward_once_then_backward_in_order(
     stages: int, stage: int, shards: int, schedule: Schedule
 ) -> None:
     stage = min(stage, stages - 1)
@@ -48,7 +48,7 @@ def test_each_shard_goes_forward_once_and_then_backward_in_order(
 
 
 @given(st.integers(2, 12), st.integers(0, 40))
-def test_interleaved_stages_never_wait_for_each_other_for_ever(stages: int, shards: int) -> None:
+def test_interleaved_schedule_never_deadlocks(stages: int, shards: int) -> None:
     orders = [list(schedule_passes("interleaved", stages, stage, range(shards))) for stage in range(stages)]
     last, done = stages * VIRTUAL_STAGES - 1, set[tuple[type[Pass], int, int]]()
     while any(orders):
@@ -61,14 +61,14 @@ def test_interleaved_stages_never_wait_for_each_other_for_ever(stages: int, shar
 
 
 def _needs(each: Pass, stage: int, stages: int, last: int) -> set[tuple[type[Pass], int, int]]:
-    """What must be computed before: kind, place in the network's chain, shard."""
+    """Return a task's dependency as (kind, stage, micro-batch)."""
     place = each.run * stages + stage
     if isinstance(each, Forward):
         return {(Forward, place - 1, each.shard)} if place else set()
     return {(Forward, place, each.shard)} | ({(Backward, place + 1, each.shard)} if place < last else set())
 
 
-def test_1f1b_keeps_two_shards_for_each_stage_behind() -> None:
+def test_1f1b_keeps_two_micro_batches_per_later_stage() -> None:
     kept = most = 0
     for each in schedule_passes("1f1b", 4, 1, range(16)):
         kept += 1 if isinstance(each, Forward) else -1
@@ -77,7 +77,7 @@ def test_1f1b_keeps_two_shards_for_each_stage_behind() -> None:
 
 
 def seconds(stages: int, shards: int, travel: float) -> float:
-    """How long a pipeline takes whose passes take 1 s forward and 2 s back, when each array travels for a while."""
+    """Return a pipeline's total time, with 1 s per forward pass, 2 s per backward pass and a transfer latency."""
     orders = [schedule_passes("1f1b", stages, stage, range(shards)) for stage in range(stages)]
 
     @cache
@@ -87,7 +87,7 @@ def seconds(stages: int, shards: int, travel: float) -> float:
         near = stage + 1 if is_back else stage - 1
         if 0 <= near < stages:
             begin = max(begin, end(near, each) + travel)
-        if stage == stages - 1:  # it goes forward and back at once
+        if stage == stages - 1:  # the last stage fuses its forward and backward passes
             return begin + (3 if is_back else 0)
         return begin + (2 if is_back else 1)
 
@@ -95,14 +95,14 @@ def seconds(stages: int, shards: int, travel: float) -> float:
 
 
 @pytest.mark.parametrize("stages", [2, 4])
-def test_a_pipeline_waits_for_arrays_to_travel_only_when_it_begins_and_ends(stages: int) -> None:
+def test_transfer_latency_counts_only_during_fill_and_drain(stages: int) -> None:
     at_once = seconds(stages, 16, 0.0)
     assert at_once == 3 * (16 + stages - 1), "as theory says"
     assert seconds(stages, 16, 0.15) - at_once <= 2 * stages * 0.15 + 1e-9
 
 
 @given(st.lists(st.floats(0.01, 10), min_size=2, max_size=8), st.integers(2, 4))
-def test_no_other_cut_has_a_faster_slowest_stage(seconds: list[float], stages: int) -> None:
+def test_partition_minimizes_the_slowest_stage(seconds: list[float], stages: int) -> None:
     found = partition_stages(seconds, [True] * len(seconds), [1.0] * stages)
     if len(seconds) < stages:
         assert found is None
@@ -129,6 +129,6 @@ def test_a_fast_stage_gets_more_cells() -> None:
     assert compute_stage_loads([1.0] * 8, ((0, 6), (6, 8))) == pytest.approx((6 / 7.4, 1.4 / 7.4))
 
 
-def test_a_stage_without_weights_is_no_stage() -> None:
+def test_every_stage_needs_weights() -> None:
     assert partition_stages([1, 1, 1], [True, False, False], [1, 1]) is None
     assert partition_stages([1, 1, 9], [True, True, False], [1, 1]) == ((0, 1), (1, 3))

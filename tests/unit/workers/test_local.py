@@ -48,7 +48,7 @@ def test_shards_follow_ranks_as_in_the_service() -> None:
     [({"redundancy": 1, "ranks": {"initial": 6}}, 3), ({"layout": {"tensor": 2}}, 2),
      ({"redundancy": 1, "layout": {"stages": 2}, "ranks": {"initial": 4}}, 2)],
 )  # fmt: skip
-def test_they_follow_the_ranks_that_would_compute_there(changes: dict[str, Any], shards: int) -> None:
+def test_micro_batches_follow_the_active_ranks(changes: dict[str, Any], shards: int) -> None:
     plain = {**FIELDS, "shards": None, **changes}
     service = JobSpec.model_validate({**plain, "name": "a", "bundle": "0" * 64})
     assert checked(plain, service.layout.ranks).shard_count == service.shard_count == shards
@@ -74,24 +74,24 @@ def test_they_follow_the_ranks_that_would_compute_there(changes: dict[str, Any],
         ({}, 0, r"ranks is 0, outside \[1, 4\]"),
     ],
 )
-def test_a_spec_that_cannot_be_is_refused_by_name(changes: dict[str, Any], ranks: int, words: str) -> None:
+def test_invalid_spec_is_refused_by_field_name(changes: dict[str, Any], ranks: int, words: str) -> None:
     with pytest.raises(LocalFailed, match=words):
         checked(FIELDS | changes, ranks)
 
 
-def test_a_misspelt_layout_is_refused_by_name_before_it_is_measured() -> None:
-    """By `muster plan`, which leaves the layout itself aside."""
+def test_misspelled_layout_is_refused_before_profiling() -> None:
+    """This applies to `muster plan`, which otherwise ignores the layout."""
     with pytest.raises(LocalFailed, match=r"layout.tensr is 2: unknown field; did you mean layout.tensor\?"):
         ranks_of({"layout": {"tensr": 2}})
 
 
-def test_what_is_typed_loosely_trains_as_in_the_service() -> None:
+def test_loosely_typed_values_behave_as_in_the_service() -> None:
     loose = {"steps": "1e2", "shard_batch": 8.0, "params": None, "ranks": {"initial": 2, "max": None}}
     spec = checked(FIELDS | loose, 1)
     assert (spec.steps, spec.shard_batch, spec.params, spec.ranks.max) == (100, 8, {}, None)
 
 
-def test_a_change_of_another_form_is_refused(tmp_path: Path) -> None:
+def test_malformed_override_is_refused(tmp_path: Path) -> None:
     (tmp_path / "job.yaml").write_text("steps: 3")
     assert read_spec(tmp_path, ["params.rate=1e-4", "name=trial"])["params"] == {"rate": 0.0001}
     with pytest.raises(LocalFailed, match="--set epochs: it must be KEY=VALUE"):
@@ -99,7 +99,7 @@ def test_a_change_of_another_form_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", [None, "- a", "a: [", b"\xff"])
-def test_what_is_no_job_is_one_line_and_exit_code_1(
+def test_invalid_job_gives_one_line_and_exit_code_1(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str | bytes | None
 ) -> None:
     if text is not None:
@@ -110,13 +110,13 @@ def test_what_is_no_job_is_one_line_and_exit_code_1(
         read_spec(tmp_path)
 
 
-def test_a_python_that_cannot_load_mindspore_is_one_line(tmp_path: Path) -> None:
+def test_mindspore_import_failure_gives_one_line(tmp_path: Path) -> None:
     with pytest.raises(LocalFailed, match=pattern("fork_server_failed")):
         run_local(FIELDS, tmp_path, 1, tmp_path, servers=ForkServers(tmp_path, python="/bin/false"))
 
 
-def test_what_earlier_runs_left_stays_though_some_of_it_was_removed(tmp_path: Path) -> None:
-    """The next run once took the place of one that was kept, and ended with an error of the system."""
+def test_earlier_run_folders_are_kept_despite_gaps(tmp_path: Path) -> None:
+    """A new run must not reuse the folder of a run that was kept."""
     (tmp_path / "job.yaml").write_text(json.dumps(FIELDS))
     (tmp_path / "kept" / "earlier-2" / "storage" / "jobs").mkdir(parents=True)
     (tmp_path / "kept" / "storage" / "jobs").mkdir(parents=True)

@@ -6,7 +6,7 @@ from workers.numerics.clipping import compute_clip_factor, overflows
 from workers.numerics.loss_scale import GROWTH_INTERVAL, INITIAL_SCALE, MIN_SCALE, resolve_loss_scale, update_loss_scale
 
 
-def test_an_overflow_halves_the_scale_and_many_calm_steps_double_it() -> None:
+def test_scale_halves_on_overflow_and_doubles_after_stable_steps() -> None:
     assert update_loss_scale(INITIAL_SCALE, 7, overflows=True) == (INITIAL_SCALE / 2, 0)
     assert update_loss_scale(MIN_SCALE, 7, overflows=True) == (MIN_SCALE, 0)
     assert update_loss_scale(INITIAL_SCALE, 7, overflows=False) == (INITIAL_SCALE, 8)
@@ -17,9 +17,7 @@ def test_an_overflow_halves_the_scale_and_many_calm_steps_double_it() -> None:
     ("asked", "compute", "told"),
     [(None, "fp32", 1.0), (None, "fp16", 0.0), ("dynamic", "fp32", 0.0), (1024.0, "fp16", 1024.0)],
 )
-def test_half_precision_has_a_scale_that_follows_overflows(
-    asked: float | str | None, compute: str, told: float
-) -> None:
+def test_fp16_defaults_to_dynamic_loss_scaling(asked: float | str | None, compute: str, told: float) -> None:
     assert resolve_loss_scale(asked, compute) == told
 
 

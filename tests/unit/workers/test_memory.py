@@ -50,7 +50,7 @@ def _reader(place: bytes, loan: bytes, end: Connection) -> None:
     end.send((float(view.sum()), borrowed.is_valid(7)))
 
 
-def test_another_process_sees_what_its_owner_writes(memory: SharedMemory) -> None:
+def test_peer_process_sees_the_writes_of_the_owner(memory: SharedMemory) -> None:
     values = memory.floats(1000)
     values[:] = 2
     memory.set_generation(7)
@@ -66,13 +66,13 @@ def test_another_process_sees_what_its_owner_writes(memory: SharedMemory) -> Non
     reader.join()
 
 
-def test_vectors_start_on_a_border_and_are_zero(memory: SharedMemory) -> None:
+def test_vectors_are_aligned_and_zeroed(memory: SharedMemory) -> None:
     for size in (1, 17, 100_000):
         values = memory.floats(size)
         assert (values.ctypes.data % 64, bool(values.any()), values.size) == (0, False, size)
 
 
-def test_nobody_else_may_write(memory: SharedMemory) -> None:
+def test_peers_cannot_write(memory: SharedMemory) -> None:
     values = memory.floats(10)
     view = np.frombuffer(PeerMemory(memory.place).view(lent(memory, values)), np.float32)
     assert not view.flags.writeable
@@ -83,11 +83,11 @@ def test_nobody_else_may_write(memory: SharedMemory) -> None:
     os.close(opened)
 
 
-def test_what_lies_elsewhere_is_not_lent(memory: SharedMemory) -> None:
+def test_private_memory_is_not_shared(memory: SharedMemory) -> None:
     assert memory.loan(as_bytes(np.zeros(10, np.float32))) is None
 
 
-def test_a_loan_that_reaches_out_of_its_piece_is_refused(memory: SharedMemory) -> None:
+def test_out_of_bounds_reference_is_refused(memory: SharedMemory) -> None:
     values = memory.floats(10)
     loan = bytearray(lent(memory, values))
     loan[-8:] = (1 << 20).to_bytes(8, "big")
@@ -95,7 +95,7 @@ def test_a_loan_that_reaches_out_of_its_piece_is_refused(memory: SharedMemory) -
         PeerMemory(memory.place).view(bytes(loan))
 
 
-def test_memory_that_cannot_be_seen_from_here_is_not_reached(memory: SharedMemory) -> None:
+def test_invisible_segment_is_not_mapped(memory: SharedMemory) -> None:
     node, process, number, nonce = LOCATOR.unpack(memory.place)
     assert map_peer_memory(memory.place) is not None
     assert map_peer_memory(NO_LOCATOR) is None, "it has none"
@@ -104,7 +104,7 @@ def test_memory_that_cannot_be_seen_from_here_is_not_reached(memory: SharedMemor
     assert map_peer_memory(LOCATOR.pack(node, process, 9999, nonce)) is None, "closed"
 
 
-def test_a_large_buffer_is_read_where_it_lies_and_a_small_one_is_sent() -> None:
+def test_large_buffer_is_read_in_place_and_small_one_is_sent() -> None:
     def act(rank: Rank, group: HostGroup) -> tuple[bool, bool]:
         assert group.memory is not None
         peer, size = 1 - rank.rank, MIN_SHARED_BYTES // 4
@@ -122,8 +122,8 @@ def test_a_large_buffer_is_read_where_it_lies_and_a_small_one_is_sent() -> None:
         assert together(ranks, act) == [(True, True), (True, True)]
 
 
-def test_what_was_read_while_its_owner_left_is_not_believed() -> None:
-    """A rank that was stopped within a reduce wakes, and the memory holds another step."""
+def test_stale_read_is_discarded() -> None:
+    """A rank that was stopped during an all-reduce resumes after the buffer has been reused for another step."""
     has_mapped, has_left = threading.Barrier(2), threading.Event()
 
     def act(rank: Rank, group: HostGroup) -> str:

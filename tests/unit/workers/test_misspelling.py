@@ -31,7 +31,7 @@ PASSED_ON = "def build(ctx):\n    return make(**ctx.params)\n\ndef make(learning
         ("from my_package import build\n", {}, []),
     ],
 )
-def test_a_name_that_no_file_has_is_told(program: str, params: dict[str, Any], told: list[str], tmp_path: Path) -> None:
+def test_misspelled_name_is_reported(program: str, params: dict[str, Any], told: list[str], tmp_path: Path) -> None:
     notes = list(notes_of(params, write(tmp_path, program=program)))
     assert [end in note for end, note in zip(told, notes, strict=True)] == [True] * len(told), notes
     assert [note for note in notes if parts_of(note) is None] == [], "and told in Chinese too"

@@ -19,7 +19,7 @@ from workers.wire.headers import Header, ShardRecord
 from workers.wire.protocol import Layout, Plan
 
 COPY = (0, 0, 1, 1, 2)
-"""Which copy of the network each rank belongs to: two of two ranks, and a smaller one."""
+"""The model copy of each rank: two copies of two ranks, and a degraded one."""
 BOTH = {"m", "s", "x"}
 HELD = ({"w"} | BOTH, {"v"} | BOTH, {"w"} | BOTH, {"v"} | BOTH, {"w", "v"} | BOTH)
 
@@ -35,7 +35,7 @@ def mixed(plan: Plan) -> Plan:
 
 @pytest.mark.parametrize("occupied", [1, 3, 5])
 @pytest.mark.parametrize("near", [0, 3, 5])
-def test_each_value_is_the_same_however_replicas_are_cut(occupied: int, near: int) -> None:
+def test_sum_is_independent_of_the_replica_partitions(occupied: int, near: int) -> None:
     def act(rank: Rank, group: HostGroup) -> Mapping[str, bytes]:
         plan = mixed(rank.plan)
         mine = lay_out([(slot.name, slot.kind, slot.shape) for slot in LAYOUT.slots if slot.name in HELD[rank.rank]])
@@ -44,7 +44,7 @@ def test_each_value_is_the_same_however_replicas_are_cut(occupied: int, near: in
         tree = create_all_reduce(plan, group, place, mine, zeros)
         records = tuple(ShardRecord(shard, 3 + shard, 0.5, 2.0, b"", {}) for shard in range(begin, min(end, occupied)))
         header, result = Header(0, 0, 1, False, b"", records if place.reports_loss else ()), mine.empty()
-        for _ in range(2):  # that a peer reads one's memory is known from its first message on
+        for _ in range(2):  # a peer's first message shows whether it uses shared memory
             sums = {node: mine.empty(zeros) for node in sums_of(occupied, begin, end)}
             for node, flat in sums_of(occupied, begin, end).items():
                 for slot in mine.slots:
@@ -52,7 +52,7 @@ def test_each_value_is_the_same_however_replicas_are_cut(occupied: int, near: in
                     slot.cut(sums[node])[:] = whole.cut(flat)
             result = next(iter(sums.values()), result)  # in place, as in training
             tree.finish(tree.collect(header, occupied, sums), result)
-        tree.gather_headers(header)  # all have read what was lent
+        tree.gather_headers(header)  # all peers have read the shared buffers
         return {slot.name: slot.cut(result).tobytes() for slot in mine.slots}
 
     with members(5, near=near, layout=Layout(tensor=2)) as ranks:
@@ -62,7 +62,7 @@ def test_each_value_is_the_same_however_replicas_are_cut(occupied: int, near: in
     assert found == [{name: wanted[name] for name in wanted if name in held} for held in HELD]
 
 
-def test_ranks_add_alike_much_and_a_value_that_is_nowhere_is_named() -> None:
+def test_reduction_work_is_balanced_and_missing_values_are_reported() -> None:
     copies = (range(2), range(2, 3))
     ways = plan_routes(({"a": 8, "b": 1}, {"c": 8, "b": 1}, {"a": 8, "b": 1, "c": 8}), copies)
     assert [ways[name].reducer for name in "abc"] == [0, 2, 1]
@@ -71,7 +71,7 @@ def test_ranks_add_alike_much_and_a_value_that_is_nowhere_is_named() -> None:
         plan_routes(({"a": 1}, {}, {"a": 1, "c": 1}), copies)
 
 
-def test_the_smaller_replica_has_places_of_its_own() -> None:
+def test_degraded_replica_has_its_own_mesh_positions() -> None:
     with members(5, layout=Layout(tensor=2)) as ranks:
         plan = mixed(ranks[0].plan)
     assert list_dp_replicas(plan) == (range(2), range(2, 4), range(4, 5))

@@ -61,7 +61,7 @@ assert load("program:build", Path(sys.argv[1])).__annotations__ == {"ctx": Conte
 
 
 @pytest.mark.slow
-def test_a_program_may_import_the_type_of_its_context_whatever_modules_it_has(tmp_path: Path) -> None:
+def test_context_type_is_importable_despite_user_modules(tmp_path: Path) -> None:
     """Its own `tests` hide the checkout, where `muster` is."""
     (tmp_path / "tests").mkdir()
     (tmp_path / "tests" / "__init__.py").write_text("")
@@ -72,8 +72,8 @@ def test_a_program_may_import_the_type_of_its_context_whatever_modules_it_has(tm
 
 
 @pytest.mark.mindspore
-def test_a_programs_own_modules_win_and_musters_go_on(tmp_path: Path) -> None:
-    """Packages without __init__.py among them, and in the processes that the program starts."""
+def test_user_modules_take_precedence_without_breaking_muster(tmp_path: Path) -> None:
+    """Includes namespace packages, and the program's subprocesses."""
     files = {
         "program.py": PROGRAM, "api/rates.py": "RATE = 0.5", "tests/__init__.py": "WHOSE = 'the program\\'s'",
         "utils.py": "def two(): pass", "workers/augment.py": "def shift(x): return x + 1",

@@ -36,6 +36,6 @@ print(child.exitcode)
 """
 
 
-def test_a_child_that_is_ended_is_no_notice_for_its_rank() -> None:
+def test_sigterm_to_a_child_is_not_a_preemption_notice() -> None:
     done = subprocess.run([sys.executable, "-c", CHILDREN], cwd=ROOT, capture_output=True, text=True, timeout=60)
     assert done.stdout.splitlines() == ["-15 []", str([Reason.of("by_sigterm")]), "7"], done.stderr

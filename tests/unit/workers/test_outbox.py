@@ -15,7 +15,7 @@ def drained(box: Outbox) -> list[int]:
     return steps
 
 
-def test_long_lines_in_any_script_come_in_batches_that_fit() -> None:
+def test_long_unicode_lines_fit_into_batches() -> None:
     box = Outbox()
     box.add(
         tuple(Record("line", 1, number, "\N{REPLACEMENT CHARACTER}" * 4000, 0.0) for number in range(MAX_BATCH_RECORDS))
@@ -23,7 +23,7 @@ def test_long_lines_in_any_script_come_in_batches_that_fit() -> None:
     assert drained(box) == list(range(MAX_BATCH_RECORDS))
 
 
-def test_one_record_above_the_bound_of_a_batch_comes_alone() -> None:
+def test_oversized_record_is_sent_alone() -> None:
     box = Outbox()
     box.add((Record("line", 1, 1, "x" * 3_000_000, 0.0), Record("line", 1, 2, "x", 0.0)))
     assert drained(box) == [1, 2]

@@ -40,7 +40,7 @@ def test_each_line_comes_once_and_whole(path: Path) -> None:
     assert output.take(is_over=True) == []
 
 
-def test_a_line_under_way_stays_whole_however_much_came_before_it(path: Path) -> None:
+def test_partial_line_stays_intact_after_long_output(path: Path) -> None:
     output = Output(path)
     write(path, "a line\n" * MAX_LINE_CHARACTERS + "loss is")
     assert output.take() == ["a line"] * MAX_LINE_CHARACTERS
@@ -48,23 +48,23 @@ def test_a_line_under_way_stays_whole_however_much_came_before_it(path: Path) ->
     assert output.take() == ["loss is 0.5"]
 
 
-def test_a_progress_bar_leaves_what_a_terminal_shows(path: Path) -> None:
+def test_progress_bar_keeps_its_final_state(path: Path) -> None:
     write(path, "10%\r50%\r100%\nwindows\r\n")
     assert Output(path).take() == ["100%", "windows"]
 
 
-def test_a_line_without_end_comes_in_parts(path: Path) -> None:
+def test_unterminated_line_is_split(path: Path) -> None:
     write(path, "x" * (2 * MAX_LINE_CHARACTERS + 5))
     assert [len(line) for line in Output(path).take()] == [MAX_LINE_CHARACTERS, MAX_LINE_CHARACTERS, 5]
 
 
-def test_bytes_that_no_database_takes_are_replaced(path: Path) -> None:
+def test_unstorable_bytes_are_replaced(path: Path) -> None:
     path.write_bytes(b"a\0b\xff\n")
     assert Output(path).take() == ["ab\ufffd"]
 
 
-def test_a_flood_is_cut_with_a_marker_and_its_blocks_are_given_back(path: Path) -> None:
-    """One that prints 100 MB/s fills neither the store nor the disk."""
+def test_excessive_output_is_truncated_and_its_disk_space_freed(path: Path) -> None:
+    """A rank that prints 100 MB/s fills neither the database nor the disk."""
     output = Output(path)
     count = 0
     for _ in range(3):

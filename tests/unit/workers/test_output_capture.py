@@ -20,14 +20,14 @@ def stream(printed: OutputParser) -> CapturedStream:
     return capture_stream(io.TextIOWrapper(io.BytesIO()), printed)
 
 
-def test_lines_are_heard_once_they_end(printed: OutputParser, stream: CapturedStream) -> None:
+def test_lines_are_captured_when_complete(printed: OutputParser, stream: CapturedStream) -> None:
     print("epoch", 1, file=stream, end="")
     assert list(printed.last) == []
     print(" loss 0.5\nand", file=stream)
     assert list(printed.last) == ["epoch 1 loss 0.5", "and"]
 
 
-def test_of_a_progress_bar_the_last_state_is_heard(printed: OutputParser, stream: CapturedStream) -> None:
+def test_last_progress_bar_state_is_captured(printed: OutputParser, stream: CapturedStream) -> None:
     for step in range(10_000):
         stream.write(f"\repoch 1: {step}/10000 loss={1 / (1 + step):.4f}")
         assert len(stream._rest) < 100, "it does not grow"
@@ -43,8 +43,8 @@ def test_a_line_that_never_ends_does_not_fill_the_memory(stream: CapturedStream)
     assert len(stream._rest) == MAX_UNENDED_CHARACTERS
 
 
-def test_the_first_loss_is_told_at_once(tmp_path: Path, printed: OutputParser) -> None:
-    """A second report within a moment would wait for the next line, which may be an epoch later."""
+def test_first_loss_is_reported_immediately(tmp_path: Path, printed: OutputParser) -> None:
+    """A rate-limited report would wait for the next line, which may come an epoch later."""
 
     class Counting(Channel):
         def say(self, **changes: Any) -> None:

@@ -10,7 +10,7 @@ from workers.jobfolder.packing import pack, select_files
 
 
 def folder(place: Path, **sizes: int) -> Path:
-    """A code folder with a program of 10 bytes and files of so many bytes; `__` in a name is a slash."""
+    """Create a code folder with a 10-byte program and files of the given sizes. `__` in a name means a slash."""
     for name, size in {"program.py": 10, **{name.replace("__", "/"): size for name, size in sizes.items()}}.items():
         (place / name).parent.mkdir(parents=True, exist_ok=True)
         (place / name).write_bytes(b"#" * size)
@@ -23,11 +23,11 @@ def packed(place: Path) -> set[str]:
 
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Room for 1000 bytes."""
+    """Limit bundles to 1000 bytes."""
     monkeypatch.setattr(packing, "MAX_BYTES", 1000)
 
 
-def test_what_an_ignore_file_names_stays_behind(tmp_path: Path) -> None:
+def test_ignored_files_are_excluded(tmp_path: Path) -> None:
     place = folder(tmp_path, outputs__a=9, data__big=9, data__words=9, data__deep__x=9, data__deep__y=9, notes=9)
     (place / ".musterignore").write_text("# results\noutputs/\n/data/*\n!/data/words\n!/data/deep\n", encoding="utf-16")
     (place / "data/deep/.musterignore").write_text("x\n")
@@ -36,7 +36,7 @@ def test_what_an_ignore_file_names_stays_behind(tmp_path: Path) -> None:
     }  # fmt: skip
 
 
-def test_caches_and_python_installations_stay_behind_whatever_their_name(tmp_path: Path) -> None:
+def test_caches_and_python_environments_are_excluded_under_any_name(tmp_path: Path) -> None:
     place = folder(tmp_path, my__pyvenv=1)
     for name in ("__pycache__/a.pyc", "env/pyvenv.cfg", "env/lib/a.py", "conda/conda-meta/history", ".DS_Store"):
         (place / name).parent.mkdir(parents=True, exist_ok=True)
@@ -44,7 +44,7 @@ def test_caches_and_python_installations_stay_behind_whatever_their_name(tmp_pat
     assert packed(place) == {"program.py", "my/pyvenv"}
 
 
-def test_what_git_ignores_goes_along_while_there_is_room(tmp_path: Path, small: None) -> None:
+def test_gitignored_files_are_included_while_they_fit(tmp_path: Path, small: None) -> None:
     place = folder(tmp_path, data__words=100)
     (place / ".gitignore").write_text("data/\noutputs/\n*.log\n")
     assert "data/words" in packed(place)

@@ -37,7 +37,7 @@ def can_lock(path: Path) -> bool:
         return True
 
 
-def test_orphans_hold_the_device(tmp_path: Path) -> None:
+def test_orphan_cleanup_releases_the_device(tmp_path: Path) -> None:
     """A child that daemonised itself and holds a lock goes with its tree; the lock is free for the next start."""
     lock, mark = tmp_path / "device", f"test-{os.getpid()}-h1"
     lock.touch()
@@ -74,7 +74,7 @@ time.sleep(600)
 """
 
 
-def test_a_child_that_lost_the_mark_goes_and_a_shell_in_the_folder_stays(tmp_path: Path) -> None:
+def test_unmarked_child_is_killed_and_an_unrelated_shell_is_spared(tmp_path: Path) -> None:
     folder, mark = tmp_path / "j" / "h1", f"test-{os.getpid()}-h1"
     folder.mkdir(parents=True)
     shell = subprocess.Popen(["sleep", "600"], cwd=folder, process_group=0)
@@ -107,7 +107,7 @@ def test_a_rank_inherits_only_what_is_listed() -> None:
     assert not {"MUSTER_TOKEN", "AWS_SECRET", "RAY_AUTH_TOKEN"} & set(made)
 
 
-def test_a_spec_chooses_over_what_is_inherited_but_not_over_what_equal_bits_rest_on() -> None:
+def test_spec_overrides_inherited_but_not_reproducibility_variables() -> None:
     chosen = {"TZ": "Asia/Shanghai", "ONEDNN_MAX_CPU_ISA": "AVX2", "GLOG_v": "1", "PYTHONHASHSEED": "5", MARK: "other"}
     made = environment({"TZ": "UTC", "ONEDNN_MAX_CPU_ISA": "SSE41", MARK: "host"}, chosen, "j-h1")
     assert (made["TZ"], made["ONEDNN_MAX_CPU_ISA"], made["GLOG_v"]) == ("Asia/Shanghai", "AVX2", "1")
@@ -127,7 +127,7 @@ print(rank.wait().out_of_memory)
 """
 
 
-def test_a_rank_that_the_kernel_killed_for_memory_is_told_from_one_that_somebody_killed(tmp_path: Path) -> None:
+def test_oom_kill_is_distinguished_from_other_kills(tmp_path: Path) -> None:
     group = Path("/sys/fs/cgroup/memory", f"muster-{os.getpid()}")
     try:
         group.mkdir()

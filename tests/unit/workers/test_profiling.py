@@ -38,7 +38,7 @@ class Operators:
 
 
 class Rank:
-    """A rank's part in profiles, without its steps."""
+    """A rank's profiler, without a training loop."""
 
     def __init__(self, host: int, folder: Path) -> None:
         self.channel: Any = SimpleNamespace(wanted_profile=(0, 0), say=self.say)
@@ -58,7 +58,7 @@ def ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Rank]:
 
 
 def make(ranks: list[Rank], steps: range) -> None:
-    """Make steps as the trainer does: `steps` are the numbers of steps applied with each."""
+    """Simulate the trainer's steps. `steps` lists the applied step count after each."""
     for step in steps:
         headers = [Header(step - 1, step - 1, 1, False, b"", (), profile=rank.profiling.told) for rank in ranks]
         for rank in ranks:
@@ -79,7 +79,7 @@ def recorded(folder: Path, number: int = 1) -> dict[int, list[str]]:
     return found
 
 
-def test_one_is_asked_and_all_record_the_same_steps(ranks: list[Rank], tmp_path: Path) -> None:
+def test_request_to_one_rank_profiles_the_same_steps_on_all(ranks: list[Rank], tmp_path: Path) -> None:
     make(ranks, range(1, 4))
     ranks[1].channel.wanted_profile = (1, 2)
     make(ranks, range(4, 10))
@@ -90,9 +90,7 @@ def test_one_is_asked_and_all_record_the_same_steps(ranks: list[Rank], tmp_path:
     assert all(rank.page.told is None for rank in ranks), "afterwards nothing is recorded any more"
 
 
-def test_a_rank_that_is_lost_costs_only_its_part_and_one_that_comes_late_is_not_waited_for(
-    ranks: list[Rank], tmp_path: Path
-) -> None:
+def test_lost_and_late_ranks_do_not_block_the_profile(ranks: list[Rank], tmp_path: Path) -> None:
     ranks[0].channel.wanted_profile = (1, 3)
     make(ranks, range(1, 4))
     make(ranks[:2], range(4, 8))
@@ -104,7 +102,7 @@ def test_a_rank_that_is_lost_costs_only_its_part_and_one_that_comes_late_is_not_
     assert late.said == [1]
 
 
-def test_a_rank_that_ends_before_gives_what_it_has(ranks: list[Rank], tmp_path: Path) -> None:
+def test_rank_that_ends_early_delivers_a_partial_trace(ranks: list[Rank], tmp_path: Path) -> None:
     ranks[0].channel.wanted_profile = (1, 100)
     make(ranks, range(1, 5))
     for rank in ranks:
@@ -112,9 +110,7 @@ def test_a_rank_that_ends_before_gives_what_it_has(ranks: list[Rank], tmp_path: 
     assert recorded(tmp_path) == {host: ["step 3", "step 4"] for host in (1, 2, 3)}
 
 
-def test_what_lies_within_a_step_stays_within_it_and_each_thread_has_its_line(
-    ranks: list[Rank], tmp_path: Path
-) -> None:
+def test_events_nest_within_steps_with_one_track_per_thread(ranks: list[Rank], tmp_path: Path) -> None:
     ranks[0].channel.wanted_profile = (1, 1)
     make(ranks[:1], range(1, 5))
     ranks[0].profiling.end()
@@ -131,7 +127,7 @@ def test_what_lies_within_a_step_stays_within_it_and_each_thread_has_its_line(
     assert [event for event in only if event.get("cat") == "operator"] == []
 
 
-def test_a_storage_that_is_full_stops_no_training(
+def test_full_storage_does_not_stop_training(
     ranks: list[Rank], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
@@ -146,7 +142,7 @@ def test_a_storage_that_is_full_stops_no_training(
     assert "the profile lacks rank 2: no space left" in caplog.text
 
 
-def test_the_share_of_a_rank_is_limited(ranks: list[Rank], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trace_size_per_rank_is_limited(ranks: list[Rank], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(profiling, "MAX_EVENTS", 3 * 4)
     ranks[0].channel.wanted_profile = (1, 50)
     make(ranks, range(1, 60))

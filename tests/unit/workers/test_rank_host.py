@@ -34,9 +34,7 @@ os._exit(7)
 """
 
 
-def test_the_end_of_a_rank_is_seen_though_a_child_that_it_forked_lives(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rank_exit_is_detected_while_a_forked_child_lives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The child holds the rank's end of the channel, which never closes."""
     mine, theirs = socket.socketpair()
     log = tmp_path / "output.log"
@@ -60,8 +58,8 @@ def test_the_end_of_a_rank_is_seen_though_a_child_that_it_forked_lives(
         os.killpg(popen.pid, signal.SIGKILL)
 
 
-def test_a_rank_that_dies_is_known_to_the_step(tmp_path: Path) -> None:
-    """By its steps a program that fails twice at the same one is told from a machine that kills ranks."""
+def test_step_of_a_dead_rank_is_known(tmp_path: Path) -> None:
+    """The step distinguishes a program that fails twice at the same point from a node that kills ranks."""
     mine, theirs = socket.socketpair()
     with theirs:
         send_frame(theirs, b"R" + encode(RankReport(state="training", applied=3)))
@@ -91,9 +89,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RankHost]:
         yield made
 
 
-def test_a_host_with_an_npu_has_no_room_there_for_a_second_rank(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_npu_host_has_no_standby_rank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RankHost, "_own", lambda self, earlier: None)
     for npu in (0, 1):
         work = msgspec.structs.replace(work_of(job(), 1, str(tmp_path)), npu=npu)
@@ -106,7 +102,7 @@ def told(host: RankHost, term: int, generation: int) -> str:
     return "" if answer is None else decode(Refused, answer).why
 
 
-def test_a_controller_that_woke_after_its_term_moves_nobody(host: RankHost) -> None:
+def test_commands_of_a_deposed_controller_are_rejected(host: RankHost) -> None:
     assert told(host, 5, 2) == ""
     assert "has seen (5, 2)" in told(host, 4, 3), "an older term"
     assert "has seen (5, 2)" in told(host, 5, 1), "an older generation"

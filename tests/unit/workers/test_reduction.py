@@ -29,7 +29,7 @@ values = st.lists(st.floats(-1e6, 1e6, width=32).map(lambda x: Value(x)), min_si
 
 
 @given(values, st.integers(1, 8), st.integers(0, 8))
-def test_any_number_of_ranks_adds_along_one_tree(leaves: list[Value], ranks: int, absent: int) -> None:
+def test_any_rank_count_uses_the_same_reduction_tree(leaves: list[Value], ranks: int, absent: int) -> None:
     shards = len(leaves) + absent
     parts = {}
     for begin, end in split_evenly(shards, min(ranks, shards)):
@@ -40,7 +40,7 @@ def test_any_number_of_ranks_adds_along_one_tree(leaves: list[Value], ranks: int
 
 
 @given(values)
-def test_a_stack_of_few_partial_sums_gives_the_same(leaves: list[Value]) -> None:
+def test_stack_of_partial_sums_matches_the_tree(leaves: list[Value]) -> None:
     stack: list[Value] = []
     most = 0
     for shard, leaf in enumerate(leaves):
@@ -55,7 +55,7 @@ def test_a_stack_of_few_partial_sums_gives_the_same(leaves: list[Value]) -> None
 
 
 @given(st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=30))
-def test_tree_sum_is_the_tree_in_double(leaves: list[float]) -> None:
+def test_tree_sum_follows_the_tree_in_float64(leaves: list[float]) -> None:
     def doubled(part: list[float]) -> float:
         if len(part) == 1:
             return part[0]
@@ -68,7 +68,7 @@ def test_tree_sum_is_the_tree_in_double(leaves: list[float]) -> None:
     assert tree_sum([]) == 0.0
 
 
-def test_a_wider_value_gives_the_same_bits_whether_it_is_added_here_or_sent_first() -> None:
+def test_wider_value_sums_identically_locally_and_after_transfer() -> None:
     draw = np.random.default_rng(0)
     left, right = draw.standard_normal(10_000).astype(np.float32), draw.standard_normal(10_000)
     sent = left + right.astype(np.float32)

@@ -12,7 +12,7 @@ MANY = 40
 
 
 class Channel:
-    """Keeps what a rank says."""
+    """Records a rank's messages."""
 
     def __init__(self) -> None:
         self.told: list[Record] = []
@@ -32,7 +32,7 @@ def reporting() -> tuple[Reporting, Channel]:
 
 
 def at(step: int) -> tuple[Header, ...]:
-    """What the members say that have all applied so many steps."""
+    """Return the headers of members that have all applied the given number of steps."""
     return (Header(step, step, 1, False, b"", ()),) * 2
 
 
@@ -40,13 +40,13 @@ def loss(step: int) -> Record:
     return Record("metric", 1, step, "loss", 0.5)
 
 
-def test_few_ranks_all_report_and_of_many_some_that_are_far_from_each_other() -> None:
+def test_large_groups_report_from_a_spread_out_subset() -> None:
     assert all(is_reporter(rank, MAX_REPORTERS) for rank in range(MAX_REPORTERS))
     assert [rank for rank in range(MANY) if is_reporter(rank, MANY)] == list(range(0, MANY, 3))
 
 
-def test_a_metric_outlives_those_that_were_to_report_it() -> None:
-    """Rank 1 of many has seen step 7 committed; whoever should have reported it is lost before he does."""
+def test_metric_survives_the_loss_of_its_reporters() -> None:
+    """Rank 1 of a large group has seen step 7 committed, and its designated reporter is lost before reporting it."""
     rank, channel = reporting()
     rank.enter(6, 1, MANY)
     rank.later(loss(7))
@@ -57,7 +57,7 @@ def test_a_metric_outlives_those_that_were_to_report_it() -> None:
     assert channel.told == [loss(7)]
 
 
-def test_a_metric_that_others_have_reported_is_forgotten() -> None:
+def test_metric_reported_by_others_is_discarded() -> None:
     rank, channel = reporting()
     rank.enter(6, 1, MANY)
     rank.later(loss(7))

@@ -20,7 +20,7 @@ LAYOUT = lay_out([("w", "rounded", (400,)), ("m", "mean", (5,)), ("x", "max", (2
 
 
 @given(st.floats(width=32, allow_nan=False, min_value=-(2.0**127), max_value=2.0**127))
-def test_a_value_becomes_the_nearest_of_16_bits(value: float) -> None:
+def test_values_round_to_the_nearest_bf16(value: float) -> None:
     given_value = np.array([value], np.float32)
     found = given_value.copy()
     round_to_bf16(found)
@@ -33,7 +33,7 @@ def test_a_value_becomes_the_nearest_of_16_bits(value: float) -> None:
     assert back.tobytes() == found.tobytes()
 
 
-def test_halfway_values_go_to_the_even_one_and_what_is_not_finite_stays_so() -> None:
+def test_ties_round_to_even_and_non_finite_values_are_kept() -> None:
     values = np.array([1 + 2**-8, 1 + 3 * 2**-8, np.inf, -np.inf, np.nan], np.float32)
     round_to_bf16(values)
     np.testing.assert_array_equal(values, np.array([1, 1 + 2**-6, np.inf, -np.inf, np.nan], np.float32))
@@ -47,7 +47,7 @@ def leaf(shard: int) -> Floats:
 
 
 def sums_of(begin: int, end: int) -> dict[Subtree, Floats]:
-    """What a rank has added of its own shards."""
+    """Return a rank's partial sums over its own micro-batches."""
 
     def add(left: Floats, right: Floats) -> Floats:
         total = left.copy()
@@ -62,7 +62,7 @@ def sums_of(begin: int, end: int) -> dict[Subtree, Floats]:
 
 
 def reduced(count: int, nodes: int, *, is_grid: bool = False) -> bytes:
-    """Reduce over ranks on so many nodes; all must hold the same bytes."""
+    """Run an all-reduce across the given number of nodes, and check that all ranks hold the same bytes."""
 
     def act(rank: Rank, group: HostGroup) -> bytes:
         place, result = find_groups(rank.plan, rank.rank), LAYOUT.empty()
@@ -79,12 +79,12 @@ def reduced(count: int, nodes: int, *, is_grid: bool = False) -> bytes:
 
 
 @pytest.mark.parametrize("is_grid", [False, True])
-def test_sums_are_the_same_wherever_they_were_rounded(is_grid: bool) -> None:
+def test_rounded_sums_are_independent_of_the_rank_count(is_grid: bool) -> None:
     alone = reduced(1, 1)
     found = {reduced(count, nodes, is_grid=is_grid) for count in (2, 3, 5) for nodes in (1, 2, count)}
     assert found == {alone}
 
 
-def test_between_nodes_they_take_half_the_bytes() -> None:
+def test_compression_halves_inter_node_bytes() -> None:
     packing, flat = GradientCodec(LAYOUT, far={1}), leaf(0)
     assert len(packing.sent(1, flat, 0)) < 0.55 * len(packing.sent(2, flat, 0))

@@ -24,7 +24,7 @@ samplings = st.builds(
 
 
 @given(samplings, st.integers(0, 3))
-def test_samples_twice_or_never(sampling: Sampling, epoch: int) -> None:
+def test_each_sample_is_used_once_per_epoch(sampling: Sampling, epoch: int) -> None:
     """Every sample is used once an epoch, for any length, shards and batch."""
     first = epoch * sampling.steps_per_epoch
     used = [
@@ -51,7 +51,7 @@ def test_without_remainder_all_batches_are_full_and_no_sample_comes_twice(sampli
 
 
 @given(samplings, st.integers(0, 50))
-def test_shards_fill_in_order_and_at_most_one_is_partial(sampling: Sampling, step: int) -> None:
+def test_micro_batches_fill_in_order_and_at_most_one_is_partial(sampling: Sampling, step: int) -> None:
     sizes = [len(sampling.ids(step, shard)) for shard in range(sampling.shards)]
     assert sizes == sorted(sizes, reverse=True)
     assert sum(0 < size < sampling.shard_batch for size in sizes) <= 1
@@ -71,7 +71,7 @@ def test_the_order_depends_on_seed_and_epoch_alone() -> None:
 
 
 @given(st.integers(1, 64), st.integers(1, 64))
-def test_a_deal_is_contiguous_and_even(shards: int, ranks: int) -> None:
+def test_assignment_is_contiguous_and_even(shards: int, ranks: int) -> None:
     dealt = split_evenly(shards, ranks)
     assert [index for begin, end in dealt for index in range(begin, end)] == list(range(shards))
     sizes = [end - begin for begin, end in dealt]
@@ -79,7 +79,7 @@ def test_a_deal_is_contiguous_and_even(shards: int, ranks: int) -> None:
 
 
 @given(st.lists(st.floats(0.01, 10), min_size=1, max_size=4), st.integers(0, 5))
-def test_no_other_deal_ends_sooner(seconds: list[float], more: int) -> None:
+def test_assignment_minimizes_the_makespan(seconds: list[float], more: int) -> None:
     shards, ranks = len(seconds) + more, len(seconds)
     counts = split_by_cost(shards, seconds)
     assert sum(counts) == shards
@@ -89,7 +89,7 @@ def test_no_other_deal_ends_sooner(seconds: list[float], more: int) -> None:
     assert max(map(mul, counts, seconds)) == best
 
 
-def test_a_job_has_the_steps_of_its_spec_and_never_more_than_can_be_counted() -> None:
+def test_step_count_follows_the_spec_and_is_bounded() -> None:
     sampling = Sampling(100, 2, 8, 1)
     assert (sampling.steps_total(5, None), sampling.steps_total(None, 3)) == (5, 21)
     with pytest.raises(
@@ -98,7 +98,7 @@ def test_a_job_has_the_steps_of_its_spec_and_never_more_than_can_be_counted() ->
         sampling.steps_total(None, (1 << 31) - 1)
 
 
-def test_the_terms_in_checkpoints_of_earlier_releases_are_understood() -> None:
+def test_sampling_fields_of_earlier_checkpoints_are_read() -> None:
     old = {"length": 100, "shards": 2, "shard_batch": 8, "seed": 1}
     assert (
         msgspec.convert(old, Sampling)

@@ -49,7 +49,7 @@ def saved(folder: Path) -> list[int]:
 
 @pytest.mark.parametrize("after", [plan(2, 1, 2, 3), plan(2, 2, leaving=(1,))], ids=["growth", "shrink"])
 def test_save_straddles_regroup(tmp_path: Path, after: Plan) -> None:
-    """With a failure every few seconds no checkpoint would ever be finished if each regroup dropped it."""
+    """If each regroup aborted the save, frequent failures would prevent any checkpoint from completing."""
     first, before = writers(tmp_path, 2), plan(1, 1, 2)
     begin(first[0], 4, before, 0)
     first[0].enter(after, 6)
@@ -61,8 +61,8 @@ def test_save_straddles_regroup(tmp_path: Path, after: Plan) -> None:
     assert saved(tmp_path) == [4]
 
 
-def test_one_that_left_in_order_and_died_is_not_waited_for(tmp_path: Path) -> None:
-    """Nobody in the group sees its end, and the next save would wait for this one for ever."""
+def test_writer_that_left_and_died_is_not_awaited(tmp_path: Path) -> None:
+    """No group member observes its death, so the next save would wait for this one forever."""
     (stays, _), before, after = writers(tmp_path, 2), plan(1, 1, 2), plan(2, 1, leaving=(2,))
     stays.keep(Record("metric", 1, 4, "loss", 0.5))
     begin(stays, 4, before, 0)
@@ -74,11 +74,13 @@ def test_one_that_left_in_order_and_died_is_not_waited_for(tmp_path: Path) -> No
     assert saved(tmp_path) == [8]
 
 
-def test_members_decide_alike_whoever_has_heard_of_a_checkpoint(tmp_path: Path) -> None:
-    """One that saved a step again alone would wait for ever for the others' pieces."""
+def test_members_agree_on_saves_despite_different_checkpoint_knowledge(tmp_path: Path) -> None:
+    """A rank that saved a step again on its own would wait forever for the other shards."""
     savings, before, after = writers(tmp_path, 3), plan(1, 1, 2, 3), plan(2, 2, 3)
     for writer, saving in enumerate(savings):
-        saving.begin(Save(JOB, 4, 1, writer, 4, {}), STATE, before)  # a fourth one writes nothing: it stays unpublished
+        saving.begin(
+            Save(JOB, 4, 1, writer, 4, {}), STATE, before
+        )  # a fourth writer writes nothing, so the save stays unpublished
     _, first, second = savings
     second.note_published(4)
     assert [saving.has(4) for saving in (first, second)] == [True, True], "both have begun it"
@@ -92,7 +94,7 @@ def test_members_decide_alike_whoever_has_heard_of_a_checkpoint(tmp_path: Path) 
 
 @pytest.mark.parametrize("order", [(2, 3), (3, 2)])
 @pytest.mark.parametrize("written", [(), (1,), (2,)])
-def test_two_writers_that_are_lost_one_after_the_other_hold_up_nobody(
+def test_two_successive_writer_losses_do_not_block(
     tmp_path: Path, order: tuple[int, ...], written: tuple[int, ...]
 ) -> None:
     savings, left = writers(tmp_path, 3), [1, 2, 3]
@@ -113,7 +115,7 @@ def test_two_writers_that_are_lost_one_after_the_other_hold_up_nobody(
     assert saved(tmp_path) == [7]
 
 
-def test_a_wait_for_a_save_can_be_ended(tmp_path: Path) -> None:
+def test_wait_for_a_save_is_interruptible(tmp_path: Path) -> None:
     publisher = writers(tmp_path, 2)[0]
     begin(publisher, 4, plan(1, 1, 2), 0)
 
@@ -126,8 +128,8 @@ def test_a_wait_for_a_save_can_be_ended(tmp_path: Path) -> None:
         publisher.begin(Save(JOB, 8, 1, 0, 2, {}), STATE, plan(1, 1, 2), look)
 
 
-def test_who_has_written_its_piece_says_that_it_waits_for_the_others(tmp_path: Path) -> None:
-    """Or the one that hangs could not be told from those that wait for it."""
+def test_finished_writer_reports_that_it_waits_for_peers(tmp_path: Path) -> None:
+    """Otherwise a hung writer could not be distinguished from those that wait for it."""
     publisher, other = writers(tmp_path, 2)
     begin(publisher, 4, plan(1, 1, 2), 0)
     seen = set()
@@ -143,7 +145,7 @@ def test_who_has_written_its_piece_says_that_it_waits_for_the_others(tmp_path: P
     assert read_activity(tmp_path / "phase-1") == (Activity.SAVE, 4)
 
 
-def test_a_save_that_lost_a_writer_is_owed_at_once(tmp_path: Path) -> None:
+def test_save_that_lost_a_writer_is_due_again_immediately(tmp_path: Path) -> None:
     (left, _), before, after = writers(tmp_path, 2), plan(1, 1, 2), plan(2, 1)
     begin(left, 4, before, 0)
     left.enter(after, 6)
@@ -154,14 +156,14 @@ def test_a_save_that_lost_a_writer_is_owed_at_once(tmp_path: Path) -> None:
     assert not left.is_due()
 
 
-def test_a_wished_checkpoint_is_made_once_also_while_earlier_steps_are_repeated() -> None:
+def test_requested_checkpoint_is_saved_once_during_a_replay() -> None:
     wished = WishedSave()
     assert (wished.lacks(-1, 40, -1), wished.lacks(100, 40, 36)) == (False, True)
     assert not any(wished.lacks(100, step, 40) for step in range(41, 120))
     assert wished.lacks(101, 60, 40), "another one"
 
 
-def test_a_rank_that_is_a_step_behind_waits_for_the_step_that_is_asked_for() -> None:
+def test_lagging_rank_waits_for_the_requested_step() -> None:
     wished = WishedSave()
     assert wished.lacks(100, 99, 99)
     assert wished.lacks(100, 100, 99)

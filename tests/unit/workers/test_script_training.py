@@ -34,7 +34,7 @@ class Cells:
         self.arrays: dict[str, Array] = {name: np.full(4, value) for name, value in arrays.items()}
 
     def add(self, *cells: Any, are_networks: bool = False) -> None:
-        """Nothing is added: there is one."""
+        """Do nothing, because there is only one rank."""
 
     def read(self, *, initialize: bool = False) -> dict[str, Array]:
         return self.arrays
@@ -83,7 +83,7 @@ def end_step(mine, step):
 
 
 class Channel:
-    """What a rank tells its host. `plan`: the newest that it has heard of."""
+    """A rank's channel to its host. `plan` is the latest plan received."""
 
     def __init__(self, plan: int = 1) -> None:
         self.report, self.wanted_save, self.plan, self.said = RankReport(), -1, plan, dict[str, Any]()
@@ -92,7 +92,7 @@ class Channel:
         self.said |= changes
 
     def record(self, *records: Any) -> None:
-        """Nobody takes them here."""
+        """Discard the record."""
 
     def flush(self):
         """Nothing is buffered."""
@@ -139,7 +139,7 @@ def values(cells: list[Cells], name: str) -> list[float]:
     return [float(each.arrays[name][0]) for each in cells]
 
 
-def test_each_rank_gets_back_what_it_held_and_a_new_one_what_the_first_held(tmp_path: Path) -> None:
+def test_ranks_restore_their_own_state_and_new_ranks_that_of_rank_0(tmp_path: Path) -> None:
     train(tmp_path, 2, 2, [Cells(weight=5, mean=1), Cells(weight=5, mean=2)])
     saved = load_newest(FolderStorage(tmp_path), "j", 100)
     names = sorted(name for name in saved.tensors if "resume/" not in name)
@@ -149,7 +149,7 @@ def test_each_rank_gets_back_what_it_held_and_a_new_one_what_the_first_held(tmp_
     assert (values(later, "weight"), values(later, "mean")) == ([5, 5, 5], [1, 2, 1])
 
 
-def test_checkpoints_carry_the_losses_for_a_host_that_is_lost_with_them(tmp_path: Path) -> None:
+def test_checkpoints_embed_the_losses_of_a_lost_host(tmp_path: Path) -> None:
     train(tmp_path, 2, 4, [Cells(weight=5), Cells(weight=5)])
     saved = counting(read_lineage(FolderStorage(tmp_path), "j"))
     carried = [entry.manifest["head"]["records"] for entry in saved if isinstance(entry, Checkpoint)]
@@ -159,14 +159,14 @@ def test_checkpoints_carry_the_losses_for_a_host_that_is_lost_with_them(tmp_path
     ]
 
 
-def test_the_optimizer_counts_on_where_as_many_samples_were_seen(tmp_path: Path) -> None:
+def test_optimizer_step_is_converted_by_sample_count(tmp_path: Path) -> None:
     train(tmp_path, 2, 4, [Cells(weight=5, global_step=4), Cells(weight=5, global_step=4)])
     alone = [Cells(weight=0, global_step=0)]
     train(tmp_path, 1, 0, alone, batches=10)
     assert values(alone, "global_step") == [8]
 
 
-def test_ranks_with_weights_of_their_own_go_on_in_the_same_number_only(tmp_path: Path) -> None:
+def test_ranks_with_different_weights_resume_only_at_the_same_count(tmp_path: Path) -> None:
     train(tmp_path, 2, 2, [Cells(weight=5), Cells(weight=6)])
     same = [Cells(weight=0), Cells(weight=0)]
     train(tmp_path, 2, 0, same)
@@ -176,13 +176,13 @@ def test_ranks_with_weights_of_their_own_go_on_in_the_same_number_only(tmp_path:
         enter(other)
 
 
-def test_all_stop_after_the_same_step_and_only_once_it_is_saved(tmp_path: Path) -> None:
+def test_all_ranks_stop_at_the_same_step_after_it_is_saved(tmp_path: Path) -> None:
     def act(rank: int, gather: Any) -> int:
         channel = Channel()
         mine = training(tmp_path, rank, 2, gather, Cells(weight=5), channel, every=0)
         enter(mine)
         for step in range(1, 5000):
-            channel.plan = 2 if step > 10 * (rank + 1) else 1  # one hears of it before the other
+            channel.plan = 2 if step > 10 * (rank + 1) else 1  # one rank receives the request before the other
             time.sleep(0.002)
             try:
                 end_step(mine, step)
@@ -204,8 +204,8 @@ def test_a_script_that_makes_no_step_ends(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_checkpoint_that_is_asked_for_while_steps_are_made_again_is_made_once(tmp_path: Path) -> None:
-    """It is asked for from the newest step on that was seen, which lies far ahead."""
+def test_requested_checkpoint_is_saved_once_during_a_replay(tmp_path: Path) -> None:
+    """The request names the highest step seen so far, which is far ahead during a replay."""
     channel = Channel()
     mine = training(tmp_path, 0, 1, lambda mine: mine[None], Cells(weight=5), channel, every=0)
     enter(mine)

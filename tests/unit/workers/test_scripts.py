@@ -30,11 +30,11 @@ from workers.wire.protocol import Member, Plan
         ("epoch 3 begins", None),
     ],
 )
-def test_the_usual_lines_are_read(line: str, told: Progress | None) -> None:
+def test_common_log_lines_are_parsed(line: str, told: Progress | None) -> None:
     assert parse_progress(line) == told
 
 
-def test_steps_count_on_over_epochs_also_in_a_later_attempt() -> None:
+def test_steps_accumulate_across_epochs_and_attempts() -> None:
     first = Counter()
     lines = [Progress(1.0, epoch, step) for epoch in range(3) for step in (0, 4, 8)]
     assert [first.count(line) for line in lines] == [1, 5, 9, 13, 17, 21, 25, 29, 33]
@@ -43,7 +43,7 @@ def test_steps_count_on_over_epochs_also_in_a_later_attempt() -> None:
     assert Counter(Epochs(1, 1)).count(Progress(1.0, 7)) == 7
 
 
-def test_a_step_that_counts_on_over_epochs_is_taken_as_it_is() -> None:
+def test_global_step_number_is_used_as_is() -> None:
     first = Counter(ranks=2)
     lines = [Progress(1.0, epoch, step) for epoch, step in ((1, 100), (1, 200), (2, 300), (2, 400), (3, 500))]
     assert [first.count(line) for line in lines] == [100, 200, 300, 400, 500]
@@ -52,21 +52,21 @@ def test_a_step_that_counts_on_over_epochs_is_taken_as_it_is() -> None:
         assert [later.count(line) for line in lines[2:]] == [300, 400, 500]
 
 
-def test_steps_that_seemed_to_count_on_never_go_back() -> None:
-    """As where a loop prints each thousandth step of all, by its number within epochs of 700."""
+def test_inferred_steps_never_decrease() -> None:
+    """Models a loop that prints every 1000th global step by its index within epochs of 700 steps."""
     counter = Counter()
     found = [counter.count(Progress(1.0, epoch, step)) for epoch, step in ((2, 300), (3, 600), (5, 200), (6, 500))]
     assert found == sorted(set(found))
 
 
-def test_epochs_may_count_from_zero_where_lines_name_their_steps() -> None:
+def test_epochs_may_count_from_zero_if_lines_have_steps() -> None:
     counter = Counter()
     assert [counter.count(Progress(1.0, epoch, step, 10)) for epoch in (0, 1, 2) for step in (5, 10)] == [
         5, 10, 15, 20, 25, 30,
     ]  # fmt: skip
 
 
-def test_no_two_steps_have_one_number_when_other_ranks_make_longer_epochs() -> None:
+def test_steps_stay_unique_when_rescaling_lengthens_epochs() -> None:
     two = Counter(ranks=2)
     lines = [Progress(1.0, epoch, step) for epoch in range(3) for step in (0, 4)]
     assert [two.count(line) for line in lines] == [1, 5, 9, 13, 17, 21]
@@ -79,7 +79,7 @@ def test_no_two_steps_have_one_number_when_other_ranks_make_longer_epochs() -> N
 
 
 def among(ranks: int, act: Callable[[int, Callable[[Any], Any]], Any]) -> list[Any]:
-    """Let each rank act in a thread; what they show each other meets there."""
+    """Run each rank in a thread, with a simulated exchange between them."""
     given: dict[int, Any] = {}
     found: dict[int, Any] = {}
     meeting = threading.Barrier(ranks, timeout=20)
@@ -102,11 +102,11 @@ def among(ranks: int, act: Callable[[int, Callable[[Any], Any]], Any]) -> list[A
     return [found[rank] for rank in range(ranks)]
 
 
-def test_all_ranks_hear_of_a_wish_after_the_same_step() -> None:
+def test_all_ranks_see_a_request_at_the_same_step() -> None:
     def train(rank: int, gather: Callable[[Any], Any]) -> list[int]:
         agreement, now, heard = Agreement(gather, 0.0), 0.0, []
         for step in range(1, 400):
-            now += 0.01 * (1 + rank)  # one is slower, and its clock another one
+            now += 0.01 * (1 + rank)  # one rank is slower and has a different clock
             wish = Request(save=True) if rank == 1 and step > 200 and not heard else NOTHING
             if agreement.exchange(step, wish, now).save:
                 heard.append(step)
@@ -118,14 +118,14 @@ def test_all_ranks_hear_of_a_wish_after_the_same_step() -> None:
     assert 200 < first[0] < 230, "within half a second"
 
 
-def test_tensors_that_all_hold_alike_are_found() -> None:
+def test_replicated_tensors_are_detected() -> None:
     def look(rank: int, gather: Callable[[Any], Any]) -> frozenset[str]:
         return find_replicated({"same": np.arange(5.0), "mean": np.full(3, float(rank)), "empty": np.zeros(0)}, gather)
 
     assert among(3, look) == [frozenset({"same", "empty"})] * 3
 
 
-def test_ranks_with_other_tensors_hold_nothing_alike() -> None:
+def test_ranks_with_different_tensors_replicate_none() -> None:
     def look(rank: int, gather: Callable[[Any], Any]) -> frozenset[str]:
         return find_replicated({f"stage{rank}": np.arange(5.0 + rank)}, gather)
 

@@ -41,7 +41,7 @@ def storage(tmp_path: Path) -> FolderStorage:
     return FolderStorage(tmp_path / "s")
 
 
-def test_the_first_put_wins_whoever_races(storage: FolderStorage) -> None:
+def test_first_put_wins_a_race(storage: FolderStorage) -> None:
     won: list[int] = []
     start = threading.Barrier(8)
 
@@ -83,8 +83,8 @@ def test_staging_is_never_listed_and_can_be_swept(storage: FolderStorage, tmp_pa
     assert not debris.exists()
 
 
-def test_a_folder_that_cannot_be_read_is_no_empty_one(storage: FolderStorage, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A job would begin anew where its lineage cannot be listed."""
+def test_unreadable_folder_is_not_treated_as_empty(storage: FolderStorage, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a job whose lineage cannot be listed would restart from step 0."""
     publish(storage, JOB, manifest(4))
     assert read_lineage(storage, "other") == []
 
@@ -96,7 +96,7 @@ def test_a_folder_that_cannot_be_read_is_no_empty_one(storage: FolderStorage, mo
         read_lineage(storage, JOB)
 
 
-def test_old_staging_and_the_pieces_of_unpublished_saves_are_removed(storage: FolderStorage, tmp_path: Path) -> None:
+def test_old_staging_files_and_unpublished_shards_are_removed(storage: FolderStorage, tmp_path: Path) -> None:
     publish(storage, JOB, manifest(10))
     whole, half = (f"{save_folder(JOB, step, 1)}/piece-0-of-2.safetensors" for step in (10, 20))
     storage.put(whole, b"whole")
@@ -107,7 +107,7 @@ def test_old_staging_and_the_pieces_of_unpublished_saves_are_removed(storage: Fo
     assert not (tmp_path / "s" / save_folder(JOB, 20, 1)).exists()
 
 
-def test_no_piece_is_removed_while_a_manifest_cannot_be_read(storage: FolderStorage, tmp_path: Path) -> None:
+def test_no_shard_is_removed_while_a_manifest_is_unreadable(storage: FolderStorage, tmp_path: Path) -> None:
     publish(storage, JOB, manifest(10))
     piece = f"{save_folder(JOB, 10, 1)}/piece-0-of-1.safetensors"
     storage.put(piece, b"whole")
@@ -124,7 +124,7 @@ def steps(storage: FolderStorage, below: int | None = None) -> list[int]:
     return [item.step for item in counting(read_lineage(storage, JOB, below)) if isinstance(item, Checkpoint)]
 
 
-def test_a_seal_is_made_once_and_ends_the_line_before_it(storage: FolderStorage) -> None:
+def test_seal_is_idempotent_and_fences_the_lineage(storage: FolderStorage) -> None:
     publish(storage, JOB, manifest(4))
     made = seal(storage, JOB, 2, reported=6)
     assert (made.number, made.ended) == (2, 6)
@@ -174,7 +174,7 @@ def tensors(step: int) -> dict[str, np.ndarray[Any, Any]]:
 
 
 def save(storage: FolderStorage, step: int, writers: int = 2, generation: int = 1, absent: tuple[int, ...] = ()) -> int:
-    """Save a state with so many writers in threads of their own, as ranks do; return the lineage number or 0."""
+    """Save a state with one thread per writer, as ranks do. Return the lineage number, or 0."""
     numbers: list[int] = []
     savers = [Saver(storage, lambda _, number: numbers.append(number)) for _ in range(writers)]
     for writer, saver in enumerate(savers):
@@ -191,7 +191,7 @@ def save(storage: FolderStorage, step: int, writers: int = 2, generation: int = 
 
 
 @pytest.mark.parametrize("writers", [1, 2, 3, 4, 7])
-def test_a_save_comes_back_bit_by_bit(storage: FolderStorage, writers: int) -> None:
+def test_checkpoint_round_trips_bitwise(storage: FolderStorage, writers: int) -> None:
     number = save(storage, 8, writers)
     loaded = load_newest(storage, JOB, number + 1)
     assert (loaded.number, loaded.step, loaded.skipped) == (number, 8, ())
@@ -200,13 +200,13 @@ def test_a_save_comes_back_bit_by_bit(storage: FolderStorage, writers: int) -> N
     }
 
 
-def test_tensors_are_dealt_evenly_and_once() -> None:
+def test_tensors_are_assigned_evenly_and_once() -> None:
     dealt = assign({"a": 100, "b": 60, "c": 50, "d": 1}, 2)
     assert sorted(name for part in dealt for name in part) == ["a", "b", "c", "d"]
     assert dealt == [["a", "d"], ["b", "c"]]
 
 
-def test_two_halves_of_a_checkpoint(storage: FolderStorage) -> None:
+def test_incomplete_save_is_never_published(storage: FolderStorage) -> None:
     """A save without one of its writers is never published, and the next one does not mix with it."""
     assert save(storage, 4, absent=(1,)) == 0
     assert load_newest(storage, JOB, 99).number == 0
@@ -214,16 +214,16 @@ def test_two_halves_of_a_checkpoint(storage: FolderStorage) -> None:
     assert load_newest(storage, JOB, number + 1).step == 4
 
 
-def test_numbering_restarts(storage: FolderStorage) -> None:
-    """Numbers go on after a restore; nothing is overwritten."""
+def test_numbering_continues_after_a_restore(storage: FolderStorage) -> None:
+    """No earlier checkpoint is overwritten."""
     first = save(storage, 4)
     border = seal(storage, JOB, 2, 4).number
     second = save(storage, 4, generation=2)
     assert first < border < second
 
 
-def test_a_save_of_a_generation_left_long_ago_is_not_published(storage: FolderStorage) -> None:
-    """Under the newest number it would be the one that a restart finds first."""
+def test_save_of_a_stale_generation_is_not_published(storage: FolderStorage) -> None:
+    """With the highest lineage number, it would be the checkpoint that a restart restores."""
     assert publish(storage, JOB, manifest(6, generation=1)) == 1
     assert publish(storage, JOB, manifest(10, generation=3)) == 2
     assert publish(storage, JOB, manifest(8, generation=1)) is None
@@ -232,19 +232,19 @@ def test_a_save_of_a_generation_left_long_ago_is_not_published(storage: FolderSt
 
 
 def test_a_generation_that_redoes_steps_publishes_them(storage: FolderStorage) -> None:
-    """It started below a checkpoint that does not verify: its own of lower steps are needed."""
+    """It started below a corrupt checkpoint, so its own checkpoints of lower steps are needed."""
     publish(storage, JOB, manifest(8, generation=1))
     seal(storage, JOB, 2, 8)
     assert publish(storage, JOB, manifest(6, generation=2)) == 3
 
 
-def test_what_is_published_while_others_look_is_seen_by_them(tmp_path: Path) -> None:
-    """Each takes the number after what it has read, or it would miss an entry between the two."""
+def test_concurrently_published_checkpoint_is_seen(tmp_path: Path) -> None:
+    """Each writer takes the number after the last entry that it read, so that it cannot miss an entry."""
 
     others = [manifest(10, generation=3)]
 
     class Raced(FolderStorage):
-        """Somebody else publishes a checkpoint right after the first look at the lineage."""
+        """A storage in which another writer publishes a checkpoint right after the first read of the lineage."""
 
         def list(self, prefix: str) -> list[str]:
             found = super().list(prefix)
@@ -257,7 +257,7 @@ def test_what_is_published_while_others_look_is_seen_by_them(tmp_path: Path) -> 
     assert seal(Raced(tmp_path / "seal"), JOB, 2, reported=6).ended == 9
 
 
-def test_a_save_reads_the_newest_of_many_checkpoints_alone(tmp_path: Path) -> None:
+def test_save_reads_only_the_latest_manifest(tmp_path: Path) -> None:
     keys: list[str] = []
 
     class Told(FolderStorage):
@@ -278,7 +278,7 @@ def pieces(storage: FolderStorage, root: Path, step: int) -> list[Path]:
 
 
 @pytest.mark.parametrize("harm", ["truncated", "flipped", "missing piece", "missing manifest", "torn manifest"])
-def test_newest_is_half_written(storage: FolderStorage, tmp_path: Path, harm: str) -> None:
+def test_corrupt_latest_checkpoint_is_skipped(storage: FolderStorage, tmp_path: Path, harm: str) -> None:
     """The one before is used, and what was skipped is named with its reason."""
     save(storage, 4)
     newest = save(storage, 8)
@@ -319,7 +319,7 @@ def test_a_job_whose_checkpoints_are_all_broken_never_starts_at_zero(storage: Fo
     assert load_newest(storage, JOB, 1).step == 0, "the beginning, when nothing was ever sealed before"
 
 
-def test_retiring_takes_the_pieces_too(storage: FolderStorage, tmp_path: Path) -> None:
+def test_retiring_a_checkpoint_deletes_its_shards(storage: FolderStorage, tmp_path: Path) -> None:
     number = save(storage, 4)
     kept = save(storage, 8)
     entry = read_lineage(storage, JOB)[0]
@@ -331,9 +331,7 @@ def test_retiring_takes_the_pieces_too(storage: FolderStorage, tmp_path: Path) -
     assert load_newest(storage, JOB, kept + 1).skipped == ()
 
 
-def test_a_disk_that_refuses_is_tried_again_until_it_takes_the_save(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_write_is_retried_until_it_succeeds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.storage.checkpoint.RETRY_SECONDS", 0.01)
     blocked, said, numbers = tmp_path / "s", list[str](), list[int]()
     blocked.write_text("a file, not a folder")
@@ -347,18 +345,18 @@ def test_a_disk_that_refuses_is_tried_again_until_it_takes_the_save(
     assert said[1:] == [""], "it says once that it waits, and once that it is over"
 
 
-def test_a_save_that_cannot_be_made_at_all_is_no_finished_one(storage: FolderStorage) -> None:
-    """Or a job would end without a checkpoint, and nobody would know."""
+def test_failed_save_is_not_reported_as_finished(storage: FolderStorage) -> None:
+    """Otherwise a job would silently end without a checkpoint."""
     saver = Saver(storage, lambda save, number: None)
     saver.begin(Save(JOB, 1, 1, 0, 1, {}), {"w": np.zeros(2, np.complex128)})
     with pytest.raises(ProgramError, match=pattern("checkpoint_dtype")):
         saver.wait()
 
 
-def test_a_manifest_whose_writing_seemed_to_fail_is_not_published_twice(
+def test_manifest_is_not_published_twice_after_a_spurious_error(
     storage: FolderStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two numbers would own the same pieces, and the end of one would be that of the other."""
+    """Two manifests would share the same shards, and deleting one would break the other."""
     monkeypatch.setattr("workers.storage.checkpoint.RETRY_SECONDS", 0.01)
     sync, failed = FolderStorage._sync, list[Path]()
 
@@ -374,7 +372,7 @@ def test_a_manifest_whose_writing_seemed_to_fail_is_not_published_twice(
     assert steps(storage) == [4]
 
 
-def test_a_checkpoint_on_a_bad_sector_is_skipped_unless_the_whole_storage_is_away(
+def test_unreadable_checkpoint_is_skipped_unless_storage_is_down(
     storage: FolderStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save(storage, 4)
@@ -403,7 +401,7 @@ def test_the_newest_number_of_a_step_is_found(storage: FolderStorage) -> None:
     assert save(storage, 4, generation=2) == number_of(storage, JOB, 4) == 3
 
 
-def test_a_done_file_says_what_its_piece_holds(storage: FolderStorage) -> None:
+def test_done_file_describes_its_shard(storage: FolderStorage) -> None:
     save(storage, 4, writers=1)
     names = [name for name in storage.list(f"jobs/{JOB}/saves") if name.endswith(".done.json")]
     done = json.loads(storage.read(names[0]) or b"")
@@ -411,7 +409,7 @@ def test_a_done_file_says_what_its_piece_holds(storage: FolderStorage) -> None:
     assert done["size"] == len(storage.read(done["key"]) or b"") > 0
 
 
-def test_a_job_that_begins_with_anothers_checkpoint_keeps_it_whatever_becomes_of_that(storage: FolderStorage) -> None:
+def test_start_from_checkpoint_is_independent_of_the_source_job(storage: FolderStorage) -> None:
     number = save(storage, 4)
     save(storage, 8)
     start = find(storage, JOB, 4)

@@ -1,0 +1,94 @@
+"""The Compose services as separate processes, including service and database outages."""
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from api.client import Client
+from service.settings import load_settings, read_token
+from service.store.engine import open_engine
+from service.store.queries import Queries
+from tests.deploy.image import Containers, Image
+from tests.e2e.jobs import undisturbed, wait_step
+from tests.eventually import eventually
+from tests.network import needs_root, switched
+from tests.postgres import Postgres
+from tests.service_fixture import TINY, Muster, has_ended
+
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.postgres, pytest.mark.slow, needs_root]
+MACHINES = ("head", "controller", "api", "node-1", "node-2", "standby", "api-2")
+LONG: dict[str, Any] = {"steps": 500, "epochs": None}
+
+
+@pytest.fixture
+def containers(tmp_path: Path, postgres: Postgres) -> Iterator[Containers]:
+    """All containers of docker-compose.yml that run Muster, and a second API."""
+    (tmp_path / "image").mkdir()
+    with switched(["configure", *MACHINES]) as addresses:
+        names = (addresses["api"], addresses["api-2"])
+        made = Containers(Image(tmp_path / "image"), tmp_path, postgres.empty(), names)
+        made.configure()
+        for name in MACHINES:
+            made.up(name.removesuffix("-2") if name == "api-2" else name, name)
+        yield made
+        made.down()
+
+
+def leader(muster: Muster) -> tuple[int, psutil.Process]:
+    """The newest term and the controller that holds it."""
+    engine = open_engine(load_settings(muster.home).database_url)
+    term = Queries(engine, engine).term()
+    engine.dispose()
+    return term["term"], psutil.Process(int(term["holder"].rpartition(":")[2]))
+
+
+@pytest.mark.parametrize("seconds", [15, pytest.param(60, marks=pytest.mark.endurance)])
+def test_job_survives_controller_failover_and_a_database_outage(
+    containers: Containers, postgres: Postgres, seconds: int
+) -> None:
+    home, token = containers.home, read_token(containers.home, "operator")
+    with ExitStack() as stack:
+        first, second = (stack.enter_context(Client(f"http://{name}:8080", token)) for name in containers.names)
+        live(Muster(home, first), second, postgres, seconds)
+
+
+def live(muster: Muster, second: Client, postgres: Postgres, seconds: int) -> None:
+    """Run one job and observe it through two API servers."""
+    first = muster.client
+    # Ray gives up on a node that has not started within 30 s, as on a busy machine; its supervisor tries again.
+    eventually(lambda: first.is_ready() and second.is_ready() and len(first.nodes()) == 5, 300)
+    job = muster.submit(pace_ms=100, **LONG)
+    assert second.job(job)["id"] == job, "what one API was told the other one knows"
+    wait_step(muster, job, 10)
+
+    term, stopped = leader(muster)
+    stopped.send_signal(signal.SIGSTOP)
+    eventually(lambda: leader(muster)[0] > term, 40)
+    with suppress(psutil.NoSuchProcess):  # resume it immediately, because its supervisor would kill it after 20 s
+        stopped.send_signal(signal.SIGCONT)
+    eventually(lambda: has_ended(stopped), 30)
+    lost = first.rows(job, "ranks")[-1]["pid"]
+    os.kill(lost, signal.SIGKILL)
+    eventually(lambda: lost not in (pids := [row["pid"] for row in first.rows(job, "ranks")]) and len(pids) == 2, 90)
+
+    before = second.job(job)["step"]
+    postgres.stop()
+    eventually(lambda: not first.is_ready() and not second.is_ready(), 20)
+    time.sleep(seconds)
+    postgres.start()
+    eventually(lambda: first.is_ready() and second.is_ready(), 60)
+    eventually(lambda: first.job(job)["step"] > before + seconds / 2, 30)
+
+    ended = second.wait(job, 300)
+    assert ended["phase"] == "SUCCEEDED", ended["reason"]
+    assert ended["steps_redone"] == 0
+    assert ended["result"]["weights_sha256"] == undisturbed(TINY, **LONG)["weights_sha256"]
+    losses = first.rows(job, "metrics", name="loss", limit=100_000)
+    assert [row["step"] for row in losses] == list(range(1, ended["result"]["steps"] + 1))

@@ -1,0 +1,183 @@
+"""User operations on a real service: logs, pause, checkpoint, clone, export and metrics."""
+
+import io
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+import zipfile
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import safetensors.numpy
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+from service.install.home import free_port
+from service.settings import load_settings, read_token
+from tests.e2e.jobs import ONE, undisturbed, wait_step
+from tests.eventually import eventually
+from tests.service_fixture import TINY, Muster, cli, host_of
+
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
+
+
+def texts(muster: Muster, job: str, **query: object) -> list[str]:
+    return [row["text"] for row in muster.client.rows(job, "logs", **query)]
+
+
+def test_logs_of_the_dead_node(muster: Muster) -> None:
+    """A rank's output remains after its host and the whole process tree are killed."""
+    job = muster.submit(params={"fault": "talk"}, pace_ms=50, ranks={"initial": 2, "min": 1, "max": 2})
+    wait_step(muster, job, 8)
+    eventually(lambda: len(texts(muster, job, search="sample")) >= 5, 30)
+    rank = muster.client.rows(job, "ranks")[1]
+    host_of(rank["pid"]).kill()
+    wait_step(muster, job, 20)
+    before = texts(muster, job, rank=1, generation=1)
+    assert any("sample" in text for text in before)
+    muster.client.cancel(job)
+    muster.client.wait(job, 60)
+    assert texts(muster, job, rank=1, generation=1) == before
+    shown = cli(muster.home, "logs", job, "--rank", "1", "--search", "sample", "-n", "3")
+    assert shown.returncode == 0
+    assert len(shown.stdout.splitlines()) == 3
+
+
+def test_last_output_of_a_failed_job_is_kept(muster: Muster) -> None:
+    job = muster.submit(params={"fault": "raise"}, ranks=ONE)
+    assert muster.client.wait(job, 120)["phase"] == "FAILED"
+    assert any("sample 50 is bad" in text for text in texts(muster, job))
+
+
+def test_paused_job_releases_capacity_and_resumes_to_the_same_weights(muster: Muster) -> None:
+    job = muster.submit(pace_ms=20)
+    wait_step(muster, job, 10)
+    muster.client.wish(job, "pause")
+    waits = eventually(lambda: (found := muster.client.job(job))["phase"] == "WAITING" and found, 60)
+    assert waits["reason"].startswith("paused at step")
+    assert muster.rank_processes(job) == []
+    time.sleep(1)
+    assert muster.client.job(job)["phase"] == "WAITING"
+    muster.client.wish(job, "resume")
+    ended = muster.client.wait(job, 120)
+    assert ended["result"]["weights_sha256"] == undisturbed(TINY)["weights_sha256"]
+    assert ended["steps_redone"] == 0
+
+
+def test_checkpoint_on_request(muster: Muster) -> None:
+    job = muster.submit(ranks=ONE, pace_ms=50, epochs=100, checkpoint={"every_seconds": 0, "every_steps": 0})
+    asked = wait_step(muster, job, 5)["step"]
+    muster.client.wish(job, "checkpoint")
+    rows = eventually(lambda: muster.client.rows(job, "checkpoints"), 30)
+    assert len(rows) == 1
+    assert rows[0]["step"] >= asked
+    time.sleep(1.5)
+    assert len(muster.client.rows(job, "checkpoints")) == 1, "one was asked for"
+    muster.client.cancel(job)
+    muster.client.wait(job, 60)
+
+
+def test_start_from_another_job_gives_the_same_weights(muster: Muster) -> None:
+    first = muster.submit(ranks=ONE, checkpoint={"every_steps": 10, "keep": 9})
+    ended = muster.client.wait(first, 120)
+    step = muster.client.rows(first, "checkpoints")[0]["step"]
+    made = muster.client.clone(first, {"start_from": {"job": first, "step": step}})["id"]
+    again = muster.client.wait(made, 120)
+    assert muster.client.rows(made, "generations")[0]["from_step"] == step == 10
+    for name in ("weights_sha256", "ledger", "samples"):
+        assert again["result"][name] == ended["result"][name]
+
+
+def test_archive_contains_events_and_weights(muster: Muster) -> None:
+    job = muster.submit(ranks=ONE)
+    ended = muster.client.wait(job, 120)
+    data = muster.client._send("GET", f"/v1/jobs/{job}/export", params={"ckpt": True}, timeout=120).content
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
+        assert json.loads(archive.read("job.json"))["result"] == ended["result"]
+        assert archive.read("metrics.csv").count(b"loss") == ended["result"]["steps"]
+        weights = safetensors.numpy.load(archive.read("weights.safetensors"))
+        assert set(weights) == {"dense1.weight", "dense1.bias", "dense2.weight", "dense2.bias"}
+        assert len(archive.read("weights.ckpt")) > sum(value.nbytes for value in weights.values())
+
+
+@pytest.mark.endurance
+def test_metrics_reach_tensorboard_and_mlflow_after_an_outage(muster: Muster, tmp_path: Path) -> None:
+    job = muster.submit(ranks=ONE, pace_ms=20, track=["tensorboard", "mlflow"], params={"rate": 0.5})
+    eventually(lambda: "TRACKING" in muster.kinds(job), 60)
+    server = load_settings(muster.home).mlflow
+    command = [sys.executable, "-m", "mlflow", "server", "--host", "127.0.0.1", "--port", server.rpartition(":")[2],
+               "--workers", "1", "--backend-store-uri", f"sqlite:///{tmp_path / 'mlflow.db'}"]  # fmt: skip
+    with (tmp_path / "log").open("w") as log:
+        # Its own jobs would leave a folder in /dev/shm.
+        environment = os.environ | {"MLFLOW_SERVER_ENABLE_JOB_EXECUTION": "false", "MLFLOW_DISABLE_TELEMETRY": "true"}
+        process = subprocess.Popen(
+            command, stdout=log, stderr=log, cwd=tmp_path, env=environment, start_new_session=True
+        )
+    try:
+        ended = muster.client.wait(job, 120)
+        run = eventually(lambda: run_of(server, job), 120)
+        steps = list(range(1, ended["result"]["steps"] + 1))
+        assert {item["key"]: item["value"] for item in run["data"]["params"]} == {"rate": "0.5"}
+        query = {"run_id": run["info"]["run_id"], "metric_key": "loss", "max_results": 25000}
+        history = httpx.get(f"{server}/api/2.0/mlflow/metrics/get-history", params=query).json()["metrics"]
+        assert sorted(point["step"] for point in history) == steps
+    finally:
+        os.killpg(process.pid, signal.SIGTERM)
+        process.wait(60)
+    (folder,) = load_settings(muster.home).tensorboard.glob(f"*-{job}")
+    events = EventAccumulator(str(folder), {"scalars": 0})
+    events.Reload()
+    assert [point.step for point in events.Scalars("loss")] == steps
+
+
+def run_of(server: str, job: str) -> Any:
+    """The job's run, once it has ended."""
+    query = {"experiment_ids": ["1"], "filter": f"tags.`muster.job` = '{job}' and status = 'FINISHED'"}
+    try:
+        found = httpx.post(f"{server}/api/2.0/mlflow/runs/search", json=query, timeout=20).json()
+    except httpx.HTTPError:
+        return None
+    return next(iter(found.get("runs", [])), None)
+
+
+def test_doctor_checks_every_node(muster: Muster) -> None:
+    found = cli(muster.home, "doctor")
+    assert found.returncode == 0, found.stdout
+    assert "storage is readable" in found.stdout
+    token = muster.home / "reader.token"
+    token.chmod(0o644)
+    ill = cli(muster.home, "doctor")
+    token.chmod(0o600)
+    assert ill.returncode == 1
+    assert "reader.token accessible to other users; run chmod 600" in ill.stdout
+
+
+def test_prometheus_scrapes_the_metrics(muster: Muster, tmp_path: Path) -> None:
+    settings, port = load_settings(muster.home), free_port()
+    config, target = tmp_path / "prometheus.yml", f"127.0.0.1:{settings.api_port}"
+    config.write_text(json.dumps({"scrape_configs": [{
+        "job_name": "muster", "scrape_interval": "1s", "static_configs": [{"targets": [target]}],
+        "authorization": {"credentials": read_token(muster.home, "reader")},
+    }]}))  # fmt: skip
+    command = ["prometheus", f"--config.file={config}", f"--web.listen-address=127.0.0.1:{port}",
+               f"--storage.tsdb.path={tmp_path / 'data'}"]  # fmt: skip
+    with (tmp_path / "log").open("w") as log:
+        process = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def value() -> str | None:
+        try:
+            answer = httpx.get(f"http://127.0.0.1:{port}/api/v1/query", params={"query": "sum(muster_jobs)"})
+            found = answer.json()["data"]["result"]
+            return str(found[0]["value"][1]) if found else None
+        except (httpx.HTTPError, ValueError):  # it starts, and reports a readable message
+            return None
+
+    try:
+        assert int(eventually(value, 60) or 0) == len(muster.client.jobs(limit=1000))
+    finally:
+        process.terminate()
+        process.wait()

@@ -1,0 +1,121 @@
+"""Contract tests of both host-device transfer modes."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import mindspore as ms
+import numpy as np
+import pytest
+from mindspore import Parameter, Tensor, nn, ops
+
+from tests.fork_servers import SERVERS
+from tests.numerics.test_regroup import SPEC, TINY, crew, like, undisturbed
+from workers.compute.device.transfer import CopyTransfer, Transfer, ZeroCopyTransfer, create_transfer
+from workers.local import LocalRun, run_local
+from workers.wire.reports import Result
+
+pytestmark = pytest.mark.mindspore
+
+
+class Network(nn.Cell):  # type: ignore[misc]
+    """Multiplies its input by its weight and key, and counts its calls."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = Parameter(Tensor(np.ones(4, np.float32)), name="weight")
+        self.calls = Parameter(Tensor(np.zeros((), np.float32)), name="calls", requires_grad=False)
+        self.key = Parameter(Tensor(np.ones(1, np.int32)), name="key", requires_grad=False)
+
+    def construct(self, x: Tensor) -> Tensor:
+        ops.assign(self.calls, self.calls + 1)
+        return x * self.weight * self.key.astype(ms.float32)
+
+
+@pytest.fixture(autouse=True)
+def _graphs() -> Iterator[None]:
+    mode = ms.get_context("mode")
+    ms.set_context(mode=ms.GRAPH_MODE)
+    yield
+    ms.set_context(mode=mode)
+
+
+@pytest.fixture(params=[ZeroCopyTransfer, CopyTransfer])
+def made(request: pytest.FixtureRequest) -> tuple[Transfer, Network, Any]:
+    """Return a transfer mode, its network after two runs, and the input array."""
+    network, x = Network(), np.full(4, 3, np.float32)
+    road: Transfer = request.param({"weight": network.weight, "calls": network.calls}, [network.key])
+    for _ in range(2):
+        road.run(network, road.inputs([x]))
+    road.bind()
+    return road, network, x
+
+
+def test_writes_are_visible_between_graph_and_host_arrays(made: tuple[Transfer, Network, Any]) -> None:
+    road, network, x = made
+    road.views["weight"][...] = [1, 2, 3, 4]
+    road.draw([np.int32(5)])
+    assert road.run(network, road.inputs([x])).asnumpy().tolist() == [15, 30, 45, 60]
+    assert road.views["calls"] == 3
+    road.views["calls"][...] = 7
+    road.run(network, road.inputs([x]))
+    assert road.views["calls"] == 8
+    assert road.views["weight"].tolist() == [1, 2, 3, 4]
+    assert road.detached() == []
+
+
+def test_inputs_are_read_when_the_graph_runs(made: tuple[Transfer, Network, Any]) -> None:
+    road, network, x = made
+    inputs = road.inputs([x])
+    for value in (2, 5):
+        x[...] = value
+        output = road.run(network, inputs)
+        assert road.output(output).tolist() == [value] * 4
+
+
+def test_transfer_preserves_every_bit(made: tuple[Transfer, Network, Any]) -> None:
+    """Includes denormals, which arithmetic may flush to zero, and NaN payloads."""
+    road, network, x = made
+    odd = np.array([1, 0x80000000, 0x7FC12345, 0x00012345], np.uint32)
+    road.views["weight"].view(np.uint32)[...] = odd
+    road.run(network, road.inputs([x]))
+    assert road.views["weight"].view(np.uint32).tolist() == odd.tolist()
+
+
+def test_copies_share_no_memory_even_on_a_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise these tests could not detect code that relies on aliasing."""
+    monkeypatch.setenv("MUSTER_ROAD", "copied")
+    network, x = Network(), np.full(4, 3, np.float32)
+    road = create_transfer({"weight": network.weight, "calls": network.calls}, [network.key])
+    outputs = road.run(network, road.inputs([x]))
+    before, given = road.views["weight"], road.output(outputs)
+    outputs.asnumpy()[...] = 0
+    assert given.tolist() == [3] * 4
+    road.run(network, road.inputs([x]))
+    before[...] = 9
+    assert network.weight.asnumpy().tolist() == road.views["weight"].tolist() == [1] * 4
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory: pytest.TempPathFactory) -> Result:
+    return undisturbed(tmp_path_factory.mktemp("alone"))
+
+
+class GoingOn(LocalRun):
+    """A run that resumes from the first checkpoint of another run."""
+
+    below = 2
+
+
+@pytest.mark.parametrize(("saves", "goes_on"), [("", "copied"), ("copied", "")], ids=["in place first", "copied first"])
+def test_checkpoints_are_portable_between_transfer_modes(
+    saves: str, goes_on: str, alone: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MUSTER_ROAD", saves)
+    run_local(SPEC | {"pace_ms": 0, "epochs": 3}, TINY, 1, tmp_path, servers=SERVERS)
+    monkeypatch.setenv("MUSTER_ROAD", goes_on)
+    with crew(tmp_path, 1, 0, kind=GoingOn, pace_ms=0) as made:
+        ended, restored = made.result(), made.run.ranks[0].report.restored
+    assert restored is not None
+    assert restored.step == 10
+    assert like(ended, alone)

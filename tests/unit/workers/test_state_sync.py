@@ -1,0 +1,85 @@
+"""State synchronization at the start of a generation."""
+
+import tracemalloc
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from tests.unit.workers.test_collectives import LAYOUT, Rank, members, together
+from workers.collectives.exchange import HostGroup
+from workers.collectives.tree import TreeReduce
+from workers.errors import PeerLost
+from workers.numerics.flat_buffer import aligned_zeros
+from workers.numerics.state import EMPTY, Array, State, sha256_of
+from workers.rank.state_sync import StateExtras, _receive_state, synchronize_state
+from workers.rank.weights_hash import weights_sha256
+from workers.wire.headers import Header
+from workers.wire.reports import Record
+
+
+def point(step: int) -> Record:
+    return Record("metric", 1, step, "loss", 1.0 / step)
+
+
+def test_lagging_ranks_get_the_state_and_unreported_records() -> None:
+    """The only rank that applied the latest step may die before it reports that step."""
+
+    def act(rank: Rank, group: HostGroup) -> Any:
+        is_ahead, holds = rank.rank == 1, rank.rank != 2
+        step = 7 if is_ahead else 6
+        arrays: dict[str, Array] = {"w": np.full(1000, step, np.float32), "v": np.full((3, 5), step, np.float64)}
+        state = State(arrays, ("w",), step, bytes([step]) * 32)
+        ranges = tuple((member.begin, member.end) for member in rank.plan.members)
+        tree = TreeReduce(group, LAYOUT, ranges, aligned_zeros(LAYOUT.size))
+        headers = tree.gather_headers(Header(step, step if holds else -1, 1, False, state.digest(), ()))
+        extras = StateExtras(step, state.ledger, EMPTY, {}, ((step, point(step)),), (point(5), point(step)))
+        came = synchronize_state(state, group, tree, headers, extras, rank.plan)
+        return state.step, state.ledger, arrays["w"].tobytes(), arrays["v"].tobytes(), came
+
+    with members(3) as ranks:
+        first, ahead, newcomer = together(ranks, act)
+    assert first[:4] == ahead[:4] == newcomer[:4]
+    assert ahead[4] is None
+    for came in (first[4], newcomer[4]):
+        assert came.pending == ((7, point(7)),)
+        assert came.unsaved == (point(5), point(7))
+
+
+@pytest.mark.parametrize("has_disk", [True, False])
+def test_an_interrupted_transfer_is_rolled_back(has_disk, monkeypatch, tmp_path):
+    monkeypatch.setattr("workers.rank.undo_log.STAGING_BYTES", 1000)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path if has_disk else tmp_path / "missing"))
+    state = State({"v": np.array(3.0), "w": np.arange(200_000)}, ("w",))
+    before, allocated = state.digest(), []
+
+    def exchange(_outgoing, incoming):
+        for buffer in incoming[1]:
+            buffer[-8:] = bytes(8)
+        allocated.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+        assert state.digest() != before
+        raise PeerLost(1, "closed")
+
+    tracemalloc.start()
+    with pytest.raises(PeerLost):
+        _receive_state(state, SimpleNamespace(exchange=exchange), (1,), has_state=True)
+    assert state.digest() == before
+    assert (allocated[0] < 500_000) == has_disk
+
+
+@pytest.mark.parametrize("is_legacy", [False, True])
+def test_the_hash_of_partitioned_weights_covers_a_tied_weight_once(is_legacy, monkeypatch):
+    monkeypatch.setattr("workers.rank.weights_hash.CHUNK_BYTES", 48)
+    whole = {"a": np.arange(35.0).reshape(5, 7), "b": np.array(2), "c": np.zeros(0), "tied": np.arange(12)}
+
+    def act(rank, group):
+        names = (("b", "tied"), ("a", "c", "tied"))[rank.rank]
+        state = State({name: whole[name] for name in names}, names)
+        ranges = tuple((member.begin, member.end) for member in rank.plan.members)
+        tree = TreeReduce(group, LAYOUT, ranges, aligned_zeros(LAYOUT.size))
+        return weights_sha256(state, group, tree, Header(0, 0, 1, False, b"", ()), 2, is_legacy=is_legacy)
+
+    with members(2) as ranks:
+        assert together(ranks, act) == [sha256_of(whole)] * 2
