@@ -38,17 +38,17 @@ def prepare() -> None:
 
 
 def sample() -> int:
-    """Rerun the sample cases and return how many disagree with the page."""
+    """Rerun the sample cases and return how many differ from the published matrix."""
     from benchmarks.support.sections import SECTIONS
 
-    page, wrong = read(PAGE.read_text()), 0
+    page, mismatches = read(PAGE.read_text()), 0
     for section, names in SAMPLE.items():
-        for found in SECTIONS[section].find({}, names):
-            told = page[section].get(found.name)
-            if told != found:
-                print(f"{section}: {found}; the page says {told}")
-                wrong += 1
-    return wrong
+        for verdict in SECTIONS[section].find({}, names):
+            published = page[section].get(verdict.name)
+            if published != verdict:
+                print(f"{section}: {verdict}; the page says {published}")
+                mismatches += 1
+    return mismatches
 
 
 def write(sections: Sequence[str], cases: Sequence[str], again: bool) -> None:
@@ -56,30 +56,32 @@ def write(sections: Sequence[str], cases: Sequence[str], again: bool) -> None:
     from benchmarks.support.sections import SECTIONS
 
     for section in sections:
-        began = time.monotonic()
+        started = time.monotonic()
         page = read(PAGE.read_text() if PAGE.exists() else "")
         known = {} if again else page[section]
         page[section] = page[section] if cases else {}
-        for found in SECTIONS[section].find(known, cases):
-            page[section][found.name] = found
-            print(f"{section}: {found.name}: {found.kind} {found.words}", flush=True)
+        for verdict in SECTIONS[section].find(known, cases):
+            page[section][verdict.name] = verdict
+            print(f"{section}: {verdict.name}: {verdict.kind} {verdict.message}", flush=True)
         PAGE.write_text(compose(page))
-        print(f"{section}: {len(page[section])} in {time.monotonic() - began:.0f} s", flush=True)
+        print(f"{section}: {len(page[section])} in {time.monotonic() - started:.0f} s", flush=True)
 
 
 def main() -> int:
     """Run the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("sections", nargs="*", metavar="SECTION", help=f"of {', '.join(TITLES)}")
-    parser.add_argument("--case", action="append", default=[], help="only this case; may be given several times")
-    parser.add_argument("--again", action="store_true", help="try what MindSpore could not do, too")
-    parser.add_argument("--sample", action="store_true", help="try a few cases, and say where the page is not true")
-    chosen = parser.parse_args()
+    parser.add_argument("sections", nargs="*", metavar="SECTION", help=f"any of {', '.join(TITLES)}")
+    parser.add_argument("--case", action="append", default=[], help="run only this case (repeatable)")
+    parser.add_argument("--again", action="store_true", help="also rerun the cases that fail in plain MindSpore")
+    parser.add_argument(
+        "--sample", action="store_true", help="rerun a few cases and report any that differ from the published matrix"
+    )
+    arguments = parser.parse_args()
     prepare()
     gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
-    if chosen.sample:
+    if arguments.sample:
         return min(sample(), 1)
-    write(chosen.sections or list(TITLES), chosen.case, chosen.again)
+    write(arguments.sections or list(TITLES), arguments.case, arguments.again)
     return 0
 
 

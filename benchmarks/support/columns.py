@@ -37,19 +37,19 @@ Column = Shape | Codes | Positive | Signs
 """A bare shape denotes standard normal floats."""
 
 
-def drawn(columns: tuple[Column, ...]) -> tuple[Any, ...]:
+def generate_columns(columns: tuple[Column, ...]) -> tuple[Any, ...]:
     """Generate the columns from a fixed seed."""
-    draw = np.random.default_rng(7)
-    return tuple(_column(column, draw) for column in columns)
+    rng = np.random.default_rng(7)
+    return tuple(_column(column, rng) for column in columns)
 
 
-def _column(column: Column, draw: np.random.Generator) -> Any:
+def _column(column: Column, rng: np.random.Generator) -> Any:
     match column:
         case Codes(shape, most, kind):
-            return draw.integers(0, most, (SAMPLES, *shape)).astype(kind)
+            return rng.integers(0, most, (SAMPLES, *shape)).astype(kind)
         case Positive(shape):
-            return draw.uniform(0.1, 0.9, (SAMPLES, *shape)).astype(np.float32)
+            return rng.uniform(0.1, 0.9, (SAMPLES, *shape)).astype(np.float32)
         case Signs(shape):
-            return (draw.integers(0, 2, (SAMPLES, *shape)) * 2 - 1).astype(np.float32)
+            return (rng.integers(0, 2, (SAMPLES, *shape)) * 2 - 1).astype(np.float32)
         case _:
-            return draw.standard_normal((SAMPLES, *column)).astype(np.float32)
+            return rng.standard_normal((SAMPLES, *column)).astype(np.float32)

@@ -12,7 +12,7 @@ import numpy as np
 from mindspore import Tensor, nn
 
 from benchmarks.support.columns import Codes, Column, Positive
-from benchmarks.support.spelled import TABLE, Framed, Summed
+from benchmarks.support.references import TABLE, ReferenceMultiFieldLookup, ReferencePad
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Layer:
 ROW, SEQUENCE, LINE, IMAGE, VOLUME = (6,), (5, 6), (3, 12), (3, 8, 8), (3, 6, 6, 6)
 
 
-class Gated(nn.Cell):
+class WithConstants(nn.Cell):
     """Calls a cell with additional constant arguments."""
 
     def __init__(self, cell: nn.Cell, *rest: Any) -> None:
@@ -55,7 +55,7 @@ class Unpooled(nn.Cell):
         return self.unpool(out, places)
 
 
-class Recurring(nn.Cell):
+class WithInitialState(nn.Cell):
     """Calls an LSTM cell with an initial state derived from its input."""
 
     def __init__(self, cell: nn.Cell) -> None:
@@ -78,7 +78,7 @@ class Square(nn.Cell):
         return self.cell(x.expand_dims(-1) * x.expand_dims(-2) + self.eye)
 
 
-class Itself(nn.Cell):
+class RepeatedInput(nn.Cell):
     """Passes the same tensor to every input of a cell."""
 
     def __init__(self, cell: nn.Cell, times: int) -> None:
@@ -152,14 +152,14 @@ NORMS = {
 
 
 PADS = {
-    f"{kind}Pad{number}d": Layer(make, (columns,), plain=partial(Framed, number) if kind == "Constant" else None)
+    f"{kind}Pad{number}d": Layer(make, (columns,), plain=partial(ReferencePad, number) if kind == "Constant" else None)
     for number, columns in ((1, LINE), (2, IMAGE), (3, VOLUME))
     for kind, make in (
         ("Constant", lambda number=number: getattr(nn, f"ConstantPad{number}d")(1, 0.5)),
         ("Reflection", lambda number=number: getattr(nn, f"ReflectionPad{number}d")(1)),
         ("Replication", lambda number=number: getattr(nn, f"ReplicationPad{number}d")(1)),
     )
-} | {"ZeroPad2d": Layer(lambda: nn.ZeroPad2d(1), (IMAGE,), plain=lambda: Framed(2))}
+} | {"ZeroPad2d": Layer(lambda: nn.ZeroPad2d(1), (IMAGE,), plain=lambda: ReferencePad(2))}
 
 CONVOLUTIONS = {
     "Conv1d": Layer(lambda: nn.Conv1d(3, 4, 3), (LINE,)),
@@ -174,7 +174,7 @@ CONVOLUTIONS = {
 
 BASIC = {
     "BiDense": Layer(lambda: nn.BiDense(6, 6, 4), (ROW, ROW)),
-    "ClipByNorm": Layer(lambda: Gated(nn.ClipByNorm(), Tensor([1.0], ms.float32)), (ROW,)),
+    "ClipByNorm": Layer(lambda: WithConstants(nn.ClipByNorm(), Tensor([1.0], ms.float32)), (ROW,)),
     "Dense": Layer(lambda: nn.Dense(6, 4), (ROW,)),
     "Linear": Layer(lambda: nn.Linear(6, 4), (ROW,)),
     "Dropout": Layer(lambda: nn.Dropout(p=0.3), (ROW,), draws=True),
@@ -233,7 +233,7 @@ EMBEDDINGS = {
     "MultiFieldEmbeddingLookup": Layer(
         lambda: nn.MultiFieldEmbeddingLookup(20, 4, 3, param_init=Tensor(TABLE)),
         (Codes((5,), 20), Positive((5,)), Codes((5,), 3)),
-        plain=Summed,
+        plain=ReferenceMultiFieldLookup,
     ),
 }
 
@@ -244,15 +244,15 @@ RECURRENT = {
     "GRU with dropout": Layer(lambda: nn.GRU(6, 4, 2, batch_first=True, dropout=0.3), (SEQUENCE,), draws=True),
     "LSTM with dropout": Layer(lambda: nn.LSTM(6, 4, 2, batch_first=True, dropout=0.3), (SEQUENCE,), draws=True),
     "RNN with dropout": Layer(lambda: nn.RNN(6, 4, 2, batch_first=True, dropout=0.3), (SEQUENCE,), draws=True),
-    "LSTMCell": Layer(lambda: Recurring(nn.LSTMCell(6, 4)), (ROW,)),
+    "LSTMCell": Layer(lambda: WithInitialState(nn.LSTMCell(6, 4)), (ROW,)),
     "GRUCell": Layer(lambda: nn.GRUCell(6, 4), (ROW, (4,))),
     "RNNCell": Layer(lambda: nn.RNNCell(6, 4), (ROW, (4,))),
 }
 
 ATTENTION = {
-    "MultiheadAttention": Layer(lambda: Itself(nn.MultiheadAttention(6, 2, batch_first=True), 3), (SEQUENCE,)),
+    "MultiheadAttention": Layer(lambda: RepeatedInput(nn.MultiheadAttention(6, 2, batch_first=True), 3), (SEQUENCE,)),
     "MultiheadAttention with dropout": Layer(
-        lambda: Itself(nn.MultiheadAttention(6, 2, dropout=0.3, batch_first=True), 3), (SEQUENCE,), draws=True
+        lambda: RepeatedInput(nn.MultiheadAttention(6, 2, dropout=0.3, batch_first=True), 3), (SEQUENCE,), draws=True
     ),
     "TransformerEncoderLayer": Layer(
         lambda: nn.TransformerEncoderLayer(6, 2, 8, batch_first=True), (SEQUENCE,), draws=True
@@ -261,19 +261,23 @@ ATTENTION = {
         lambda: nn.TransformerEncoderLayer(6, 2, 8, dropout=0.0, batch_first=True), (SEQUENCE,)
     ),
     "TransformerDecoderLayer": Layer(
-        lambda: Itself(nn.TransformerDecoderLayer(6, 2, 8, batch_first=True), 2), (SEQUENCE,), draws=True
+        lambda: RepeatedInput(nn.TransformerDecoderLayer(6, 2, 8, batch_first=True), 2), (SEQUENCE,), draws=True
     ),
     "TransformerEncoder": Layer(
         lambda: nn.TransformerEncoder(nn.TransformerEncoderLayer(6, 2, 8, dropout=0.0, batch_first=True), 2),
         (SEQUENCE,),
     ),
     "TransformerDecoder": Layer(
-        lambda: Itself(nn.TransformerDecoder(nn.TransformerDecoderLayer(6, 2, 8, dropout=0.0, batch_first=True), 2), 2),
+        lambda: RepeatedInput(
+            nn.TransformerDecoder(nn.TransformerDecoderLayer(6, 2, 8, dropout=0.0, batch_first=True), 2), 2
+        ),
         (SEQUENCE,),
     ),
-    "Transformer": Layer(lambda: Itself(nn.Transformer(6, 2, 1, 1, 8, batch_first=True), 2), (SEQUENCE,), draws=True),
+    "Transformer": Layer(
+        lambda: RepeatedInput(nn.Transformer(6, 2, 1, 1, 8, batch_first=True), 2), (SEQUENCE,), draws=True
+    ),
     "Transformer without dropout": Layer(
-        lambda: Itself(nn.Transformer(6, 2, 1, 1, 8, dropout=0.0, batch_first=True), 2), (SEQUENCE,)
+        lambda: RepeatedInput(nn.Transformer(6, 2, 1, 1, 8, dropout=0.0, batch_first=True), 2), (SEQUENCE,)
     ),
 }
 

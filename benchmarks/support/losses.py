@@ -30,7 +30,7 @@ CLASSES = Codes((), 5)
 WEIGHTS = np.array([1.0, 2.0, 0.5, 1.0, 3.0], np.float32)
 
 
-class Spoken(nn.Cell):
+class CTCAdapter(nn.Cell):
     """Adapter that gives CTCLoss time-major inputs and sequence lengths."""
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ LOSSES: dict[str, Loss] = _pairs(
     "SoftmaxCrossEntropyWithLogits, reduction='mean'": Loss(
         lambda: nn.SoftmaxCrossEntropyWithLogits(sparse=True, reduction="mean"), (ROW, CLASSES)
     ),
-    "CTCLoss": Loss(Spoken, ((5, 6), Codes((2,), 4)), inside=True),
+    "CTCLoss": Loss(CTCAdapter, ((5, 6), Codes((2,), 4)), inside=True),
     "CosineEmbeddingLoss": Loss(nn.CosineEmbeddingLoss, (ROW, ROW, Signs(())), inside=True),
     "GaussianNLLLoss": Loss(nn.GaussianNLLLoss, (ROW, ROW, Positive(ROW)), inside=True),
     "MarginRankingLoss": Loss(nn.MarginRankingLoss, (ROW, ROW, Signs(ROW)), inside=True),

@@ -10,7 +10,7 @@ from mindspore.dataset.engine import datasets
 
 LOOPS = "replaced by Muster's training loop"
 DEVICES = "replaced by Muster's parallelism"
-UNTRIED: dict[str, str] = {
+UNTESTED: dict[str, str] = {
     **dict.fromkeys(
         (
             "TrainOneStepWithLossScaleCell", "ForwardValueAndGrad", "GetNextSingleOp", "ParameterUpdate",
@@ -49,8 +49,10 @@ UNTRIED: dict[str, str] = {
 
 def _cells() -> dict[str, str]:
     """Return the cells of mindspore.nn, and the module that each comes from."""
-    made = {name: getattr(nn, name) for name in nn.__all__}
-    return {name: cell.__module__ for name, cell in made.items() if inspect.isclass(cell) and issubclass(cell, nn.Cell)}
+    members = {name: getattr(nn, name) for name in nn.__all__}
+    return {
+        name: cell.__module__ for name, cell in members.items() if inspect.isclass(cell) and issubclass(cell, nn.Cell)
+    }
 
 
 def losses() -> list[str]:
@@ -74,13 +76,13 @@ def layers() -> list[str]:
     return [name for name in _cells() if name not in others]
 
 
-def operations(room: ModuleType) -> list[str]:
+def operations(module: ModuleType) -> list[str]:
     """Return the transforms of one module of mindspore.dataset."""
-    return [name for name, made in vars(room).items() if inspect.isclass(made) and _is_called(made)]
+    return [name for name, value in vars(module).items() if inspect.isclass(value) and _is_callable(value)]
 
 
-def _is_called(made: type) -> bool:
-    return any("__call__" in vars(base) for base in made.__mro__)
+def _is_callable(cls: type) -> bool:
+    return any("__call__" in vars(base) for base in cls.__mro__)
 
 
 def sources() -> list[str]:
@@ -88,15 +90,13 @@ def sources() -> list[str]:
     return [name for name in ds.__all__ if name.endswith("Dataset")]
 
 
-def why_untried(name: str) -> str:
+def explain_untested(name: str) -> str:
     """Return why a public name has no case."""
-    made = getattr(ds, name, None)
-    if inspect.isclass(made) and name.endswith("Dataset") and name not in UNTRIED:
-        like = (
-            "ImageFolderDataset, by index" if issubclass(made, datasets.MappableDataset) else "TextFileDataset, whole"
-        )
+    cls = getattr(ds, name, None)
+    if inspect.isclass(cls) and name.endswith("Dataset") and name not in UNTESTED:
+        like = "ImageFolderDataset, by index" if issubclass(cls, datasets.MappableDataset) else "TextFileDataset, whole"
         return f"needs external data; read like {like}"
-    return UNTRIED.get(name, "no case yet")
+    return UNTESTED.get(name, "no case yet")
 
 
-ROOMS = {"vision": vision, "transforms": transforms, "text": text, "audio": audio}
+TRANSFORM_MODULES = {"vision": vision, "transforms": transforms, "text": text, "audio": audio}

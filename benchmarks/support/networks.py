@@ -12,7 +12,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
-from benchmarks.support.columns import drawn
+from benchmarks.support.columns import generate_columns
 from benchmarks.support.layers import Layer
 from benchmarks.support.losses import Loss
 from benchmarks.support.optimizers import MakeOptimizer
@@ -35,7 +35,7 @@ class Gain(nn.Cell):  # type: ignore[misc]
         return x * self.gain
 
 
-class Measured(nn.Cell):  # type: ignore[misc]
+class ScalarOutput(nn.Cell):  # type: ignore[misc]
     """Reduces a layer's first output to a scalar. A plain mean would be constant after softmax or normalization."""
 
     def __init__(self, layer: nn.Cell, column: Any) -> None:
@@ -45,15 +45,15 @@ class Measured(nn.Cell):  # type: ignore[misc]
 
     def construct(self, x: Tensor, *rest: Tensor) -> Tensor:
         out = self.layer(self.before(x), *rest)
-        while isinstance(out, (tuple, list)):  # noqa: UP038 - MindSpore compiles this, and knows no unions
+        while isinstance(out, (tuple, list)):  # noqa: UP038 - MindSpore's compiler does not support union types
             out = out[0]
         return ops.sin(out.astype(ms.float32)).mean()
 
 
-class Beside(nn.Cell):  # type: ignore[misc]
+class SumOfLayers(nn.Cell):  # type: ignore[misc]
     """Sums several layers, each applied to its own columns."""
 
-    def __init__(self, layers: Sequence[Measured], ranges: tuple[tuple[int, int], ...]) -> None:
+    def __init__(self, layers: Sequence[ScalarOutput], ranges: tuple[tuple[int, int], ...]) -> None:
         super().__init__()
         self.layers, self.ranges = nn.CellList(layers), ranges
 
@@ -65,23 +65,23 @@ class Beside(nn.Cell):  # type: ignore[misc]
         return total
 
 
-def of_layers(layers: Sequence[Layer], is_plain: bool) -> Make:
+def layers_program(layers: Sequence[Layer], is_plain: bool) -> Make:
     """Return a program factory that trains the layers side by side, or their references if `is_plain`."""
 
     def make() -> Program:
         columns, ranges, cells = [], [], []
         for layer in layers:
-            mine = drawn(layer.columns)
-            ranges.append((len(columns), len(columns) + len(mine)))
-            columns += mine
-            made = layer.plain if is_plain and layer.plain is not None else layer.make
-            cells.append(Measured(made(), mine[0]))
-        return Program(network=Beside(cells, tuple(ranges)), optimizer=_sgd, dataset=tuple(columns))
+            inputs = generate_columns(layer.columns)
+            ranges.append((len(columns), len(columns) + len(inputs)))
+            columns += inputs
+            factory = layer.plain if is_plain and layer.plain is not None else layer.make
+            cells.append(ScalarOutput(factory(), inputs[0]))
+        return Program(network=SumOfLayers(cells, tuple(ranges)), optimizer=_sgd, dataset=tuple(columns))
 
     return make
 
 
-class Inside(nn.Cell):  # type: ignore[misc]
+class WithInnerLoss(nn.Cell):  # type: ignore[misc]
     """A network that ends with a loss of several inputs."""
 
     def __init__(self, loss: nn.Cell, column: Any) -> None:
@@ -92,13 +92,13 @@ class Inside(nn.Cell):  # type: ignore[misc]
         return self.loss(self.before(x), *rest)
 
 
-def of_loss(loss: Loss) -> Make:
+def loss_program(loss: Loss) -> Make:
     """Return a program that trains with this loss."""
 
     def make() -> Program:
-        columns = drawn(loss.columns)
+        columns = generate_columns(loss.columns)
         if loss.inside:
-            return Program(network=Inside(loss.make(), columns[0]), optimizer=_sgd, dataset=columns)
+            return Program(network=WithInnerLoss(loss.make(), columns[0]), optimizer=_sgd, dataset=columns)
         return Program(network=Gain(columns[0]), loss=loss.make(), optimizer=_sgd, dataset=columns)
 
     return make
@@ -108,10 +108,12 @@ def _distance(outputs: Tensor, labels: Tensor) -> Tensor:
     return ops.sin(outputs - labels).mean()
 
 
-def of_optimizer(optimizer: MakeOptimizer) -> Make:
+def optimizer_program(optimizer: MakeOptimizer) -> Make:
     """Return a program that trains with this optimizer."""
 
     def make() -> Program:
-        return Program(network=nn.Dense(6, 5), loss=_distance, optimizer=optimizer, dataset=drawn(((6,), (5,))))
+        return Program(
+            network=nn.Dense(6, 5), loss=_distance, optimizer=optimizer, dataset=generate_columns(((6,), (5,)))
+        )
 
     return make

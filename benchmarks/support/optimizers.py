@@ -63,7 +63,7 @@ OPTIMIZERS: dict[str, MakeOptimizer] = {
 }
 
 
-def _of_rate(rate: Callable[[], Any]) -> MakeOptimizer:
+def _with_learning_rate(rate: Callable[[], Any]) -> MakeOptimizer:
     return lambda parameters: nn.Momentum(parameters, rate(), 0.9)
 
 
@@ -78,7 +78,7 @@ def _grouped_rates(parameters: Sequence[Any]) -> Any:
     return nn.Momentum(groups, nn.ExponentialDecayLR(0.1, 0.5, 2), 0.9)
 
 
-class Warmed(LearningRateSchedule):
+class WarmupThenDecay(LearningRateSchedule):
     """A user-defined schedule: linear warmup, then polynomial decay."""
 
     def __init__(self) -> None:
@@ -92,20 +92,20 @@ class Warmed(LearningRateSchedule):
 
 
 SCHEDULES: dict[str, MakeOptimizer] = {
-    "CosineDecayLR": _of_rate(lambda: nn.CosineDecayLR(0.01, 0.1, 4)),
-    "ExponentialDecayLR": _of_rate(lambda: nn.ExponentialDecayLR(0.1, 0.5, 2)),
-    "InverseDecayLR": _of_rate(lambda: nn.InverseDecayLR(0.1, 0.5, 2)),
-    "NaturalExpDecayLR": _of_rate(lambda: nn.NaturalExpDecayLR(0.1, 0.5, 2)),
-    "PolynomialDecayLR": _of_rate(lambda: nn.PolynomialDecayLR(0.1, 0.01, 3, 1.0)),
-    "WarmUpLR": _of_rate(lambda: nn.WarmUpLR(0.1, 3)),
-    "LearningRateSchedule of your own": _of_rate(Warmed),
+    "CosineDecayLR": _with_learning_rate(lambda: nn.CosineDecayLR(0.01, 0.1, 4)),
+    "ExponentialDecayLR": _with_learning_rate(lambda: nn.ExponentialDecayLR(0.1, 0.5, 2)),
+    "InverseDecayLR": _with_learning_rate(lambda: nn.InverseDecayLR(0.1, 0.5, 2)),
+    "NaturalExpDecayLR": _with_learning_rate(lambda: nn.NaturalExpDecayLR(0.1, 0.5, 2)),
+    "PolynomialDecayLR": _with_learning_rate(lambda: nn.PolynomialDecayLR(0.1, 0.01, 3, 1.0)),
+    "WarmUpLR": _with_learning_rate(lambda: nn.WarmUpLR(0.1, 3)),
+    "LearningRateSchedule of your own": _with_learning_rate(WarmupThenDecay),
     "ExponentialDecayLR, CosineDecayLR by group": _grouped_rates,
     "ExponentialDecayLR as weight_decay": _decayed,
-    "cosine_decay_lr": _of_rate(lambda: nn.cosine_decay_lr(0.01, 0.1, 40, 10, 4)),
-    "exponential_decay_lr": _of_rate(lambda: nn.exponential_decay_lr(0.1, 0.5, 40, 2, 2)),
-    "inverse_decay_lr": _of_rate(lambda: nn.inverse_decay_lr(0.1, 0.5, 40, 2, 2)),
-    "natural_exp_decay_lr": _of_rate(lambda: nn.natural_exp_decay_lr(0.1, 0.5, 40, 2, 2)),
-    "piecewise_constant_lr": _of_rate(lambda: nn.piecewise_constant_lr([2, 40], [0.1, 0.01])),
-    "polynomial_decay_lr": _of_rate(lambda: nn.polynomial_decay_lr(0.1, 0.01, 40, 10, 3, 1.0)),
-    "warmup_lr": _of_rate(lambda: nn.warmup_lr(0.1, 40, 1, 3)),
+    "cosine_decay_lr": _with_learning_rate(lambda: nn.cosine_decay_lr(0.01, 0.1, 40, 10, 4)),
+    "exponential_decay_lr": _with_learning_rate(lambda: nn.exponential_decay_lr(0.1, 0.5, 40, 2, 2)),
+    "inverse_decay_lr": _with_learning_rate(lambda: nn.inverse_decay_lr(0.1, 0.5, 40, 2, 2)),
+    "natural_exp_decay_lr": _with_learning_rate(lambda: nn.natural_exp_decay_lr(0.1, 0.5, 40, 2, 2)),
+    "piecewise_constant_lr": _with_learning_rate(lambda: nn.piecewise_constant_lr([2, 40], [0.1, 0.01])),
+    "polynomial_decay_lr": _with_learning_rate(lambda: nn.polynomial_decay_lr(0.1, 0.01, 40, 10, 3, 1.0)),
+    "warmup_lr": _with_learning_rate(lambda: nn.warmup_lr(0.1, 40, 1, 3)),
 }

@@ -41,41 +41,41 @@ KINDS: dict[Kind, str] = {
 }
 
 
-def compose(found: Mapping[str, Mapping[str, Verdict]]) -> str:
+def compose(results: Mapping[str, Mapping[str, Verdict]]) -> str:
     """Render the verdicts as Markdown."""
     parts = [HEAD.format(version=version("mindspore"))]
-    for section, verdicts in found.items():
+    for section, verdicts in results.items():
         parts.append(f"## {TITLES[section]}\n")
-        parts += [f"{title}: {_names(verdicts, 'works', words)}\n" for title, words in WORKS.items()
-                  if _names(verdicts, "works", words)]  # fmt: skip
+        parts += [f"{title}: {_names(verdicts, 'works', message)}\n" for title, message in WORKS.items()
+                  if _names(verdicts, "works", message)]  # fmt: skip
         others = [each for kind in KINDS for each in verdicts.values() if each.kind == kind]
         if others:
-            lines = [f"| `{each.name}` | {KINDS[each.kind]} | {each.words} |" for each in others]
+            lines = [f"| `{each.name}` | {KINDS[each.kind]} | {each.message} |" for each in others]
             parts.append("\n".join(["| Name | Status | Message |", "|---|---|---|", *lines]) + "\n")
-        reasons = dict.fromkeys(each.words for each in verdicts.values() if each.kind == "untried")
+        reasons = dict.fromkeys(each.message for each in verdicts.values() if each.kind == "untried")
         parts += [f"Not tested, {reason}: {_names(verdicts, 'untried', reason)}\n" for reason in reasons]
     return "\n".join(parts)
 
 
-def _names(verdicts: Mapping[str, Verdict], kind: Kind, words: str) -> str:
-    return " · ".join(f"`{each.name}`" for each in verdicts.values() if (each.kind, each.words) == (kind, words))
+def _names(verdicts: Mapping[str, Verdict], kind: Kind, message: str) -> str:
+    return " · ".join(f"`{each.name}`" for each in verdicts.values() if (each.kind, each.message) == (kind, message))
 
 
 def read(page: str) -> dict[str, dict[str, Verdict]]:
     """Parse the page into verdicts, by section and name."""
     sections = {title: section for section, title in TITLES.items()}
-    kinds = {shown: kind for kind, shown in KINDS.items()}
-    said: dict[str, dict[str, Verdict]] = {section: {} for section in TITLES}
-    here = said["layers"]
+    kinds = {label: kind for kind, label in KINDS.items()}
+    results: dict[str, dict[str, Verdict]] = {section: {} for section in TITLES}
+    current = results["layers"]
     for line in page.splitlines():
         start, _, rest = line.partition(": `")
         names = re.findall(r"`([^`]+)`", "`" + rest)
         if line.startswith("## "):
-            here = said[sections[line[3:]]]
+            current = results[sections[line[3:]]]
         elif start in WORKS:
-            here |= {name: Verdict(name, "works", WORKS[start]) for name in names}
+            current |= {name: Verdict(name, "works", WORKS[start]) for name in names}
         elif start.startswith("Not tested, "):
-            here |= {name: Verdict(name, "untried", start.removeprefix("Not tested, ")) for name in names}
+            current |= {name: Verdict(name, "untried", start.removeprefix("Not tested, ")) for name in names}
         elif match := re.fullmatch(r"\| `([^`]+)` \| ([^|]+) \| (.*) \|", line):
-            here[match[1]] = Verdict(match[1], kinds[match[2]], match[3])
-    return said
+            current[match[1]] = Verdict(match[1], kinds[match[2]], match[3])
+    return results

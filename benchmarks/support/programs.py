@@ -76,7 +76,7 @@ class Tied(nn.Cell):
         return self.down(x + ops.matmul(ops.tanh(self.down(x)), self.up.weight))
 
 
-class Counting(nn.Cell):
+class RunningMean(nn.Cell):
     """Updates a buffer in every forward pass, like a moving average."""
 
     def __init__(self) -> None:
@@ -111,7 +111,7 @@ class Centres(nn.Cell):
         return ops.cross_entropy(logits, labels) + ((logits - self.centres[labels]) ** 2).mean()
 
 
-def _precise(level: str, kind: Any = ms.float16) -> Program:
+def _with_amp(level: str, kind: Any = ms.float16) -> Program:
     # No bias: before a normalization layer, its gradient is only rounding noise.
     network = Network(nn.SequentialCell(nn.Dense(6, 8, has_bias=False), nn.BatchNorm1d(8)))
     return program(amp.auto_mixed_precision(network, level, dtype=kind))
@@ -155,7 +155,7 @@ def _clipped_by_value(gradients: tuple[Tensor, ...]) -> Any:
     return ops.clip_by_value(gradients, -0.01, 0.01)
 
 
-class Halves(nn.Optimizer):
+class TwoOptimizers(nn.Optimizer):
     """Two optimizers over disjoint parameter sets."""
 
     def __init__(self, parameters: Sequence[Any]) -> None:
@@ -173,7 +173,7 @@ def _wrapped() -> Any:
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class Pattern:
     """A program factory, and an equivalent reference if plain MindSpore would interpret it differently."""
 
     make: Callable[[], Program]
@@ -181,39 +181,39 @@ class Way:
     is_random: bool = False
 
 
-PROGRAMS: dict[str, Way] = {
-    "loss=nn.CrossEntropyLoss()": Way(program),
-    "the network returns its loss": Way(lambda: program(Losing("loss"), loss=None)),
-    "nn.WithLossCell": Way(lambda: program(nn.WithLossCell(Network(), nn.CrossEntropyLoss()), loss=None)),
-    "nn.TrainOneStepCell": Way(lambda: program(_wrapped(), loss=None), program),
-    "returns (sum, weight)": Way(
+PROGRAMS: dict[str, Pattern] = {
+    "loss=nn.CrossEntropyLoss()": Pattern(program),
+    "the network returns its loss": Pattern(lambda: program(Losing("loss"), loss=None)),
+    "nn.WithLossCell": Pattern(lambda: program(nn.WithLossCell(Network(), nn.CrossEntropyLoss()), loss=None)),
+    "nn.TrainOneStepCell": Pattern(lambda: program(_wrapped(), loss=None), program),
+    "returns (sum, weight)": Pattern(
         lambda: program(Losing("sum and weight"), loss=None),
         lambda: program(Losing("weighted mean"), loss=None),
     ),
-    "returns (loss, logits)": Way(
+    "returns (loss, logits)": Pattern(
         lambda: program(Losing("loss and logits"), loss=None),
         lambda: program(Losing("loss"), loss=None),
     ),
-    "returns two losses": Way(lambda: program(Losing("two losses"), loss=None)),
-    "returns a loss for each sample": Way(lambda: program(Losing("one a sample"), loss=None)),
-    "a loss with weights": Way(lambda: program(loss=Centres())),
-    "one weight at two places": Way(lambda: program(Tied())),
-    "a buffer that a forward pass changes": Way(lambda: program(Counting())),
-    "the same, in buffers={...: 'mean'}": Way(lambda: program(Counting(), buffers={"running_mean": "mean"})),
-    "a bprop of its own": Way(lambda: program(Network(nn.SequentialCell(nn.Dense(6, 8), Halved())))),
-    "recompute()": Way(_recomputed),
-    "frozen layers in evaluation mode": Way(_frozen, lambda: _frozen(False)),
-    "noise by ops.standard_normal": Way(lambda: program(Noisy()), is_random=True),
-    "to_float(float16)": Way(lambda: program(Network().to_float(ms.float16))),
-    "amp O1": Way(lambda: _precise("O1")),
-    "amp O2": Way(lambda: _precise("O2")),
-    "amp O3": Way(lambda: _precise("O3")),
-    "amp auto": Way(lambda: _precise("auto")),
-    "amp O2, bfloat16": Way(lambda: _precise("O2", ms.bfloat16)),
-    "weights of float16": Way(lambda: program(Network(nn.Dense(6, 8, dtype=ms.float16)).to_float(ms.float16))),
-    "weights of float64": Way(lambda: program(nn.Dense(6, 5, dtype=ms.float64), dataset=(X.astype(np.float64), Y))),
-    "weights of bfloat16": Way(lambda: program(Network(nn.Dense(6, 8, dtype=ms.bfloat16)).to_float(ms.bfloat16))),
-    "two optimizers in one": Way(lambda: program(optimizer=Halves)),
-    "on_gradients: clip_by_global_norm": Way(lambda: program(on_gradients=_clipped)),
-    "on_gradients: clip_by_value": Way(lambda: program(on_gradients=_clipped_by_value)),
+    "returns two losses": Pattern(lambda: program(Losing("two losses"), loss=None)),
+    "returns a loss for each sample": Pattern(lambda: program(Losing("one a sample"), loss=None)),
+    "a loss with weights": Pattern(lambda: program(loss=Centres())),
+    "one weight at two places": Pattern(lambda: program(Tied())),
+    "a buffer that a forward pass changes": Pattern(lambda: program(RunningMean())),
+    "the same, in buffers={...: 'mean'}": Pattern(lambda: program(RunningMean(), buffers={"running_mean": "mean"})),
+    "a bprop of its own": Pattern(lambda: program(Network(nn.SequentialCell(nn.Dense(6, 8), Halved())))),
+    "recompute()": Pattern(_recomputed),
+    "frozen layers in evaluation mode": Pattern(_frozen, lambda: _frozen(False)),
+    "noise by ops.standard_normal": Pattern(lambda: program(Noisy()), is_random=True),
+    "to_float(float16)": Pattern(lambda: program(Network().to_float(ms.float16))),
+    "amp O1": Pattern(lambda: _with_amp("O1")),
+    "amp O2": Pattern(lambda: _with_amp("O2")),
+    "amp O3": Pattern(lambda: _with_amp("O3")),
+    "amp auto": Pattern(lambda: _with_amp("auto")),
+    "amp O2, bfloat16": Pattern(lambda: _with_amp("O2", ms.bfloat16)),
+    "weights of float16": Pattern(lambda: program(Network(nn.Dense(6, 8, dtype=ms.float16)).to_float(ms.float16))),
+    "weights of float64": Pattern(lambda: program(nn.Dense(6, 5, dtype=ms.float64), dataset=(X.astype(np.float64), Y))),
+    "weights of bfloat16": Pattern(lambda: program(Network(nn.Dense(6, 8, dtype=ms.bfloat16)).to_float(ms.bfloat16))),
+    "two optimizers in one": Pattern(lambda: program(optimizer=TwoOptimizers)),
+    "on_gradients: clip_by_global_norm": Pattern(lambda: program(on_gradients=_clipped)),
+    "on_gradients: clip_by_value": Pattern(lambda: program(on_gradients=_clipped_by_value)),
 }

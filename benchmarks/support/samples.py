@@ -11,7 +11,7 @@ import numpy as np
 from mindspore.dataset import config
 
 from benchmarks.support.verdict import Verdict
-from benchmarks.support.verdicts import failed, first_words, outcome
+from benchmarks.support.verdicts import failed, outcome, summarize_error
 from workers.data.feed import Feed
 from workers.program import Program
 
@@ -34,13 +34,13 @@ def _digests(items: Sequence[Any]) -> tuple[Any]:
     return (np.array([digest(item) for item in items], np.int32),)
 
 
-def _fetched(program: Program, order: Sequence[Sequence[int]], epoch: int) -> list[int]:
+def _read_digests(program: Program, order: Sequence[Sequence[int]], epoch: int) -> list[int]:
     """Read the given batches through a new feed and return each sample's digest."""
     feed = Feed(program.dataset, program, SEED)
-    found: dict[int, int] = {}
+    digests: dict[int, int] = {}
     for ids in order:
-        found |= zip(ids, feed.fetch(np.array(ids, np.int64), epoch).arrays[0].tolist(), strict=True)
-    return [found[index] for index in sorted(found)]
+        digests |= zip(ids, feed.fetch(np.array(ids, np.int64), epoch).arrays[0].tolist(), strict=True)
+    return [digests[index] for index in sorted(digests)]
 
 
 def _orders(length: int) -> tuple[list[list[int]], list[list[int]]]:
@@ -52,59 +52,59 @@ def _orders(length: int) -> tuple[list[list[int]], list[list[int]]]:
 def judge_transform(name: str, make: Callable[[], Any], given: Callable[[], tuple[Any, ...]]) -> Verdict:
     """Test a transform on identical samples."""
 
-    def plainly(count: int) -> list[int]:
-        operation, found = make(), []
+    def run_reference(count: int) -> list[int]:
+        operation, digests = make(), []
         for index in range(count):
             config.set_seed(1000 + index)
-            found.append(digest(operation(*given())))
-        return found
+            digests.append(digest(operation(*given())))
+        return digests
 
     def program(count: int) -> Program:
         operation = make()  # a new instance, as on each rank
         return Program(None, list, [given()] * count, collate=_digests, transform=lambda item, rng: operation(*item))
 
-    plain = outcome(lambda: plainly(FEW))
+    plain = outcome(lambda: run_reference(FEW))
     if isinstance(plain, Exception):
-        return Verdict(name, "cannot", first_words(plain))
+        return Verdict(name, "cannot", summarize_error(plain))
     count = FEW if len(set(plain)) == 1 else SAMPLES
     one, other = _orders(count)
     plan = ((one, 0), (other, 0), (one, 1))
-    found = outcome(lambda: [_fetched(program(count), order, epoch) for order, epoch in plan])
-    if isinstance(found, Exception):
-        return failed(name, found, lambda: plainly(1))
-    first, again, later = found
+    digests = outcome(lambda: [_read_digests(program(count), order, epoch) for order, epoch in plan])
+    if isinstance(digests, Exception):
+        return failed(name, digests, lambda: run_reference(1))
+    first, again, later = digests
     if first != again:
         return Verdict(name, "wrong", "a sample depends on those read before it")
     if count == FEW:
         return Verdict(name, "works") if {*first, *later} == {*plain} else Verdict(name, "wrong", "another result")
-    return _random(name, digest(given()[0] if len(given()) == 1 else given()), first, later, plainly(count))
+    return _random(name, digest(given()[0] if len(given()) == 1 else given()), first, later, run_reference(count))
 
 
 def _random(name: str, untouched: int, first: list[int], later: list[int], plain: list[int]) -> Verdict:
     if first == later or len(set(first)) == 1:
         return Verdict(name, "wrong", "it draws the same for all samples, or in all epochs")
-    shares = [sum(item == untouched for item in found) / SAMPLES for found in (first + later, plain + plain)]
-    kinds = len(set(first)), len(set(plain))
-    if abs(shares[0] / 2 - shares[1] / 2) > 0.3 or kinds[0] * 3 < kinds[1]:
-        return Verdict(name, "wrong", f"{kinds[0]} results of {SAMPLES} samples, without Muster {kinds[1]}")
+    shares = [sum(item == untouched for item in digests) / SAMPLES for digests in (first + later, plain + plain)]
+    distinct = len(set(first)), len(set(plain))
+    if abs(shares[0] / 2 - shares[1] / 2) > 0.3 or distinct[0] * 3 < distinct[1]:
+        return Verdict(name, "wrong", f"{distinct[0]} results of {SAMPLES} samples, without Muster {distinct[1]}")
     return Verdict(name, "works", "random")
 
 
 def judge_source(name: str, make: Callable[[], Any], plain: Callable[[], Any]) -> Verdict:
     """Test that a dataset pipeline yields each sample of `plain` once, identically on every rank."""
 
-    def plainly() -> list[int]:
+    def run_reference() -> list[int]:
         rows = plain().create_tuple_iterator(num_epochs=1, output_numpy=True)
         return sorted(digest(tuple(row) if len(row) > 1 else row[0]) for row in rows)
 
     def twice() -> list[list[int]]:
         program = Program(None, list, make(), collate=_digests)
-        return [_fetched(program, order, 0) for order in _orders(Feed(program.dataset, program, SEED).length)]
+        return [_read_digests(program, order, 0) for order in _orders(Feed(program.dataset, program, SEED).length)]
 
-    found = outcome(twice)
-    if isinstance(found, Exception):
-        return failed(name, found, plainly)
-    first, again = found
+    digests = outcome(twice)
+    if isinstance(digests, Exception):
+        return failed(name, digests, run_reference)
+    first, again = digests
     if first != again:
         return Verdict(name, "wrong", "a sample depends on those read before it")
-    return Verdict(name, "works") if sorted(first) == plainly() else Verdict(name, "wrong", "other samples")
+    return Verdict(name, "works") if sorted(first) == run_reference() else Verdict(name, "wrong", "other samples")

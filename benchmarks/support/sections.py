@@ -11,8 +11,8 @@ from typing import Any
 from benchmarks.support import names
 from benchmarks.support.layers import LAYERS
 from benchmarks.support.losses import LOSSES
-from benchmarks.support.names import why_untried
-from benchmarks.support.networks import of_layers, of_loss, of_optimizer
+from benchmarks.support.names import explain_untested
+from benchmarks.support.networks import layers_program, loss_program, optimizer_program
 from benchmarks.support.optimizers import OPTIMIZERS, SCHEDULES
 from benchmarks.support.programs import PROGRAMS
 from benchmarks.support.samples import judge_source, judge_transform
@@ -21,7 +21,7 @@ from benchmarks.support.transforms import TRANSFORMS
 from benchmarks.support.verdict import Verdict
 from benchmarks.support.verdicts import judge, judge_layers
 
-TOGETHER = 24
+LAYERS_PER_GRAPH = 24
 """Number of layers compiled into one graph."""
 Cases = Mapping[str, Any]
 Known = Mapping[str, Verdict]
@@ -38,12 +38,12 @@ class Section:
 
     def find(self, known: Known, names: Sequence[str] = ()) -> Iterator[Verdict]:
         """Yield a verdict for each case, or for those named, then for each public name without a case."""
-        kept = {name: said for name, said in known.items() if said.kind == "cannot" and name in self.cases}
-        chosen = [name for name in self.cases if name not in kept and (not names or name in names)]
-        yield from self.judge({name: self.cases[name] for name in chosen}, known)
+        kept = {name: verdict for name, verdict in known.items() if verdict.kind == "cannot" and name in self.cases}
+        selected = [name for name in self.cases if name not in kept and (not names or name in names)]
+        yield from self.judge({name: self.cases[name] for name in selected}, known)
         yield from kept.values()
         tried = {name.split(",")[0].split(" ")[0] for name in self.cases}
-        yield from (Verdict(name, "untried", why_untried(name)) for name in self.public()
+        yield from (Verdict(name, "untried", explain_untested(name)) for name in self.public()
                     if not names and name not in tried)  # fmt: skip
 
 
@@ -52,10 +52,10 @@ def _layers(cases: Cases, known: Known) -> Iterator[Verdict]:
     alone = [name for name in cases if name in known and known[name].kind != "works"]
     waiting = iter(name for name in cases if name not in alone)
     groups = [[name] for name in alone]
-    while some := list(islice(waiting, TOGETHER)):
+    while some := list(islice(waiting, LAYERS_PER_GRAPH)):
         groups.append(some)
     for group in groups:
-        yield from judge_layers({name: cases[name] for name in group}, of_layers, lambda layer: layer.draws)
+        yield from judge_layers({name: cases[name] for name in group}, layers_program, lambda layer: layer.draws)
 
 
 def _each(judged: Callable[[str, Any], Verdict]) -> Callable[[Cases, Known], Iterator[Verdict]]:
@@ -72,11 +72,11 @@ def _transform(name: str, case: Any) -> Verdict:
 
 
 def _loss(name: str, case: Any) -> Verdict:
-    return judge(name, of_loss(case))
+    return judge(name, loss_program(case))
 
 
 def _optimizer(name: str, case: Any) -> Verdict:
-    return judge(name, of_optimizer(case))
+    return judge(name, optimizer_program(case))
 
 
 def _program(name: str, case: Any) -> Verdict:
@@ -92,6 +92,6 @@ SECTIONS = {
     "sources": Section(SOURCES, _each(_source), names.sources),
     "operations": Section(OPERATIONS, _each(_source)),
 } | {
-    room: Section(cases, _each(_transform), partial(names.operations, names.ROOMS[room]))
-    for room, cases in TRANSFORMS.items()
+    module: Section(cases, _each(_transform), partial(names.operations, names.TRANSFORM_MODULES[module]))
+    for module, cases in TRANSFORMS.items()
 }

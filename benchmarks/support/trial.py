@@ -36,18 +36,18 @@ from workers.wire.headers import ShardRecord
 from workers.wire.protocol import Layout, Precision
 
 SEED, SAMPLES, BATCH, STEPS = 1, 16, 4, 3
-UNSWAPPED = dict(convert_object_map)
+ORIGINAL_SUBSTITUTIONS = dict(convert_object_map)
 """The MindSpore parser's substitution table, before Muster adds its entries."""
-ROUNDING = 0.01
+TOLERANCE = 0.01
 """Tolerance relative to the size of the weight update, loose enough for half precision."""
-DEALS = (((0, 4),), ((2, 4), (0, 2)), ((3, 4), (0, 1), (1, 3)))
+ASSIGNMENTS = (((0, 4),), ((2, 4), (0, 2)), ((3, 4), (0, 1), (1, 3)))
 """Micro-batch ranges for one, two and three ranks."""
 Weights = Mapping[str, np.ndarray[Any, Any]]
 Make = Callable[[], Program]
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class TrialResult:
     """Results of a trial, by parameter name."""
 
     apart: Mapping[str, str]
@@ -60,12 +60,12 @@ class Found:
     """Warnings that Muster issued about the program."""
 
 
-def attempt(make: Make, plain: Make, compared: Callable[[str], bool]) -> Found:
+def attempt(make: Make, plain: Make, compared: Callable[[str], bool]) -> TrialResult:
     """Train a program and its reference, comparing the parameters selected by `compared`.
 
     Raises ProgramError if Muster rejects the program.
     """
-    program = _built(make)
+    program = _build(make)
     placement, tp_group = Placement(UnshardedNetwork(program), Mesh(Layout())), TensorParallelGroup()
     executor = create_graph_executor(program, placement, [WHOLE], Precision(), tp_group)
     model = executor.model
@@ -82,34 +82,36 @@ def attempt(make: Make, plain: Make, compared: Callable[[str], bool]) -> Found:
     prepared = Prepared(alone, state, {}, list(model.notes), {}, probe_graphs)
     prepared.probe(page)
     before = state.copy()
-    ours = _trained(alone, state, ((0, 1),), page)
-    theirs = _compared_with(plain, lambda index: alone.sampling.ids(index, 0))
+    actual = _train(alone, state, ((0, 1),), page)
+    expected = _train_reference_with_fallback(plain, lambda index: alone.sampling.ids(index, 0))
     ends = []
-    for deal in DEALS:
+    for assignment in ASSIGNMENTS:
         state.write(before)
-        ends.append(_trained(stepping(4), state, deal, page))
-    apart = {name: _distance(ours[name], theirs[name], before[name]) for name in state.weights if compared(name)}
-    return Found(
-        apart={name: words for name, words in apart.items() if words},
+        ends.append(_train(stepping(4), state, assignment, page))
+    differences = {
+        name: _distance(actual[name], expected[name], before[name]) for name in state.weights if compared(name)
+    }
+    return TrialResult(
+        apart={name: difference for name, difference in differences.items() if difference},
         by_rank=[name for name in before if len({end[name].tobytes() for end in ends}) > 1],
-        moved=[name for name in state.weights if not np.array_equal(ours[name], before[name])],
+        moved=[name for name in state.weights if not np.array_equal(actual[name], before[name])],
         notes=prepared.notes,
     )
 
 
-def _built(make: Make) -> Program:
+def _build(make: Make) -> Program:
     seed_everything(SEED)
     program = make()
     refuse_lambdas(program)
     return program
 
 
-def _trained(step: Step, state: State, deal: Sequence[tuple[int, int]], page: ActivityPage) -> Weights:
+def _train(step: Step, state: State, assignment: Sequence[tuple[int, int]], page: ActivityPage) -> Weights:
     """Train from `state`, simulating one rank per micro-batch range, and return the new state."""
     for index in range(STEPS):
         sums: dict[Any, Floats] = {}
         records: list[ShardRecord] = []
-        for shards in deal:
+        for shards in assignment:
             computed = step.compute(index, shards, page, lambda: None)
             sums |= computed.sums
             records += computed.records
@@ -134,12 +136,12 @@ def _reduce(step: Step, index: int, sums: dict[Any, Floats], records: Sequence[S
         step.model.reduced[part] = total[part] / np.float32(divisors.get(section.kind, 1.0))
 
 
-def _compared_with(plain: Make, ids: Callable[[int], Any]) -> Weights:
+def _train_reference_with_fallback(plain: Make, ids: Callable[[int], Any]) -> Weights:
     """Train the reference in PyNative mode to avoid compilation, falling back to graph mode if a kernel needs it."""
     try:
-        return train_plainly(plain, ids)
+        return train_reference(plain, ids)
     except (RuntimeError, TypeError, ValueError):
-        return train_plainly(plain, ids, is_graph=True)
+        return train_reference(plain, ids, is_graph=True)
 
 
 def first_samples(step: int) -> Any:
@@ -147,14 +149,14 @@ def first_samples(step: int) -> Any:
     return np.arange(BATCH)
 
 
-def train_plainly(make: Make, ids: Callable[[int], Any] = first_samples, is_graph: bool = False) -> Weights:
+def train_reference(make: Make, ids: Callable[[int], Any] = first_samples, is_graph: bool = False) -> Weights:
     """Train the same program without Muster; return the parameters of the network and its loss."""
     ms.set_context(mode=ms.GRAPH_MODE if is_graph else ms.PYNATIVE_MODE)
     swapped = dict(convert_object_map)
     convert_object_map.clear()
-    convert_object_map.update(UNSWAPPED)
+    convert_object_map.update(ORIGINAL_SUBSTITUTIONS)
     try:
-        program = _built(make)
+        program = _build(make)
         plain = _Plain(program).set_train()
         named = {item.name: item for item in plain.get_parameters()}  # an optimizer may rename them
         optimizer = program.optimizer(plain.trainable_params())
@@ -199,9 +201,9 @@ class _Update(nn.Cell):  # type: ignore[misc]
         return ops.depend(loss, self.optimizer(gradients))
 
 
-def _distance(ours: Any, plain: Any, before: Any) -> str:
+def _distance(actual: Any, plain: Any, before: Any) -> str:
     """Describe the difference between two results, or return an empty string if it is within tolerance."""
-    if ours.size == 0:
+    if actual.size == 0:
         return ""
-    apart, moved = float(np.abs(ours - plain).max()), float(np.abs(plain - before).max())
-    return "" if apart <= ROUNDING * moved + 1e-6 else f"{apart:.1e} apart after moving {moved:.1e}"
+    error, update = float(np.abs(actual - plain).max()), float(np.abs(plain - before).max())
+    return "" if error <= TOLERANCE * update + 1e-6 else f"{error:.1e} apart after moving {update:.1e}"

@@ -13,8 +13,8 @@ rank count, or fails with an error that Muster did not diagnose.
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """One row of the page."""
+    """One row of the compatibility matrix."""
 
     name: str
     kind: Kind
-    words: str = ""
+    message: str = ""

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
-from benchmarks.support.trial import Found, Make, attempt, train_plainly
+from benchmarks.support.trial import Make, TrialResult, attempt, train_reference
 from benchmarks.support.verdict import Verdict
 from workers.errors import ProgramError
 
@@ -16,10 +16,10 @@ def judge(
     name: str, make: Make, plain: Make | None = None, compared: Callable[[str], bool] = lambda name: True
 ) -> Verdict:
     """Run a trial and classify it; see `attempt`."""
-    found = outcome(lambda: attempt(make, plain or make, compared))
-    if isinstance(found, Exception):
-        return failed(name, found, lambda: train_plainly(plain or make, is_graph=True))
-    return told(name, found)
+    result = outcome(lambda: attempt(make, plain or make, compared))
+    if isinstance(result, Exception):
+        return failed(name, result, lambda: train_reference(plain or make, is_graph=True))
+    return classify(name, result)
 
 
 def outcome(compute: Callable[[], Result]) -> Result | Exception:
@@ -30,33 +30,33 @@ def outcome(compute: Callable[[], Result]) -> Result | Exception:
         return error
 
 
-def told(name: str, found: Found) -> Verdict:
+def classify(name: str, result: TrialResult) -> Verdict:
     """Classify a completed trial."""
-    if found.by_rank:
-        return Verdict(name, "wrong", f"other bits for another number of ranks: {', '.join(found.by_rank[:3])}")
-    if found.apart:
-        first, words = next(iter(found.apart.items()))
-        return Verdict(name, "wrong", f"{first} is {words}")
-    if not found.moved:
+    if result.by_rank:
+        return Verdict(name, "wrong", f"other bits for another number of ranks: {', '.join(result.by_rank[:3])}")
+    if result.apart:
+        first, difference = next(iter(result.apart.items()))
+        return Verdict(name, "wrong", f"{first} is {difference}")
+    if not result.moved:
         return Verdict(name, "wrong", "nothing was trained")
     # Drop the layer's path in the test network, which is meaningless to readers.
-    notes = [note.partition(": ")[2] if note.startswith("layers.") else note for note in found.notes]
+    notes = [note.partition(": ")[2] if note.startswith("layers.") else note for note in result.notes]
     return Verdict(name, "noted", "; ".join(notes)) if notes else Verdict(name, "works")
 
 
-def failed(name: str, error: Exception, plainly: Callable[[], Any]) -> Verdict:
+def failed(name: str, error: Exception, run_reference: Callable[[], Any]) -> Verdict:
     """Classify a failure, attributing it to MindSpore if it also occurs without Muster."""
-    own = outcome(plainly)
-    if isinstance(own, Exception):
-        return Verdict(name, "cannot", first_words(own))
-    return Verdict(name, "refused" if isinstance(error, ProgramError) else "wrong", first_words(error))
+    reference = outcome(run_reference)
+    if isinstance(reference, Exception):
+        return Verdict(name, "cannot", summarize_error(reference))
+    return Verdict(name, "refused" if isinstance(error, ProgramError) else "wrong", summarize_error(error))
 
 
-def first_words(error: Exception) -> str:
+def summarize_error(error: Exception) -> str:
     """Return the first informative line of an error, without internal details."""
     lines = [line.strip() for line in str(error).splitlines() if any(letter.isalpha() for letter in line)]
-    told = [line for line in lines if not line.startswith(FRAMES)] or lines or [type(error).__name__]
-    return told[0].removeprefix("[ERROR] ").split(", Please confirm")[0].replace("|", "/")
+    informative = [line for line in lines if not line.startswith(FRAMES)] or lines or [type(error).__name__]
+    return informative[0].removeprefix("[ERROR] ").split(", Please confirm")[0].replace("|", "/")
 
 
 def judge_layers(
@@ -71,19 +71,19 @@ def judge_layers(
 
     if len(names) == 1:
         return [judge(names[0], program(cells, False), program(cells, True), compared)]
-    found = outcome(lambda: attempt(program(cells, False), program(cells, True), compared))
-    if isinstance(found, Exception):
+    result = outcome(lambda: attempt(program(cells, False), program(cells, True), compared))
+    if isinstance(result, Exception):
         half = len(names) // 2
         parts = (dict(list(layers.items())[:half]), dict(list(layers.items())[half:]))
         return [verdict for part in parts for verdict in judge_layers(part, program, draws)]
-    return [told(name, _of(found, f"layers.{number}.")) for number, name in enumerate(names)]
+    return [classify(name, _select_layer(result, f"layers.{number}.")) for number, name in enumerate(names)]
 
 
-def _of(found: Found, prefix: str) -> Found:
+def _select_layer(result: TrialResult, prefix: str) -> TrialResult:
     """Return the results for one layer."""
-    return Found(
-        {name: words for name, words in found.apart.items() if name.startswith(prefix)},
-        [name for name in found.by_rank if prefix in name],
-        [name for name in found.moved if name.startswith(prefix)],
-        [note for note in found.notes if note.startswith(prefix)],
+    return TrialResult(
+        {name: difference for name, difference in result.apart.items() if name.startswith(prefix)},
+        [name for name in result.by_rank if prefix in name],
+        [name for name in result.moved if name.startswith(prefix)],
+        [note for note in result.notes if note.startswith(prefix)],
     )

@@ -9,7 +9,7 @@ from mindspore import Parameter, Tensor, nn, ops
 TABLE = np.random.default_rng(8).standard_normal((20, 4)).astype(np.float32)
 
 
-class Framed(nn.Cell):
+class ReferencePad(nn.Cell):
     """Pads each of the last axes by one element at both ends."""
 
     def __init__(self, axes: int) -> None:
@@ -23,7 +23,7 @@ class Framed(nn.Cell):
         return x
 
 
-class Summed(nn.Cell):
+class ReferenceMultiFieldLookup(nn.Cell):
     """A MultiFieldEmbeddingLookup of three fields."""
 
     def __init__(self) -> None:
