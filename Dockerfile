@@ -1,4 +1,4 @@
-# One image for every part of Muster; docker-compose.yml and deploy/kubernetes.yaml say which part runs where.
+# One image for all Muster components. docker-compose.yml and deploy/kubernetes.yaml select them per container.
 FROM python:3.11-slim-bookworm
 
 RUN apt-get update \
@@ -23,7 +23,7 @@ COPY examples examples
 COPY --chmod=755 deploy/muster /usr/local/bin/muster
 ENV PYTHONPATH=/opt/muster MUSTER_HOME=/muster/home
 
-# The volume that all parts share takes over this folder's owner.
+# The shared volume inherits the owner of /muster.
 RUN useradd --create-home muster && install -d -o muster -m 700 /muster
 USER muster
 VOLUME /muster

@@ -5,8 +5,8 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 DOCS_VENV := .venv-docs
 SHELL := /bin/bash
-# Folders without quick tests, whose modules load MindSpore and MLflow for seconds.
-LOADS := tests/numerics tests/e2e tests/nodes
+# Folders without quick tests, skipped because importing MindSpore and MLflow takes seconds.
+SLOW_IMPORTS := tests/numerics tests/e2e tests/nodes
 HEAVY := mindspore or ray or slow or postgres or browser
 SUITE := ($(HEAVY)) and not endurance
 .DEFAULT_GOAL := help
@@ -56,7 +56,7 @@ lint:
 	$(BIN)/mypy
 
 quick:
-	$(BIN)/pytest -q -n logical --dist worksteal -m "not ($(HEAVY) or endurance)" $(LOADS:%=--ignore=%)
+	$(BIN)/pytest -q -n logical --dist worksteal -m "not ($(HEAVY) or endurance)" $(SLOW_IMPORTS:%=--ignore=%)
 
 one: setup ## run selected tests: make one T="tests/unit/service/test_regroup.py -k second"
 	$(BIN)/pytest -q $(T)

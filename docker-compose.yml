@@ -1,20 +1,20 @@
-# Muster in parts on one machine, as it would run on several: `docker compose up --build`, then
-# `docker compose exec api muster open --print` gives a link to the page. What was tried of this: deploy/README.md.
+# A multi-node Muster cluster on one machine, with one container per node. Run `docker compose up --build`, then
+# `docker compose exec api muster open --print` for a web UI login link. Test coverage: docs/guides/cluster.md.
 # To submit from this machine, after `make setup`:
 #   export MUSTER_URL=http://127.0.0.1:8080 MUSTER_TOKEN=$(docker compose exec -T api cat /muster/home/operator.token)
 #   .venv/bin/muster submit examples/digits --follow
-# Grafana: http://127.0.0.1:3000, at first admin and admin.
+# Grafana: http://127.0.0.1:3000 (initial user and password: admin).
 x-muster: &muster
   image: muster
   pull_policy: never
-  # Ranks leave children behind when they are killed; somebody must reap them.
+  # An init process reaps the orphaned children of killed ranks.
   init: true
   restart: unless-stopped
-  # Its ranks leave a node in order before it ends.
+  # Allows time to drain the ranks of a stopping node.
   stop_grace_period: 40s
   volumes:
     - home:/muster
-  # Ray keeps its store there, and programs may.
+  # For Ray's object store, and for programs that use /dev/shm.
   shm_size: 2gb
   depends_on:
     configure:
@@ -22,11 +22,11 @@ x-muster: &muster
 
 services:
   database:
-    image: postgres:15  # of the image's pg_dump
+    image: postgres:15  # matches the version of pg_dump in the Muster image
     restart: unless-stopped
     environment:
       POSTGRES_USER: muster
-      POSTGRES_PASSWORD: ${MUSTER_DATABASE_PASSWORD:-muster}  # letters and digits: it also stands in a URL below
+      POSTGRES_PASSWORD: ${MUSTER_DATABASE_PASSWORD:-muster}  # letters and digits only, because the URL below includes it
     volumes:
       - database:/var/lib/postgresql/data
     healthcheck:
@@ -44,7 +44,7 @@ services:
         condition: service_healthy
     command:
       - configure
-      - --force  # This file defines the settings, also while the services run.
+      - --force  # Apply these settings even if the services are running.
       - --database=postgresql+psycopg://muster:${MUSTER_DATABASE_PASSWORD:-muster}@database/muster
       - --ray=head:6379
       - --listen=0.0.0.0
@@ -52,7 +52,7 @@ services:
       - --name=api
       - --local=/tmp
 
-  # Apart from the controllers: a new Muster can take their place then while Ray and all ranks go on.
+  # The Ray head is separate from the controllers, so that they can be upgraded while training continues.
   head:
     <<: *muster
     command: [serve, ray, tracker, --cpus=0]
@@ -61,7 +61,7 @@ services:
     <<: *muster
     command: [serve, node, controller, --cpus=0]
 
-  # Takes the lead within ten seconds when the other controller is gone.
+  # Becomes the leader within 10 seconds if the other controller fails.
   standby:
     <<: *muster
     command: [serve, node, controller, --cpus=0]
@@ -83,7 +83,7 @@ services:
   prometheus:
     image: prom/prometheus:v3.5.0
     restart: unless-stopped
-    # The reader's token is in the home folder, which is for its owner alone.
+    # Only this user can read the reader token in Muster's home folder.
     user: "1000"
     volumes:
       - ./deploy/prometheus.yml:/etc/prometheus/prometheus.yml:ro

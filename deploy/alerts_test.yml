@@ -1,4 +1,4 @@
-# Does each rule fire when it should? `promtool test rules deploy/alerts_test.yml`.
+# Checks that each alert rule fires. Run it with `promtool test rules deploy/alerts_test.yml`.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:

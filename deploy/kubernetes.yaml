@@ -1,7 +1,8 @@
-# Muster on Kubernetes with the KubeRay operator; what was tried of this: deploy/README.md.
-# Needs an image `muster` (Dockerfile), a storage class whose volumes several nodes may write, and a PostgreSQL whose
-# address is the secret `muster-database`, key `url`: postgresql+psycopg://USER:PASSWORD@HOST/NAME, written as a URL is
-# (@ in the password as %40). On NFS the volume's folder must belong to user 1000: fsGroup does not change its owner.
+# Muster on Kubernetes with the KubeRay operator. Test coverage: docs/guides/cluster.md. Requirements:
+# - The image `muster`, built from the Dockerfile.
+# - A ReadWriteMany storage class. On NFS, user 1000 must own the volume's folder: fsGroup does not change its owner.
+# - A PostgreSQL database, with its URL in the secret `muster-database` under the key `url`:
+#   postgresql+psycopg://USER:PASSWORD@HOST/NAME. URL-encode the password (@ as %40).
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -28,7 +29,7 @@ spec:
           image: muster
           args:
             - configure
-            - --force  # This file defines the settings, also while the pods run.
+            - --force  # Apply these settings even if the pods are running.
             - --database=$(DATABASE)
             - --ray=muster-head-svc:6379
             - --listen=0.0.0.0
@@ -54,7 +55,7 @@ kind: RayCluster
 metadata:
   name: muster
   annotations:
-    # Our own commands start Ray, with its token and its limits; the operator's are not used.
+    # Muster starts Ray with its own token and limits, so disable the operator's start command.
     ray.io/overwrite-container-cmd: "true"
 spec:
   rayVersion: 2.60.0
@@ -93,7 +94,7 @@ spec:
             persistentVolumeClaim:
               claimName: muster
   workerGroupSpecs:
-    # Apart from Ray's head: a new Muster can take their place then while Ray and all ranks go on. One leads.
+    # A leader and a standby. They are separate from the Ray head, so that they can be upgraded while training continues.
     - groupName: controllers
       replicas: 2
       minReplicas: 2
@@ -106,9 +107,9 @@ spec:
             - name: ray-worker
               image: muster
               command: [muster, serve, node, controller, --cpus=0]
-              # Ray's are for the operator's own container, which waits for the head with this one's environment.
+              # The operator's init container inherits the RAY_* variables, and needs them to wait for the head.
               env: &node
-                - name: MUSTER_NODE_NAME  # a later pod may have this one's address
+                - name: MUSTER_NODE_NAME  # pod IP addresses are reused
                   valueFrom:
                     fieldRef:
                       fieldPath: metadata.name
@@ -141,8 +142,8 @@ spec:
       template:
         spec:
           securityContext: *owner
-          shareProcessNamespace: true  # somebody must reap what killed ranks leave
-          terminationGracePeriodSeconds: 45  # its ranks leave in order before it ends
+          shareProcessNamespace: true  # the pause container reaps the orphaned children of killed ranks
+          terminationGracePeriodSeconds: 45  # allows time to drain the ranks
           containers:
             - name: ray-worker
               image: muster
@@ -163,7 +164,7 @@ spec:
                   mountPath: /dev/shm
           volumes:
             - *home
-            # Ray keeps its store there, and programs may.
+            # For Ray's object store, and for programs that use /dev/shm.
             - name: memory
               emptyDir:
                 medium: Memory
@@ -193,7 +194,7 @@ spec:
             - containerPort: 8080
           readinessProbe:
             httpGet:
-              path: /healthz  # not /readyz: who watches needs the API most while no controller leads
+              path: /healthz  # not /readyz: the API must stay reachable during a controller outage
               port: 8080
               httpHeaders:
                 - name: Host

@@ -1,4 +1,4 @@
-# For docker-compose.yml; `promtool check config deploy/prometheus.yml`.
+# Scrape configuration for docker-compose.yml. Validate it with `promtool check config deploy/prometheus.yml`.
 global:
   scrape_interval: 5s
 rule_files:
