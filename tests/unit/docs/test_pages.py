@@ -2,6 +2,7 @@
 
 import re
 import tomllib
+from dataclasses import fields
 
 import pytest
 
@@ -10,6 +11,7 @@ from service.settings import ROOT
 from tests.unit.docs.errors_page import ERRORS_HEAD, render_in_context
 from tests.unit.docs.pages import PAGES
 from workers.messages.reason import SENTENCES, Reason
+from workers.program import Context, Program
 
 DOCS = ROOT / "docs"
 MANUAL = [
@@ -50,6 +52,28 @@ def test_source_paths_exist():
     paths = find_in_manual(r"`((?:api|benchmarks|deploy|examples|service|tests|workers)/[\w./-]+)`")
     assert paths
     assert [(page.name, path) for page, path in paths if not (ROOT / path).exists()] == []
+
+
+def test_the_index_links_every_user_page():
+    index = (DOCS / "index.md").read_text("utf-8")
+    folders = ("guides", "concepts", "reference")
+    pages = [f"{folder}/{page.name}" for folder in folders for page in (DOCS / folder).glob("*.md")]
+    assert [page for page in pages if f"({page})" not in index] == []
+
+
+def test_the_architecture_names_every_package_and_design_decision():
+    text = (DOCS / "architecture.md").read_text("utf-8")
+    roots = ("api", "service", "workers", "service/control", "workers/compute")
+    names = [f"{file.parent.name}/" for root in roots for file in (ROOT / root).glob("*/__init__.py")]
+    names += [f"(decisions/{page.name})" for page in (DOCS / "decisions").glob("*.md")]
+    assert [name for name in names if name not in text] == []
+
+
+def test_the_program_reference_lists_the_whole_api():
+    text = (DOCS / "reference" / "program.md").read_text("utf-8")
+    internal = {"take_metrics", "merge_metrics", "aside", "end_build"}
+    members = {name for name in vars(Context) if not name.startswith("_")} - internal - {"Program"}
+    assert (members | {field.name for field in fields(Program)}) - set(re.findall(r"^\| `(\w+)", text, re.M)) == set()
 
 
 @pytest.mark.parametrize("page", ["tutorial", "guides/finetune"])

@@ -1,4 +1,4 @@
-"""Terminology checks: the manual uses the standard terms that readers search for."""
+"""Terminology checks: the manual and the source comments use the standard terms that readers search for."""
 
 import re
 
@@ -30,6 +30,9 @@ RETIRED = {
 }
 NOT_PROSE = re.compile(r"```.*?```|`[^`]*`|\]\([^)]*\)|<a [^>]*>|\{\w+\}|(--|\.)\w+", re.DOTALL)
 """Code, link targets, message arguments, options and spec fields, which keep their public names."""
+IDENTIFIERS = re.compile(r"(seat|strike|struck|twin|road|survey|patience|newcomer|wish)s?")
+"""Retired terms that remain as public, wire or stored names, which comments may mention."""
+COMMENTS = re.compile(r'""".*?"""|(?:^|(?<=\s))# [^\n]*', re.DOTALL)
 
 
 def find_retired(markdown):
@@ -44,6 +47,17 @@ def test_retired_terms_are_found_in_prose_only():
 
 def test_the_manual_has_no_retired_terms():
     assert {str(page): found for page in MANUAL if (found := find_retired(page.read_text("utf-8")))} == {}
+
+
+@pytest.mark.parametrize("package", ["api", "service", "workers"])
+def test_comments_and_docstrings_have_no_retired_terms(package):
+    retired = {
+        (str(file.relative_to(ROOT)), term)
+        for file in (ROOT / package).rglob("*.py")
+        for term in find_retired("\n".join(COMMENTS.findall(file.read_text("utf-8"))))
+        if not IDENTIFIERS.fullmatch(term)
+    }
+    assert retired == set()
 
 
 @pytest.mark.parametrize("term", ["zero-1", "gradient accumulation", "mixed precision", "startup timeout", "resume"])
