@@ -160,6 +160,17 @@ def test_layout_changes_within_the_processes(tmp_path, baseline):
 
 
 @pytest.mark.endurance
+def test_a_step_that_is_completed_during_a_layout_change_is_clipped_by_the_global_norm(tmp_path):
+    params, stages = {"clip": 0.1, "faults": [["abort", "apply", 2, [2, 3]]]}, Layout(stages=2)
+    baseline = train(MONITORED, 1, tmp_path / "baseline", params={"clip": 0.1}, steps=6, **STOPPING).result
+    with start(tmp_path, 4, layout={"stages": 2}, params=params, steps=6) as run:
+        run.send_plan(1)
+        run.wait_all(("parked",), 1)
+        send_plan(run, 2, givers=list_members(run, stages)[:2], given_in=stages)
+        assert_same(finish(run, 2, 0, 1, 2, 3), baseline, tmp_path)
+
+
+@pytest.mark.endurance
 def test_a_layout_change_to_new_processes_in_graph_mode(tmp_path):
     baseline = train(MONITORED, 1, tmp_path / "baseline", execution="graph", **STOPPING).result
     with start(tmp_path, 1, ["hold", "step", BEST + 3, [0]], execution="graph") as run:

@@ -310,7 +310,8 @@ class Trainer:
     def _apply(self, plan: Plan, records: tuple[ShardRecord, ...], share: Callable[[], None] = lambda: None) -> None:
         sampling, index = self.step.sampling, self.state.step
         if not self._step_commit.is_begun:
-            self.step.apply(index, self._step_commit.stats if plan.layout.ranks > 1 else self._measure_update())
+            # During a state transfer, `plan` has another layout than the one in which the step was reduced.
+            self.step.apply(index, self._step_commit.stats if self._step_commit.records else self._measure_update())
             self._step_commit.is_begun = self.step.shares_weights
         share()
         self._step_commit.end()

@@ -11,6 +11,7 @@ from workers.rank.trainer import Trainer
 from workers.storage import checkpoint
 
 POINTS = {
+    "apply": (Trainer, "_apply"),
     "evaluate": (trainer, "evaluate"),
     "observe": (trainer, "observe"),
     "save": (Trainer, "_begin_save"),
