@@ -258,7 +258,8 @@ def _stamp(path: Path) -> tuple[int, ...]:
 
 
 def _stamp_all(paths: Sequence[Path]) -> set[tuple[Path, tuple[int, ...]]]:
-    return {(file, _stamp(file)) for path in paths for file in _list_files(Path(str(path)))}
+    """Return the files' stamps without the ctime, which also changes when an upload is evicted from the cache."""
+    return {(file, _stamp(file)[:-1]) for path in paths for file in _list_files(Path(str(path)))}
 
 
 def _digest_path(path: Path) -> str:

@@ -14,7 +14,7 @@ from workers.data.seeding import GENERATOR_MONITOR, seed_sample
 
 
 def open_user_cache(code: Path, name: str, files: Sequence[Path], write: Writer, options: Mapping[str, Any]) -> Path:
-    """Return the folder that `write` fills. The program's source is part of the key, so edits take effect."""
+    """Return the folder that `write` fills. Its name and the program's source are part of the key."""
 
     def write_isolated(folder: Path) -> None:
         seed_sample(0)
@@ -22,7 +22,9 @@ def open_user_cache(code: Path, name: str, files: Sequence[Path], write: Writer,
             write(folder)
 
     next_seed = random.getrandbits(64)
-    key = {"code": code_digest(code, "*.py"), "names": [file.name for file in files], "options": dict(options)}
+    function = getattr(write, "func", write)  # of a partial
+    source = [code_digest(code, "*.py"), *(getattr(function, item, "") for item in ("__module__", "__qualname__"))]
+    key = {"code": source, "names": [file.name for file in files], "options": dict(options)}
     folder = cached_folder(name, files, key, write_isolated)
     seed_sample(next_seed)
     return folder

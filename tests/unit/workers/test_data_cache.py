@@ -6,6 +6,7 @@ import os
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import numpy as np
 import pytest
@@ -39,6 +40,20 @@ def test_key_is_the_content_and_the_options(tmp_path):
     assert cached_folder("rows", [one], {"n": 1}, fill) != first
     with pytest.raises(ProgramError, match=pattern("data_changed")):
         cached_folder("rows", [one], {}, lambda folder: one.write_text("longer"))
+
+
+def test_evicting_an_upload_does_not_count_as_a_change_of_its_links(tmp_path, monkeypatch):
+    upload = Cache().open("upload", fill)
+    (upload.folder / "rows").chmod(0o444)
+    os.link(upload.folder / "rows", tmp_path / "rows")
+
+    def write(folder):
+        upload.release()
+        monkeypatch.setenv(cache.LIMIT_VARIABLE, "0")
+        Cache().open("another job", fill).release()
+
+    assert cached_folder("rows", [tmp_path / "rows"], {}, write).exists()
+    assert not upload.folder.exists()
 
 
 def test_digest_is_remembered_until_the_file_changes(tmp_path, monkeypatch):
@@ -97,6 +112,17 @@ def test_user_cache_hides_hits_from_the_rng_and_follows_the_code(tmp_path):
     assert build() == first
     (tmp_path / "program.py").write_text("edited = True")
     assert build()[0] != first[0]
+
+
+def test_programs_of_one_folder_do_not_share_a_user_cache_entry(tmp_path):
+    def write_words(folder): ...
+
+    def write_characters(folder): ...
+
+    writers = [write_words, write_characters, partial(write_words), partial(write_characters)]
+    folders = [open_user_cache(tmp_path, "rows", [], write, {}) for write in writers]
+    assert folders[0] != folders[1]
+    assert folders[2] != folders[3]
 
 
 def test_ragged_rows_round_trip(tmp_path):
