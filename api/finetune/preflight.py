@@ -16,6 +16,7 @@ from workers.numerics.sampling import Sampling
 from workers.pretrained.files import index_weights
 from workers.pretrained.hub import ModelSource, PretrainedModel
 from workers.pretrained.hub_access import HubAccess
+from workers.pretrained.tying import check_tied_head
 from workers.spec.model import JobFields
 from workers.text.dataset import Preview, TextOptions, preview
 from workers.text.templates import is_template_file
@@ -32,6 +33,7 @@ def run_preflight(spec: JobFields, files: Mapping[str, Path], hub: HubAccess, ma
         config = load_validators().read_config(_read_config_file(model), params)
         if model.revision is None:
             index_weights([model.folder])
+            check_tied_head(model.folder, vars(config), params.config)
     if set(params.data) - files.keys() or is_template_file(params.template or ""):
         return Report(revision=model.revision, notes=[Message.of(Reason.of("finetune_data_unchecked"))])
     with _refusing("data"):

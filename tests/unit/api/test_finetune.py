@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 import typer
+from safetensors.numpy import save_file
 from typer.testing import CliRunner
 
 from api import client
@@ -14,7 +15,10 @@ from api.finetune import isolation
 from api.finetune.request import FinetuneRequest, build_spec, read_defaults
 from tests.messages import has_code, pattern
 from tests.mock_hub import serve_hub
-from tests.tiny_chat_model import ANSWER, write_chats, write_model
+from tests.tiny_chat_model import ANSWER, create_weights, write_chats, write_model
+from workers.errors import ProgramError
+from workers.weights.huggingface.declaration import HuggingFace
+from workers.weights.huggingface.metadata import resolve_metadata
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:You should not use the 'timeout' argument")]
 
@@ -89,6 +93,19 @@ def test_a_dry_run_shows_the_mask_in_plain_text_and_downloads_no_weights(tmp_pat
 def test_a_mistake_is_refused_by_name(line, message):
     result = run_dry(line)
     assert (result.exit_code, bool(re.search(message, result.output))) == (3, True), result.output
+
+
+def test_a_tied_model_with_a_different_output_head_is_refused(tmp_path):
+    weights = create_weights()
+    weights["lm_head.weight"] = weights["model.embed_tokens.weight"].copy()
+    save_file(weights, "base/model.safetensors")
+    assert run_dry("base chats.jsonl").exit_code == 0
+    weights["lm_head.weight"][-1, -1] += 1
+    save_file(weights, "base/model.safetensors")
+    assert has_code(run_dry("base chats.jsonl").output, "weights_tied_head")
+    assert run_dry("base chats.jsonl --set params.config.tie_word_embeddings=false").exit_code == 0
+    with pytest.raises(ProgramError, match=pattern("weights_tied_head")):  # a hub model is checked only by the job
+        resolve_metadata(HuggingFace(tmp_path / "base"), (), ())
 
 
 def test_the_service_submits_what_the_dry_run_shows(sdk):

@@ -13,6 +13,7 @@ import msgspec
 
 from workers.errors import ProgramError, StorageError
 from workers.messages.reason import Reason
+from workers.pretrained.tying import check_tied_head
 from workers.storage import lineage
 from workers.storage.folder import Storage
 from workers.storage.lineage import Json
@@ -86,6 +87,7 @@ def resolve_metadata(declared: HuggingFace, names: Collection[str], changed: Col
         raise ProgramError(Reason.of("export_lora_alpha", module=modules[0]))
     original = _read_json(folder / "config.json")
     config = _override_config(original, declared)
+    check_tied_head(folder, original, declared.config)
     changes = [f"config.{key}" for key, value in config.items() if original.get(key) != value]
     changes += sorted(name for name in changed if not find_modules([name]))
     files = _build_generation_config(folder, config, declared.stop_tokens)
