@@ -37,6 +37,8 @@ class ChatRenderer:
         openings = [gap.removeprefix(commonprefix([gap, header])) for gap in gaps]  # noqa: RUF071 - not paths
         self._openings = sorted(openings, key=len, reverse=True)
         """What the model generates between the generation prompt and the content, such as an empty think block."""
+        self.prefill = header.removeprefix(commonprefix([gaps[-1], header])).strip()  # noqa: RUF071 - not paths
+        """The end of the generation prompt that the template does not write before an answer, such as <think>."""
         stops = [token for token in added_tokens if token.strip() and token in tail]
         if not stops:
             raise ProgramError(Reason.of("text_template_stop", value=ascii(tail[:40])))

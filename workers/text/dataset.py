@@ -20,10 +20,10 @@ from workers.text.packing import pack_documents, select_training, select_validat
 from workers.text.readers.files import detect_format
 from workers.text.schemas import FIELDS
 from workers.text.templates import is_template_file, read_source
-from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, unmask
+from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read_eos_ids, unmask
 from workers.wire.progress import STARTUP
 
-CACHE_VERSION = 2
+CACHE_VERSION = 3
 """Increment when the same input would give different cache files."""
 SHRINK_MULTIPLE = 8
 
@@ -109,7 +109,7 @@ def load_dataset(paths: Sequence[Path], tokenizer: Path | None, options: TextOpt
     tokens_key = key | {"length": options.length, "template": options.template, "vocab_size": options.vocab_size}
     tokens = cached_folder("tokens", files, tokens_key, tokenize)
     index = cached_folder("samples", files, key | asdict(options), lambda folder: _write_index(folder, tokens, options))
-    return _open_dataset(tokens, index, options, digest_files(paths))
+    return _open_dataset(tokens, index, tokenizer, options, digest_files(paths))
 
 
 def preview(
@@ -122,7 +122,7 @@ def preview(
         _write_documents(folder, encoder.encode_files(paths, max_records), encoder.summary)
         _require_documents(encoder.summary, options)
         _write_index(folder, folder, options)
-        data = _open_dataset(folder, folder, options, digest="")
+        data = _open_dataset(folder, folder, tokenizer, options, digest="")
         has_tokenizer = tokenizer is not None and (tokenizer / "tokenizer.json").is_file()
         spans = _decode_spans(_open_documents(folder)[0], encoder.tokenizer if has_tokenizer else None)
     return Preview(spans, data.counts, data.notes, encoder.is_complete)
@@ -176,7 +176,7 @@ def _write_index(folder: Path, tokens: Path, options: TextOptions) -> None:
                 writer.append(sample)
 
 
-def _open_dataset(tokens: Path, index: Path, options: TextOptions, digest: str) -> TextData:
+def _open_dataset(tokens: Path, index: Path, tokenizer: Path | None, options: TextOptions, digest: str) -> TextData:
     documents, summary = _open_documents(tokens), _read_summary(tokens)
     length, warnings = _choose_length(summary, options), summary.warnings
     train, validation = (
@@ -193,8 +193,12 @@ def _open_dataset(tokens: Path, index: Path, options: TextOptions, digest: str) 
         validation_samples=len(validation),
         length=length,
     )
-    notes = (Reason.of("text_summary", **asdict(counts)), *summary.describe_warnings(options.length))
-    return TextData(train, validation or None, digest, counts, summary.chat_template, tuple(summary.stop_tokens), notes)
+    notes = [Reason.of("text_summary", **asdict(counts)), *summary.describe_warnings(options.length)]
+    stops = summary.stop_tokens
+    if tokenizer and stops and (eos := read_eos_ids(tokenizer)):
+        notes += [Reason.of("text_new_stop_token", token=text) for text, token in stops.items() if token not in eos]
+    ids = tuple(sorted(stops.values()))
+    return TextData(train, validation or None, digest, counts, summary.chat_template, ids, tuple(notes))
 
 
 def _decode_spans(tokens: Tokens, tokenizer: Tokenizer | None) -> list[tuple[str, bool]]:

@@ -3,6 +3,7 @@
 The additional token is only a label. Conversations are truncated, while plain text continues in the next document.
 """
 
+import reprlib
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
@@ -19,12 +20,21 @@ from workers.text.readers.decoding import read_chunks
 from workers.text.readers.files import detect_format, read_file, reading
 from workers.text.readers.record import Record
 from workers.text.sandbox import Sandbox
-from workers.text.schemas import FIELDS, TARGET_FIELDS, Conversation, find_field, parse_list, parse_record
+from workers.text.schemas import (
+    FIELDS,
+    TARGET_FIELDS,
+    Conversation,
+    find_field,
+    list_ignored_fields,
+    parse_list,
+    parse_record,
+)
 from workers.text.templates import select_template
 from workers.text.tokenizer import Tokenizer, Tokens, unmask
 from workers.wire.progress import STARTUP
 
 IGNORE_INDEX = -100
+MAX_IGNORED_FIELDS = 20
 MAX_TOKEN_CHARACTERS = 512
 """Upper bound on the mean token length, used to skip text that truncation would discard."""
 
@@ -65,7 +75,8 @@ class Summary:
     warnings: dict[str, int] = field(default_factory=dict)
     examples: dict[str, tuple[str, int, bool]] = field(default_factory=dict)
     chat_template: str | None = None
-    stop_tokens: list[int] = field(default_factory=list)
+    stop_tokens: dict[str, int] = field(default_factory=dict)
+    ignored_fields: list[str] = field(default_factory=list)
 
     def count_document(self, record: Record, tokens: Tokens, length: int) -> bool:
         """Count a document, and return whether it has a token to train on after truncation."""
@@ -87,13 +98,22 @@ class Summary:
         self.warnings[code] = self.warnings.get(code, 0) + 1
         self.examples.setdefault(code, (record.file, record.number, record.is_row))
 
+    def add_ignored(self, names: Iterable[str]) -> None:
+        """Remember the first distinct names of ignored fields."""
+        for name in names:
+            if name not in self.ignored_fields and len(self.ignored_fields) < MAX_IGNORED_FIELDS:
+                self.ignored_fields.append(name)
+
     def describe_warnings(self, length: int) -> list[Reason]:
         """Return one message per kind of warning."""
         places = {code: Record({}, *example).location for code, example in self.examples.items()}
-        return [
+        notes = [
             Reason.of(code, count=count, total=self.records, length=length, where=places[code])
             for code, count in self.warnings.items()
         ]
+        if self.ignored_fields:
+            notes.append(Reason.of("text_fields_ignored", fields=", ".join(map(reprlib.repr, self.ignored_fields))))
+        return notes
 
 
 class DocumentEncoder(ExitStack):
@@ -143,6 +163,7 @@ class DocumentEncoder(ExitStack):
         if record.get("input_ids") not in (None, ""):
             return [self._read_tokens(record)]
         content = parse_record(record)
+        self.summary.add_ignored(list_ignored_fields(record))
         if isinstance(content, Conversation):
             return [self._encode_chat(record, content)]
         if any(name.strip().lower() in TARGET_FIELDS and find_field(record, (name,)) for name in record):
@@ -169,6 +190,8 @@ class DocumentEncoder(ExitStack):
             raise ProgramError(Reason.of("text_in_record", where=record.location, why=error)) from error
         if omits_reasoning(conversation, text):
             self.summary.warn("text_reasoning_omitted", record)
+        if renderer.prefill not in text:
+            self.summary.warn("text_prefill_omitted", record)
         self._check_messages(record, conversation, renderer.stop_text)
         limit = MAX_TOKEN_CHARACTERS * (self._options.length + 2)
         if spans[-1][1] > limit:
@@ -190,7 +213,7 @@ class DocumentEncoder(ExitStack):
             defaults = {"tools": None, "documents": None, "add_generation_prompt": False}
             sandbox = self.enter_context(closing(Sandbox(source, {**tokenizer.special_tokens, **defaults})))
             self._renderers[source] = ChatRenderer(sandbox, tokenizer.added_tokens)
-            self.summary.stop_tokens = sorted({renderer.stop_token for renderer in self._renderers.values()})
+            self.summary.stop_tokens = {item.stop_text: item.stop_token for item in self._renderers.values()}
             self.summary.chat_template = source if template else None
         return self._renderers[source]
 

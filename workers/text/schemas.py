@@ -2,6 +2,7 @@
 
 import ast
 import json
+import re
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -26,6 +27,13 @@ FIELDS = frozenset(CONVERSATION_FIELDS + PROMPT_FIELDS + INPUT_FIELDS + ANSWER_F
     "input_ids",
     "labels",
 }
+REASONING_KEYS, WEIGHT_KEYS = ("reasoning_content", "thinking", "reasoning"), ("weight", "train", "loss")
+ANSWER_KEYS = ("role", "from", "content", "value", "name", "tool_calls", "function_call", *REASONING_KEYS, *WEIGHT_KEYS)
+METADATA = re.compile(r"(.*_)?(id|idx|index|uuid|source|url)|unnamed: \d+", re.IGNORECASE)
+"""Fields that are never meant for the model."""
+ARRAY_WITHOUT_COMMAS = re.compile(r"\[(\s*-?\d+\s+-?\d|.*?(\}\s+\{'|\]\s+\['))", re.DOTALL)
+SERIALIZED_OBJECTS = re.compile(r"\s*\[\s*\{")
+PRINTED_MESSAGES = re.compile(r"\[\{'(role|content)': .*\}\]", re.DOTALL)
 ROLES = {
     **dict.fromkeys(("system", "developer"), "system"),
     **dict.fromkeys(("user", "human"), "user"),
@@ -65,6 +73,12 @@ def parse_record(record: Record) -> Conversation | str:
     return Conversation(messages, trained, _parse_tools(record))
 
 
+def list_ignored_fields(record: Record) -> list[str]:
+    """Return the fields of a parsed record that have a value but did not reach the conversation or text."""
+    unused = [name for name in record if name not in record.used and not METADATA.fullmatch(name)]
+    return [name for name in unused if find_field(record, (name,))] + record.ignored
+
+
 def find_field(fields: dict[str, Any], names: tuple[str, ...]) -> str | None:
     """Return the first of `names` whose value is not absent, null, blank or an empty list."""
     for name in names:
@@ -77,6 +91,8 @@ def find_field(fields: dict[str, Any], names: tuple[str, ...]) -> str | None:
 def parse_list(record: Record, field: str, value: Any) -> list[Any]:
     """Return a field's value as a list, which may be serialized in a string."""
     if not isinstance(items := _deserialize(value), list):
+        if isinstance(value, str) and ARRAY_WITHOUT_COMMAS.match(value):
+            raise ProgramError(Reason.of("text_list_commas", where=record.location, field=field))
         raise record.reject(field, value, Reason.of("text_expects_list"))
     return items
 
@@ -122,8 +138,9 @@ def _parse_pair(record: Record) -> list[Message]:
 
 def _holds_messages(value: Any, may_be_serialized: bool) -> bool:
     """Return whether a value is a list of messages. A table stores such a list as a string."""
-    if may_be_serialized and isinstance(value, str) and value.startswith("[{"):
-        items = _deserialize(value)
+    if may_be_serialized and isinstance(value, str) and SERIALIZED_OBJECTS.match(value):
+        if (items := _deserialize(value)) is value:  # a damaged list is reported, not trained on as text
+            return bool(PRINTED_MESSAGES.fullmatch(value))
         return _holds_messages(items, False) and all(item.keys() >= {"role", "content"} for item in items)
     return isinstance(value, list) and all(isinstance(item, dict) for item in value)
 
@@ -134,7 +151,7 @@ def _select_field(record: Record, names: tuple[str, ...], default: str) -> str:
 
 
 def _parse_history(record: Record) -> list[Message]:
-    history = parse_list(record, "history", record["history"]) if find_field(record, ("history",)) else []
+    history = parse_list(record, "history", record.require("history")) if find_field(record, ("history",)) else []
     messages = []
     for index, turn in enumerate(history):
         field = f"history[{index}]"
@@ -149,7 +166,7 @@ def _parse_history(record: Record) -> list[Message]:
 
 
 def _parse_messages(record: Record, field: str) -> list[Message]:
-    items = parse_list(record, field, record[field])
+    items = parse_list(record, field, record.require(field))
     return [_parse_message(record, f"{field}[{index}]", item) for index, item in enumerate(items)]
 
 
@@ -175,9 +192,12 @@ def _parse_message(record: Record, field: str, item: Any) -> Message:
 
 def _parse_answer_options(record: Record, field: str, item: Message) -> Message:
     options: Message = {}
-    if name := find_field(item, ("reasoning_content", "thinking", "reasoning")):
+    for key in item:
+        if key not in ANSWER_KEYS and find_field(item, (key,)) and not METADATA.fullmatch(str(key)):
+            record.ignored.append(f"{field.partition('[')[0]}[].{key}")
+    if name := find_field(item, REASONING_KEYS):
         options["reasoning_content"] = options["thinking"] = record.convert_text(f"{field}.{name}", item[name])
-    if name := find_field(item, ("weight", "train", "loss")):
+    if name := find_field(item, WEIGHT_KEYS):
         if item[name] not in (0, 1):
             raise record.reject(f"{field}.{name}", item[name], "0 | 1")
         options["weight"] = item[name]
@@ -212,7 +232,7 @@ def _parse_calls(record: Record, field: str, value: Any) -> list[Any]:
 
 def _parse_tools(record: Record) -> list[Any] | None:
     field = find_field(record, ("tools", "functions"))
-    return (_parse_functions(record, field, record[field]) or None) if field else None
+    return (_parse_functions(record, field, record.require(field)) or None) if field else None
 
 
 def _parse_functions(record: Record, field: str, value: Any) -> list[Any]:

@@ -31,6 +31,12 @@ def list_tokenizer_files(folder: Path) -> list[Path]:
     return [*(folder / name for name in names if (folder / name).is_file()), *find_template_files(folder).values()]
 
 
+def read_eos_ids(folder: Path) -> set[int]:
+    """Return the ids at which a model's configuration ends generation."""
+    values = [_read_config(folder / name).get("eos_token_id") for name in ("config.json", "generation_config.json")]
+    return {item for value in values for item in (value if isinstance(value, list) else [value]) if type(item) is int}
+
+
 def unmask(tokens: Tokens) -> Tokens:
     """Return the plain token ids."""
     return np.where(tokens < 0, ~tokens, tokens)

@@ -2,6 +2,7 @@
 
 import json
 
+import numpy as np
 import pytest
 
 from tests.messages import has_code, pattern
@@ -15,6 +16,7 @@ from workers.text.schemas import Conversation, parse_record
 pytestmark = pytest.mark.slow
 SYSTEM = {"role": "system", "content": "S"}
 MESSAGES = chat("a", "b", "c\nd", "4")["messages"]
+PRINTED_ARRAY = str(np.array(MESSAGES[:3]))
 CALL = {"name": "f", "arguments": '{"q": "<é>"}'}
 TOOL_TURNS = [
     {"role": "user", "content": "a"},
@@ -70,6 +72,8 @@ def test_schemas_give_the_same_conversation(fields):
         ({"prompt": "a", "completion": {"b": 1}}, "text_field", "completion"),
         ({"prompt": "a", "completion": "b\ud83d"}, "text_surrogate", "completion"),
         ({"prompt": "a", "completion": "b", "history": [["a"]]}, "text_field", r"history\[0\]"),
+        ({"messages": PRINTED_ARRAY}, "text_list_commas", "messages"),
+        ({"prompt": PRINTED_ARRAY, "completion": repr(MESSAGES[3:])}, "text_list_commas", "prompt"),
         (chat("a", None), "text_field", r"messages\[1\].content"),
         (chat([{"type": "image_url"}], "b"), "text_field", r"messages\[0\].content\[0\].type"),
         (chat("a", "b") | {"images": ["a.png"]}, "text_field", "images"),
@@ -83,7 +87,7 @@ def test_invalid_records_name_the_field(fields, code, field):
 
 
 def test_serialized_messages_are_parsed_but_a_json_answer_stays_text():
-    prompt, completion = json.dumps(MESSAGES[:3]), json.dumps(MESSAGES[3:])
+    prompt, completion = json.dumps(MESSAGES[:3], indent=2), json.dumps(MESSAGES[3:])
     assert parse({"prompt": prompt, "completion": completion}) == Conversation(MESSAGES, [False, True])
     text = '[{"role": "admin"}]'
     assert parse({"prompt": text, "completion": completion}).messages == chat(text, completion)["messages"]
@@ -187,6 +191,32 @@ def test_likely_mistakes_in_records_become_notes(model):
     notes = preview([write_records(model.parent, *mistakes.values(), *valid)], model, TextOptions(256)).notes
     for line, code in enumerate(mistakes, 1):
         assert has_code(notes[line], code, count=1, where=pattern("text_line", line=line))
+
+
+def test_ignored_fields_are_named_unless_they_are_empty_or_metadata(model):
+    records = (
+        {"id": 7, "question": "a", "choices": ["b", "c"], "answer": "b", "input": "", "history": [["d", "e"]]},
+        {"instruction": "a", "text": "b", "output": "c", "system": "S", "choices": ["d"]},
+        {"messages": [MESSAGES[0], MESSAGES[1] | {"masked": True, "weight": 1, "refusal": None}]},
+    )
+    [_, note] = preview([write_records(model.parent, *records)], model, TextOptions(256)).notes
+    assert has_code(note, "text_fields_ignored", fields=r"'choices', 'text', 'messages\[\].masked'")
+
+
+def test_a_generation_prompt_that_training_lacks_becomes_a_note(model):
+    path = write_records(model.parent, chat("a", "<think>b</think>c"), chat("a", "b"))
+    template = TEMPLATE + GENERATION_PROMPT.replace("<assistant>", "<assistant><think>")
+    [_, note] = preview([path], model, TextOptions(256, template=template)).notes
+    assert has_code(note, "text_prefill_omitted", count=1, where=pattern("text_line", line=2))
+
+
+def test_an_end_of_turn_token_that_is_not_eos_becomes_a_note(model):
+    path, eos, end = write_records(model.parent, chat("a", "b")), 258, 259
+    (model / "config.json").write_text(json.dumps({"eos_token_id": eos}))
+    assert has_code(preview([path], model, TextOptions(256)).notes[1], "text_new_stop_token", token="<end>")
+    assert not preview([path], model, TextOptions(256, template="alpaca")).notes[1:]
+    (model / "generation_config.json").write_text(json.dumps({"eos_token_id": [eos, end]}))
+    assert not preview([path], model, TextOptions(256)).notes[1:]
 
 
 def test_the_plain_template_accepts_formatted_prompts(model):

@@ -1,5 +1,6 @@
 """File formats, encodings, error locations and memory use of the record readers."""
 
+import bz2
 import csv
 import gzip
 import io
@@ -39,6 +40,8 @@ FILES = {
     "title.csv": "Reviews,\n\n" + format_table(",").replace("text,label", "Text ,LABEL"),
     "tab.tsv": format_table("\t"),
     "excel.txt": format_table("\t"),
+    "bars.txt": format_table("|"),
+    "misnamed.csv": LINES,
 }
 
 
@@ -63,8 +66,9 @@ def test_gb18030_is_detected_after_a_long_ascii_start(tmp_path):
     assert read(tmp_path, "a.jsonl", content.encode("gb18030"))[1:] == ROWS
 
 
-def test_a_sentence_with_field_names_is_not_a_header(tmp_path):
-    (path := tmp_path / "a.txt").write_text("Each row has an id, text, label, and date.\n")
+@pytest.mark.parametrize("text", ["Each row has an id, text, label, and date.\n", "| text | label |\n|:--|---|\n"])
+def test_prose_with_field_names_is_not_a_header(tmp_path, text):
+    (path := tmp_path / "a.txt").write_text(text)
     assert detect_format(path, ("text", "label")) == "text"
 
 
@@ -103,6 +107,9 @@ def test_parquet_structs_keep_only_their_own_fields(tmp_path):
         ("a.csv", "text,label\n안녕하세요 오늘 날씨가 좋습니다,1".encode("euc_kr"), "text_encoding", 2),
         ("a.csv", "text,label\n這是一個中文的句子，不是簡體,1".encode("big5"), "text_encoding", 2),
         ("a.csv", "text,label\n", "text_empty", None),
+        ("a.txt", repr(ROWS[0]), "text_json", 1),
+        ("a.json", '{"text": {"0": "a"}, "label": {"0": 1}}', "text_json_columns", 1),
+        ("a.jsonl.bz2", bz2.compress(LINES.encode()), "text_format", None),
         ("a.csv", b"PK\x03\x04", "text_format", None),
         ("a.parquet", b"PAR1 truncated", "text_unreadable", None),
         ("a.jsonl.gz", gzip.compress(LINES.encode(), mtime=0)[:-12], "text_unreadable", None),

@@ -11,7 +11,7 @@ from workers.errors import ProgramError
 from workers.messages.reason import Reason
 from workers.text.libraries import import_library
 from workers.text.readers.decoding import read_chunks, read_lines
-from workers.text.readers.delimited import read_table
+from workers.text.readers.delimited import DELIMITERS, read_table
 from workers.text.readers.json_stream import read_json
 from workers.text.readers.record import Record
 from workers.wire.progress import STARTUP
@@ -23,6 +23,9 @@ UNSUPPORTED_SIGNATURES = {
     b"%PDF-": "PDF",
     b"\x28\xb5\x2f\xfd": "Zstandard",
     b"\xfd7zXZ": "XZ",
+    b"BZh91AY": "bzip2",
+    b"7z\xbc\xaf": "7z",
+    b"Rar!\x1a": "RAR",
     b"\xff\xff\xff\xff": "Arrow",
     b"version https://git-lfs": "Git LFS pointer",
 }
@@ -32,7 +35,9 @@ SUFFIXES = {
     **dict.fromkeys((".txt", ".text", ".md"), "text"),
     ".parquet": "parquet",
 }
-JSON_START = re.compile(r'\s*(\[\s*)?\{\s*"')
+JSON_START = re.compile(r"""\s*(\[\s*)?\{\s*["']""")
+"""Printed Python dicts match too, so that they are reported as invalid JSON instead of being read as prose."""
+MARKDOWN_TABLE = re.compile(r".*\n[ |:]*-[ |:-]*\n")
 PARQUET_BATCH_ROWS = 128
 
 
@@ -56,16 +61,16 @@ def detect_format(path: Path, known: Collection[str] = ()) -> str:
                 return name
             raise ProgramError(Reason.of("text_format", file=path.name, format=name))
     suffix = Path(path.name.lower().removesuffix(".gz")).suffix
-    if SUFFIXES.get(suffix, "text") != "text":
+    if SUFFIXES.get(suffix) in ("json", "parquet"):
         return SUFFIXES[suffix]
     # Notepad appends .txt to any name, and Excel saves tab-separated tables as .txt.
     with reading(path):
         start = next(read_chunks(path, is_probe=True), "")
     if JSON_START.match(start):
         return "json"
-    names = [name.strip('" ') for name in re.split("[\t,;]", start.partition("\n")[0].lower())]
-    is_sentence = any(name.count(" ") > 1 for name in names)
-    if sum(name in known for name in names) >= 2 and not is_sentence:
+    names = [name.strip('" ') for name in re.split(f"[{DELIMITERS}]", start.partition("\n")[0].lower())]
+    is_prose = any(name.count(" ") > 1 for name in names) or bool(MARKDOWN_TABLE.match(start))
+    if SUFFIXES.get(suffix) == "table" or (sum(name in known for name in names) >= 2 and not is_prose):
         return "table"
     if suffix not in SUFFIXES:
         raise ProgramError(Reason.of("text_format", file=path.name, format=repr(suffix)))

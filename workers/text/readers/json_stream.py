@@ -31,6 +31,11 @@ def read_json(path: Path) -> Iterator[Record]:
         raise ProgramError(Reason.of("text_json_unclosed", where=stream.location))
 
 
+def _is_column(value: object) -> bool:
+    """Return whether a value maps row numbers to cells."""
+    return isinstance(value, dict) and bool(value) and all(key.isdigit() for key in value)
+
+
 class JsonStream:
     """A sliding window over a file, with the line number of the current position."""
 
@@ -62,6 +67,8 @@ class JsonStream:
         value, end = self._decode()
         if not isinstance(value, dict):
             raise ProgramError(Reason.of("text_not_object", where=self.location, value=reprlib.repr(value)))
+        if len(value) > 1 and all(_is_column(item) for item in value.values()):
+            raise ProgramError(Reason.of("text_json_columns", where=self.location))
         record = Record(value, self._file, self._line)
         self.advance(end)
         return record

@@ -29,6 +29,10 @@ class Record(dict[str, Any]):
     def __init__(self, fields: Mapping[str, Any], file: str, number: int, is_row: bool = False) -> None:
         super().__init__(fields)
         self.file, self.number, self.is_row = file, number, is_row
+        self.used: set[str] = set()
+        """The fields that were read through `require`."""
+        self.ignored: list[str] = []
+        """The nested fields that a parser skipped."""
 
     @property
     def location(self) -> Reason:
@@ -39,6 +43,7 @@ class Record(dict[str, Any]):
         """Return a field's value. Raise ProgramError if it is absent or null."""
         if is_missing(self.get(field)):
             raise ProgramError(Reason.of("text_missing", where=self.location, field=field, found=self.list_fields()))
+        self.used.add(field)
         return self[field]
 
     def text(self, field: str) -> str:
