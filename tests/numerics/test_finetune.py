@@ -102,6 +102,7 @@ def test_a_long_warmup_is_noted_but_an_untied_head_is_not(tmp_path):
     notes = "\n".join(fine_tune(tmp_path, "qwen2", {"warmup": 9}, execution="eager").reports[0].notes)
     assert has_code(notes, "schedule_long_warmup", warmup=9, steps=4)
     assert not has_code(notes, "heard_note_loss")
+    assert not has_code(notes, "weights_unused")
 
 
 def test_graph_mode_refuses_the_parallel_loss(tmp_path):

@@ -10,9 +10,10 @@ from mindspore import nn, ops
 from mindspore.common.initializer import initializer
 from safetensors.numpy import save_file
 
-from tests.messages import pattern
+from tests.messages import has_code, pattern
 from workers.compute.loading.deferral import is_deferred
 from workers.compute.loading.initialization import InitialWeights, defer_initialization
+from workers.compute.loading.pretrained import describe_unused_tensors
 from workers.errors import ProgramError
 from workers.pretrained.binding import bind_weight
 from workers.program import Program
@@ -146,6 +147,18 @@ def test_mismatches_are_refused(tmp_path, stored, new, code):
     save_file({"0.weight": stored}, tmp_path / "a.safetensors")
     with pytest.raises(ProgramError, match=pattern(code)):
         capture(build_chain(1), weights=tmp_path, new_parameters=new)
+
+
+def test_unused_stored_weights_are_noted(tmp_path):
+    stored = {name: np.ones(2, np.float32) for name in ("0.weight", "0.bias", "1.weight", "rotary.inv_freq")}
+    save_file(stored | {"position_ids": np.arange(2)}, tmp_path / "model.safetensors")
+    one, two = (
+        Program(network=build_chain(layers), loss=None, optimizer=nn.SGD, dataset=[], weights=tmp_path)
+        for layers in (1, 2)
+    )
+    [note] = describe_unused_tensors(one)
+    assert has_code(note, "weights_unused", names=r"1\.weight")
+    assert describe_unused_tensors(two) == ()
 
 
 def test_invalid_bindings_are_refused():

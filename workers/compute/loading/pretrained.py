@@ -19,6 +19,8 @@ from workers.pretrained.tensors import STORAGE_TYPES, StoredTensor
 from workers.program import Program
 
 MAX_NAMED = 5
+DERIVED_SUFFIXES = ("inv_freq", "lm_head.weight")
+"""Stored copies of what models compute or tie. workers/pretrained/tying.py checks the output head."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +59,16 @@ def find_file_sources(program: Program) -> dict[int, FileSource]:
     _refuse_missing(list(dict.fromkeys(names.values())), tensors)
     loaded = [item for item in list_parameters(program) if id(item) in names]
     return {id(item): _match_tensor(item, names[id(item)], tensors[names[id(item)]]) for item in loaded}
+
+
+def describe_unused_tensors(program: Program) -> tuple[Reason, ...]:
+    """Return a note if the files have weights that no parameter names, as when the model has too few layers."""
+    if program.weights is None:
+        return ()
+    known = {name for names in _list_candidate_names(program).values() for name in names}
+    stored = [name for name, tensor in index_weights(list_weight_paths(program)).items() if "float" in tensor.dtype]
+    unused = [name for name in stored if name not in known and not name.endswith(DERIVED_SUFFIXES)]
+    return (Reason.of("weights_unused", names=_format_names(unused)),) if unused else ()
 
 
 def load_parameters(program: Program, sources: Mapping[int, FileSource]) -> None:
@@ -98,11 +110,13 @@ def _drop_new_parameters(candidates: dict[int, list[str]], patterns: str | Seque
 def _refuse_missing(names: Sequence[str], tensors: Mapping[str, StoredTensor]) -> None:
     if not (missing := [name for name in names if name not in tensors]):
         return
-    listed = ", ".join(missing[:MAX_NAMED])
-    if len(missing) > MAX_NAMED:
-        listed = Reason.of("and_more", names=listed, count=len(missing) - MAX_NAMED)
     similar = get_close_matches(missing[0], tensors.keys() - names or tensors.keys(), cutoff=0)
-    raise ProgramError(Reason.of("weights_missing", names=listed, similar=", ".join(similar)))
+    raise ProgramError(Reason.of("weights_missing", names=_format_names(missing), similar=", ".join(similar)))
+
+
+def _format_names(names: Sequence[str]) -> str:
+    listed = ", ".join(names[:MAX_NAMED])
+    return Reason.of("and_more", names=listed, count=len(names) - MAX_NAMED) if len(names) > MAX_NAMED else listed
 
 
 def _match_tensor(parameter: Parameter, name: str, tensor: StoredTensor) -> FileSource:

@@ -18,6 +18,7 @@ from workers.compute.loading.error_hints import Given, of_build, of_graph
 from workers.compute.loading.export_checks import resolve_export
 from workers.compute.loading.initialization import defer_initialization
 from workers.compute.loading.prefetching import create_safeguards
+from workers.compute.loading.pretrained import describe_unused_tensors
 from workers.compute.optimizers.factory import compare_schedule
 from workers.compute.optimizers.lr_checks import compare_rate
 from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
@@ -107,6 +108,8 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
         names = () if program.evaluate is None else program.evaluate.names
         resolve_metric(work.monitor, [EVALUATION_PREFIX + name for name in names])
     notes = [*notes_of(work.params, code), *reset_modes(work.execution)]
+    if tp_group.ranks == 1:  # otherwise `build` has dropped the partitions of other ranks
+        notes += describe_unused_tensors(program)
     if not (work.legacy_numerics or work.npu):
         notes += describe_thread_limit(work.threads)
     feed = Feed(program.dataset, program, work.seed)
