@@ -1,5 +1,6 @@
 """A prefetching loader must be indistinguishable from reading in the rank."""
 
+import multiprocessing
 import os
 import random
 import socket
@@ -9,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from tests.eventually import eventually
 from tests.messages import pattern
 from tests.numerics.test_samples import IMAGES, X, _as_in_a_rank, feed  # noqa: F401
 from workers.compute.loading.prefetching import create_safeguards
@@ -120,6 +122,30 @@ def test_dataset_that_needs_the_rank_is_read_there():
     client, server = socket.socketpair()
     with client, server:
         assert count_prefetched(X, lambda row: row + client.send(b"?") + len(server.recv(1))) == 0
+
+
+def test_reading_resets_model_state_that_an_evaluation_changed():
+    state = {"split": "train"}
+    steps = read_steps(X, lambda row: state.update(split="train") or row, model=lambda: dict(state))
+    assert any(in_worker for _, in_worker in steps)
+    for seen, _ in steps:
+        assert seen[-1] == {"split": "train"}
+        state["split"] = "validation"
+
+
+def test_stopped_worker_finishes_its_read():
+    lock, is_reading = multiprocessing.Lock(), multiprocessing.RawValue("b")
+
+    def read(key):
+        with lock:
+            is_reading.value = True
+            time.sleep(0.1)
+
+    worker = loader.Worker(read, 30)
+    worker.request((0, 0))
+    eventually(lambda: is_reading.value, 30)
+    worker.stop()
+    assert lock.acquire(block=False)
 
 
 def test_late_difference_fails_the_job():

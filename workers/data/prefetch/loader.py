@@ -13,7 +13,7 @@ from typing import Any
 
 from workers.data.feed import Feed, LoadedBatch, are_equal, to_aligned
 from workers.data.prefetch.policy import StepTime, is_input_bound, is_slower, summarize_steps
-from workers.data.prefetch.worker import Key, Reader, Worker
+from workers.data.prefetch.worker import Key, Worker
 from workers.data.seeding import capture_generators, restore_generators
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
@@ -60,7 +60,8 @@ class Loader:
         self._window_began = self._step_began = self._reading = 0.0
         self._baseline: StepTime | None = None
         """The step time without the worker, while it is on trial."""
-        self._timeout = MIN_TIMEOUT_SECONDS
+        self._is_model_unchanged: Callable[[], bool] = lambda: False
+        """Whether the model's Python state in this process is the one at the fork."""
 
     def begin_step(self, shards: range) -> None:
         """Set this rank's micro-batches, and start or stop the worker according to the recent step times."""
@@ -82,12 +83,14 @@ class Loader:
             if baseline is not None and is_slower(measured, baseline):
                 self._back_off("steps were faster without it")
         elif is_input_bound(measured, len(self._shards)) and safeguards.can_fork():
-            self._baseline, self._timeout = measured, max(MIN_TIMEOUT_SECONDS, TIMEOUT_STEPS * measured.total)
+            self._baseline, timeout = measured, max(MIN_TIMEOUT_SECONDS, TIMEOUT_STEPS * measured.total)
+            model_state = safeguards.hash_model()
+            self._is_model_unchanged = lambda: safeguards.hash_model() == model_state
             log.info(
                 "prefetching started: reading samples took %.0f%% of a step", 100 * measured.reading / measured.total
             )
             try:
-                self._worker, self._received = Worker(lambda: self._create_reader(safeguards)), 0
+                self._worker, self._received = Worker(self._read_in_worker, timeout), 0
             except OSError as error:
                 self._back_off(str(error))
 
@@ -122,7 +125,7 @@ class Loader:
         try:
             for each in islice(upcoming, DEPTH):
                 worker.request(each)
-            return worker.receive(key, self._timeout) if key in worker.pending else None
+            return worker.receive(key) if key in worker.pending else None
         except OSError:
             self._back_off("the worker could not read a micro-batch in time, or without the rank's state")
             return None
@@ -130,7 +133,8 @@ class Loader:
     def _adopt(self, found: Prefetched, key: Key) -> LoadedBatch:
         """Apply a prefetched micro-batch. The 1st, 2nd, 4th, 8th, ... are compared with the rank's own read."""
         self._received += 1
-        if self._received.bit_count() > 1 and self._context.merge_metrics(found.metrics):
+        # An evaluation may have changed state of the model that this read would set back.
+        if self._received.bit_count() > 1 and self._is_model_unchanged() and self._context.merge_metrics(found.metrics):
             if found.generators is not None:
                 restore_generators(found.generators)
             return LoadedBatch(found.batch.ids, tuple(map(to_aligned, found.batch.arrays)))
@@ -142,17 +146,9 @@ class Loader:
             self._safeguards = None
         return own
 
-    def _create_reader(self, safeguards: Safeguards) -> Reader:
-        """Return the function that reads in the worker."""
-        model_state = safeguards.hash_model()
-        self._context.take_metrics()
-
-        def read(key: Key) -> Prefetched:
-            batch = self._read(key)
-            if safeguards.hash_model() != model_state:
-                raise SystemExit
-            return Prefetched(
-                batch, self._context.take_metrics(), None if self._feed.is_plain else capture_generators()
-            )
-
-        return read
+    def _read_in_worker(self, key: Key) -> Prefetched:
+        self._context.take_metrics()  # those that the rank had recorded before the fork
+        batch = self._read(key)
+        if not self._is_model_unchanged():
+            raise SystemExit
+        return Prefetched(batch, self._context.take_metrics(), None if self._feed.is_plain else capture_generators())

@@ -11,6 +11,7 @@ import signal
 import socket
 import stat
 import sys
+import time
 import weakref
 from collections import deque
 from collections.abc import Callable
@@ -24,16 +25,17 @@ Reader = Callable[[Key], Any]
 
 
 class Worker:
-    """The rank's handle of the process, which calls `create_reader` once. All methods raise OSError if it fails."""
+    """The rank's handle of the process, which calls `read` for each request. All methods raise OSError if it fails."""
 
-    def __init__(self, create_reader: Callable[[], Reader]) -> None:
+    def __init__(self, read: Reader, timeout: float) -> None:
         self.pending = deque[Key]()
         self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             positions = _read_file_positions()
             if (pid := os.fork()) == 0:
-                _serve(theirs, positions, create_reader)
-        self.stop = weakref.finalize(self, _kill, pid, self._socket)
+                _serve(theirs, positions, read)
+        self._socket.settimeout(timeout)
+        self.stop = weakref.finalize(self, _stop, pid, self._socket, timeout)
 
     def request(self, key: Key) -> None:
         """Queue a micro-batch, unless it is pending."""
@@ -41,9 +43,8 @@ class Worker:
             self._socket.send(pickle.dumps(key))
             self.pending.append(key)
 
-    def receive(self, key: Key, timeout: float) -> Any:
+    def receive(self, key: Key) -> Any:
         """Return a pending micro-batch, and discard those requested before it."""
-        self._socket.settimeout(timeout)
         while True:
             _, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)
             if not descriptors:
@@ -54,22 +55,24 @@ class Worker:
                     return pickle.load(file)
 
 
-def _kill(pid: int, channel: socket.socket) -> None:
+def _stop(pid: int, channel: socket.socket, timeout: float) -> None:
+    """Let the current read finish: it may hold a lock that the rank shares, or be writing a file."""
     channel.close()
+    deadline = time.monotonic() + timeout
     with suppress(ChildProcessError):  # the program has reaped it
-        if os.waitpid(pid, os.WNOHANG) == (0, 0):
-            os.kill(pid, signal.SIGKILL)
-            os.waitpid(pid, 0)
+        while os.waitpid(pid, os.WNOHANG) == (0, 0):
+            if time.monotonic() > deadline:
+                os.kill(pid, signal.SIGKILL)
+            time.sleep(0.002)
 
 
-def _serve(channel: socket.socket, positions: dict[int, int], create_reader: Callable[[], Reader]) -> NoReturn:
+def _serve(channel: socket.socket, positions: dict[int, int], read: Reader) -> NoReturn:
     try:
         gc.freeze()  # a collection would copy the rank's pages, and finalize its objects
         _isolate_descriptors(channel.fileno(), positions)
         _forbid_tensors()
         with suppress(OSError):
             Path("/proc/self/oom_score_adj").write_text("1000")
-        read = create_reader()
         while request := channel.recv(256):
             result = read(pickle.loads(request))
             with os.fdopen(os.memfd_create("micro-batch"), "wb") as file:
