@@ -1,5 +1,6 @@
 """Device checks for operator determinism and host-device bandwidth.
 
+Each operator runs twice in one process, and the results must be bitwise equal. The bandwidth is only reported.
 `python -m workers.compute.checks.determinism npu` prints each finding as JSON for `muster doctor --device`.
 """
 
