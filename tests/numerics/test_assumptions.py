@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from service.settings import ROOT
+from tests.messages import pattern
 from tests.numerics.runs import train
 from workers.host.environment import FIXED, QUIET
 from workers.local import LocalFailed
@@ -45,6 +46,14 @@ def test_a_resumed_run_matches_the_undisturbed_one(case, outcomes):
 def test_numpy_noise_in_construct_is_refused_in_a_pipeline(tmp_path):
     with pytest.raises(LocalFailed, match="into a constant"):
         train(FOLDER, 2, tmp_path, params={"case": "NumpyNoise"}, layout={"stages": 2})
+
+
+@pytest.mark.parametrize("execution", ["graph", "eager"])
+def test_a_rarely_used_generator_of_the_dataset_is_refused(execution, tmp_path):
+    """A rank freezes its objects at startup, which must not hide the generator from the monitor."""
+    fields = {"program": "own_generator:build", "shards": 2, "shard_batch": 4, "steps": 50}
+    with pytest.raises(LocalFailed, match=pattern("refused_reread")):
+        train(FOLDER, 1, tmp_path, execution=execution, **fields)
 
 
 @pytest.mark.parametrize(

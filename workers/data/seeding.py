@@ -56,15 +56,19 @@ class GeneratorMonitor:
 
     def begin(self, aside: Callable[[], AbstractContextManager[None]]) -> None:
         """Record the generators that exist before the program is imported, to exclude them."""
-        self.aside, self._reads = aside, 0
+        self.aside, self._reads, self._known = aside, 0, []
         with tempfile.NamedTemporaryFile():  # Python makes its generator of temporary names at the first use
             self._others = _find_generators()
+
+    def scan(self) -> None:
+        """Add the generators that the program has created since the last scan."""
+        seen = {id(item) for item in (*self._others, *self._known)}
+        self._known += [item for item in _find_generators() if id(item) not in seen]
 
     def states(self) -> list[Any]:
         """Return the states of the program's generators before a batch is read."""
         if _is_power_of_two(self._reads + 1):  # rescan with exponential backoff: most exist after the first sample
-            others = {id(item) for item in self._others}
-            self._known = [item for item in _find_generators() if id(item) not in others]
+            self.scan()
         return [_state(item) for item in self._known]
 
     def needs_recheck(self, before: list[Any]) -> bool:
@@ -98,6 +102,12 @@ def _state(generator: Any) -> Any:
 
 GENERATOR_MONITOR = GeneratorMonitor()
 """The monitor for this process's program."""
+
+
+def freeze_objects() -> None:
+    """Call `gc.freeze`. It hides all present objects from later scans, so the program's generators are found first."""
+    GENERATOR_MONITOR.scan()
+    gc.freeze()
 
 
 def install_seeding(aside: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:

@@ -4,7 +4,6 @@ It reads its configuration, builds the program, runs the reproducibility probe, 
 """
 
 import contextlib
-import gc
 import io
 import logging
 import os
@@ -80,6 +79,7 @@ def run(channel: HostChannel, work: Work) -> None:
     from workers.collectives.links import listen  # after the first report: the import below takes seconds
     from workers.collectives.memory import open_memory
     from workers.compute.device.compilations import report_compilations
+    from workers.data.seeding import freeze_objects
     from workers.numerics.flat_buffer import aligned_zeros
     from workers.rank.preparation import prepare
     from workers.rank.session import Session
@@ -101,7 +101,7 @@ def run(channel: HostChannel, work: Work) -> None:
             prepared = prepare(work, aligned_zeros if memory is None else memory.floats)
         watch.lap("build")
         channel.say(state="compiling")
-        gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
+        freeze_objects()  # speeds up the collection that MindSpore runs before each compilation
         with STARTUP.track("checking"):
             digests = prepared.probe(page)
     if work.layout.ranks > 1 and work.execution == "graph":  # these digests depend on the partition

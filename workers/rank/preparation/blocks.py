@@ -1,6 +1,5 @@
 """Rank startup for `execution: blocks` and `eager`: traces the model, and allocates only this rank's parameters."""
 
-import gc
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -12,6 +11,7 @@ from workers.compute.checks.loss_check import SUM, is_sum_by_name, refuse_two_lo
 from workers.compute.engine.evaluation import batches_of_each_size, check_sums
 from workers.compute.loading.building import refuse_free_gradients
 from workers.compute.optimizers.eager.probe import probe_optimizer
+from workers.data.seeding import freeze_objects
 from workers.errors import ProgramError
 from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import Floats
@@ -37,7 +37,7 @@ class BlockPartitioner:
         self.loaded = load_program(work, TensorParallelGroup())
         if self.loaded.context.marked:
             raise ProgramError(Reason.of("blocks_slice", execution=work.execution))
-        gc.freeze()  # MindSpore's compiler allocates enough objects to trigger full collections
+        freeze_objects()  # MindSpore's compiler allocates enough objects to trigger full collections
         self.program = BlockProgram(self.loaded.program, work)
         with STARTUP.track("checking"), self.loaded.context.aside():
             self._trace_training()
