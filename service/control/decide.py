@@ -165,10 +165,11 @@ def _commit_addresses(draft: Draft, reports: list[RankReport]) -> None:
     if draft.live.seal is None or not all(report.state == "ready" for report in reports):
         return
     # Hosts of releases without pinned thread pools would silently drop these fields.
-    # The ranks of a planning job report no numeric class.
+    # The ranks of scripts and planning jobs report no numeric class.
     spec = draft.job.spec
-    has_new_fields = spec.goal == "train" and (spec.keeps_best or spec.execution != "graph")
-    if has_new_fields and any(THREAD_POOL not in report.numeric_class for report in reports):
+    has_new_fields = spec.keeps_best or spec.execution != "graph" or bool(spec.data)
+    reports_class = spec.goal == "train" and not spec.script
+    if has_new_fields and reports_class and any(THREAD_POOL not in report.numeric_class for report in reports):
         fail(draft, Cause("STARTUP", Reason.of("node_too_old"), -1))
         return
     # Ranks with different partitions report different probe keys.

@@ -161,7 +161,9 @@ def test_when_only_packages_keep_a_job_from_its_bits_they_are_named_with_ways_to
     assert not has_code(texts(turn(state, generation(2, seal=1), two_hosts(), elsewhere)), "all_refused_packages")
 
 
-@pytest.mark.parametrize("fields", [{"early_stopping": {"patience": 2}}, {"execution": "blocks"}])
+@pytest.mark.parametrize(
+    "fields", [{"early_stopping": {"patience": 2}}, {"execution": "blocks"}, {"data": {"a": "0" * 64}}]
+)
 def test_an_older_node_does_not_ignore_new_fields(fields):
     state = job(Phase.LAUNCHING, generation=1, spec=spec(**fields))
     decision = turn(state, generation(1, seal=1), two_hosts(), both("ready", numeric_class={"device": "CPU"}))
