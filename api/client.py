@@ -119,7 +119,8 @@ class Client(Uploader):
         sources, warnings = open_sources(paths), list[str]()
         spec = {name: value for name, value in spec.items() if name != "data"} | ({"data": digests} if digests else {})
         if code is not None:
-            choice, overflow = split_folder(code, paths.values(), [code / str(spec.get("python"))])
+            replaced = [code.resolve() / name for name in paths]
+            choice, overflow = split_folder(code, [*paths.values(), *replaced], [code / str(spec.get("python"))])
             spec["bundle"], sources, warnings = self._upload(choice), overflow | sources, choice.warnings()
         if sources and not dry_run:
             self._call("POST", "/v1/jobs", json=spec, params={"dry_run": True})  # fail before a long upload

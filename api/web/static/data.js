@@ -41,7 +41,8 @@ export function resolveData(data, files) {
     // The selected folder takes precedence over the uploads of a job that is resubmitted.
     const name = normalize(key), path = /^[0-9a-f]{64}$/.test(value) ? name : normalize(value);
     const found = files.filter((each) => each.name === path || each.name.startsWith(`${path}/`));
-    found.filter((each) => !each.name.endsWith(".py")).forEach((each) => used.add(each));
+    const replaced = found.length ? files.filter((each) => each.name.startsWith(`${name}/`)) : [];
+    [...found, ...replaced].filter((each) => !each.name.endsWith(".py")).forEach((each) => used.add(each));
     if (found.length) uploads.push(found[0].name === path ? [name, found[0].file] : [`${name}/`, archive(found, `${path}/`)]);
     else if (name) remaining.push([key, value]);
   }

@@ -109,6 +109,15 @@ def test_named_data_follows_links_and_can_be_replaced_in_a_clone(bench, client, 
     assert install(bench, client.clone(job["id"], changes)["spec"], tmp_path / "second")["model/new.bin"] == CONTENT
 
 
+def test_a_named_folder_replaces_the_sample_in_the_code_folder(bench, client, tmp_path):
+    for path in (tmp_path / "code" / "images" / "sample.png", tmp_path / "photos" / "real.png"):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(CONTENT)
+    job = client.submit(SPEC | {"data": {"images": "../photos"}}, tmp_path / "code")
+    installed = install(bench, job["spec"], tmp_path / "installed")
+    assert [name for name in installed if name.startswith("images/")] == ["images/real.png"]
+
+
 def test_only_abandoned_uploads_expire(bench):
     put(bench, CONTENT)
     put(bench, b"unused")
