@@ -24,7 +24,7 @@ from benchmarks.papers import PUBLIC, WORDS, peaks, steps
 from benchmarks.report import Report, median, options
 from service.planning.accelerators import Cluster, Efficiency, step_seconds
 from service.planning.devices import devices
-from service.planning.plan import REACHED, SAFE, SEARCHES, plans, stages_of
+from service.planning.plan import REACHED, SEARCHES, USABLE_MEMORY_SHARE, plans, stages_of
 from service.planning.spread import Cut, Spread, memory, spreads
 from service.planning.transformer import Transformer
 
@@ -120,7 +120,7 @@ def show(report: Report, name: str, factors: Sequence[float], *more: object) -> 
 
 
 def _is_refused(model: Transformer, of: Spread, _: float) -> bool:
-    return memory(model, of, Cut.even(model, of.stages, "full")) > SAFE * devices()["A100"].memory
+    return memory(model, of, Cut.even(model, of.stages, "full")) > USABLE_MEMORY_SHARE * devices()["A100"].memory
 
 
 def searches(report: Report) -> None:

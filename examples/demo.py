@@ -27,10 +27,10 @@ TASKS = "4"
 console = Console()
 
 
-def muster(home: Path, *words: str) -> None:
+def muster(home: Path, *argv: str) -> None:
     """Run one command of the CLI, as a user would."""
     environment = os.environ | {"MUSTER_HOME": str(home), "PYTHONPATH": str(ROOT)}
-    subprocess.run([sys.executable, "-m", "api.cli", *words], env=environment, check=True)
+    subprocess.run([sys.executable, "-m", "api.cli", *argv], env=environment, check=True)
 
 
 def disturb(client: Client, job: str) -> Job:

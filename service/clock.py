@@ -8,7 +8,7 @@ def utc_now() -> datetime:
     return datetime.now(UTC)
 
 
-class Every:
+class IntervalTimer:
     """An interval timer that tolerates backward clock jumps."""
 
     def __init__(self, interval: timedelta) -> None:

@@ -17,19 +17,19 @@ class Fenced(ServiceError):
     """Optimistic concurrency conflict: another writer changed the row, so the decision must be recomputed."""
 
 
-class Deposed(ServiceError):
+class LeaseLost(ServiceError):
     """A newer term holds the lease, so this controller must exit."""
 
 
-class ForbiddenMove(ServiceError):
+class InvalidTransition(ServiceError):
     """A decision attempted an invalid phase transition."""
 
 
-class ClusterAway(ServiceError):
+class ClusterUnavailable(ServiceError):
     """Ray is unreachable. The cluster's state is unknown, and must not be treated as empty."""
 
 
-class StoreAway(ServiceError):
+class StoreUnavailable(ServiceError):
     """The database is unreachable or locked. Nothing was written, and the operation can be retried."""
 
 

@@ -16,9 +16,9 @@ ROOT = Path(__file__).resolve().parent.parent
 """Package root, added to the import path of every child process."""
 ROLES = ("reader", "user", "operator")
 LOOPBACK = "127.0.0.1"
-EVERYWHERE = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104 - compared with, not bound to
+WILDCARD_TO_LOOPBACK = {"0.0.0.0": LOOPBACK, "::": "::1"}  # noqa: S104 - compared with, not bound to
 """Wildcard addresses and their loopback equivalents."""
-LONGEST = 43
+MAX_RAY_PATH_BYTES = 43
 """Maximum length in bytes of Ray's session directory, so that its Unix socket paths stay within 107 bytes."""
 
 
@@ -102,7 +102,11 @@ class Settings(BaseModel):
         places = [
             Path(place, name) for place in (usual, "/tmp", os.environ.get("XDG_RUNTIME_DIR"), "/var/tmp") if place
         ]
-        fitting = (place for place in places if len(os.fsencode(place)) <= LONGEST and os.access(place.parent, os.W_OK))
+        fitting = (
+            place
+            for place in places
+            if len(os.fsencode(place)) <= MAX_RAY_PATH_BYTES and os.access(place.parent, os.W_OK)
+        )
         return next(fitting, places[0])
 
     @property
@@ -123,7 +127,7 @@ class Settings(BaseModel):
     @property
     def near(self) -> str:
         """The address by which this machine reaches the API."""
-        return EVERYWHERE.get(self.listen, self.listen)
+        return WILDCARD_TO_LOOPBACK.get(self.listen, self.listen)
 
     @property
     def url(self) -> str:

@@ -57,15 +57,15 @@ def host(number: int, generation: int = 1, node: str = "a") -> Host:
 
 
 def report(
-    number: int, state: str = "training", *, told: int = 1, end: Exit | None = None, **changes: Any
+    number: int, state: str = "training", *, received: int = 1, end: Exit | None = None, **changes: Any
 ) -> Reporting:
-    """Build the report of a host whose rank is in `state` and has received generation `told`."""
+    """Build the report of a host whose rank is in `state` and has received generation `received`."""
     values: dict[str, Any] = {
-        "state": state, "generation": told, "address": f"127.0.0.1:{1000 + number}", "pid": 100 + number,
+        "state": state, "generation": received, "address": f"127.0.0.1:{1000 + number}", "pid": 100 + number,
         "probe": {"result": "p"}, "numeric_class": {"device": "CPU"}, "restored": Restored(0, 0, ()), "steps_total": 12,
     }  # fmt: skip
     rank = RankReport(**(values | changes))
-    return Reporting(HostReport(number, 1, "a", 1, told, rank, end, 0))
+    return Reporting(HostReport(number, 1, "a", 1, received, rank, end, 0))
 
 
 def killed(number: int, signal: int = 9, **changes: Any) -> Reporting:

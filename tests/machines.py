@@ -40,11 +40,11 @@ class Machines:
     def home(self) -> Path:
         return self.folder / "home"
 
-    def start(self, name: str, home: Path, *words: str) -> subprocess.Popen[bytes]:
+    def start(self, name: str, home: Path, *argv: str) -> subprocess.Popen[bytes]:
         """Run `muster WORDS` on a machine."""
         environment = os.environ | {"PYTHONPATH": str(ROOT), "MUSTER_HOME": str(home)}
         command = ["ip", "netns", "exec", space_of(name), "sh", "-c", ONE_KERNEL_EACH, str(self._boot_id(name))]
-        command += [sys.executable, "-m", "api.cli", *words]
+        command += [sys.executable, "-m", "api.cli", *argv]
         with (self.folder / f"{name}.log").open("ab") as log:
             return subprocess.Popen(command, env=environment, stdout=log, stderr=log, start_new_session=True)
 
@@ -71,8 +71,8 @@ class Machines:
             known = json.loads((self.home / "settings.json").read_text())
             local = {"home": str(machine), "local": str(machine)}
             (machine / "settings.json").write_text(json.dumps(known | local))
-        words = ["ray", "controller", "api", "--cpus", "0"] if name == HEAD else ["node", "--cpus", str(cpus)]
-        self.running[name] = self.start(name, machine, "serve", *words)
+        argv = ["ray", "controller", "api", "--cpus", "0"] if name == HEAD else ["node", "--cpus", str(cpus)]
+        self.running[name] = self.start(name, machine, "serve", *argv)
 
     def down(self, *names: str, limit: float = 90) -> None:
         """Stop machines gracefully, by default all, with the head last."""

@@ -3,12 +3,12 @@
 import re
 from string import Formatter
 
-from workers.messages.reason import SENTENCES
+from workers.messages.reason import MESSAGES
 
 
 def pattern(code, /, **arguments):
     """Return a regex for a catalog message. Arguments are regexes; omitted arguments match anything."""
-    pieces = [(text, name) for text, name, _, _ in Formatter().parse(SENTENCES[code][0])]
+    pieces = [(text, name) for text, name, _, _ in Formatter().parse(MESSAGES[code][0])]
     assert arguments.keys() <= {name for _, name in pieces}, f"{code} lacks some of {list(arguments)}"
     return "".join(re.escape(text) + (f"(?s:{arguments.get(name, '.*?')})" if name else "") for text, name in pieces)
 

@@ -18,8 +18,8 @@ NAMES = Path("/etc/netns")
 """`ip netns exec NAME` overlays /etc with the files in this folder's NAME subfolder."""
 
 
-def ip(*words: str) -> None:
-    subprocess.run(["ip", *words], check=True, capture_output=True)
+def ip(*argv: str) -> None:
+    subprocess.run(["ip", *argv], check=True, capture_output=True)
 
 
 @contextmanager
@@ -74,8 +74,8 @@ def plug(names: Sequence[str], name: str, *, is_in: bool) -> None:
 def slow_down(space: str, device: str, megabits: int) -> None:
     """Limit a namespace's outgoing bandwidth, in Mbit/s."""
     shape = ["tbf", "rate", f"{megabits}mbit", "burst", "64kb", "latency", "50ms"]
-    words = ["ip", "netns", "exec", space, "tc", "qdisc", "replace", "dev", device, "root", *shape]
-    subprocess.run(words, check=True, capture_output=True)
+    argv = ["ip", "netns", "exec", space, "tc", "qdisc", "replace", "dev", device, "root", *shape]
+    subprocess.run(argv, check=True, capture_output=True)
 
 
 def space_of(name: str) -> str:

@@ -37,8 +37,8 @@ class Postgres:
             shutil.chown(folder, self.user)
         self.run(tool("initdb"), "-D", "data", "-U", "muster", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync")
 
-    def run(self, *words: str) -> None:
-        subprocess.run(words, cwd=self.folder, user=self.user, check=True, capture_output=True)
+    def run(self, *argv: str) -> None:
+        subprocess.run(argv, cwd=self.folder, user=self.user, check=True, capture_output=True)
 
     def start(self) -> None:
         """Start the server; return when it answers."""

@@ -99,11 +99,11 @@ def listening(of: Collection[int] | None = None) -> set[tuple[str, int]]:
     return {(str(item.laddr[0]), int(item.laddr[1])) for item in found if item.laddr and (of is None or item.pid in of)}
 
 
-def cli(home: Path, *words: str) -> subprocess.CompletedProcess[str]:
+def cli(home: Path, *argv: str) -> subprocess.CompletedProcess[str]:
     """Run the CLI as a user would."""
     environment = os.environ | {"MUSTER_HOME": str(home), "PYTHONPATH": str(ROOT), "COLUMNS": "160"}
     return subprocess.run(
-        [sys.executable, "-m", "api.cli", *words], env=environment, text=True, capture_output=True, check=False
+        [sys.executable, "-m", "api.cli", *argv], env=environment, text=True, capture_output=True, check=False
     )
 
 

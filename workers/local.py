@@ -120,7 +120,7 @@ class LocalRun:
 
     def add(self, layout: Layout | None = None) -> int:
         """Start one more rank process, by default in the spec's layout, and return its host's number."""
-        host, layout = len(self.ranks), layout or self.spec.layout.told
+        host, layout = len(self.ranks), layout or self.spec.layout.wire
         seat = sum(rank.layout == layout for rank in self.ranks) % layout.ranks
         self.ranks.append(LocalRank(self._start(host, layout, seat), layout))
         self._readers.append(threading.Thread(target=self._read, args=(self.ranks[host],), daemon=True))
@@ -352,9 +352,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--ranks", type=int, default=1)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="override a field of job.yaml")
     parser.add_argument("--scratch", type=Path, help="keep logs and checkpoints here")
-    chosen = parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
     try:
-        print(json.dumps(train(chosen.folder, chosen.ranks, chosen.set, chosen.scratch), indent=2))
+        print(json.dumps(train(options.folder, options.ranks, options.set, options.scratch), indent=2))
     except LocalFailed as error:
         print(told(error), file=sys.stderr)
         return 1

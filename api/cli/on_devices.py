@@ -12,7 +12,7 @@ import yaml
 from service.planning.accelerators import Cluster
 from service.planning.configs import ParsedModel, parse_config
 from service.planning.devices import Device, devices
-from service.planning.plan import REACHED, SAFE, SEARCHES, Plan, plans
+from service.planning.plan import REACHED, SEARCHES, USABLE_MEMORY_SHARE, Plan, plans
 from service.planning.spread import RECOMPUTE
 from service.planning.transformer import Transformer
 from workers.jobfolder import yaml_text
@@ -62,7 +62,7 @@ def load_cluster(device: str, network: float, memory: int) -> Cluster:
 
 def usable_memory(cluster: Cluster) -> int:
     """Return the device memory available to a plan, in bytes."""
-    return int(SAFE * cluster.device.memory)
+    return int(USABLE_MEMORY_SHARE * cluster.device.memory)
 
 
 def _read_device(path: Path) -> Device:

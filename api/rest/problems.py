@@ -10,7 +10,7 @@ from fastapi.responses import JSONResponse
 from pydantic import BaseModel
 from starlette.exceptions import HTTPException
 
-from service.errors import Conflict, NotFound, ServiceError, StoreAway
+from service.errors import Conflict, NotFound, ServiceError, StoreUnavailable
 from workers.errors import StorageError
 from workers.jobfolder.aliases import AliasError
 from workers.jobfolder.bundle import BundleError
@@ -118,7 +118,7 @@ async def _handle_error(request: Request, error: Exception) -> JSONResponse:
             return problem_response(404, str(error))
         case Conflict():
             return problem_response(409, str(error))
-        case StoreAway():
+        case StoreUnavailable():
             log.warning("the database is unavailable", why=str(error))  # host and user names stay out of the response
             return problem_response(503, "the database is unavailable; nothing was changed, try again")
         case _:

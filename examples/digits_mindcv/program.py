@@ -1,4 +1,4 @@
-"""A network of mindcv's, by its name, on handwritten digits."""
+"""Handwritten digit classification with a MindCV model, selected by `params.model`."""
 
 import mindcv
 import mindspore as ms
@@ -7,7 +7,7 @@ from mindspore import nn, ops
 from sklearn.datasets import load_digits
 
 SCALE, HELD_OUT_EVERY = 4, 6
-"""The images have 8 x 8 pixels: each becomes a square of so many, since such networks halve their input five times."""
+"""The 8 x 8 images are upsampled by SCALE, because these models halve their input resolution five times."""
 
 
 def data():
@@ -20,7 +20,7 @@ def data():
 
 
 def sums(logits, labels):
-    """How many are right, and the summed loss."""
+    """Return the number of correct predictions and the summed loss."""
     right = ops.cast(ops.equal(ops.argmax(logits, dim=1).astype(ms.int32), labels), ms.float32).sum()
     return right, ops.cross_entropy(logits, labels, reduction="sum")
 

@@ -1,4 +1,4 @@
-"""GPT-2 as mindformers builds it, with two layers, on the text of `pydoc_data.topics`, byte by byte."""
+"""A two-layer, byte-level MindFormers GPT-2, trained on the text of `pydoc_data.topics`."""
 
 from pydoc_data.topics import topics
 
@@ -10,14 +10,14 @@ LENGTH = 64
 
 
 def windows():
-    """Return runs of LENGTH + 1 bytes; the network predicts each from those before it."""
+    """Return sequences of LENGTH + 1 bytes for next-token prediction."""
     text = "\n".join(topics[name] for name in sorted(topics)).encode()
     codes = np.frombuffer(text, np.uint8).astype(np.int32)
     return codes[: len(codes) // (LENGTH + 1) * (LENGTH + 1)].reshape(-1, LENGTH + 1)
 
 
 class WithLoss(nn.Cell):
-    """mindformers' models compute their loss themselves; of what they return with it, nothing is needed."""
+    """MindFormers models compute their own loss. Their other outputs are not needed."""
 
     def __init__(self, network):
         super().__init__()

@@ -22,7 +22,7 @@ def text():
 
 
 def encoded():
-    """Return (training codes, held-out codes, size of the alphabet)."""
+    """Return (training token ids, held-out token ids, vocabulary size)."""
     whole = text()
     alphabet = {letter: code for code, letter in enumerate(sorted(set(whole)))}
     codes = np.array([alphabet[letter] for letter in whole], dtype=np.int32)
@@ -45,14 +45,14 @@ class Windows:
 
 
 class Gelu(nn.Cell):
-    """GELU by its usual approximation; MindSpore's own takes CPUs several times as long."""
+    """An approximation of GELU. MindSpore's own operator is several times slower on CPU."""
 
     def construct(self, x):
         return x * ops.sigmoid(1.5957691216 * (x + 0.044715 * x * x * x))
 
 
 class Attention(nn.Cell):
-    """Causal attention with some of the heads."""
+    """Causal self-attention over a subset of the heads."""
 
     def __init__(self, heads):
         super().__init__()
@@ -70,7 +70,7 @@ class Attention(nn.Cell):
 
 
 class Block(nn.Cell):
-    """Attention and a feed-forward layer, each in parts that several ranks may share."""
+    """A transformer block whose attention and feed-forward layers are split into tensor-parallel partitions."""
 
     def __init__(self, ctx, parts, dropout):
         super().__init__()
@@ -90,7 +90,7 @@ class Block(nn.Cell):
 
 
 class Embed(nn.Cell):
-    """Letters and places."""
+    """Token and position embeddings."""
 
     def __init__(self, alphabet):
         super().__init__()
@@ -103,7 +103,7 @@ class Embed(nn.Cell):
 
 
 def network(ctx, alphabet):
-    """Return a chain of cells, between which `layout.stages` may cut it."""
+    """Return a sequence of cells, which `layout.stages` can partition into pipeline stages."""
     parts, dropout = int(ctx.params.get("parts", 2)), float(ctx.params.get("dropout", 0.1))
     head = nn.SequentialCell(nn.LayerNorm((WIDTH,)), nn.Dense(WIDTH, alphabet, has_bias=False))
     return nn.SequentialCell(Embed(alphabet), *[Block(ctx, parts, dropout) for _ in range(BLOCKS)], head)
@@ -123,7 +123,7 @@ def sums(logits, targets):
 
 
 def rates(highest, warmup, steps):
-    """One learning rate a step: up in a line, down along a cosine to a tenth."""
+    """Return the learning rate of each step: linear warmup, then cosine decay to 10% of the peak."""
     step = np.arange(steps)
     down = 0.55 + 0.45 * np.cos(np.pi * np.clip((step - warmup) / max(steps - warmup, 1), 0, 1))
     return (highest * np.minimum((step + 1) / warmup, down)).tolist()

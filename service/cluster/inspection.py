@@ -9,7 +9,7 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from service.errors import ClusterAway
+from service.errors import ClusterUnavailable
 from workers.host.devices import NPUS, count
 from workers.storage.folder import open_storage
 from workers.wire.findings import Finding
@@ -32,11 +32,11 @@ def _inspect_node(storage: str, key: str) -> Sight:
 
 
 def check_nodes(address: str, storage: str, key: str, expected: bytes) -> list[Finding]:
-    """Read a storage object from every live node. Raises ClusterAway if Ray is unreachable."""
+    """Read a storage object from every live node. Raises ClusterUnavailable if Ray is unreachable."""
     try:
         ray.init(address=address, log_to_driver=False, logging_level="ERROR")
     except (RayError, ConnectionError, RuntimeError) as error:
-        raise ClusterAway(f"cannot connect to Ray at {address}: {error}") from error
+        raise ClusterUnavailable(f"cannot connect to Ray at {address}: {error}") from error
     try:
         return [each for node in ray.nodes() if node["Alive"] for each in _check_node(node, storage, key, expected)]
     finally:

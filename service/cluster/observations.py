@@ -15,19 +15,19 @@ class Observations:
         self._changed = threading.Condition()
         self._seen = defaultdict[str, dict[int, HostSeen]](dict)
         """Indexed by job, then host number, because the loop queries each of up to a thousand jobs separately."""
-        self._news: set[str] = set()
+        self._updated_jobs: set[str] = set()
 
-    def see(self, name: HostName, sight: HostSeen, is_news: bool = True) -> None:
+    def record(self, name: HostName, observed: HostSeen, is_update: bool = True) -> None:
         """Store an observation. A dead host stays dead, since its number is never used again."""
         with self._changed:
             known = self._seen[name.job].get(name.number)
-            if isinstance(known, Dead) and not isinstance(sight, Dead):
+            if isinstance(known, Dead) and not isinstance(observed, Dead):
                 return
             if isinstance(known, Dead) and known.is_swept:
                 return
-            self._seen[name.job][name.number] = sight
-            if is_news:
-                self._news.add(name.job)
+            self._seen[name.job][name.number] = observed
+            if is_update:
+                self._updated_jobs.add(name.job)
                 self._changed.notify_all()
 
     def get(self, name: HostName) -> HostSeen | None:
@@ -44,12 +44,12 @@ class Observations:
         """Drop the observations of a job's dead hosts."""
         with self._changed:
             seen = self._seen.pop(job, {})
-            if left := [number for number, sight in seen.items() if not isinstance(sight, Dead)]:
+            if left := [number for number, observed in seen.items() if not isinstance(observed, Dead)]:
                 self._seen[job] = {number: seen[number] for number in left}
 
     def wait(self, limit: timedelta) -> frozenset[str]:
         """Wait up to `limit` for updates, then return and clear the set of updated jobs."""
         with self._changed:
-            self._changed.wait_for(lambda: bool(self._news), timeout=limit.total_seconds())
-            news, self._news = frozenset(self._news), set()
-            return news
+            self._changed.wait_for(lambda: bool(self._updated_jobs), timeout=limit.total_seconds())
+            updated, self._updated_jobs = frozenset(self._updated_jobs), set()
+            return updated

@@ -18,7 +18,7 @@ from workers.wire.reports import Batch
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class LaunchRequest:
     """A host to be launched."""
 
     work: Work
@@ -37,7 +37,7 @@ class Cluster(Protocol):
     """A cluster that runs named hosts on nodes."""
 
     def capacity(self) -> Capacity:
-        """Return the last observed nodes. Raises ClusterAway if the observation is stale."""
+        """Return the last observed nodes. Raises ClusterUnavailable if the observation is stale."""
         ...
 
     def observe(self, job: str) -> Mapping[int, HostSeen]:
@@ -45,10 +45,10 @@ class Cluster(Protocol):
         ...
 
     def names(self) -> tuple[HostName, ...]:
-        """List all existing hosts. Raises ClusterAway if Ray is unreachable."""
+        """List all existing hosts. Raises ClusterUnavailable if Ray is unreachable."""
         ...
 
-    def launch(self, order: Order) -> None:
+    def launch(self, order: LaunchRequest) -> None:
         """Create the host, unless it exists."""
         ...
 
@@ -59,7 +59,7 @@ class Cluster(Protocol):
         """
         ...
 
-    def tell(self, name: HostName, command: Command) -> None:
+    def send_command(self, name: HostName, command: Command) -> None:
         """Pass a command to a host's rank. The host's report shows when it has arrived."""
         ...
 

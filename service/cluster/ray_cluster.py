@@ -30,10 +30,10 @@ from service.cluster.actor_errors import summarize_actor_error
 from service.cluster.actors import RankHostActor, clear_host, has_processes
 from service.cluster.names import NAMESPACE, HostName
 from service.cluster.observations import Observations
-from service.cluster.port import Order
+from service.cluster.port import LaunchRequest
 from service.cluster.ray_queries import find_actor, is_alive, list_nodes, listed
 from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, Starting
-from service.errors import ClusterAway
+from service.errors import ClusterUnavailable
 from workers.host.process import folder_of, mark_of
 from workers.messages.reason import Reason
 from workers.wire.protocol import Command, decode, encode
@@ -67,20 +67,22 @@ class RayCluster:
         self._observations = Observations()
         self._handles: dict[HostName, Any] = {}
         self._ending: set[HostName] = set()
-        self._telling: set[tuple[HostName, Command]] = set()
+        self._commands_in_flight: set[tuple[HostName, Command]] = set()
         self._lock = threading.Lock()
         self._is_closed = threading.Event()
         # Separate, large pools: each attempt to terminate a host on an unresponsive node blocks for a minute.
-        self._tells, self._ends = (ThreadPoolExecutor(most, name) for most, name in ((16, "tell"), (64, "end")))
-        self._heard = 0.0
+        self._command_pool, self._termination_pool = (
+            ThreadPoolExecutor(most, name) for most, name in ((16, "tell"), (64, "end"))
+        )
+        self._nodes_listed_at = 0.0
         self._threads: list[threading.Thread] = []
         self._watch_once()
         self._start(self._watch, "watch")
 
     def capacity(self) -> Capacity:
         """See Cluster.capacity."""
-        if time.monotonic() - self._heard > NODES_STALE_SECONDS:
-            raise ClusterAway(f"Ray has not answered for {NODES_STALE_SECONDS:g} s")
+        if time.monotonic() - self._nodes_listed_at > NODES_STALE_SECONDS:
+            raise ClusterUnavailable(f"Ray has not answered for {NODES_STALE_SECONDS:g} s")
         return Capacity(self._nodes)
 
     def observe(self, job: str) -> Mapping[int, HostSeen]:
@@ -92,7 +94,7 @@ class RayCluster:
         self.capacity()
         return listed()
 
-    def launch(self, order: Order) -> None:
+    def launch(self, order: LaunchRequest) -> None:
         """See Cluster.launch."""
         name = order.name
         if self._observations.get(name) is not None:
@@ -118,22 +120,22 @@ class RayCluster:
             if name in self._ending or self._is_swept(name):
                 return
             self._ending.add(name)
-        self._ends.submit(self._end, name, node)
+        self._termination_pool.submit(self._end, name, node)
 
-    def tell(self, name: HostName, command: Command) -> None:
-        """See Cluster.tell."""
+    def send_command(self, name: HostName, command: Command) -> None:
+        """See Cluster.send_command."""
         with self._lock:
-            if (name, command) in self._telling:
+            if (name, command) in self._commands_in_flight:
                 return  # already in flight: a duplicate would only occupy another thread
-            self._telling.add((name, command))
-        self._tells.submit(self._tell, name, command)
+            self._commands_in_flight.add((name, command))
+        self._command_pool.submit(self._send_command, name, command)
 
     def strike(self, name: HostName, fault: str) -> str:
         """See Cluster.strike."""
-        handle, sight = self._handles.get(name), self._observations.get(name)
-        if handle is None or not isinstance(sight, Reporting):
+        handle, observed = self._handles.get(name), self._observations.get(name)
+        if handle is None or not isinstance(observed, Reporting):
             return "the target host no longer exists"
-        mine = self._addresses.get(sight.report.node)
+        mine = self._addresses.get(observed.report.node)
         others = sorted({address for address in self._addresses.values() if address != mine})
         try:
             return str(ray.get(handle.strike.remote(fault=fault, others=others), timeout=DRAIN_TIMEOUT_SECONDS))
@@ -165,7 +167,7 @@ class RayCluster:
         # Shutting down Ray while a call is in flight crashes this process.
         for thread in self._threads:
             thread.join()
-        for pool in (self._tells, self._ends):
+        for pool in (self._command_pool, self._termination_pool):
             pool.shutdown(wait=True, cancel_futures=True)
         ray.shutdown()
 
@@ -187,14 +189,14 @@ class RayCluster:
         for name in listed():
             if name not in self._handles and (handle := find_actor(name)) is not None:
                 self._adopt(name, handle)
-        self._heard = time.monotonic()
+        self._nodes_listed_at = time.monotonic()
 
     def _adopt(self, name: HostName, handle: Any) -> None:
         with self._lock:
             if name in self._handles:
                 return
             self._handles[name] = handle
-        self._observations.see(name, Starting())
+        self._observations.record(name, Starting())
         self._start(self._listen, str(name), name, handle)
 
     def _listen(self, name: HostName, handle: Any) -> None:
@@ -211,60 +213,60 @@ class RayCluster:
                     self._check_rank_process(name)
                 self._is_closed.wait(REPORT_WAIT_SECONDS)
             except (ActorDiedError, ActorUnschedulableError, OutOfMemoryError) as error:
-                self._see_dead(name, str(error), is_full=isinstance(error, OutOfMemoryError))
+                self._record_death(name, str(error), is_full=isinstance(error, OutOfMemoryError))
                 break
             except Exception as error:  # noqa: BLE001 - without this thread a dead host would seem well
                 log.warning("report failed", host=str(name), error=repr(error))
                 self._is_closed.wait(REPORT_WAIT_SECONDS)
             else:
-                self._observations.see(name, Reporting(report), is_news=report.seq > after)
+                self._observations.record(name, Reporting(report), is_update=report.seq > after)
                 after, missed = report.seq, 0
         with self._lock:
             self._handles.pop(name, None)
 
-    def _see_dead(self, name: HostName, why: str, *, is_full: bool = False) -> None:
+    def _record_death(self, name: HostName, why: str, *, is_full: bool = False) -> None:
         """Record a host's death, unless this controller terminated it and therefore has a more precise status."""
         with self._lock:
             if name in self._ending or self._is_swept(name):
                 return
-            sight = self._observations.get(name)
-            node = sight.report.node if isinstance(sight, Reporting) else None
+            observed = self._observations.get(name)
+            node = observed.report.node if isinstance(observed, Reporting) else None
             has_lost_node = node is not None and not is_alive(node)
-            self._observations.see(name, Dead(summarize_actor_error(why), has_lost_node, False, is_full))
+            self._observations.record(name, Dead(summarize_actor_error(why), has_lost_node, False, is_full))
 
     def _is_swept(self, name: HostName) -> bool:
-        sight = self._observations.get(name)
-        return isinstance(sight, Dead) and sight.is_swept
+        observed = self._observations.get(name)
+        return isinstance(observed, Dead) and observed.is_swept
 
     def _mark_unreachable(self, name: HostName, *, is_silent: bool) -> None:
         match self._observations.get(name):
             case Reporting(report, is_reachable, was_silent) if (is_reachable, was_silent) != (False, is_silent):
-                self._observations.see(name, Reporting(report, is_reachable=False, is_silent=is_silent))
+                self._observations.record(name, Reporting(report, is_reachable=False, is_silent=is_silent))
             case Starting(was_silent) if was_silent != is_silent:
-                self._observations.see(name, Starting(is_silent))
+                self._observations.record(name, Starting(is_silent))
 
     def _check_rank_process(self, name: HostName) -> None:
         """Mark an unresponsive host as dead if its rank process is also gone, since no exit report will arrive."""
-        sight = self._observations.get(name)
-        if not isinstance(sight, Reporting) or sight.report.rank.pid == 0:
+        observed = self._observations.get(name)
+        if not isinstance(observed, Reporting) or observed.report.rank.pid == 0:
             return  # it may not have started its rank yet
-        place = NodeAffinitySchedulingStrategy(sight.report.node, soft=False)
+        place = NodeAffinitySchedulingStrategy(observed.report.node, soft=False)
         with contextlib.suppress(RayError):
             ref = has_processes.options(scheduling_strategy=place).remote(mark_of(name.job, name.number))
             if not ray.get(ref, timeout=CALL_TIMEOUT_SECONDS):
-                self._see_dead(name, Reason.of("rank_gone"))
+                self._record_death(name, Reason.of("rank_gone"))
 
     def _end(self, name: HostName, node: str) -> None:
         try:
-            self._observations.see(name, self._ended(name, node))
+            self._observations.record(name, self._terminate(name, node))
         except RayError as error:
             log.warning("end failed", host=str(name), error=repr(error))
-            self._observations.see(name, Dead(Reason.of("node_unresponsive"), False, False, is_away=True))
+            self._observations.record(name, Dead(Reason.of("node_unresponsive"), False, False, is_away=True))
         finally:
             with self._lock:
                 self._ending.discard(name)
 
-    def _ended(self, name: HostName, node: str) -> Dead:
+    def _terminate(self, name: HostName, node: str) -> Dead:
         """Terminate a host: ask it to stop its process tree, kill the actor, then kill any orphaned processes."""
         handle, is_swept = self._handles.get(name) or find_actor(name), False
         if handle is not None:
@@ -282,7 +284,7 @@ class RayCluster:
                 return Dead(Reason.of("processes_unkillable"), False, False, is_away=True)
         return Dead("ended", False, True)
 
-    def _tell(self, name: HostName, command: Command) -> None:
+    def _send_command(self, name: HostName, command: Command) -> None:
         handle = self._handles.get(name)
         try:
             if handle is None:
@@ -293,6 +295,6 @@ class RayCluster:
             return
         finally:
             with self._lock:
-                self._telling.discard((name, command))
+                self._commands_in_flight.discard((name, command))
         if answer is not None:
             log.warning("the host refused", host=str(name), why=decode(Refused, answer).why)

@@ -70,7 +70,7 @@ def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: 
         case _ as never:
             assert_never(never)
     events, closed = tuple(draft.events), tuple(draft.closed)
-    return Decision(draft.job, draft.generation, draft.hosts, events, draft.look_again, draft.next, closed)
+    return Decision(draft.job, draft.generation, draft.hosts, events, draft.requeue_time, draft.next, closed)
 
 
 def _waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
@@ -124,9 +124,9 @@ def _launching(draft: Draft) -> None:
     if finish_or_cancel(draft):
         return
     # Check this first: while the controller was down, the ranks may have trained and some may have died since.
-    said = find_trained_ranks(draft.live, draft.seen)
-    if said and (len(said) == len(draft.live.hosts) or _has_lost_member(draft)):
-        _go_live(draft, said)
+    trained = find_trained_ranks(draft.live, draft.seen)
+    if trained and (len(trained) == len(draft.live.hosts) or _has_lost_member(draft)):
+        _go_live(draft, trained)
         return
     if handle_startup_failure(draft):
         return
@@ -210,7 +210,7 @@ def _go_live(draft: Draft, reports: list[RankReport]) -> None:
         fail(draft, Cause("STARTUP", text, -1, is_final=True))
         return
     restored = reports[0].restored
-    assert restored is not None, "a rank that trains has said what it restored"
+    assert restored is not None, "a rank that trains has reported its restored step"
     for note in reports[0].notes if draft.snapshot.before is None else ():  # report program notes once per job
         draft.emit("NOTE", Reason.recognize(note))
     for skipped in restored.skipped:
@@ -276,16 +276,16 @@ def _update_progress(draft: Draft, reports: list[RankReport]) -> None:
 def _report_blockage(draft: Draft, reports: list[RankReport]) -> None:
     """Emit an event when the ranks become blocked, and when they recover."""
     refused = next((report.trouble for report in reports if report.trouble), "")
-    said = Reason.recognize(refused) if refused else describe_stall(draft.live, draft.seen)
-    if is_repeat(said, draft.job.trouble):
+    blockage = Reason.recognize(refused) if refused else describe_stall(draft.live, draft.seen)
+    if is_repeat(blockage, draft.job.trouble):
         return
-    if said:
-        draft.emit("TROUBLE", said)
+    if blockage:
+        draft.emit("TROUBLE", blockage)
     else:
         draft.emit("TROUBLE_OVER", Reason.of("trouble_over"))
         if draft.live.is_closing:  # restart the save timeout
             draft.generation = replace(draft.live, symptom_at=draft.now)
-    draft.job = replace(draft.job, trouble=said)
+    draft.job = replace(draft.job, trouble=blockage)
 
 
 def _describe_host(seen: Seen, number: int) -> Reason:

@@ -83,21 +83,21 @@ def required_effects(snapshot: Snapshot, seen: Seen, term: int) -> tuple[Effect,
     effects = [] if generation is None else _commands(snapshot, generation, seen, term)
     settled = _previously_ready_hosts(snapshot)
     for host in snapshot.hosts:
-        sight = seen.host(host.number)
-        if host.state is HostState.WANTED and isinstance(sight, Unknown) and host.number not in settled:
+        observed = seen.host(host.number)
+        if host.state is HostState.WANTED and isinstance(observed, Unknown) and host.number not in settled:
             is_newcomer = job.phase is not Phase.LAUNCHING
             peer = _peer(generation, seen) if is_newcomer and generation is not None else ""
             earlier = _hosts_to_clean_up(host, snapshot.hosts)
             layout = _layout_ahead(host) if host.is_ahead else None
             effects.append(LaunchHost(job.id, host.number, host.node, earlier, is_newcomer, peer, host.seat, layout))
-        if host.state is HostState.DOOMED and not (isinstance(sight, Dead) and sight.is_swept):
+        if host.state is HostState.DOOMED and not (isinstance(observed, Dead) and observed.is_swept):
             effects.append(EndHost(job.id, host.number, host.node))
     return tuple(effects)
 
 
 def _layout_ahead(host: Host) -> Layout | None:
     """Return the layout that a host prepares."""
-    return None if host.next_layout is None else host.next_layout.told
+    return None if host.next_layout is None else host.next_layout.wire
 
 
 def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> list[Effect]:
@@ -163,8 +163,8 @@ def _wanted_save(snapshot: Snapshot, generation: Generation) -> int:
     A checkpoint is required on user request, and when every rank has an eviction deadline.
     """
     members = [host for host in snapshot.hosts if host.number in generation.hosts]
-    heard = [host.leaves_from for host in members if host.leaves_by is not None and host.leaves_from is not None]
-    by_notice = max(heard) if members and len(heard) == len(members) else -1
+    noticed = [host.leaves_from for host in members if host.leaves_by is not None and host.leaves_from is not None]
+    by_notice = max(noticed) if members and len(noticed) == len(members) else -1
     return max(by_notice, -1 if snapshot.job.desired_save is None else snapshot.job.desired_save)
 
 
@@ -192,7 +192,7 @@ def work_of(
 ) -> Work:
     """Build the rank configuration for host `number`. The cluster adds the listen address."""
     return build_work(
-        job.spec, job.id, number, storage, is_newcomer=is_newcomer, layout=layout or job.spec.layout.told, seat=seat,
+        job.spec, job.id, number, storage, is_newcomer=is_newcomer, layout=layout or job.spec.layout.wire, seat=seat,
         npu=_npu_of(job), legacy_numerics=_has_legacy_numerics(job),
     )  # fmt: skip
 
@@ -227,11 +227,11 @@ def plan_of(snapshot: Snapshot, generation: Generation, term: int) -> Plan:
         restore = Restore(generation.seal)
     job, before, given_in, givers = snapshot.job, snapshot.generation, Layout(), tuple[Member, ...]()
     if before is not None and generation == snapshot.next and needs_handover(job, snapshot.hosts, before, generation):
-        given_in, givers = job.layout_in(before).told, _select_senders(snapshot, before, generation)
+        given_in, givers = job.layout_in(before).wire, _select_senders(snapshot, before, generation)
     return Plan(
         job.id, generation.number, term, _members(snapshot, generation), generation.secret, restore,
-        generation.leaving, generation.is_closing, job.layout_in(generation).told, givers, given_in,
-        generation.is_grid, None if generation.smaller is None else generation.smaller.told,
+        generation.leaving, generation.is_closing, job.layout_in(generation).wire, givers, given_in,
+        generation.is_grid, None if generation.smaller is None else generation.smaller.wire,
     )  # fmt: skip
 
 

@@ -50,12 +50,12 @@ def next_profile_action(
     if generation is None or job.phase is Phase.WAITING:
         return EndProfile(Reason.of("profile_stopped"))
     members = [report for number in generation.hosts if (report := get_host_report(seen, number)) is not None]
-    able = [report for report in members if report.can_profile]
-    if members and not able:
+    capable = [report for report in members if report.can_profile]
+    if members and not capable:
         return EndProfile(Reason.of("profile_old", job=job.id))
-    left = [report for report in able if report.rank.profiled < profile.id]
-    if able and not left:
+    left = [report for report in capable if report.rank.profiled < profile.id]
+    if capable and not left:
         return EndProfile()
-    if len(left) < len(able) or not able:
+    if len(left) < len(capable) or not capable:
         return None
     return StartProfile(left[0].host, ProfileCommand(snapshot.last, term, profile.id, profile.steps))

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import timedelta
 
-from service.control.health.failure import Cause, find_causes, gravest
+from service.control.health.failure import Cause, find_causes, select_most_severe
 from service.control.health.hang import describe_hang
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import PAUSED, drain, emit_evidence, fail, paused_at, reap_hosts
@@ -32,7 +32,7 @@ def reconcile_script(draft: Draft, offer: Offer, secret: Callable[[], str]) -> N
     causes = find_causes(draft.live, draft.live.hosts, draft.seen) or _deadlocked(draft)
     if causes:
         draft.record_faults(causes)
-        cause = gravest(causes.values(), draft.snapshot.past)
+        cause = select_most_severe(causes.values(), draft.snapshot.past)
         emit_evidence(draft, [other for other in causes.values() if not is_repeat(other.text, cause.text)])
         fail(draft, cause)
     elif draft.next is not None:

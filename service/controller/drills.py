@@ -7,14 +7,14 @@ from random import Random
 
 import structlog
 
-from service.clock import Every
+from service.clock import IntervalTimer
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
 from service.control.health.drill import Drill, Strike, is_over, plan_next_fault
 from service.control.state.job import Snapshot
 from service.store.drills import DrillStore
 
-READ_EVERY = timedelta(seconds=0.5)
+READ_INTERVAL = timedelta(seconds=0.5)
 
 log = structlog.get_logger()
 
@@ -25,7 +25,7 @@ class FireDrills:
     def __init__(self, store: DrillStore, cluster: Cluster, term: int) -> None:
         self._store, self._cluster, self._term = store, cluster, term
         self._drills: dict[str, Drill] = {}
-        self._reading = Every(READ_EVERY)
+        self._reading = IntervalTimer(READ_INTERVAL)
 
     def refresh(self, now: datetime) -> None:
         """Reload the active drills periodically."""

@@ -4,10 +4,10 @@ from datetime import datetime, timedelta
 
 import structlog
 
-from service.clock import Every
+from service.clock import IntervalTimer
 from service.control.health.nodes import (
     QUARANTINE,
-    QUARANTINE_FOR,
+    QUARANTINE_DURATION,
     SLOW_THRESHOLDS,
     Cordon,
     apply_cordons,
@@ -18,7 +18,7 @@ from service.control.state.observation import Capacity, Reporting, Seen
 from service.store.cordons import CordonStore
 from workers.wire.reports import Health
 
-READ_EVERY = timedelta(seconds=0.5)
+READ_INTERVAL = timedelta(seconds=0.5)
 HEALTH_CHECK_INTERVAL = timedelta(seconds=10)
 
 log = structlog.get_logger()
@@ -30,26 +30,26 @@ class NodeMonitor:
     def __init__(self, store: CordonStore, term: int) -> None:
         self._store, self._term = store, term
         self._cordons: tuple[Cordon, ...] = ()
-        self._reading, self._health_timer = Every(READ_EVERY), Every(HEALTH_CHECK_INTERVAL)
+        self._reading, self._health_timer = IntervalTimer(READ_INTERVAL), IntervalTimer(HEALTH_CHECK_INTERVAL)
         self._last: dict[str, Health] = {}
         self._healths: dict[str, Health] = {}
         self._recorded: dict[str, set[int]] = {}
 
-    def look(self, capacity: Capacity, now: datetime) -> Capacity:
-        """Return the nodes with their cordons applied. Raises StoreAway if the database is unavailable."""
+    def refresh_cordons(self, capacity: Capacity, now: datetime) -> Capacity:
+        """Return the nodes with their cordons applied. Raises StoreUnavailable if the database is unavailable."""
         if self._health_timer.begin_if_due(now):
             self._quarantine_unhealthy(capacity, now)
         if self._reading.begin_if_due(now):
             self._cordons = self._store.list_active()
         return Capacity(apply_cordons(capacity.nodes, self._cordons, now))
 
-    def learn(self, job: str, seen: Seen) -> None:
+    def record_health_checks(self, job: str, seen: Seen) -> None:
         """Record, once per host, the node health check that it ran before starting its rank."""
         known = self._recorded.setdefault(job, set())
-        for number, sight in seen.hosts.items():
-            if isinstance(sight, Reporting) and sight.report.health is not None and number not in known:
+        for number, observed in seen.hosts.items():
+            if isinstance(observed, Reporting) and observed.report.health is not None and number not in known:
                 known.add(number)
-                self._record_health(sight.report.node, sight.report.health)
+                self._record_health(observed.report.node, observed.report.health)
 
     def _record_health(self, node: str, health: Health) -> None:
         """Keep the better of a node's last two measurements: other work may have slowed one of them down."""
@@ -72,7 +72,9 @@ class NodeMonitor:
         unhealthy = find_failing_nodes(self._store.list_host_outcomes(now)) | find_unhealthy_nodes(self._healths)
         new = [there[node] for node in unhealthy if node in there and not there[node].closed]
         if new and len(new) < sum(node.is_schedulable for node in there.values()):
-            cordons = [Cordon(node.id, node.name, QUARANTINE, unhealthy[node.id], now + QUARANTINE_FOR) for node in new]
+            cordons = [
+                Cordon(node.id, node.name, QUARANTINE, unhealthy[node.id], now + QUARANTINE_DURATION) for node in new
+            ]
             self._store.quarantine(cordons, self._term, now)
             log.warning("nodes quarantined", nodes={cordon.name: cordon.why for cordon in cordons})
             # Discard the measurements behind the quarantine, so that only new ones count afterwards.

@@ -21,7 +21,7 @@ def observe_job(
         except StorageError:
             # Without storage the job may have finished unnoticed, so the decision is deferred. If a rank is still
             # training, the job has not finished and must be reconciled.
-            if not any(_is_unfinished(sight) for sight in members):
+            if not any(_is_unfinished(observed) for observed in members):
                 raise
     nodes = {node.id: node for node in capacity.nodes}
     displaced = frozenset(host.number for host in snapshot.hosts if nodes and host.node not in nodes)
@@ -34,8 +34,8 @@ def _may_be_over(snapshot: Snapshot, members: list[HostSeen]) -> bool:
     """Return whether a rank may have written an end record. Storage is queried only in that case."""
     if snapshot.job.phase is Phase.WAITING and snapshot.job.generation > 0:
         return True
-    for sight in members:
-        match sight:
+    for observed in members:
+        match observed:
             case Reporting(report) if report.rank.result is not None or report.exit is not None:
                 return True
             case Dead() | Unknown():
@@ -45,5 +45,5 @@ def _may_be_over(snapshot: Snapshot, members: list[HostSeen]) -> bool:
     return False
 
 
-def _is_unfinished(sight: HostSeen) -> bool:
-    return isinstance(sight, Reporting) and sight.report.exit is None and sight.report.rank.result is None
+def _is_unfinished(observed: HostSeen) -> bool:
+    return isinstance(observed, Reporting) and observed.report.exit is None and observed.report.rank.result is None

@@ -16,7 +16,7 @@ from service.clock import utc_now
 from service.cluster.ray_cluster import RayCluster, connect
 from service.controller.reconciler import Reconciler
 from service.controller.stores import Stores
-from service.errors import ClusterAway, Deposed, StoreAway
+from service.errors import ClusterUnavailable, LeaseLost, StoreUnavailable
 from service.settings import Settings
 from service.store.engine import open_databases
 from service.store.lease import ClockLease, FileLease, Lease, new_term
@@ -73,15 +73,15 @@ def run_controller(settings: Settings) -> int:
         try:
             settings.beat.touch()
             if not lease.is_held():
-                raise Deposed("another controller took the lease")
+                raise LeaseLost("another controller took the lease")
             reconciler.turn(woken)
-        except ClusterAway as error:
+        except ClusterUnavailable as error:
             log.warning("waiting for Ray", why=str(error))
             time.sleep(1.0)
-        except StoreAway as error:
+        except StoreUnavailable as error:
             log.warning("waiting for the database", why=str(error))
             time.sleep(1.0)
-        except Deposed as error:
+        except LeaseLost as error:
             log.warning("deposed", why=str(error))
             return 3
         woken = cluster.wait(reconciler.pause(REQUEST_POLL_INTERVAL))

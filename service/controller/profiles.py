@@ -2,7 +2,7 @@
 
 from datetime import datetime, timedelta
 
-from service.clock import Every
+from service.clock import IntervalTimer
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
 from service.control.profile import EndProfile, Profile, StartProfile, next_profile_action
@@ -10,7 +10,7 @@ from service.control.state.job import Snapshot
 from service.control.state.observation import Seen
 from service.store.profiles import ProfileStore
 
-READ_EVERY = timedelta(seconds=0.5)
+READ_INTERVAL = timedelta(seconds=0.5)
 
 
 class Profiles:
@@ -19,7 +19,7 @@ class Profiles:
     def __init__(self, store: ProfileStore, cluster: Cluster, term: int) -> None:
         self._store, self._cluster, self._term = store, cluster, term
         self._profiles: dict[str, Profile] = {}
-        self._reading = Every(READ_EVERY)
+        self._reading = IntervalTimer(READ_INTERVAL)
 
     def refresh(self, now: datetime) -> None:
         """Reload the active profiling requests periodically."""
@@ -32,7 +32,7 @@ class Profiles:
         profile = self._profiles.get(job)
         match None if profile is None else next_profile_action(profile, snapshot, seen, self._term):
             case StartProfile(host, command):
-                self._cluster.tell(HostName(job, host), command)
+                self._cluster.send_command(HostName(job, host), command)
             case EndProfile(said):
                 self._store.end(self._profiles.pop(job), said, self._term, now)
             case None:

@@ -11,9 +11,9 @@ from datetime import datetime, timedelta
 import msgspec
 import structlog
 
-from service.clock import Every
+from service.clock import IntervalTimer
 from service.cluster.names import HostName
-from service.cluster.port import Cluster, Order
+from service.cluster.port import Cluster, LaunchRequest
 from service.control.decide import decide
 from service.control.effects import Effect, EndHost, LaunchHost, SealLineage, SendCommand, required_effects, work_of
 from service.control.scheduling.allocate import Claim, allocate, claim_of
@@ -30,7 +30,7 @@ from service.controller.retention import Retention
 from service.controller.status import StatusWriter
 from service.controller.stores import Stores
 from service.controller.work_queue import WorkQueue
-from service.errors import Deposed, Fenced, StoreAway
+from service.errors import Fenced, LeaseLost, StoreUnavailable
 from service.store.jobs import Versioned
 from workers.messages.reason import Reason
 from workers.storage.lineage import seal, sweep_debris
@@ -39,9 +39,9 @@ PROGRESS_INTERVAL = timedelta(seconds=0.5)
 """Resync interval of a running job, for storing its progress."""
 ROUND = timedelta(seconds=0.01)
 """Time budget per iteration for periodic resyncs."""
-STARTS_EVERY = timedelta(seconds=1)
+STARTUP_POLL_INTERVAL = timedelta(seconds=1)
 """Resync interval of a launching or draining job."""
-ORPHANS_EVERY = timedelta(seconds=10)
+ORPHAN_CHECK_INTERVAL = timedelta(seconds=10)
 
 log = structlog.get_logger()
 
@@ -56,22 +56,22 @@ class Reconciler:
         self._stores, self._cluster = stores, cluster
         self._now, self._secret = now, secret
         self._retention = Retention(stores, background)
-        self._records = Records(stores, cluster, self._retention.look)
+        self._records = Records(stores, cluster, self._retention.start_verification)
         self._status, self._nodes = StatusWriter(stores.jobs), NodeMonitor(stores.cordons, stores.jobs.term)
         self._drills = FireDrills(stores.drills, cluster, stores.jobs.term)
         self._profiles = Profiles(stores.profiles, cluster, stores.jobs.term)
         self._cache, self._queue = Cache(), WorkQueue()
-        self._orphans = Every(ORPHANS_EVERY)
+        self._orphans = IntervalTimer(ORPHAN_CHECK_INTERVAL)
         self._last_turn: datetime | None = None
 
     def turn(self, woken: frozenset[str]) -> None:
         """Reconcile each job with a host update, a changed row, a changed offer or an expired timer.
 
-        Raises ClusterAway, Deposed or StoreAway.
+        Raises ClusterUnavailable, LeaseLost or StoreUnavailable.
         """
         try:
             self._turn(woken)
-        except StoreAway:
+        except StoreUnavailable:
             self._cache.known.clear()  # the set of due jobs is lost, so reload and reconcile all of them
             raise
 
@@ -80,7 +80,7 @@ class Reconciler:
         if self._last_turn is not None and now < self._last_turn:
             self._queue.reset(self._cache.known)
         self._last_turn = now
-        capacity = self._nodes.look(self._cluster.capacity(), now)
+        capacity = self._nodes.refresh_cordons(self._cluster.capacity(), now)
         self._drills.refresh(now)
         self._profiles.refresh(now)
         due = self._update_offers(capacity, now)
@@ -91,13 +91,13 @@ class Reconciler:
         self._resync(due | woken, capacity, now)
         self._status.show_nodes(capacity, now)
         self._end_orphans(now)
-        self._records.tidy(now)
-        self._retention.tidy(now)
+        self._records.prune(now)
+        self._retention.prune(now)
 
     def _reconcile_all(self, due: Collection[str], capacity: Capacity, now: datetime) -> None:
         """Reconcile these jobs, oldest first, except those in error backoff."""
         for job in [job for job in self._cache.known if job in due and job not in self._cache.stale]:
-            if not self._queue.rests(job, now):
+            if not self._queue.is_in_backoff(job, now):
                 self._reconcile_isolated(job, capacity, now)
 
     def pause(self, most: timedelta) -> timedelta:
@@ -136,7 +136,7 @@ class Reconciler:
         """Load the jobs whose rows changed, and forget those that have ended; return the changed ones."""
         cache, versions = self._cache, self._stores.jobs.versions()
         for job in {*cache.known, *self._queue.jobs} - versions.keys():
-            self._forget(job)
+            self._evict_job(job)
         changed = set()
         for job, version in versions.items():
             known = cache.known.get(job)
@@ -146,11 +146,11 @@ class Reconciler:
                     cache.stale.discard(job)
                     cache.unread.pop(job, None)
                     changed.add(job)
-                except StoreAway:
+                except StoreUnavailable:
                     raise
                 except Exception as error:  # for example, a row of another release, which must not block other jobs
                     # Retry in every iteration, but report the error with exponential backoff.
-                    if not self._queue.rests(job, self._now()):
+                    if not self._queue.is_in_backoff(job, self._now()):
                         log.exception("a job cannot be loaded", job=job)
                         self._back_off(job, f"the job cannot be loaded: {error}", self._now())
                     cache.stale.add(job)
@@ -160,7 +160,7 @@ class Reconciler:
         cache.known = {job: cache.known[job] for job in versions if job in cache.known}  # first come, first served
         return changed
 
-    def _forget(self, job: str) -> None:
+    def _evict_job(self, job: str) -> None:
         for part in (self._cache, self._queue, self._records, self._status, self._nodes, self._cluster):
             part.forget(job)
 
@@ -169,7 +169,7 @@ class Reconciler:
         try:
             self._reconcile(job, capacity, now)
             self._queue.recover(job)
-        except (Deposed, StoreAway):
+        except (LeaseLost, StoreUnavailable):
             raise
         except Fenced:
             # The API changed the row concurrently. The next iteration reloads it and decides again.
@@ -191,7 +191,7 @@ class Reconciler:
         cache = self._cache
         before = cache.known[job]
         seen = observe_job(before.snapshot, self._cluster, self._stores.storage, capacity, cache.seals.get(job))
-        self._nodes.learn(job, seen)
+        self._nodes.record_health_checks(job, seen)
         decision = decide(before.snapshot, cache.offers[job], seen, now, self._secret)
         if before.snapshot.job.phase is Phase.DRAINING and decision.job.phase is not Phase.DRAINING:
             # Every host has exited or lost its node, so nothing writes to the job's storage directory.
@@ -206,7 +206,7 @@ class Reconciler:
             self._perform(effect, after.snapshot, now)
         self._records.take_due(after.snapshot, seen, now)
         self._profiles.advance(after.snapshot, seen, now)
-        self._queue.add_at(job, decision.look_again, _next_resync(after.snapshot.job.phase, now))
+        self._queue.add_at(job, decision.requeue_time, _next_resync(after.snapshot.job.phase, now))
         if self._drills.advance(after.snapshot, now):
             # Reload, so that the next decision knows of the injected fault and spends no retry budget on it.
             cache.known[job] = self._stores.jobs.load(job)
@@ -217,7 +217,7 @@ class Reconciler:
                 work = work_of(snapshot.job, number, self._stores.storage_name, is_newcomer, seat, layout)
                 memory = get_memory_budget(snapshot, number)
                 work = msgspec.structs.replace(work, nonce=self._stores.nonce(), peer=peer, memory=memory)
-                self._cluster.launch(Order(work, node, snapshot.job.spec.resources, earlier))
+                self._cluster.launch(LaunchRequest(work, node, snapshot.job.spec.resources, earlier))
             case EndHost(job, number, node):
                 name = HostName(job, number)
                 match self._cluster.observe(job).get(number):
@@ -227,7 +227,7 @@ class Reconciler:
                         pass
                 self._cluster.end(name, node)
             case SendCommand(job, number, command):
-                self._cluster.tell(HostName(job, number), command)
+                self._cluster.send_command(HostName(job, number), command)
             case SealLineage(job, generation, reported):
                 done = seal(self._stores.storage, job, generation, reported)
                 self._cache.seals[job] = SealSeen(done.generation, done.number)
@@ -237,7 +237,7 @@ class Reconciler:
         """Collect a host's last records before it is terminated. A failure here does not prevent termination."""
         try:
             self._records.take(snapshot, number, now)
-        except (Deposed, StoreAway):
+        except (LeaseLost, StoreUnavailable):
             raise
         except Exception as error:
             job = snapshot.job
@@ -263,7 +263,7 @@ def _next_resync(phase: Phase, now: datetime) -> datetime | None:
         case Phase.RUNNING | Phase.REGROUPING:
             return now + PROGRESS_INTERVAL
         case Phase.LAUNCHING | Phase.DRAINING:
-            return now + STARTS_EVERY
+            return now + STARTUP_POLL_INTERVAL
         case _:
             return None
 

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 
 import msgspec
 
-from service.clock import Every
+from service.clock import IntervalTimer
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
 from service.control.state.job import Job, Snapshot
@@ -18,10 +18,10 @@ from service.controller.stores import Stores
 from workers.storage.lineage import Checkpoint, counting, read_lineage
 from workers.wire.reports import Record
 
-RECORDS_EVERY = timedelta(seconds=1)
+RECORDS_INTERVAL = timedelta(seconds=1)
 """Collection interval per host."""
-TIDY_EVERY = timedelta(minutes=10)
-KEEP_LINES_FOR = timedelta(days=30)
+PRUNE_INTERVAL = timedelta(minutes=10)
+LOG_RETENTION = timedelta(days=30)
 MAX_LINES_PER_JOB = 500_000
 """Lines of output kept for one job."""
 
@@ -31,28 +31,28 @@ class Records:
 
     def __init__(self, stores: Stores, cluster: Cluster, on_checkpoint: Callable[[Snapshot], None]) -> None:
         self._stores, self._cluster, self._on_checkpoint = stores, cluster, on_checkpoint
-        self._taking: dict[str, Every] = {}
-        self._tidying = Every(TIDY_EVERY)
+        self._taking: dict[str, IntervalTimer] = {}
+        self._tidying = IntervalTimer(PRUNE_INTERVAL)
 
     def forget(self, job: str) -> None:
         """Discard the cached state of a job that has ended."""
         self._taking.pop(job, None)
 
-    def tidy(self, now: datetime) -> None:
+    def prune(self, now: datetime) -> None:
         """Periodically delete log lines that exceed the age or count limit."""
         if self._tidying.begin_if_due(now):
-            self._stores.bulk.drop_lines(now - KEEP_LINES_FOR, MAX_LINES_PER_JOB)
+            self._stores.bulk.drop_lines(now - LOG_RETENTION, MAX_LINES_PER_JOB)
 
     def take_due(self, snapshot: Snapshot, seen: Seen, now: datetime) -> None:
         """Periodically collect the pending records of every host."""
-        if not self._taking.setdefault(snapshot.job.id, Every(RECORDS_EVERY)).begin_if_due(now):
+        if not self._taking.setdefault(snapshot.job.id, IntervalTimer(RECORDS_INTERVAL)).begin_if_due(now):
             return
-        sights = seen.hosts
+        observations = seen.hosts
         for host in snapshot.hosts:
-            match sights.get(host.number):
+            match observations.get(host.number):
                 case Reporting(report, is_reachable=True) if report.pending > 0:
                     if not self.take(snapshot, host.number, now):  # timed out: the observations may be stale by now
-                        sights = self._cluster.observe(snapshot.job.id)
+                        observations = self._cluster.observe(snapshot.job.id)
                 case _:
                     pass
 

@@ -14,7 +14,7 @@ import structlog
 from service.control.state.job import Event, Snapshot
 from service.controller.records import store_embedded_records
 from service.controller.stores import Stores
-from service.errors import Deposed, StoreAway
+from service.errors import LeaseLost, StoreUnavailable
 from workers.messages.reason import Reason
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import Checkpoint, read_lineage, retire
@@ -41,7 +41,7 @@ class Retention:
         self._stores, self._background = stores, background
         self._readings: dict[str, Verification] = {}
 
-    def look(self, snapshot: Snapshot) -> None:
+    def start_verification(self, snapshot: Snapshot) -> None:
         """Start verifying the latest checkpoints if the job has more than `checkpoint.keep`."""
         job, keep = snapshot.job.id, snapshot.job.spec.checkpoint.keep
         stored = [number for number, _ in self._stores.bulk.checkpoints(job)]
@@ -49,18 +49,18 @@ class Retention:
             found = self._background.submit(find_latest_intact, self._stores.storage, job, stored[-keep:])
             self._readings[job] = Verification(snapshot, stored[-1], found)
 
-    def tidy(self, now: datetime) -> None:
+    def prune(self, now: datetime) -> None:
         """Delete old checkpoints of the jobs whose check has ended."""
         for job, reading in [(job, reading) for job, reading in self._readings.items() if reading.found.done()]:
             del self._readings[job]
             try:
                 self._retire(reading.snapshot, reading.found.result(), now)
-            except (Deposed, StoreAway):
+            except (LeaseLost, StoreUnavailable):
                 raise
             except Exception as error:  # it must not hold up other jobs; the job's next checkpoint tries again
                 log.warning("checkpoint cleanup failed", job=job, why=repr(error))
             if self._stores.bulk.checkpoints(job)[-1][0] > reading.newest:  # published during the verification
-                self.look(reading.snapshot)
+                self.start_verification(reading.snapshot)
 
     def _retire(self, snapshot: Snapshot, whole: int | None, now: datetime) -> None:
         """Delete surplus checkpoints older than the verified one: first each row, then its files."""

@@ -2,12 +2,12 @@
 
 from datetime import datetime, timedelta
 
-from service.clock import Every
+from service.clock import IntervalTimer
 from service.control.state.job import TERMINAL, GenerationState, HostState, Snapshot
 from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, Seen
 from service.store.jobs import JobStore, RankRow
 
-NODES_EVERY = timedelta(seconds=2)
+NODE_STATUS_INTERVAL = timedelta(seconds=2)
 """Interval for rewriting unchanged node rows. Their timestamp is the controller's heartbeat."""
 
 NOTHING = 0.0, 0.0, 0.0, 0
@@ -22,7 +22,7 @@ class StatusWriter:
         self._ranks: dict[str, list[RankRow]] = {}
         self._usage: dict[str, dict[str, tuple[float, int]]] = {}
         self._nodes: Capacity | None = None
-        self._showing = Every(NODES_EVERY)
+        self._showing = IntervalTimer(NODE_STATUS_INTERVAL)
 
     def forget(self, job: str) -> None:
         """Discard the cached state of a job that has ended."""
@@ -61,10 +61,10 @@ def _awaits_first_report(snapshot: Snapshot, seen: Seen) -> bool:
 def _usage(seen: Seen) -> dict[str, tuple[float, int]]:
     """Return the cores and bytes that a job's ranks use on each node."""
     usage: dict[str, tuple[float, int]] = {}
-    for sight in seen.hosts.values():
-        if isinstance(sight, Reporting) and sight.report.usage is not None and sight.report.exit is None:
-            cpu, memory = usage.get(sight.report.node, (0.0, 0))
-            usage[sight.report.node] = (cpu + sight.report.usage.cpu, memory + sight.report.usage.memory)
+    for observed in seen.hosts.values():
+        if isinstance(observed, Reporting) and observed.report.usage is not None and observed.report.exit is None:
+            cpu, memory = usage.get(observed.report.node, (0.0, 0))
+            usage[observed.report.node] = (cpu + observed.report.usage.cpu, memory + observed.report.usage.memory)
     return usage
 
 
@@ -86,9 +86,9 @@ def _rank_rows(snapshot: Snapshot, seen: Seen) -> list[RankRow]:
     return rows
 
 
-def _get_rank_status(sight: HostSeen) -> tuple[str, int, tuple[float, float, float, int]]:
+def _get_rank_status(observed: HostSeen) -> tuple[str, int, tuple[float, float, float, int]]:
     """Return a rank's state, process id and measurements."""
-    match sight:
+    match observed:
         case Reporting(report):
             rank, usage = report.rank, report.usage
             step = rank.step_seconds or 1.0

@@ -54,7 +54,7 @@ class WorkQueue:
         self.add_at(job, now + delay, None)
         return before is None or before.why != why
 
-    def rests(self, job: str, now: datetime) -> bool:
+    def is_in_backoff(self, job: str, now: datetime) -> bool:
         """Return whether the job is in error backoff."""
         return job in self._backoffs and self._backoffs[job].until > now
 

@@ -19,7 +19,7 @@ RESERVED_MEMORY_BYTES = 512 << 20
 
 This keeps the machine responsive, whereas Ray's default of 5% can waste tens of gigabytes.
 """
-FOREIGN = ("RAY_ADDRESS", "RAY_AUTH_TOKEN", "RAY_EXPERIMENTAL_NOSET_ASCEND_RT_VISIBLE_DEVICES")
+EXCLUDED_VARIABLES = ("RAY_ADDRESS", "RAY_AUTH_TOKEN", "RAY_EXPERIMENTAL_NOSET_ASCEND_RT_VISIBLE_DEVICES")
 """Inherited variables that would override Muster's Ray address, token or NPU assignment."""
 
 
@@ -59,7 +59,7 @@ def service_environment(settings: Settings) -> dict[str, str]:
     """Return the environment of the service processes, including Ray's authentication and tuning."""
     return (
         {"RAY_min_memory_free_bytes": str(RESERVED_MEMORY_BYTES)}  # the operator may override this
-        | {name: value for name, value in os.environ.items() if name not in FOREIGN}
+        | {name: value for name, value in os.environ.items() if name not in EXCLUDED_VARIABLES}
         | bypass_proxies(os.environ)
         | settings.hub_variables
         | (_on_loopback() if settings.is_one_machine else _multi_node_health_checks())

@@ -6,7 +6,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-TAIL = 64 << 10
+TAIL_BYTES = 64 << 10
 MAX_LINE_CHARACTERS = 500
 NOISE = re.compile(r"^\s*(\^|~|\[[0-9]+\]|-+$|File \"|Traceback )|Remaining processes will be killed")
 ERROR_LINE = re.compile(
@@ -35,7 +35,7 @@ def read_last_error(log: Path) -> str:
     """Return a log's last error line, or else its last line; empty if there is neither."""
     try:
         with log.open("rb") as file:
-            file.seek(max(0, log.stat().st_size - TAIL))
+            file.seek(max(0, log.stat().st_size - TAIL_BYTES))
             lines = file.read().decode("utf-8", "replace").splitlines()
     except OSError:
         return ""

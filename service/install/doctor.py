@@ -11,7 +11,7 @@ from importlib.metadata import version
 import psutil
 
 from service.cluster.inspection import check_clock, check_nodes
-from service.errors import ClusterAway, ServiceError
+from service.errors import ClusterUnavailable, ServiceError
 from service.settings import ROLES, Settings
 from service.store.engine import open_engine, reading
 from service.store.lease import clock
@@ -21,7 +21,7 @@ from workers.storage.folder import open_storage
 from workers.wire.findings import Finding, write_finding
 
 MIN_FREE_DISK_BYTES = 5 << 30
-BEAT = 10.0
+MAX_HEARTBEAT_AGE_SECONDS = 10.0
 
 
 def run_doctor(settings: Settings) -> int:
@@ -81,7 +81,7 @@ def _check_storage(settings: Settings, *, sees_nodes: bool) -> Iterator[Finding]
             yield from check_nodes(settings.ray_address, str(settings.storage), key, nonce)
     except StorageError as error:
         yield "storage", False, str(error)
-    except ClusterAway as error:
+    except ClusterUnavailable as error:
         yield "nodes", False, str(error)
     finally:
         storage.delete(key)
@@ -100,7 +100,7 @@ def _check_database(settings: Settings) -> Iterator[Finding]:
         beat = Queries(engine, engine).heartbeat()
         age = None if beat is None else (datetime.now(UTC) - beat).total_seconds()
         text = "no heartbeat yet" if age is None else f"last heartbeat {age:.0f} s ago"
-        yield "controller", age is not None and age < BEAT, text
+        yield "controller", age is not None and age < MAX_HEARTBEAT_AGE_SECONDS, text
     except ServiceError as error:
         yield "database", False, str(error)
     finally:

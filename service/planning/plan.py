@@ -27,7 +27,7 @@ from service.planning.transformer import Transformer
 
 REACHED: Final = Efficiency(2.83e6, 0.59, 0.00349, 0.0249)
 """Efficiency factors fitted by `python -m benchmarks.planner`."""
-SAFE = 0.9
+USABLE_MEMORY_SHARE = 0.9
 """Usable fraction of device memory. The rest is reserved for the runtime and fragmentation."""
 SEARCHES: Final[Mapping[str, Search]] = {
     "dynamic": dynamic, "exhaustive": exhaustive, "greedy": greedy, "genetic": genetic,
@@ -62,7 +62,7 @@ def _best(model: Transformer, of: Spread, cluster: Cluster, search: Search, ways
     timed = [(step_seconds(model, of, cut, cluster), cut) for cut in cuts]
     seconds, cut = min(timed, key=lambda each: each[0])
     memory = needs(model, of, cut)
-    return Plan(of, cut, seconds, memory, memory.total <= SAFE * cluster.device.memory)
+    return Plan(of, cut, seconds, memory, memory.total <= USABLE_MEMORY_SHARE * cluster.device.memory)
 
 
 def _cuts(model: Transformer, of: Spread, cluster: Cluster, search: Search, ways: Ways) -> Iterator[Cut]:
@@ -92,7 +92,7 @@ def stages_of(model: Transformer, of: Spread, cluster: Cluster, ways: Ways = REC
         each = layer_seconds(model, of, recompute, cluster)
         for stage in range(of.stages):
             none, one = (stage_memory(model, of, stage, many, recompute, runs) for many in (0, 1))
-            most = int((SAFE * cluster.device.memory - none) // (one - none))
+            most = int((USABLE_MEMORY_SHARE * cluster.device.memory - none) // (one - none))
             seconds[stage, 1 : most + 1, way] = layers[1 : most + 1] * each + hop if most > 0 else np.inf
     seconds[-1] += head_seconds(model, of, cluster)
     none, one = (update_seconds(model, of, many, cluster) for many in (0, 1))

@@ -14,10 +14,10 @@ from service.store.lease import check_term
 from service.store.rows import columns_of, message_from
 from workers.messages.reason import Reason
 
-LOSSES_COUNT_FOR = timedelta(hours=1)
+LOSS_WINDOW = timedelta(hours=1)
 """A rank that was lost longer ago is no evidence against its node."""
 
-HOLDING = sa.select(t.cordons).where(t.cordons.c.lifted.is_(None)).order_by(t.cordons.c.id)
+ACTIVE_CORDONS = sa.select(t.cordons).where(t.cordons.c.lifted.is_(None)).order_by(t.cordons.c.id)
 
 
 class CordonStore:
@@ -29,7 +29,7 @@ class CordonStore:
     def list_active(self) -> tuple[Cordon, ...]:
         """Return the cordons that have not been lifted, the oldest first."""
         with reading(self._engine) as connection:
-            rows = connection.execute(HOLDING).mappings()
+            rows = connection.execute(ACTIVE_CORDONS).mappings()
             return tuple(
                 Cordon(row["node"], row["name"], row["kind"], message_from(row, "why"), row["by"]) for row in rows
             )
@@ -65,7 +65,7 @@ class CordonStore:
         drilled = sa.select(t.drills.c.job)
         recent = (
             sa.select(t.hosts.c.job)
-            .where(t.hosts.c.lost_at > now - LOSSES_COUNT_FOR, t.hosts.c.job.not_in(drilled))
+            .where(t.hosts.c.lost_at > now - LOSS_WINDOW, t.hosts.c.job.not_in(drilled))
             .distinct()
         )
         wanted = sa.select(t.hosts.c.job, t.hosts.c.node, t.hosts.c.fault, t.hosts.c.lost_at, since.c.at)
@@ -79,7 +79,7 @@ class CordonStore:
 
 def _counts(lost: datetime | None, lifted: datetime | None, now: datetime) -> bool:
     """Return whether a failure is recent and happened after its node was last uncordoned."""
-    return lost is not None and lost > now - LOSSES_COUNT_FOR and (lifted is None or lost > lifted)
+    return lost is not None and lost > now - LOSS_WINDOW and (lifted is None or lost > lifted)
 
 
 def _known(connection: Connection, node: str) -> tuple[str, str]:

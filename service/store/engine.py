@@ -22,7 +22,7 @@ from alembic.script import ScriptDirectory
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import OperationalError
 
-from service.errors import StoreAway
+from service.errors import StoreUnavailable
 from service.install.mounts import require_local_filesystem
 
 Durability = Literal["FULL", "NORMAL", "OFF"]
@@ -135,13 +135,13 @@ def insert_many(connection: Connection, table: sa.Table, rows: Sequence[Mapping[
 
 @contextmanager
 def _translate_errors() -> Iterator[None]:
-    """Raise StoreAway if the database is unreachable or a lock wait times out."""
+    """Raise StoreUnavailable if the database is unreachable or a lock wait times out."""
     try:
         yield
     except OperationalError as error:
-        raise StoreAway(f"the database is unavailable: {str(error.orig).strip()[:300]}") from error
+        raise StoreUnavailable(f"the database is unavailable: {str(error.orig).strip()[:300]}") from error
     except sa.exc.TimeoutError as error:
-        raise StoreAway("all connections to the database are busy") from error
+        raise StoreUnavailable("all connections to the database are busy") from error
 
 
 def _migrations(schema: Schema) -> Config:
@@ -186,6 +186,6 @@ def _migrate_with_retry(engine: Engine, schema: Schema) -> None:
         try:
             with _translate_errors():
                 return migrate(engine, schema)
-        except StoreAway as error:
+        except StoreUnavailable as error:
             log.warning("waiting for the database", why=str(error))
             time.sleep(RETRY_SECONDS)

@@ -48,7 +48,7 @@ GENERATIONS = sa.select(t.generations).where(
 IS_EXISTING_HOST = (t.hosts.c.job == OF) & (t.hosts.c.state != HostState.GONE.value)
 HOSTS = sa.select(t.hosts).where(IS_EXISTING_HOST).order_by(t.hosts.c.number)
 DRAINED = sa.select(t.hosts.c.drained).where(t.hosts.c.job == OF, t.hosts.c.number == sa.bindparam("host"))
-STRUCK = sa.select(t.strikes.c.generation).where(t.strikes.c.job == OF)
+DRILLED_GENERATIONS = sa.select(t.strikes.c.generation).where(t.strikes.c.job == OF)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,8 +117,8 @@ class JobStore:
         is_same = (decision.job, decision.generation, decision.next, decision.hosts) == (
             old.job, old.generation, old.next, old.hosts,
         )  # fmt: skip
-        is_told = parts_of(decision.job.reason) == parts_of(old.job.reason)  # `==` above compares only their texts
-        if is_same and is_told and not decision.events:
+        is_same_code = parts_of(decision.job.reason) == parts_of(old.job.reason)  # `==` above compares only their texts
+        if is_same and is_same_code and not decision.events:
             return before
         job = decision.job.id
         with writing(self._engine) as connection:
@@ -218,7 +218,7 @@ def _load(connection: Connection, job: str, known: Sequence[Generation] = ()) ->
     alive = tuple(host_from(item) for item in connection.execute(HOSTS, of).mappings())
     current = next((item for item in reversed(loaded) if item.number == row["generation"]), None)
     planned = next((item for item in loaded if item.number > row["generation"] and item.state is PLANNED), None)
-    drilled = set(connection.scalars(STRUCK, of))
+    drilled = set(connection.scalars(DRILLED_GENERATIONS, of))
     failures = tuple(
         PastFailure(item.outcome, int(item.seconds.get("cause_step", -1)), item.cause)
         for item in loaded if item.outcome in FAILURES and item.number not in drilled  # a drill costs no budget

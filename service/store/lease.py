@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 from sqlalchemy.dialects import postgresql, sqlite
 
-from service.errors import Deposed
+from service.errors import LeaseLost
 from service.store.engine import writing
 from service.store.tables import lease
 from service.store.utc import Utc
@@ -105,11 +105,11 @@ def _make_row(connection: Connection) -> None:
 
 
 def check_term(connection: Connection, term: int) -> None:
-    """Raise Deposed unless `term` is the latest.
+    """Raise LeaseLost unless `term` is the latest.
 
     Every controller transaction starts with this check. The row stays locked until the transaction ends, so no newer
     term can start in between.
     """
     newest = connection.scalar(NEWEST_TERM)
     if newest != term:
-        raise Deposed(f"term {term} is over, the newest is {newest}")
+        raise LeaseLost(f"term {term} is over, the newest is {newest}")

@@ -24,7 +24,7 @@ from service.store.summary import Summary, summarize
 from workers.spec.model import Layout
 
 Rows = list[dict[str, Any]]
-SHOWN = (
+JOB_COLUMNS = (
     "id", "name", "created", "changed", "phase", "reason", "reason_parts", "step", "steps_total", "epoch", "samples",
     "generation", "replaying_from", "desired_run", "desired_ranks", "desired_paused", "desired_layout", "metrics",
     "result", "failure", "spec", "layout", "whole_layout", "refused_layout", "version", "desired_version", "trouble",
@@ -273,4 +273,4 @@ def _is_parked(generations: Sequence[Generation]) -> bool:
 
 def _columns() -> list[sa.ColumnElement[Any]]:
     looked = sa.select(sa.func.max(t.nodes.c.seen)).scalar_subquery().label("looked")
-    return [*[t.jobs.c[name] for name in SHOWN], looked, TROUBLE_PARTS]
+    return [*[t.jobs.c[name] for name in JOB_COLUMNS], looked, TROUBLE_PARTS]

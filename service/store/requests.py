@@ -139,7 +139,7 @@ class RequestStore:
             _refuse_ending(connection, job, "given a new layout")
             if connection.scalar(sa.select(t.jobs.c.desired_layout).where(t.jobs.c.id == job)) != desired:
                 _update_desired_state(connection, job, desired_layout=desired)
-                description = "auto" if layout.choice == "auto" else layout.in_words
+                description = "auto" if layout.choice == "auto" else layout.cli_syntax
                 add_event(connection, job, now, "LAYOUT", Reason.of("asks_layout", layout=description))
 
     def leave(self, job: str, rank: int, now: datetime) -> None:

@@ -79,7 +79,7 @@ class TrackStore:
         with writing(self._engine) as connection:
             connection.execute(sa.update(t.jobs).where(t.jobs.c.id == job).values(is_tracked=True))
 
-    def say(self, job: str, text: str, now: datetime) -> None:
+    def add_event(self, job: str, text: str, now: datetime) -> None:
         """Report an export failure as a job event."""
         with writing(self._engine) as connection:
             add_event(connection, job, now, "TRACKING", Reason(text))

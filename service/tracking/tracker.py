@@ -15,7 +15,7 @@ import structlog
 
 from service.clock import utc_now
 from service.control.state.job import TERMINAL
-from service.errors import StoreAway
+from service.errors import StoreUnavailable
 from service.settings import Settings
 from service.store.engine import open_databases
 from service.store.tracking import Point, Tracked, TrackStore
@@ -90,13 +90,13 @@ class Tracker:
         try:
             self._follow(job, place)
             self.not_before.pop(place, None)
-        except StoreAway:
+        except StoreUnavailable:
             raise
         except Exception as error:
             log.warning("metrics export failed", job=job.id, to=place[1], error=repr(error))
             if place not in self.not_before:
                 text = f"metrics export to {place[1]} failed and will be retried: {error}"
-                self.store.say(job.id, text[:2000], self.now())
+                self.store.add_event(job.id, text[:2000], self.now())
             self.not_before[place] = self.now() + RETRY_AFTER
             with suppress(Exception):  # closing a broken writer may also fail
                 self._drop(place)
@@ -141,6 +141,6 @@ def run_tracker(settings: Settings) -> int:
     while True:
         try:
             tracker.turn()
-        except StoreAway as error:
+        except StoreUnavailable as error:
             log.warning("waiting for the database", why=str(error))
         time.sleep(POLL_SECONDS)

@@ -6,7 +6,7 @@ from datetime import timedelta
 import msgspec
 
 from service.cluster.names import HostName
-from service.cluster.port import Cluster, Order
+from service.cluster.port import Cluster, LaunchRequest
 from service.control.state.observation import Dead, HostSeen, Reporting
 from tests.eventually import eventually
 from workers.spec.model import Resources
@@ -42,7 +42,7 @@ class Stage(ABC):
     def lose_node(self, node: str) -> None:
         """Kill a node without draining it."""
 
-    def order(self, number: int, node: str, job: str = "j1", steps: int = 6) -> Order:
+    def order(self, number: int, node: str, job: str = "j1", steps: int = 6) -> LaunchRequest:
         """Build a launch request for a host that trains a few steps."""
         work = Work(
             job=job,
@@ -63,14 +63,14 @@ class Stage(ABC):
             listen="",
             environment={},
         )
-        return Order(work, node, Resources(), ())
+        return LaunchRequest(work, node, Resources(), ())
 
 
 def nodes(cluster: Cluster) -> list[str]:
     return [node.id for node in cluster.capacity().nodes if node.is_alive and node.total.get("CPU", 0) >= 1]
 
 
-def sight(stage: Stage, cluster: Cluster, name: HostName, kind: type[HostSeen]) -> HostSeen:
+def observed(stage: Stage, cluster: Cluster, name: HostName, kind: type[HostSeen]) -> HostSeen:
     """Wait until the observation of a host satisfies a condition."""
 
     def there() -> HostSeen | None:
@@ -154,13 +154,13 @@ def check_training_and_drain(stage: Stage) -> None:
     plan = Plan("j1", 1, 5, members, "ab" * 32, Restore(1))
     cluster.wait(timedelta(0))
     for name in names:
-        cluster.tell(name, plan)
+        cluster.send_command(name, plan)
     for name in names:
         done = reported(stage, cluster, name, "finished")
         assert (done.term, done.generation, done.rank.step) == (5, 1, 6)
         assert done.rank.result is not None
     assert "j1" in cluster.wait(timedelta(seconds=5))
-    cluster.tell(names[0], msgspec.structs.replace(plan, generation=2, term=4))
+    cluster.send_command(names[0], msgspec.structs.replace(plan, generation=2, term=4))
     stage.pass_time()
     assert reported(stage, cluster, names[0], "finished").generation == 1, "a lower term is refused"
 
@@ -191,7 +191,7 @@ def check_deaths(stage: Stage) -> None:
 
     eventually(has_exit, LIMIT)
     stage.kill_host(second)
-    dead = sight(stage, cluster, second, Dead)
+    dead = observed(stage, cluster, second, Dead)
     assert isinstance(dead, Dead)
     assert not dead.is_swept
     assert not dead.node_lost
@@ -215,7 +215,7 @@ def check_node_loss(stage: Stage) -> None:
         reported(stage, cluster, HostName("j1", number), "ready")
     stage.lose_node(lost)
     name = HostName("j1", 1)
-    sight(stage, cluster, name, Dead)
+    observed(stage, cluster, name, Dead)
     assert ended(stage, cluster, name, lost).node_lost
     eventually(lambda: lost not in nodes(cluster), LIMIT)
     assert isinstance(cluster.observe("j1")[2], Reporting), "the other node's host is untouched"

@@ -23,7 +23,7 @@ from service.cluster.port import Cluster
 from service.control.state.job import TERMINAL
 from service.controller.reconciler import Reconciler
 from service.controller.stores import Stores
-from service.errors import ClusterAway, Conflict, Deposed
+from service.errors import ClusterUnavailable, Conflict, LeaseLost
 from service.store import tables as t
 from service.store.bulk import BulkStore
 from service.store.bulk_tables import points as bulk_points
@@ -42,10 +42,10 @@ from workers.storage.folder import FolderStorage
 from workers.storage.lineage import Checkpoint, read_lineage
 
 SETTLE = 300
-SENTENCES = ((t.jobs, "reason"), (t.events, "text"), (t.generations, "why"), (t.generations, "cause"),
-             (t.hosts, "leaves"), (t.nodes, "closed"), (t.cordons, "why"),
-             (t.profiles, "said"))  # fmt: skip
-FIXED = {english for english, _ in reason.SENTENCES.values()}
+MESSAGES = ((t.jobs, "reason"), (t.events, "text"), (t.generations, "why"), (t.generations, "cause"),
+            (t.hosts, "leaves"), (t.nodes, "closed"), (t.cordons, "why"),
+            (t.profiles, "said"))  # fmt: skip
+FIXED = {english for english, _ in reason.MESSAGES.values()}
 """Messages that are recognized by their English text."""
 
 
@@ -183,7 +183,7 @@ class Run:
         if self.controller is None:
             try:
                 self.controller = self.begin()
-            except ClusterAway:
+            except ClusterUnavailable:
                 return
         try:
             woken = self.controller.cluster.wait(timedelta(0))
@@ -192,7 +192,7 @@ class Run:
             self.log.append("crash")
             self.controller.close()
             self.controller = None
-        except ClusterAway:
+        except ClusterUnavailable:
             pass
         self.check()
 
@@ -201,7 +201,7 @@ class Run:
         if self.sleeper is None:
             return
         before = self.rows()
-        with suppress(Deposed, ClusterAway, Crash):
+        with suppress(LeaseLost, ClusterUnavailable, Crash):
             self.sleeper.reconciler.turn(frozenset(self.jobs))
         if self.rows() != before:
             raise Broken("a deposed controller wrote rows")
@@ -325,7 +325,7 @@ class Run:
     def check_sentences(self) -> None:
         """Check that every message has a code and arguments, and can therefore be translated."""
         with reading(self.engine) as connection:
-            for table, text in SENTENCES:
+            for table, text in MESSAGES:
                 bare = sa.select(table.c[text]).where(table.c[text] != "", table.c[f"{text}_parts"].is_(None))
                 found = set(connection.scalars(bare)) - FIXED
                 _hold(not found, f"{table.name}.{text} in English alone: {found}")

@@ -45,11 +45,11 @@ class Image:
         (place,) = (folder / "venv").glob("lib/*/site-packages")
         bring_packages((ROOT / lock).read_text(), place)
 
-    def start(self, name: str, home: Path, words: list[str], log: Path) -> subprocess.Popen[bytes]:
+    def start(self, name: str, home: Path, argv: list[str], log: Path) -> subprocess.Popen[bytes]:
         """Run `muster WORDS` as the container of that name would."""
         plain = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
         environment = plain | {"PYTHONPATH": str(self.folder), "MUSTER_HOME": str(home), "LANG": "C.UTF-8"}
-        command: list[str | Path] = ["ip", "netns", "exec", space_of(name), self.python, "-m", "api.cli", *words]
+        command: list[str | Path] = ["ip", "netns", "exec", space_of(name), self.python, "-m", "api.cli", *argv]
         with log.open("ab") as output:
             return subprocess.Popen(
                 command, env=environment, stdout=output, stderr=output, cwd=self.folder, start_new_session=True
@@ -86,10 +86,10 @@ class Containers:
 
     def configure(self) -> None:
         """Run the `configure` service, which must succeed before the others start."""
-        words: list[str] = compose()["configure"]["command"]
-        words = [f"--database={self.database}" if word.startswith("--database=") else word for word in words]
-        words += [f"--name={name}" for name in self.names]
-        done = self.image.start("configure", self.home, words, self.folder / "configure.log")
+        argv: list[str] = compose()["configure"]["command"]
+        argv = [f"--database={self.database}" if word.startswith("--database=") else word for word in argv]
+        argv += [f"--name={name}" for name in self.names]
+        done = self.image.start("configure", self.home, argv, self.folder / "configure.log")
         assert done.wait(60) == 0, (self.folder / "configure.log").read_text()
 
     def up(self, service: str, name: str = "") -> None:

@@ -24,10 +24,10 @@ with Client.of_home(__import__("pathlib").Path(sys.argv[2])) as client:
 """
 
 
-def run(*words: str | Path, **environment: str) -> str:
-    """What a command prints, without anything of this checkout in its environment."""
+def run(*argv: str | Path, **environment: str) -> str:
+    """Return a command's output, with this checkout removed from its environment."""
     kept = {name: value for name, value in os.environ.items() if name in ("PATH", "HOME", "LANG")}
-    ended = subprocess.run(words, env=kept | environment, capture_output=True, text=True, check=False)
+    ended = subprocess.run(argv, env=kept | environment, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr[-2000:]
     return ended.stdout
 

@@ -97,7 +97,7 @@ def test_version_change_since_the_checkpoint_is_reported(muster: Muster, tmp_pat
         subprocess.run([*install, f"numpy=={OTHER}"], check=True, capture_output=True)
         muster.client.wish(job, "resume")
         refused = eventually(
-            lambda: has_code(said := muster.client.job(job)["reason"], "all_refused_packages") and said, 60
+            lambda: has_code(message := muster.client.job(job)["reason"], "all_refused_packages") and message, 60
         )
         muster.client.cancel(job)
         other = muster.client.clone(job, {"start_from": {"job": job}})["id"]

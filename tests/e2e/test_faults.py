@@ -24,7 +24,7 @@ FULL = 12.0
 TWO = {"initial": 2, "min": 1, "max": 2}
 
 
-def told(muster: Muster, job: str, kind: str) -> list[str]:
+def get_events(muster: Muster, job: str, kind: str) -> list[str]:
     return [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == kind]
 
 
@@ -36,15 +36,15 @@ def test_full_disk_loses_no_step(muster: Muster) -> None:
     place = load_settings(muster.home).storage / "jobs" / job
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4k", "none", place], check=True)
     try:
-        eventually(lambda: told(muster, job, "TROUBLE"), 30)
-        assert "cannot be saved" in told(muster, job, "TROUBLE")[0]
+        eventually(lambda: get_events(muster, job, "TROUBLE"), 30)
+        assert "cannot be saved" in get_events(muster, job, "TROUBLE")[0]
         time.sleep(FULL)
         shown = muster.client.job(job)
         assert "cannot be saved" in shown["reason"]
         assert (shown["steps_per_second"], shown["seconds_left"]) == (None, None)
     finally:
         subprocess.run(["umount", "-l", place], check=True)
-    eventually(lambda: told(muster, job, "TROUBLE_OVER"), 30)
+    eventually(lambda: get_events(muster, job, "TROUBLE_OVER"), 30)
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     assert len(lived(muster, job)) == 1, "no rank was lost for it"
@@ -67,8 +67,8 @@ def test_joining_rank_with_different_data_is_refused(muster: Muster, tmp_path: P
     )
     wait_step(muster, job, 5)
     muster.client.scale(job, 2)
-    eventually(lambda: told(muster, job, "JOIN_FAILED"), 60)
-    assert "differs in data" in told(muster, job, "JOIN_FAILED")[0]
+    eventually(lambda: get_events(muster, job, "JOIN_FAILED"), 60)
+    assert "differs in data" in get_events(muster, job, "JOIN_FAILED")[0]
     assert muster.client.job(job)["phase"] == "RUNNING"
     muster.client.cancel(job)
     muster.client.wait(job, 60)

@@ -51,7 +51,7 @@ def test_stopped_ranks_are_replaced(muster, tmp_path, size, stops):
     assert all(row["is_in_place"] for row in lived(muster, job)[1:])
     causes = [row["cause"] for row in lived(muster, job) if row["outcome"] == "HANG"]
     assert has_code(causes[0], "hangs", rank=0, how=pattern("hangs_stopped"))
-    assert "_one_step" in evidence(muster, job)[0], "its stack is told"
+    assert "_one_step" in evidence(muster, job)[0], "the stack is reported"
     alone = undisturbed(TINY, epochs=125)
     assert {name: ended["result"][name] for name in alone} == alone
 
@@ -66,7 +66,7 @@ def test_a_rank_that_hangs_in_user_code_is_replaced(muster: Muster, tmp_path: Pa
     hung = [row for row in lived(muster, job) if row["outcome"] == "HANG"]
     assert len(hung) == 1
     assert has_code(hung[0]["cause"], code)
-    assert any("transform" in text for text in evidence(muster, job)), "where it hangs is told"
+    assert any("transform" in text for text in evidence(muster, job)), "the hang location is reported"
     if fault == "spin":
         assert "round and round" in evidence(muster, job)[0], "and what it wrote last"
     alone = undisturbed(TINY, epochs=6)
@@ -81,7 +81,7 @@ def test_a_rank_that_hangs_in_a_save_is_replaced(muster: Muster, tmp_path: Path)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     hung = [row for row in lived(muster, job) if row["outcome"] == "HANG"]
     assert [has_code(row["cause"], "hangs_in", phase="save") for row in hung] == [True]
-    assert any("write_piece" in text for text in evidence(muster, job)), "what it waits for is told"
+    assert any("write_piece" in text for text in evidence(muster, job)), "the blocking call is reported"
     alone = undisturbed(TINY, epochs=6)
     assert {name: ended["result"][name] for name in alone} == alone
 

@@ -148,11 +148,11 @@ def test_api_errors_are_shown_in_the_ui_language(tmp_path: Path) -> None:
         page = enter(browser.new_page(locale="zh-CN"), bench.operator, url)
         job = bench.submit(layout={"stages": 2}, ranks={"initial": 4, "max": 4}).json()["id"]
         page.goto(f"{url}/jobs/{job}")
-        for text, said in (("tensr=2", "是否想写 tensor？"), ("tensor=3", "layout：只有新作业才能这样设置")):
+        for text, message in (("tensr=2", "是否想写 tensor？"), ("tensor=3", "layout：只有新作业才能这样设置")):
             page.get_by_role("button", name="并行策略").click()
             page.locator("dialog input[type=text]").fill(text)
             page.get_by_role("button", name="确定").click()
-            expect(page.locator("#notice")).to_contain_text(said)
+            expect(page.locator("#notice")).to_contain_text(message)
         expect(page.locator("#notice")).to_contain_text("一个副本有 3 个 rank")
 
 

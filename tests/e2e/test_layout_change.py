@@ -37,6 +37,6 @@ def test_job_reverts_to_its_previous_layout_if_the_new_one_fails(muster: Muster)
     muster.client.layout(job, stages=5)
     ended = muster.client.wait(job, 300)
     assert (ended["phase"], ended["steps_redone"]) == ("SUCCEEDED", 0), ended["reason"]
-    told = [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "LAYOUT"]
-    assert has_code(told[-1], "refused_few_cells", stages=5, learning=3)
+    texts = [event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "LAYOUT"]
+    assert has_code(texts[-1], "refused_few_cells", stages=5, learning=3)
     assert (lived(muster, job)[-1]["layout"]["stages"], ended["desired_layout"]) == (1, None)

@@ -14,7 +14,7 @@ from tests.service_fixture import TINY, Muster
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 
 
-def told(muster: Muster, job: str, kind: str) -> str:
+def get_events(muster: Muster, job: str, kind: str) -> str:
     """Return the messages of a job's events of one kind."""
     return "; ".join(event["text"] for event in muster.client.rows(job, "events") if event["kind"] == kind)
 
@@ -24,10 +24,10 @@ def test_job_borrows_free_capacity_and_releases_it_to_a_waiting_job(muster: Must
     job = muster.submit(params=held(tmp_path), epochs=120, shards=8, ranks=ranks, scaling=scaling)
     wait_ranks(muster, job, 4)
     assert {rank.nice() for rank in muster.rank_processes(job)} == {os.nice(0)}, "training gives way to nobody"
-    assert has_code(told(muster, job, "SCALING"), "grows", have=1, ranks="4 ranks", patience=2)
+    assert has_code(get_events(muster, job, "SCALING"), "grows", have=1, ranks="4 ranks", patience=2)
     other = muster.submit(TINY, ranks={"initial": 3, "min": 3, "max": 3})
     assert muster.client.wait(other, 120)["phase"] == "SUCCEEDED"
-    assert has_code(told(muster, job, "SCALING"), "asked_back", ranks="1 rank")
+    assert has_code(get_events(muster, job, "SCALING"), "asked_back", ranks="1 rank")
     assert 3 in [len(row["hosts"]) for row in lived(muster, job)]
     (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
@@ -46,7 +46,8 @@ def test_micro_batches_move_from_a_slow_rank_to_a_fast_one(muster: Muster, tmp_p
     assert (first["end_shard"], slow["first_shard"]) == (4, 4)
     (tmp_path / str(slow["pid"])).touch()
     dealt = eventually(
-        lambda: re.search(pattern("dealt_anew", before="4-4", after=r"([5-7])-\d"), told(muster, job, "REGROUP")), 60
+        lambda: re.search(pattern("dealt_anew", before="4-4", after=r"([5-7])-\d"), get_events(muster, job, "REGROUP")),
+        60,
     )
     assert dealt is not None
     eventually(lambda: muster.client.rows(job, "ranks")[0]["end_shard"] == int(dealt[1]), 30)

@@ -19,8 +19,8 @@ Json = dict[str, Any]
 OFTEN: Json = {"every_steps": 10, "every_seconds": 0}
 
 
-def run(muster: Muster, script: str, *words: str, **fields: Any) -> str:
-    spec, folder = of_script(SCRIPTS / script, words, 2, None)
+def run(muster: Muster, script: str, *argv: str, **fields: Any) -> str:
+    spec, folder = of_script(SCRIPTS / script, argv, 2, None)
     job: str = muster.client.submit(spec | fields, folder)["id"]
     return job
 
@@ -160,8 +160,8 @@ def test_deadlock_is_detected_and_reported(muster: Muster, tmp_path: Path) -> No
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     first, second = lived(muster, job)
     assert (first["outcome"], second["from_step"]) == ("HANG", 20)
-    told = "".join(event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "EVIDENCE")
-    assert "stuck.py:11)" in told, "the line in which it sleeps"
+    found = "".join(event["text"] for event in muster.client.rows(job, "events") if event["kind"] == "EVIDENCE")
+    assert "stuck.py:11)" in found, "the line in which it sleeps"
 
 
 WAYS = {

@@ -115,9 +115,9 @@ def test_ranks_leave_gracefully_on_request_and_on_sigterm(muster: Muster, tmp_pa
     wait_gone(muster, job, before[0]["host"])
     wait_ranks(muster, job, 2)
     for of in (lambda pid: pid, lambda pid: host_of(pid).pid):  # the rank itself, and its host
-        told = muster.client.rows(job, "ranks")[0]
-        os.kill(of(told["pid"]), signal.SIGTERM)
-        wait_gone(muster, job, told["host"])
+        rank_row = muster.client.rows(job, "ranks")[0]
+        os.kill(of(rank_row["pid"]), signal.SIGTERM)
+        wait_gone(muster, job, rank_row["host"])
         wait_ranks(muster, job, 2)
     (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)

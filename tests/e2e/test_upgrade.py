@@ -79,8 +79,8 @@ def test_training_continues_through_a_controller_upgrade(release: str, tmp_path:
         "-c",
         'ip link set lo up; exec "$0" "$@"',
     ]  # the Ray of that release contacts external addresses
-    words = [sys.executable, "-m", "tests.migrations.live_upgrade", str(old), str(tmp_path), postgres.empty()]
-    done = subprocess.run([*alone, *words], cwd=ROOT, check=True, capture_output=True, text=True)
+    argv = [sys.executable, "-m", "tests.migrations.live_upgrade", str(old), str(tmp_path), postgres.empty()]
+    done = subprocess.run([*alone, *argv], cwd=ROOT, check=True, capture_output=True, text=True)
     found = json.loads(done.stdout)
     assert found["phase"] == "SUCCEEDED", found["reason"]
     assert found["trained_on"]

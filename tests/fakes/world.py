@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 
 from service.cluster.names import HostName
-from service.cluster.port import Order
+from service.cluster.port import LaunchRequest
 from service.control.state.observation import Capacity, Dead, HostSeen, Node, Reporting, Starting
-from service.errors import ClusterAway
+from service.errors import ClusterUnavailable
 from workers.host.outbox import Outbox
 from workers.messages.reason import Reason
 from workers.numerics.mesh import count_active_ranks, list_dp_replicas
@@ -38,7 +38,7 @@ LINK = Link(1e-4, 1e9)
 class FakeHost:
     """A host with a rank that counts steps. `has_tree` is whether its processes exist."""
 
-    order: Order
+    order: LaunchRequest
     rank: RankReport = field(default_factory=RankReport)
     plan: Plan | None = None
     term: int = 0
@@ -67,7 +67,7 @@ class FakeHost:
         if standby is not None and plan.counts_on(self.order.work.host, standby.rank.address):
             self.rank, self.seat, self.standby = standby.rank, standby.seat, None
 
-    def say(self, **changes: Any) -> None:
+    def update_report(self, **changes: Any) -> None:
         """Change the rank's report."""
         fields = {name: getattr(self.rank, name) for name in self.rank.__struct_fields__}
         self.rank = RankReport(**(fields | changes))
@@ -132,7 +132,7 @@ class World:
     def notify(self, name: HostName) -> None:
         """Send the rank a preemption notice."""
         if self.hosts[name].is_well:
-            self.hosts[name].say(notice=Reason.of("by_sigterm"))
+            self.hosts[name].update_report(notice=Reason.of("by_sigterm"))
 
     def kill_host(self, name: HostName) -> None:
         """Kill the actor. The children of its rank may survive."""
@@ -158,7 +158,7 @@ class World:
         for host in self.hosts.values():
             if host.is_well and host.rank.state == "starting" and self.random.random() < 0.7:
                 number = host.order.work.host
-                host.say(
+                host.update_report(
                     state="ready", address=f"127.0.0.1:{9000 + number}", pid=100 + number,
                     probe=_probe(host.order.work.layout, host.seat), numeric_class={"device": "CPU"},
                 )  # fmt: skip
@@ -214,7 +214,9 @@ class World:
         if any(host is None or not host.is_well for host in hosts) or any(standby.exit for standby in standbys):
             for host in there:
                 if host.is_well and host.rank.generation != plan.generation:
-                    host.say(state="parked", generation=plan.generation, lost=Lost((0,), "closed its connection"))
+                    host.update_report(
+                        state="parked", generation=plan.generation, lost=Lost((0,), "closed its connection")
+                    )
             return
         if len(there) < len(hosts):
             return
@@ -223,11 +225,11 @@ class World:
         step, samples = ahead.rank.applied, ahead.rank.samples
         for host in there:
             if plan.member(host.order.work.host) is None:
-                host.say(state="stopped", generation=plan.generation)
+                host.update_report(state="stopped", generation=plan.generation)
                 continue
             host.unsaved = [*ahead.unsaved]
             host.change_over(plan)
-            host.say(
+            host.update_report(
                 state="training", generation=plan.generation, lived=plan.generation, step=step, applied=step,
                 entered=step, steps_total=host.order.work.steps, samples=samples,
             )  # fmt: skip
@@ -252,7 +254,7 @@ class World:
             number = host.order.work.host
             lost = gone + [rank for rank, newer in left if not newer.needs(number) and number not in newer.leaving]
             if host.rank.state == "training" and lost:
-                host.say(state="parked", lost=Lost((lost[0],), "closed its connection"))
+                host.update_report(state="parked", lost=Lost((lost[0],), "closed its connection"))
 
     def _cut_pairs(self, group: list[FakeHost]) -> list[tuple[int, int]]:
         """The pairs of ranks whose connection is cut."""
@@ -268,7 +270,7 @@ class World:
                 continue
             other = next((other for pair in pairs if rank in pair for other in pair if other != rank), None)
             lost, is_cut = (pairs[0][0], False) if other is None else (other, True)
-            host.say(state="parked", generation=plan.generation, lost=Lost((lost,), "did not answer", is_cut))
+            host.update_report(state="parked", generation=plan.generation, lost=Lost((lost,), "did not answer", is_cut))
 
     def _agree(self, plan: Plan, group: list[FakeHost]) -> None:
         """Leave the previous generation, and let lagging members copy the most advanced state."""
@@ -281,17 +283,17 @@ class World:
         for host in group:
             if host.rank.applied < step:
                 host.unsaved = [*ahead.unsaved]
-            host.say(
+            host.update_report(
                 state="training", generation=plan.generation, lived=plan.generation, step=step, applied=step,
                 entered=step, lost=None, steps_total=host.order.work.steps, samples=ahead.rank.samples,
             )  # fmt: skip
         for name, other in self.hosts.items():
             if name.job == plan.job and name.number in plan.leaving and other.is_well:
-                other.say(state="stopped", generation=plan.generation)
+                other.update_report(state="stopped", generation=plan.generation)
         if plan.is_closing:
             self._save(plan, group)
             for host in group:
-                host.say(state="stopped")
+                host.update_report(state="stopped")
 
     def _restore(self, plan: Plan, group: list[FakeHost]) -> None:
         assert plan.restore is not None, "its plan names a checkpoint"
@@ -299,7 +301,7 @@ class World:
         found = [entry for entry in entries if isinstance(entry, Checkpoint)]
         step, number = (found[-1].step, found[-1].number) if found else (0, 0)
         for host in group:
-            host.say(
+            host.update_report(
                 state="training", generation=plan.generation, lived=plan.generation, step=step, applied=step,
                 entered=step, steps_total=host.order.work.steps, restored=Restored(number, step, ()),
             )  # fmt: skip
@@ -311,7 +313,9 @@ class World:
             if step >= total:
                 break
             if self.bugs.get(plan.job) == step:
-                group[-1].say(state="failed", failure=Failure("step", "ValueError: a bug", "Traceback: a bug", step))
+                group[-1].update_report(
+                    state="failed", failure=Failure("step", "ValueError: a bug", "Traceback: a bug", step)
+                )
                 return
             self._commit(plan, group, step + 1)
         if group[0].rank.step >= total:
@@ -326,8 +330,8 @@ class World:
             if is_reporter(rank, len(group)):
                 host.outbox.add((point,))
             shard = self.random.choice((1.0, 2.0, 4.0))
-            host.say(step=step, applied=step, samples=step * 32, step_seconds=8.0, shard_seconds=shard, load=0.5,
-                     profiled=profiled)  # fmt: skip
+            host.update_report(step=step, applied=step, samples=step * 32, step_seconds=8.0, shard_seconds=shard,
+                               load=0.5, profiled=profiled)  # fmt: skip
         is_asked = any(host.wanted_save > host.rank.saved_step for host in group)
         if step % max(1, group[0].order.work.checkpoint.every_steps) == 0 or is_asked:
             self._save(plan, group)
@@ -342,7 +346,7 @@ class World:
         if number is not None:
             group[0].outbox.add((Record("checkpoint", plan.generation, step, "", float(number)),))
             for host in group:
-                host.say(saved_step=step)
+                host.update_report(saved_step=step)
 
     def _end(self, plan: Plan, group: list[FakeHost]) -> None:
         self._save(plan, group)
@@ -352,7 +356,7 @@ class World:
         # A rank may die between writing the end record and sending its final report.
         for host in group:
             if self.random.random() < 0.8:
-                host.say(state="finished", result=Result(step, step * 32, {}, f"w{step}", "l", 0))
+                host.update_report(state="finished", result=Result(step, step * 32, {}, f"w{step}", "l", 0))
                 host.exit = Exit(0, None, False, "")
             else:
                 host.exit = KILLED
@@ -365,20 +369,20 @@ class FakeCluster:
     def __init__(self, world: World) -> None:
         self._world = world
         self._known: dict[HostName, HostSeen] = {}
-        self._told: dict[HostName, int] = {}
+        self._last_seen: dict[HostName, int] = {}
         for name in self.names():
             self._known[name] = Starting()
 
     def capacity(self) -> Capacity:
         """See Cluster.capacity."""
         if self._world.is_away:
-            raise ClusterAway("the fake is away")
+            raise ClusterUnavailable("the fake is away")
         return Capacity(tuple(self._world.nodes.values()))
 
     def observe(self, job: str) -> Mapping[int, HostSeen]:
         """See Cluster.observe."""
         names = self._world.of.get(job, set())
-        self._look(names)
+        self._observe_hosts(names)
         return {name.number: self._known[name] for name in sorted(names) if name in self._known}
 
     def names(self) -> tuple[HostName, ...]:
@@ -386,7 +390,7 @@ class FakeCluster:
         self.capacity()
         return tuple(sorted(name for name, host in self._world.hosts.items() if not host.is_dead))
 
-    def launch(self, order: Order) -> None:
+    def launch(self, order: LaunchRequest) -> None:
         """See Cluster.launch."""
         name = order.name
         known = self._world.hosts.get(name)
@@ -408,8 +412,8 @@ class FakeCluster:
             self._world.pending.append((name, node))
             self._known.setdefault(name, Starting())
 
-    def tell(self, name: HostName, command: Command) -> None:
-        """See Cluster.tell."""
+    def send_command(self, name: HostName, command: Command) -> None:
+        """See Cluster.send_command."""
         host = self._world.hosts.get(name)
         if host is None or host.is_dead:
             return
@@ -468,21 +472,25 @@ class FakeCluster:
     def wait(self, limit: timedelta) -> frozenset[str]:
         """See Cluster.wait; the world does not move meanwhile."""
         # Visit only hosts with updates. There may be thousands, and idle hosts cost nothing in Ray either.
-        moved = [name for name, host in self._world.hosts.items() if host.is_dead or self._told.get(name) != host.seq]
-        self._look(moved)
-        news = set()
+        moved = [
+            name for name, host in self._world.hosts.items() if host.is_dead or self._last_seen.get(name) != host.seq
+        ]
+        self._observe_hosts(moved)
+        updated = set()
         unknown = [name for name in self._known if name not in self._world.hosts]
         for name in [name for name in (*moved, *unknown) if name in self._known]:
-            sight = self._known[name]
-            mark = sight.report.seq if isinstance(sight, Reporting) else -1 if isinstance(sight, Dead) else 0
-            if self._told.get(name) != mark:
-                self._told[name] = mark
-                news.add(name.job)
-        return frozenset(news)
+            observed = self._known[name]
+            mark = observed.report.seq if isinstance(observed, Reporting) else -1 if isinstance(observed, Dead) else 0
+            if self._last_seen.get(name) != mark:
+                self._last_seen[name] = mark
+                updated.add(name.job)
+        return frozenset(updated)
 
     def forget(self, job: str) -> None:
         """See Cluster.forget."""
-        self._known = {name: sight for name, sight in self._known.items() if name.job != job or not _is_dead(sight)}
+        self._known = {
+            name: observed for name, observed in self._known.items() if name.job != job or not _is_dead(observed)
+        }
 
     def close(self) -> None:
         """See Cluster.close."""
@@ -491,7 +499,7 @@ class FakeCluster:
         is_there = self._world.alive(node)
         self._known[name] = Dead("ended" if is_there else Reason.of("node_gone"), not is_there, is_there)
 
-    def _look(self, names: Iterable[HostName]) -> None:
+    def _observe_hosts(self, names: Iterable[HostName]) -> None:
         for name in names:
             host = self._world.hosts.get(name)
             if host is None:
@@ -510,5 +518,5 @@ def _probe(layout: Layout, seat: int) -> dict[str, str]:
     return {f"result of seat {seat}" if layout.ranks > 1 else "result": "same"}
 
 
-def _is_dead(sight: HostSeen | None) -> bool:
-    return isinstance(sight, Dead)
+def _is_dead(observed: HostSeen | None) -> bool:
+    return isinstance(observed, Dead)

@@ -25,15 +25,15 @@ def main() -> None:
     """Run `member HOST RANK [stay|time]`. With `stay`, communicate once more on request."""
     memory, rank = SharedMemory(), int(sys.argv[2])
     listener = listen(sys.argv[1], memory)
-    _say(listener.address)
+    _write_line(listener.address)
     plan = msgspec.json.decode(sys.stdin.readline(), type=Plan)
     if "time" in sys.argv:
-        _say(msgspec.json.encode(time_link(plan, rank, listener)).decode())
+        _write_line(msgspec.json.encode(time_link(plan, rank, listener)).decode())
         return
     try:
         group = form_group(plan, rank, listener, timedelta(seconds=30))
     except PeerLost as error:
-        _say(f"lost {error.rank} {'cut' if error.is_cut else 'closed'}")
+        _write_line(f"lost {error.rank} {'cut' if error.is_cut else 'closed'}")
         return
     ranges = tuple((member.begin, member.end) for member in plan.members)
     tree, result = TreeReduce(group, LAYOUT, ranges, memory.floats(LAYOUT.size)), LAYOUT.empty()
@@ -43,17 +43,17 @@ def main() -> None:
         tree.finish(tree.collect(header, SHARDS, sums_of(SHARDS, *ranges[rank])), result)
     tree.gather_headers(header)
     if "stay" in sys.argv:
-        _say("waits")
+        _write_line("waits")
         sys.stdin.readline()
         try:
             tree.gather_headers(header)
         except PeerLost as error:
-            _say(f"lost {error.rank} {'cut' if error.is_cut else 'closed'}")
-    _say(f"{hashlib.sha256(result.tobytes()).hexdigest()} {len(group.near)}")
+            _write_line(f"lost {error.rank} {'cut' if error.is_cut else 'closed'}")
+    _write_line(f"{hashlib.sha256(result.tobytes()).hexdigest()} {len(group.near)}")
     group.close()
 
 
-def _say(text: str) -> None:
+def _write_line(text: str) -> None:
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 

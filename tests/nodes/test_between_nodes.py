@@ -44,17 +44,17 @@ class Node:
     """A rank in its own network and PID namespaces."""
 
     def __init__(self, name: str, host: str, rank: int, *more: str) -> None:
-        words = ["ip", "netns", "exec", name, "unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
-        command = [*words, sys.executable, "-m", "tests.nodes.member", host, str(rank), *more]
+        argv = ["ip", "netns", "exec", name, "unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
+        command = [*argv, sys.executable, "-m", "tests.nodes.member", host, str(rank), *more]
         pipe = subprocess.PIPE
         self.process = subprocess.Popen(command, cwd=ROOT, stdin=pipe, stdout=pipe, text=True)
-        self.address = self.hear()
+        self.address = self.read_line()
 
-    def hear(self) -> str:
+    def read_line(self) -> str:
         assert self.process.stdout is not None
         return self.process.stdout.readline().strip()
 
-    def tell(self, plan: Plan) -> None:
+    def send_plan(self, plan: Plan) -> None:
         assert self.process.stdin is not None
         self.process.stdin.write(msgspec.json.encode(plan).decode() + "\n")
         self.process.stdin.flush()
@@ -82,9 +82,9 @@ def members(names: tuple[str, str], *more: str) -> Iterator[tuple[list[Node], Pl
 def test_inter_node_all_reduce_is_bitwise_equal_to_intra_node() -> None:
     with two_nodes() as names, members(names) as (nodes, plan):
         for node in nodes:
-            node.tell(plan)
+            node.send_plan(plan)
         digest = hashlib.sha256(reduce_with(2, SHARDS)).hexdigest()
-        assert [node.hear() for node in nodes] == [f"{digest} 0"] * 2, "and nobody read the other's memory"
+        assert [node.read_line() for node in nodes] == [f"{digest} 0"] * 2, "and nobody read the other's memory"
 
 
 @pytest.mark.parametrize("megabits", [100, 400])
@@ -93,8 +93,8 @@ def test_measured_bandwidth_matches_the_link_rate(megabits: int) -> None:
         for name in names:
             slow_down(name, "cable", megabits)
         for node in nodes:
-            node.tell(plan)
-        for found in [msgspec.json.decode(node.hear(), type=Link) for node in nodes]:
+            node.send_plan(plan)
+        for found in [msgspec.json.decode(node.read_line(), type=Link) for node in nodes]:
             assert found.speed == pytest.approx(megabits * 1e6 / 8, rel=0.15)
             assert 0 < found.turn < 0.005
 
@@ -102,8 +102,8 @@ def test_measured_bandwidth_matches_the_link_rate(megabits: int) -> None:
 def test_link_failure_is_distinguished_from_a_closed_connection() -> None:
     with two_nodes() as names, members(names) as (nodes, plan):
         ip("-n", names[1], "link", "set", "cable", "down")
-        nodes[1].tell(plan)
-        assert nodes[1].hear() == "lost 0 cut"
+        nodes[1].send_plan(plan)
+        assert nodes[1].read_line() == "lost 0 cut"
 
 
 def go_on(node: Node) -> None:
@@ -115,11 +115,11 @@ def go_on(node: Node) -> None:
 def test_network_partition_is_distinguished_from_a_slow_rank() -> None:
     with two_nodes() as names, members(names, "stay") as (nodes, plan):
         for node in nodes:
-            node.tell(plan)
-        assert [node.hear() for node in nodes] == ["waits"] * 2
+            node.send_plan(plan)
+        assert [node.read_line() for node in nodes] == ["waits"] * 2
         go_on(nodes[0])
         time.sleep(8)  # the peer sends nothing, but its kernel still responds
         ip("-n", names[1], "link", "set", "cable", "down")
         began = time.monotonic()
-        assert nodes[0].hear() == "lost 1 cut"
+        assert nodes[0].read_line() == "lost 1 cut"
         assert time.monotonic() - began > 4

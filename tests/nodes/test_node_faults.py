@@ -50,7 +50,7 @@ def back(muster: Muster, job: str, steps: int = 3) -> float:
     return time.monotonic() - began
 
 
-def told(muster: Muster, job: str) -> str:
+def get_events(muster: Muster, job: str) -> str:
     return "\n".join(event["text"] for event in muster.client.rows(job, "events"))
 
 
@@ -100,8 +100,8 @@ def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path) -> 
     eventually(lambda: len(lived(muster, job)) > 1, 20)
     back(muster, job)
     cluster.cut(one, other, are_apart=False)
-    said = told(muster, job)
-    assert "cannot connect" in said or has_code(said, "heard_unanswered"), (
+    message = get_events(muster, job)
+    assert "cannot connect" in message or has_code(message, "heard_unanswered"), (
         "one of the two says so, or the third misses it"
     )
     wait_ranks(muster, job, RANKS)
@@ -118,12 +118,12 @@ def test_node_faults_preserve_the_weights(cluster: Machines, tmp_path: Path) -> 
     muster.client.wish_node(cluster.addresses[drained], "drain", "new disks", 60)
     eventually(lambda: drained not in places(cluster, muster, job), 30)
     wait_ranks(muster, job, RANKS)
-    assert has_code(told(muster, job), "because", what=pattern("node_drains"), why="new disks")
+    assert has_code(get_events(muster, job), "because", what=pattern("node_drains"), why="new disks")
     muster.client.wish_node(cluster.addresses[drained], "uncordon")
 
     gone = places(cluster, muster, job)[0]
     cluster.down(gone)
-    assert has_code(told(muster, job), "node_told")
+    assert has_code(get_events(muster, job), "node_told")
     cluster.up(gone)
     wait_ranks(muster, job, RANKS)
 
@@ -198,8 +198,8 @@ def test_cost_profile_includes_the_inter_node_link(cluster: Machines, slow: floa
         found = eventually(lambda job=job: way_of(cluster, job), 120)
         assert found.speed == pytest.approx(slow, rel=0.3)
     decisions = ("keeps_layout", "no_better_layout", "chose_layout")
-    eventually(lambda: any(has_code(told(muster, trains), code) for code in decisions), 60)
-    assert has_code(told(muster, trains), "measures_cells")
+    eventually(lambda: any(has_code(get_events(muster, trains), code) for code in decisions), 60)
+    assert has_code(get_events(muster, trains), "measures_cells")
     muster.client.cancel(trains)
 
 
@@ -219,7 +219,7 @@ def test_head_loss_is_reported_and_the_job_resumes_from_a_checkpoint(cluster: Ma
     eventually(lambda: len(lived(muster, job)) > 1, 180)
     restarted = lived(muster, job)[1]
     assert restarted["from_step"] >= before - 20
-    assert "the Ray cluster" in told(muster, job)
+    assert "the Ray cluster" in get_events(muster, job)
     (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]

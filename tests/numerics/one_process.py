@@ -99,7 +99,7 @@ def main() -> None:
 
 
 def replace_case(work: Work, case: str) -> Work:
-    """Return the same work with another case, in 16 bits if its name says so."""
+    """Return the same work with another case, in fp16 if the case name requests it."""
     import msgspec
 
     precision = Precision("fp16" if case.endswith(HALF) else "fp32")

@@ -16,9 +16,9 @@ from workers.messages.reason import Reason
 pytestmark = [pytest.mark.mindspore]
 
 
-def plan(folder: Path, *words: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
+def plan(folder: Path, *argv: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
     """Run `muster plan`."""
-    command = [sys.executable, "-P", "-m", "api.cli", "plan", str(folder), *words]
+    command = [sys.executable, "-P", "-m", "api.cli", "plan", str(folder), *argv]
     env = os.environ | {"PYTHONPATH": str(ROOT)}
     return subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, check=False, timeout=300)
 

@@ -15,8 +15,8 @@ from workers.compute.checks.operator_cases import Case
 pytestmark = pytest.mark.mindspore
 
 
-def asked(device: str, *words: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "api.cli", "doctor", "--device", device, *words]
+def asked(device: str, *argv: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "api.cli", "doctor", "--device", device, *argv]
     return subprocess.run(command, capture_output=True, text=True, cwd=ROOT, env=os.environ | {"COLUMNS": "250"})
 
 
@@ -51,7 +51,7 @@ def test_unusable_python_is_reported() -> None:
 def test_missing_device_is_reported_with_a_remedy() -> None:
     ended = asked("npu")
     assert ended.returncode == 1
-    said = " ".join(ended.stdout.split())
-    assert has_code(said, "refused_no_npu")
-    assert "cannot load the Ascend backend: Load dynamic library: libmindspore_ascend.so" in said
+    message = " ".join(ended.stdout.split())
+    assert has_code(message, "refused_no_npu")
+    assert "cannot load the Ascend backend: Load dynamic library: libmindspore_ascend.so" in message
     assert "must be cpu or npu" in asked("gpu").stderr

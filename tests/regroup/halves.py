@@ -49,12 +49,12 @@ class Note(NamedTuple):
 
 
 class World(NamedTuple):
-    """The global state. `plans` has each generation's members and leavers, `told` the (generation, host) in flight."""
+    """The global state. `plans`: members and leavers by generation. `in_flight`: undelivered (generation, host)."""
 
     ranks: tuple[Rank, ...]
     seats: tuple[int, ...]
     plans: tuple[Membership, ...]
-    told: frozenset[tuple[int, int]]
+    in_flight: frozenset[tuple[int, int]]
     notes: frozenset[Note]
     committed: int = 0
     lived: int = 1
@@ -69,8 +69,8 @@ def begin(deaths: int, joins: int, steps: int) -> World:
     """Return the initial state: four ranks, each with its half of the state and the first plan."""
     hosts = tuple(range(NEWCOMER))
     ranks = (*(Rank(applied=0) for _ in hosts), Rank())
-    told = frozenset((1, host) for host in hosts)
-    return World(ranks, (*SEATS, -1), ((hosts, ()),), told, frozenset(), deaths=deaths, joins=joins, steps=steps)
+    in_flight = frozenset((1, host) for host in hosts)
+    return World(ranks, (*SEATS, -1), ((hosts, ()),), in_flight, frozenset(), deaths=deaths, joins=joins, steps=steps)
 
 
 def send(world: World, host: int) -> World:

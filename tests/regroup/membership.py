@@ -1,6 +1,6 @@
 """Plan delivery and peer loss, shared by the regroup models.
 
-It needs a world with `ranks`, `plans`, `told` and `notes`, and is independent of the exchange protocol.
+It needs a world with `ranks`, `plans`, `in_flight` and `notes`, and is independent of the exchange protocol.
 """
 
 from functools import cache
@@ -44,10 +44,10 @@ def put(world: World, host: int, **changes: object) -> World:
     return world._replace(ranks=tuple(ranks))
 
 
-def hear(world: World, generation: int, host: int) -> World:
+def receive_plan(world: World, generation: int, host: int) -> World:
     """Deliver a plan, and abort the current exchange if the plan requires it."""
     rank = world.ranks[host]
-    after = world._replace(told=world.told - {(generation, host)})
+    after = world._replace(in_flight=world.in_flight - {(generation, host)})
     if generation <= rank.plan:
         return after
     after = put(after, host, plan=generation)
@@ -86,7 +86,7 @@ def with_plan(world: World, hosts: tuple[int, ...], leaving: tuple[int, ...] = (
     """Commit a plan and send it to all affected hosts."""
     number = len(world.plans) + 1
     to = frozenset((number, host) for host in (*hosts, *leaving))
-    return world._replace(plans=(*world.plans, (hosts, leaving)), told=world.told | to)
+    return world._replace(plans=(*world.plans, (hosts, leaving)), in_flight=world.in_flight | to)
 
 
 def tidy(world: World) -> World:
@@ -96,8 +96,8 @@ def tidy(world: World) -> World:
         if any(host != note.sender and takes(world, host, note) for host in world.plans[note.generation - 1][0])
         or (world.ranks[note.sender].generation, world.ranks[note.sender].number) == (note.generation, note.number)
     )  # fmt: skip
-    told = frozenset(
-        (generation, host) for generation, host in world.told
+    in_flight = frozenset(
+        (generation, host) for generation, host in world.in_flight
         if generation > world.ranks[host].plan and world.ranks[host].stage not in ("dead", "done", "gone")
     )  # fmt: skip
-    return world._replace(notes=kept, told=told)
+    return world._replace(notes=kept, in_flight=in_flight)

@@ -14,10 +14,10 @@ from tests.regroup.membership import (
     ACTIVE,
     MAX_PLANS,
     Membership,
-    hear,
     is_closed,
     is_whole,
     put,
+    receive_plan,
     tidy,
     with_plan,
 )
@@ -59,11 +59,11 @@ class Rank(NamedTuple):
 
 
 class World(NamedTuple):
-    """The global state. `plans` has each generation's members and leavers, `told` the (generation, host) in flight."""
+    """The global state. `plans`: members and leavers by generation. `in_flight`: undelivered (generation, host)."""
 
     ranks: tuple[Rank, ...]
     plans: tuple[Membership, ...]
-    told: frozenset[tuple[int, int]]
+    in_flight: frozenset[tuple[int, int]]
     notes: frozenset[Note]
     committed: int = 0
     by: int = 0
@@ -89,8 +89,8 @@ def begin(deaths: int, changes: int, steps: int, cuts: int) -> World:
 
 def following(world: World) -> Iterator[tuple[str, World]]:
     """Generate each successor state with its event. Environment events start with '!'."""
-    for generation, host in world.told:
-        yield f"host {host} is told {generation}", hear(world, generation, host)
+    for generation, host in world.in_flight:
+        yield f"host {host} receives plan {generation}", receive_plan(world, generation, host)
     for host, rank in enumerate(world.ranks):
         if rank.stage in ACTIVE:
             yield from advance(world, host)
@@ -257,7 +257,8 @@ def renamed(world: World, names: tuple[int, ...]) -> World:
         for hosts, leaving in world.plans
     )
     return world._replace(
-        ranks=tuple(ranks), plans=plans, told=frozenset((generation, names[host]) for generation, host in world.told),
+        ranks=tuple(ranks), plans=plans,
+        in_flight=frozenset((generation, names[host]) for generation, host in world.in_flight),
         notes=frozenset(note._replace(sender=names[note.sender]) for note in world.notes),
         cut=tuple(sorted(names[host] for host in world.cut)),
     )  # fmt: skip
@@ -267,10 +268,10 @@ def canonical(world: World) -> World:
     """Return a canonical state under renaming of initially identical hosts (symmetry reduction)."""
     marks = []
     for host in range(RANKS):
-        told = sorted(generation for generation, other in world.told if other == host)
+        in_flight = sorted(generation for generation, other in world.in_flight if other == host)
         notes = sorted(note._replace(sender=0) for note in world.notes if note.sender == host)
         marks.append(
-            (world.ranks[host], host in world.cut, told, notes,
+            (world.ranks[host], host in world.cut, in_flight, notes,
              [(host in hosts, host in leaving) for hosts, leaving in world.plans])
         )  # fmt: skip
     order = sorted(range(RANKS), key=marks.__getitem__)

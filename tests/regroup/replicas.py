@@ -10,14 +10,14 @@ from itertools import permutations
 
 from service.control.state.replicas import Bounds, select_replicas
 from tests.regroup.halves import NEWCOMER, World, advance, begin, send
-from tests.regroup.membership import ACTIVE, MAX_PLANS, hear, put, tidy, with_plan
+from tests.regroup.membership import ACTIVE, MAX_PLANS, put, receive_plan, tidy, with_plan
 from tests.regroup.search import Wrong, run, search
 
 
 def following(world: World) -> Iterator[tuple[str, World]]:
     """Generate each successor state with its event."""
-    for generation, host in world.told:
-        yield f"host {host} is told {generation}", hear(world, generation, host)
+    for generation, host in world.in_flight:
+        yield f"host {host} receives plan {generation}", receive_plan(world, generation, host)
     for host, rank in enumerate(world.ranks):
         if rank.stage in ACTIVE:
             yield from advance(world, host)
@@ -80,7 +80,7 @@ def renamed(world: World, names: tuple[int, ...]) -> World:
         ranks=tuple(rank._replace(sources=tuple(sorted(names[host] for host in rank.sources))) for rank in ranks),
         seats=tuple(world.seats[host] for host in hosts),
         plans=tuple((tuple(sorted(names[host] for host in hosts)), ()) for hosts, _ in world.plans),
-        told=frozenset((generation, names[host]) for generation, host in world.told),
+        in_flight=frozenset((generation, names[host]) for generation, host in world.in_flight),
         notes=frozenset(note._replace(sender=names[note.sender]) for note in world.notes),
     )
 
@@ -90,7 +90,7 @@ def canonical(world: World) -> World:
     marks = {
         host: (world.ranks[host]._replace(sources=()), len(world.ranks[host].sources),
                [host in members for members, _ in world.plans],
-               sorted(number for number, other in world.told if other == host),
+               sorted(number for number, other in world.in_flight if other == host),
                sorted(note._replace(sender=0) for note in world.notes if note.sender == host))
         for host in range(NEWCOMER)
     }  # fmt: skip

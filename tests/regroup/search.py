@@ -64,11 +64,11 @@ def check_ends(before: Steps[World], edges: Mapping[World, list[World]], is_over
 
 def way(before: Steps[World], world: World) -> list[str]:
     """Return the events from the initial state to the given one."""
-    told: list[str] = []
+    in_flight: list[str] = []
     while (step := before[world]) is not None:
         world, what = step
-        told.append(what)
-    return told[::-1]
+        in_flight.append(what)
+    return in_flight[::-1]
 
 
 def run(question: str | None, explore: Callable[..., int], **most: int) -> int:

@@ -10,11 +10,11 @@ import threading
 from workers.script import agreement, rank
 
 
-def live(channel):
+def run_and_exit(channel):
     if "PLAIN_SHAPE" not in os.environ:
-        agreement.ASK_EVERY_SECONDS = 0  # a pause takes effect at the chosen step
-        rank.live(channel)
-    # Importing Muster's modules patches nothing in MindSpore; only rank.live does.
+        agreement.POLL_INTERVAL_SECONDS = 0  # a pause takes effect at the chosen step
+        rank.run_and_exit(channel)
+    # Importing Muster's modules patches nothing in MindSpore; only rank.run_and_exit does.
     sys.argv = ["train.py", os.environ["PLAIN_SHAPE"]]
     namespace = runpy.run_path("train.py", run_name="__main__")
     vars(threading)["_shutdown"]()

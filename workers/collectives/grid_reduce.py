@@ -79,15 +79,15 @@ class GridReduce:
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""
         count, rank = self._group.size, self._group.rank
-        heard = [Raw(encode(header))]
+        gathered = [Raw(encode(header))]
         """Headers in reverse ring order, starting with this rank's."""
         for turn in distances(count):
             to, of = ([(rank + way * far) % count for far in turn] for way in (1, -1))
-            received = self._exchange(encode(heard), dict.fromkeys(to, ()), dict.fromkeys(of, ()))
+            received = self._exchange(encode(gathered), dict.fromkeys(to, ()), dict.fromkeys(of, ()))
             for far, other in zip(turn, of, strict=True):
-                heard += decode(list[Raw], received[other].header)[: count - far]
+                gathered += decode(list[Raw], received[other].header)[: count - far]
         # Decode in batches: hundreds of headers may exceed the message size limit.
-        parts = (heard[begin : begin + HEADERS_PER_DECODE] for begin in range(0, count, HEADERS_PER_DECODE))
+        parts = (gathered[begin : begin + HEADERS_PER_DECODE] for begin in range(0, count, HEADERS_PER_DECODE))
         headers = [header for part in parts for header in decode(list[Header], encode(part))]
         return tuple(headers[(rank - other) % count] for other in range(count))
 

@@ -19,7 +19,7 @@ NONCE_BYTES = 16
 DIGEST_BYTES = 32
 HELLO = struct.Struct("!4sIII")
 MAGIC = b"MSTR"
-YES = b"\1"
+ACK = b"\1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +114,7 @@ def run_client_handshake(plan: Plan, me: int, peer: int, place: bytes) -> Handsh
     if not hmac.compare_digest(proof, _sign(plan, peer, me, nonce + theirs)):
         raise WireError("authentication failed: the peer has the wrong secret")
     yield place + _sign(plan, me, peer, answer[:NONCE_BYTES] + place)
-    if (yield len(YES)) != YES:
+    if (yield len(ACK)) != ACK:
         raise WireError("the peer refused the handshake")
     return AuthenticatedPeer(peer, theirs)
 
@@ -122,31 +122,31 @@ def run_client_handshake(plan: Plan, me: int, peer: int, place: bytes) -> Handsh
 def run_server_handshake(plan: Plan, me: int, place: bytes) -> HandshakeSteps:
     """Run the server side of the handshake. Raise WireError if the client is not a member of the plan."""
     hello = yield HELLO.size + NONCE_BYTES
-    magic, generation, peer, hearer = HELLO.unpack(hello[: HELLO.size])
-    if magic != MAGIC or generation != plan.generation or hearer != me:
-        raise WireError(f"unexpected handshake of generation {generation} for rank {hearer}")
+    magic, generation, peer, receiver = HELLO.unpack(hello[: HELLO.size])
+    if magic != MAGIC or generation != plan.generation or receiver != me:
+        raise WireError(f"unexpected handshake of generation {generation} for rank {receiver}")
     nonce = secrets.token_bytes(NONCE_BYTES)
     yield nonce + place + _sign(plan, me, peer, hello[HELLO.size :] + place)
     answer = yield LOCATOR.size + DIGEST_BYTES
     theirs, proof = answer[: LOCATOR.size], answer[LOCATOR.size :]
     if not hmac.compare_digest(proof, _sign(plan, peer, me, nonce + theirs)):
         raise WireError("authentication failed: the caller has the wrong secret")
-    yield YES
+    yield ACK
     return AuthenticatedPeer(int(peer), theirs)
 
 
-def _sign(plan: Plan, speaker: int, hearer: int, said: bytes) -> bytes:
+def _sign(plan: Plan, sender: int, receiver: int, payload: bytes) -> bytes:
     """Return the sender's HMAC over the receiver's nonce and the sender's shared-memory locator."""
-    text = f"{plan.job}|{plan.generation}|{speaker}|{hearer}|".encode() + said
+    text = f"{plan.job}|{plan.generation}|{sender}|{receiver}|".encode() + payload
     return hmac.digest(bytes.fromhex(plan.secret), text, "sha256")
 
 
 class Handshake:
     """A handshake in progress on a non-blocking socket."""
 
-    def __init__(self, sock: socket.socket, talk: HandshakeSteps) -> None:
+    def __init__(self, sock: socket.socket, steps: HandshakeSteps) -> None:
         self.socket = sock
-        self._talk = talk
+        self._steps = steps
         self._out = bytearray()
         self._got = bytearray()
         self._want = 0
@@ -179,10 +179,10 @@ class Handshake:
         """Resume the handshake generator until it needs input."""
         self._got.clear()
         try:
-            asked = next(self._talk) if data is None else self._talk.send(data)
+            asked = next(self._steps) if data is None else self._steps.send(data)
             while isinstance(asked, bytes):
                 self._out += asked
-                asked = self._talk.send(b"")
+                asked = self._steps.send(b"")
             self._want = asked
         except StopIteration as done:
             self._peer = done.value

@@ -62,8 +62,8 @@ def form_group(
         raise
     finally:
         rendezvous.selector.close()
-        for stranger in (*rendezvous.handshakes, *rendezvous.probes):
-            stranger.close()
+        for unverified in (*rendezvous.handshakes, *rendezvous.probes):
+            unverified.close()
     near = {peer: memory for peer, place in rendezvous.places.items() if (memory := map_peer_memory(place)) is not None}
     return HostGroup(plan, rank, Connections(rendezvous.links, near, listener.memory), rendezvous.abort_signal)
 
@@ -155,7 +155,7 @@ class _Rendezvous:
             self.selector.modify(sock, selectors.EVENT_READ)
             return
         del self.probes[sock]
-        self._forget(sock)
+        self._drop_socket(sock)
         if peer not in self.links:
             self._try_later(peer, code)
 
@@ -208,7 +208,7 @@ class _Rendezvous:
         before = self.links.get(peer)
         if before is not None:
             # The authenticated peer has abandoned its earlier connection.
-            self._forget(before)
+            self._drop_socket(before)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         keep_alive(sock)
         for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
@@ -231,13 +231,13 @@ class _Rendezvous:
 
     def _failed(self, sock: socket.socket, error: OSError | WireError) -> None:
         del self.handshakes[sock]
-        self._forget(sock)
+        self._drop_socket(sock)
         peer = self.dialled.pop(sock, None)
         if peer is None:
             return  # the client is not a member of this generation
         self._try_later(peer, getattr(error, "errno", None))
 
-    def _forget(self, sock: socket.socket) -> None:
+    def _drop_socket(self, sock: socket.socket) -> None:
         if sock in self.selector.get_map():
             self.selector.unregister(sock)
         sock.close()

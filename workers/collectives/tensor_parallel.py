@@ -52,7 +52,7 @@ class TensorParallelGroup:
         self._page: ActivityPage | None = None
         self._peers: Mapping[int, int] = {}
         """The global rank of each peer, by tensor-parallel rank."""
-        self._trouble: Exception | None = None
+        self._deferred_error: Exception | None = None
         self._lent = [zeros(0), zeros(0)]
         """Double-buffered shared memory: a slower peer may still be reading the previous exchange."""
         self._inbox: dict[int, Floats] = {}
@@ -85,7 +85,7 @@ class TensorParallelGroup:
 
     def enter(self, group: Group, ranks: Sequence[int], page: ActivityPage) -> None:
         """Attach to a generation in which `ranks` form this group."""
-        self._group, self._page, self._trouble = group, page, None
+        self._group, self._page, self._deferred_error = group, page, None
         self._peers = {place: rank for place, rank in enumerate(ranks) if place != self.place}
 
     @contextmanager
@@ -99,22 +99,22 @@ class TensorParallelGroup:
 
     def raise_deferred(self) -> None:
         """Raise the error deferred during graph execution, if any."""
-        if self._trouble is not None:
-            trouble, self._trouble = self._trouble, None
-            raise trouble
+        if self._deferred_error is not None:
+            deferred, self._deferred_error = self._deferred_error, None
+            raise deferred
 
     def add(self, number: int, parts: int, *sums: Array) -> Array:
         """Run all-reduce `number` over `parts` partitions, given this rank's partial sums. Never raises."""
         mine = dict(zip(self._subtrees(parts, self.place), sums, strict=True))
         if self._group is None or self._page is None:
             return _total([*mine.values()])
-        if self._trouble is None:
+        if self._deferred_error is None:
             began = time.perf_counter()
             try:
                 with self._page.within(Activity.SEND):  # lets hang detection blame the peer
                     return self._exchange(self._group, number, parts, mine)
             except Exception as error:  # noqa: BLE001 - see above
-                self._trouble = error
+                self._deferred_error = error
             finally:
                 self.seconds += time.perf_counter() - began
         return np.zeros_like(sums[0])

@@ -27,19 +27,19 @@ LATE = (MARK, "ASCEND_RT_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES", "MUSTER_ROAD"
 """Variables that may differ between the ranks of one fork server, because importing MindSpore does not read them."""
 
 
-def environment(outer: Mapping[str, str], chosen: Mapping[str, str], mark: str) -> dict[str, str]:
-    """Return a rank's environment out of its host's (`outer`), the spec's (`chosen`), Muster's own, and the mark."""
+def environment(outer: Mapping[str, str], spec_env: Mapping[str, str], mark: str) -> dict[str, str]:
+    """Merge the host's variables (`outer`), the spec's, Muster's own and the marker into a rank's environment."""
     kept = {name: outer[name] for name in ALLOWED if name in outer}
-    return kept | QUIET | dict(chosen) | FIXED | python_path(outer, chosen) | {MARK: mark}
+    return kept | QUIET | dict(spec_env) | FIXED | python_path(outer, spec_env) | {MARK: mark}
 
 
-def python_path(outer: Mapping[str, str], chosen: Mapping[str, str]) -> dict[str, str]:
+def python_path(outer: Mapping[str, str], spec_env: Mapping[str, str]) -> dict[str, str]:
     """Return the import path variables.
 
     The job's absolute entries apply at interpreter startup. Relative entries differ between hosts that share a fork
     server, so each rank adds them itself.
     """
-    requested = chosen.get("PYTHONPATH", "")
+    requested = spec_env.get("PYTHONPATH", "")
     absolute = [entry for entry in requested.split(":") if entry.startswith("/")]
     startup = ":".join([FIXED["PYTHONPATH"], *absolute, *_cann_paths(outer)])
     return {"PYTHONPATH": startup} | ({JOB_PYTHONPATH: requested} if requested else {})

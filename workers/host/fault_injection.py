@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 CUT_SECONDS = 15
 """Duration of a network partition. Longer than Ray's node failure timeout."""
-CUT = """
+PARTITION_SCRIPT = """
 undo() { for address; do ip route del blackhole "$address/32"; done; }
 trap 'undo "$@"' EXIT
 for address; do ip route add blackhole "$address/32" || exit 1; done
@@ -42,12 +42,12 @@ def _cut_off(others: Sequence[str]) -> str:
         return "a network partition needs the `ip` command; install iproute2"
     # The script must survive to restore the network. It has no marker, so it is not killed with the host, and it is
     # detached, so Ray does not kill it.
-    command = ["setsid", "--fork", "sh", "-c", CUT % CUT_SECONDS, "cut", *others]
+    command = ["setsid", "--fork", "sh", "-c", PARTITION_SCRIPT % CUT_SECONDS, "cut", *others]
     cut = subprocess.Popen(
         command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env={"PATH": os.environ["PATH"]}
     )
     try:
-        _, said = cut.communicate(timeout=0.5)
+        _, stderr = cut.communicate(timeout=0.5)
     except subprocess.TimeoutExpired:
         return ""
-    return f"cannot inject the network partition: {said.strip()[:200]}"
+    return f"cannot inject the network partition: {stderr.strip()[:200]}"

@@ -22,17 +22,17 @@ from pathlib import Path
 from workers.errors import ForkFailed
 from workers.host.environment import LATE
 from workers.messages.reason import Reason
-from workers.wire.forks import GROUP_FILE, PROGRAM, ROOM, SOCKET, Fork, Kind
+from workers.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET, Fork, Kind
 from workers.wire.protocol import encode
 
 LOCK, LOG = "lock", "log"
 """Files in a fork server's directory. Only the lock holder may start the server."""
-LONGEST_MARK = 200
+MAX_MARK_LENGTH = 200
 ATTEMPTS = 3
 """A request can race with the server's idle shutdown."""
 MAX_LOAD_SECONDS = 600.0
 """Response timeout, after which the server is killed. Its ranks keep running."""
-TAIL = 2000
+MAX_LOG_CHARACTERS = 2000
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,14 +71,14 @@ class Forked:
 
     def _outlive_server(self, limit: timedelta | None) -> int | None:
         until = None if limit is None else time.monotonic() + limit.total_seconds()
-        while _runs(self.pid):
+        while _is_running(self.pid):
             if until is not None and time.monotonic() >= until:
                 return None
             time.sleep(0.1)
         return 0
 
 
-def _runs(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
     """Return whether a process is alive and not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
@@ -86,15 +86,15 @@ def _runs(pid: int) -> bool:
         return False
 
 
-def fork(asked: Fork, files: Sequence[int], env: Mapping[str, str], servers: ForkServers) -> Forked:
+def fork(request: Fork, files: Sequence[int], env: Mapping[str, str], servers: ForkServers) -> Forked:
     """Request a process from the fork server, passing its channel and output as `files`. May raise ForkFailed."""
     early = {name: value for name, value in env.items() if name not in LATE}
-    place = _place(servers, early)
+    place = _get_server_folder(servers, early)
     for _ in range(ATTEMPTS):
         server = _connect(place) or _start(place, early, servers)
         server.settimeout(MAX_LOAD_SECONDS)
         try:
-            socket.send_fds(server, [encode(asked)], files)
+            socket.send_fds(server, [encode(request)], files)
             if pid := server.recv(16):
                 return Forked(int(pid), server)
         except TimeoutError:
@@ -103,18 +103,22 @@ def fork(asked: Fork, files: Sequence[int], env: Mapping[str, str], servers: For
             pass
         server.close()
     raise ForkFailed(
-        Reason.of("mindspore_load_failed", why=(place / LOG).read_text("utf-8", "replace")[-TAIL:].strip())
+        Reason.of(
+            "mindspore_load_failed", why=(place / LOG).read_text("utf-8", "replace")[-MAX_LOG_CHARACTERS:].strip()
+        )
     )
 
 
-def _place(servers: ForkServers, early: Mapping[str, str]) -> Path:
+def _get_server_folder(servers: ForkServers, early: Mapping[str, str]) -> Path:
     """Return the matching server's directory. The key includes the machine, since the file system may be shared."""
     machine = (socket.gethostname(), os.stat("/proc/self/ns/net").st_ino)
-    named = repr((machine, servers.kind, servers.python, _loaded(servers.python), sorted(early.items()))).encode()
+    named = repr(
+        (machine, servers.kind, servers.python, _list_code_mtimes(servers.python), sorted(early.items()))
+    ).encode()
     return servers.folder / f"forks-{hashlib.sha256(named).hexdigest()[:12]}"
 
 
-def _loaded(python: str) -> list[tuple[str, int]]:
+def _list_code_mtimes(python: str) -> list[tuple[str, int]]:
     """Return the modification times of the server's code, so that an upgrade selects a new server."""
     installed = Path(python).parents[1].glob("lib/python3*/site-packages/*.dist-info")  # a new one for each version
     files = [*Path(__file__).parents[1].rglob("*.py"), *installed]
@@ -141,7 +145,7 @@ def _start(place: Path, early: Mapping[str, str], servers: ForkServers) -> socke
     place.mkdir(parents=True, exist_ok=True)
     command = [servers.python, "-m", "workers.rank.fork_server", str(servers.linger.total_seconds()),
                servers.kind.entry, servers.kind.loads]  # fmt: skip
-    env = {**early, ROOM: "-" * LONGEST_MARK}
+    env = {**early, MARK_PADDING: "-" * MAX_MARK_LENGTH}
     with (place / LOCK).open("w") as lock, (place / LOG).open("w") as log:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if (other := _connect(place)) is not None:
@@ -150,6 +154,8 @@ def _start(place: Path, early: Mapping[str, str], servers: ForkServers) -> socke
         subprocess.run(command, cwd=place, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False)
         if (made := _connect(place)) is None:
             raise ForkFailed(
-                Reason.of("fork_server_failed", why=(place / LOG).read_text("utf-8", "replace")[-TAIL:].strip())
+                Reason.of(
+                    "fork_server_failed", why=(place / LOG).read_text("utf-8", "replace")[-MAX_LOG_CHARACTERS:].strip()
+                )
             )
         return made

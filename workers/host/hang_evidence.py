@@ -34,7 +34,7 @@ class HangWatcher:
         self._usual = 0.0
         self._stuck: Stuck | None = None
 
-    def look(self, report: RankReport) -> Stuck | None:
+    def sample(self, report: RankReport) -> Stuck | None:
         """Sample the rank and return the suspected hang, if any. The value is stable while the diagnosis is."""
         seen = sample_process(self._process.pid)
         if seen is None:

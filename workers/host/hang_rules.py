@@ -10,7 +10,7 @@ from workers.wire.reports import Stuck
 
 STOPPED_SECONDS = 1.0
 """Minimum time in the stopped state, since a shell may suspend a process briefly."""
-MAX_LOOK_GAP_SECONDS = 3.0
+MAX_SAMPLE_GAP_SECONDS = 3.0
 """A longer gap between samples resets the history, because the whole node may have stalled."""
 CERTAIN_FROM = 60.0
 """Multiple of the timeout after which a hang is certain, even if most ranks stall or the rank has no peers."""
@@ -59,18 +59,18 @@ class SampleHistory:
     """The time at which a signal stopped the process, or None if it is running."""
 
 
-def add_sample(before: SampleHistory | None, look: ProcessSample) -> SampleHistory:
+def add_sample(before: SampleHistory | None, sample: ProcessSample) -> SampleHistory:
     """Update the summary with a new sample."""
-    stopped = look.at if look.state == "T" else None
-    if before is None or look.at - before.last.at > MAX_LOOK_GAP_SECONDS:
-        return SampleHistory(look, look.at, look, stopped)
+    stopped = sample.at if sample.state == "T" else None
+    if before is None or sample.at - before.last.at > MAX_SAMPLE_GAP_SECONDS:
+        return SampleHistory(sample, sample.at, sample, stopped)
     if stopped is not None and before.stopped is not None:
         stopped = before.stopped
-    has_moved = (look.phase, look.step) != (before.last.phase, before.last.step)
+    has_moved = (sample.phase, sample.step) != (before.last.phase, before.last.step)
     # State R: it runs, or waits for a core. State D: it waits for a disk, which is not its fault.
-    is_alive = has_moved or look.state in "RD" or look.cpu - before.lived.cpu >= MIN_CPU_SECONDS
-    entered = look.at if has_moved or look.state == "D" else before.entered
-    return SampleHistory(look, entered, look if is_alive else before.lived, stopped)
+    is_alive = has_moved or sample.state in "RD" or sample.cpu - before.lived.cpu >= MIN_CPU_SECONDS
+    entered = sample.at if has_moved or sample.state == "D" else before.entered
+    return SampleHistory(sample, entered, sample if is_alive else before.lived, stopped)
 
 
 def detect_hang(standing: SampleHistory, usual: float, patience: float) -> Stuck | None:

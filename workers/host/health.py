@@ -41,12 +41,12 @@ def examine(folder: Path, storage: Storage, nonce: str, peer: str) -> Health:
     except StorageError as error:  # the outage may affect all nodes
         away = Reason.from_error(error)
     read = time.perf_counter()
-    seconds = 0.0 if away else read - written  # the time of a failed read says nothing
+    seconds = 0.0 if away else read - written  # the duration of a failed read is meaningless
     return Health(compute, memory, written - began, seconds, wrong, away or _unreachable(peer))
 
 
 def _calculate() -> tuple[float, float, bool]:
-    """Return the CPU seconds of a matrix product and of a copy in memory, and whether both came out right."""
+    """Return the CPU seconds of a matmul and of a memory copy, and whether both results were correct."""
     left = (np.arange(MATRIX_ROWS * MATRIX_ROWS, dtype=np.int64) % 7).reshape(MATRIX_ROWS, MATRIX_ROWS)
     right = (np.arange(MATRIX_ROWS * MATRIX_ROWS, dtype=np.int64) % 11).reshape(MATRIX_ROWS, MATRIX_ROWS)
     weights = np.arange(MATRIX_ROWS, dtype=np.int64) % 13

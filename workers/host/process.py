@@ -94,10 +94,10 @@ class RankProcess:
         self.forked.server.close()
 
     def _out_of_memory(self, code: int) -> bool:
-        return code == -signal.SIGKILL and kills_for_memory() > self.kills
+        return code == -signal.SIGKILL and count_oom_kills() > self.kills
 
 
-def kills_for_memory() -> int:
+def count_oom_kills() -> int:
     """Return this cgroup's out-of-memory kill count."""
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _, controllers, path = line.split(":", 2)
@@ -124,7 +124,7 @@ def spawn(
     folder.mkdir(parents=True, exist_ok=True)
     mine, theirs = socket.socketpair()
     written = folder / "output.log"
-    kills = kills_for_memory()
+    kills = count_oom_kills()
     niceness = NEWCOMER_NICENESS if gives_way and can_restore_priority() else 0
     late = {name: env[name] for name in LATE if name in env}
     asked = Fork(f"{MARK}={mark}", str(folder.resolve()), late, niceness, os.getpid())

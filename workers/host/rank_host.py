@@ -78,7 +78,7 @@ class RankHost:
         """The rank that a standby replaced, until it exits."""
         self._is_ending = False
         self._surveying = CostProfiler(
-            self._work, lambda: self._here(self._work), lambda found: self._change(survey=found)
+            self._work, lambda: self._localize_work(self._work), lambda found: self._update_report(survey=found)
         )
         self._report = HostReport(
             self._work.host,
@@ -93,7 +93,7 @@ class RankHost:
             knows_grids=True,
             can_profile=True,
         )
-        threading.Thread(target=self._own, args=(earlier,), name="owner", daemon=True).start()
+        threading.Thread(target=self._start_first_rank, args=(earlier,), name="owner", daemon=True).start()
 
     def report(self, after: int, wait: float) -> bytes:
         """Long-poll for a report with a sequence number above `after`, for at most `wait` seconds.
@@ -110,28 +110,30 @@ class RankHost:
 
     def tell(self, command: bytes) -> bytes | None:
         """Forward a command to the rank. Return Refused if its term or generation is stale."""
-        told = decode_command(command)
+        request = decode_command(command)
         # The term check and the send must be atomic with respect to a newer controller's commands.
         with self._command_lock:
             seen = (self._report.term, self._report.generation)
-            if told.term < seen[0] or told.generation < seen[1]:
-                return encode(Refused(f"term {told.term}, generation {told.generation}: this host has seen {seen}"))
+            if request.term < seen[0] or request.generation < seen[1]:
+                return encode(
+                    Refused(f"term {request.term}, generation {request.generation}: this host has seen {seen}")
+                )
             if self._rank is None:
                 return encode(Refused("the rank process has not started"))
             try:
-                match told:
+                match request:
                     case Prepare():
-                        self._prepare(told)
-                        self._change(term=told.term)
+                        self._prepare(request)
+                        self._update_report(term=request.term)
                     case Measure():
-                        self._surveying.begin(told)
-                        self._change(term=told.term, is_news=False)
+                        self._surveying.begin(request)
+                        self._update_report(term=request.term, is_update=False)
                     case SaveCommand() | ProfileCommand():
                         send_frame(self._rank.process.channel, command)
-                        self._change(term=told.term, is_news=False)  # the command repeats until it is done
+                        self._update_report(term=request.term, is_update=False)  # the command repeats until it is done
                     case Plan():
-                        self._forward_plan(told, command)
-                        self._change(term=told.term, generation=told.generation)
+                        self._forward_plan(request, command)
+                        self._update_report(term=request.term, generation=request.generation)
             except OSError as error:
                 return encode(Refused(f"the rank process is gone: {error}"))
         return None
@@ -157,34 +159,34 @@ class RankHost:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(self._report.rank.pid, signal.SIGTERM)
 
-    def _change(self, *, is_news: bool = True, **changes: object) -> None:
+    def _update_report(self, *, is_update: bool = True, **changes: object) -> None:
         # Locked, since reports and commands change it in different threads.
         with self._changed:
-            self._report = msgspec.structs.replace(self._report, seq=self._report.seq + is_news, **changes)
-            if is_news:
+            self._report = msgspec.structs.replace(self._report, seq=self._report.seq + is_update, **changes)
+            if is_update:
                 self._changed.notify_all()
 
-    def _own(self, earlier: tuple[int, ...]) -> None:
+    def _start_first_rank(self, earlier: tuple[int, ...]) -> None:
         # Processes left by earlier hosts may still hold devices.
         sweep(*(mark_of(self._work.job, host) for host in earlier))
         try:
-            self._refuse_unfit()
-            self._change(listens=self._surveying.listen(), is_news=False)
+            self._check_node_health()
+            self._update_report(listens=self._surveying.listen(), is_update=False)
             if self._work.python.endswith(".txt"):
-                self._change(rank=RankReport(state="installing"))
+                self._update_report(rank=RankReport(state="installing"))
             self._rank = self._start(self._work, self._folder)
         except (OSError, WorkerError) as error:
-            self._change(rank=_not_started(error))
+            self._update_report(rank=_not_started(error))
             return
         self._rank.run()
 
-    def _refuse_unfit(self) -> None:
+    def _check_node_health(self) -> None:
         """Run the node health check. Raise UnfitNode if it fails."""
         self._folder.mkdir(parents=True, exist_ok=True)
         if self._work.npu == 1:  # a fractional NPU may have other users
             wait_free(os.environ.get(VISIBLE, ""))
         health = examine(self._folder, open_storage(self._work.storage), self._work.nonce, self._work.peer)
-        self._change(health=health)
+        self._update_report(health=health)
         if health.wrong or health.apart:
             raise UnfitNode(Reason.of("refused_node", why=health.wrong or health.apart))
 
@@ -200,10 +202,10 @@ class RankHost:
         if self._is_ending:
             process.kill()
         send_frame(process.channel, encode(here))
-        return SupervisedRank(process, work, self._outbox, self._hear, launched_at)
+        return SupervisedRank(process, work, self._outbox, self._on_rank_update, launched_at)
 
     def _spawn(self, work: Work, folder: Path) -> tuple[Work, RankProcess]:
-        here, outer, python = self._here(work)
+        here, outer, python = self._localize_work(work)
         servers = replace(self._servers, python=python)
         try:
             return here, spawn(self._mark, folder, outer, servers, gives_way=work.is_newcomer)
@@ -212,7 +214,7 @@ class RankHost:
                 check_imports(python, outer)
             raise
 
-    def _here(self, work: Work) -> tuple[Work, dict[str, str], str]:
+    def _localize_work(self, work: Work) -> tuple[Work, dict[str, str], str]:
         """Unpack the job's code on this node. Return the localized work, the environment and the interpreter."""
         storage = open_storage(work.storage)
         variables = environment(os.environ, work.environment, self._mark)
@@ -223,7 +225,7 @@ class RankHost:
             place = storage.place(files_folder(work.job))
             variables["OMP_NUM_THREADS"] = str(work.threads)
         code = unpack(storage, work.code, place)
-        install_uploads(work, code, self._scratch, lambda report: self._change(rank=report, is_news=False))
+        install_uploads(work, code, self._scratch, lambda report: self._update_report(rank=report, is_update=False))
         python = job_interpreter(work, code, self._scratch)
         return msgspec.structs.replace(work, code=str(code), hub=read_hub_access(os.environ)), variables, python
 
@@ -239,21 +241,21 @@ class RankHost:
             rank.generation = plan.generation
             send_frame(rank.process.channel, command)
 
-    def _prepare(self, told: Prepare) -> None:
+    def _prepare(self, request: Prepare) -> None:
         """Start, replace or stop the standby as requested. Idempotent."""
         known = self._report.standby
-        if (known and (known.layout, known.seat)) == (told.layout and (told.layout, told.seat)):
+        if (known and (known.layout, known.seat)) == (request.layout and (request.layout, request.seat)):
             return
         with self._changed:
             before, self._standby = self._standby, None
-            self._change(standby=None if told.layout is None else Standby(told.layout, told.seat))
+            self._update_report(standby=None if request.layout is None else Standby(request.layout, request.seat))
         if before is not None:
             before.dismiss()
         if self._work.execution != "graph":
             assert self._rank is not None, "a command is refused before it has started"
-            send_frame(self._rank.process.channel, encode(told))
-        elif told.layout is not None:
-            work = msgspec.structs.replace(self._work, layout=told.layout, seat=told.seat, is_newcomer=True)
+            send_frame(self._rank.process.channel, encode(request))
+        elif request.layout is not None:
+            work = msgspec.structs.replace(self._work, layout=request.layout, seat=request.seat, is_newcomer=True)
             threading.Thread(target=self._run_standby, args=(work,), name="standby", daemon=True).start()
 
     def _run_standby(self, work: Work) -> None:
@@ -261,7 +263,7 @@ class RankHost:
         try:
             rank = self._start(work, folder)
         except (OSError, WorkerError) as error:
-            self._change(standby=Standby(work.layout, work.seat, _not_started(error)))
+            self._update_report(standby=Standby(work.layout, work.seat, _not_started(error)))
             return
         with self._changed:
             wanted = self._report.standby
@@ -271,18 +273,18 @@ class RankHost:
             rank.dismiss()
         rank.run()
 
-    def _hear(self, rank: SupervisedRank, is_news: bool) -> None:
+    def _on_rank_update(self, rank: SupervisedRank, is_update: bool) -> None:
         """Publish a rank's status. Promote a standby once it has started training."""
         with self._changed:
             if rank is self._standby and rank.report.lived > 0:
                 self._former, self._rank, self._standby = self._rank, rank, None
-                self._change(standby=None)
+                self._update_report(standby=None)
             if rank is self._rank:
-                said = {"rank": rank.report, "exit": rank.exit, "stuck": rank.stuck, "usage": rank.usage}
-                self._change(is_news=is_news, standby=_update_standby(self._report.standby, rank), **said)
+                status = {"rank": rank.report, "exit": rank.exit, "stuck": rank.stuck, "usage": rank.usage}
+                self._update_report(is_update=is_update, standby=_update_standby(self._report.standby, rank), **status)
             elif rank is self._standby:
                 standby = Standby(rank.work.layout, rank.work.seat, rank.report, rank.exit)
-                self._change(is_news=is_news, standby=standby)
+                self._update_report(is_update=is_update, standby=standby)
             former = self._former
             # The replaced rank may still be writing its checkpoint shard. It parks when that is done.
             if former is not None and former.report.state in ("parked", "stopped"):

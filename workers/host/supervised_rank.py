@@ -54,12 +54,12 @@ class SupervisedRank:
     def run(self) -> None:
         """Supervise the rank until it exits."""
         has_ended = threading.Event()
-        tender = threading.Thread(target=self._tend, args=(has_ended,), name="tender", daemon=True)
-        tender.start()
+        monitor = threading.Thread(target=self._monitor, args=(has_ended,), name="tender", daemon=True)
+        monitor.start()
         self._listen()
         ended = self.process.wait() or Exit(None, None, False, "")
         has_ended.set()
-        tender.join()  # collect all output before reporting the exit
+        monitor.join()  # collect all output before reporting the exit
         self.process.close()
         if self.report.state in IN_STEPS:  # the last report may be many steps old
             step = read_activity(self.process.folder / "phase")[1]
@@ -74,19 +74,19 @@ class SupervisedRank:
 
     def _listen(self) -> None:
         while (frame := _frame(self.process.channel)) is not None:
-            said = unpack(frame)
-            if isinstance(said, RankReport):
-                is_news = not _is_routine_progress(self.report, said)
-                if is_news:  # collect output first: the report may cause this host to be terminated
+            message = unpack(frame)
+            if isinstance(message, RankReport):
+                is_update = not _is_routine_progress(self.report, message)
+                if is_update:  # collect output first: the report may cause this host to be terminated
                     self._take_lines()
                 with self._reporting:
-                    self._startup.observe_report(said, time.monotonic())
-                    self.report = msgspec.structs.replace(said, progress_seconds=self._startup.progress_seconds)
-                self._notify(self, is_news)
+                    self._startup.observe_report(message, time.monotonic())
+                    self.report = msgspec.structs.replace(message, progress_seconds=self._startup.progress_seconds)
+                self._notify(self, is_update)
             else:
-                self._outbox.add(said)
+                self._outbox.add(message)
 
-    def _tend(self, has_ended: threading.Event) -> None:
+    def _monitor(self, has_ended: threading.Event) -> None:
         watcher, meter = HangWatcher(self.process, self.work.patience), Meter(self.process.pid)
         while not has_ended.wait(RANK_POLL_SECONDS):
             if self.process.has_ended():
@@ -97,7 +97,7 @@ class SupervisedRank:
             self._take_lines()
             self._watch_compilation()
             before = self.stuck, self.usage
-            self.stuck, self.usage = watcher.look(self.report), meter.look()
+            self.stuck, self.usage = watcher.sample(self.report), meter.sample()
             if before != (self.stuck, self.usage):
                 self._notify(self, before[0] != self.stuck)
         self._take_lines(is_over=True)
@@ -126,9 +126,9 @@ class SupervisedRank:
 def _is_routine_progress(before: RankReport, now: RankReport) -> bool:
     if now.progress != before.progress:
         return now == msgspec.structs.replace(before, progress=now.progress, progress_seconds=now.progress_seconds)
-    said = [(each.generation, each.saved, each.notice, each.trouble, each.standby) for each in (before, now)]
+    fields = [(each.generation, each.saved, each.notice, each.trouble, each.standby) for each in (before, now)]
     is_first_step = before.step <= now.entered < now.step
-    return now.state == before.state == "training" and said[0] == said[1] and not is_first_step
+    return now.state == before.state == "training" and fields[0] == fields[1] and not is_first_step
 
 
 def _frame(channel: socket.socket) -> bytes | None:

@@ -18,7 +18,7 @@ class Meter:
         self._at, self._spent = time.monotonic(), 0.0
         self._usage: Usage | None = None
 
-    def look(self) -> Usage | None:
+    def sample(self) -> Usage | None:
         """Return the latest usage, or None before the first sample and after the process exits."""
         now = time.monotonic()
         if now - self._at < MEASURE_SECONDS:

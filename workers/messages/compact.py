@@ -6,7 +6,7 @@ code. The argument may be another such string. The templates are in `workers/mes
 
 import re
 
-from workers.messages.reason import SENTENCES, Reason
+from workers.messages.reason import MESSAGES, Reason
 
 
 def compact(code: str, argument: object = "") -> str:
@@ -17,6 +17,6 @@ def compact(code: str, argument: object = "") -> str:
 def expand(text: str) -> Reason:
     """Return the message for a compact string. Any other text is returned unchanged."""
     code, _, argument = text.partition(":")
-    if not code.startswith("heard_resume_") or code not in SENTENCES:
+    if not code.startswith("heard_resume_") or code not in MESSAGES:
         return Reason(text)
-    return Reason.of(code, **dict.fromkeys(re.findall(r"\{(\w+)\}", SENTENCES[code][0]), expand(argument)))
+    return Reason.of(code, **dict.fromkeys(re.findall(r"\{(\w+)\}", MESSAGES[code][0]), expand(argument)))

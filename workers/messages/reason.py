@@ -18,7 +18,7 @@ CATALOGS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
     path.name: {code: (english, chinese) for code, (english, chinese) in json.loads(path.read_bytes()).items()}
     for path in sorted(Path(__file__).with_name("catalogs").glob("*.json"))
 }
-SENTENCES: Final = {code: templates for catalog in CATALOGS.values() for code, templates in catalog.items()}
+MESSAGES: Final = {code: templates for catalog in CATALOGS.values() for code, templates in catalog.items()}
 """English and Chinese templates by code."""
 ERROR_CODES: Final = tuple(
     code for name, catalog in CATALOGS.items() if name not in ("events.json", "fragments.json") for code in catalog
@@ -46,7 +46,7 @@ class Reason(str):
         """Format a catalog message. Lists are joined with semicolons, and an exception contributes its message."""
         texts = {name: "; ".join(item) if isinstance(item, list | tuple) else item for name, item in arguments.items()}
         values = {name: _serialize(value) for name, value in arguments.items()}
-        return cls(SENTENCES[code][0].format_map(texts), {"kind": code, "values": values})
+        return cls(MESSAGES[code][0].format_map(texts), {"kind": code, "values": values})
 
     @classmethod
     def from_error(cls, error: BaseException) -> Self:

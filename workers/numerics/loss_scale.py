@@ -17,8 +17,8 @@ def resolve_loss_scale(asked: float | str | None, compute: str) -> float:
     return 0.0 if isinstance(asked, str) else asked
 
 
-def update_loss_scale(scale: float, calm: int, *, overflows: bool) -> tuple[float, int]:
+def update_loss_scale(scale: float, good_steps: int, *, overflows: bool) -> tuple[float, int]:
     """Return the next loss scale and the updated count of steps without overflow."""
     if overflows:
         return max(MIN_SCALE, scale / 2), 0
-    return (scale * 2, 0) if calm + 1 == GROWTH_INTERVAL else (scale, calm + 1)
+    return (scale * 2, 0) if good_steps + 1 == GROWTH_INTERVAL else (scale, good_steps + 1)

@@ -28,7 +28,7 @@ class State:
     weights: tuple[str, ...]
     """The names of the tensors that `weights_sha256` covers."""
     step: int = 0
-    """How many steps have been applied."""
+    """Number of applied steps."""
     ledger: bytes = EMPTY
     """A digest of all samples fed so far, in order."""
     epoch_ledger: bytes = EMPTY

@@ -98,22 +98,22 @@ def start_load_generators() -> Iterator[Others]:
 
 def _compute(number: int, pipes: Sequence[tuple[Connection, Connection]]) -> None:
     """Run a load generator until the parent exits."""
-    told = pipes[number][1]
-    for end in (end for pair in pipes for end in pair if end is not told):
+    pipe = pipes[number][1]
+    for end in (end for pair in pipes for end in pair if end is not pipe):
         end.close()
     run: Callable[[], object] = list
     with suppress(EOFError):
         while True:
-            asked: Work | None = told.recv()
+            asked: Work | None = pipe.recv()
             if asked is not None:
                 os.sched_setaffinity(0, _cores_for(asked))
                 run = _prepare_load(asked)
                 run()
             else:
-                while not told.poll():
+                while not pipe.poll():
                     run()
-                told.recv()
-            told.send(None)
+                pipe.recv()
+            pipe.send(None)
 
 
 def _prepare_load(work: Work) -> Callable[[], object]:

@@ -43,7 +43,7 @@ TIMING_SECONDS = 3.0
 """How long micro-batches are timed."""
 MAX_CONTENDED_SECONDS = 0.3
 """The longest trace for which CPU contention is measured, which takes dozens of runs."""
-COPIED = 1 << 25
+COPY_BYTES = 1 << 25
 """Buffer size in bytes for measuring intra-node copy bandwidth."""
 
 
@@ -151,7 +151,7 @@ def _measure_activations(step: Step, arrays: Sequence[Array], first: int) -> int
         # A half batch reuses freed activation memory, so its growth measures the overhead of one more graph.
         graph = _measure_rss_growth(lambda: step.compute_loss(half))
         return max(0, _measure_rss_growth(lambda: step.compute_loss(double)) - graph)
-    except Exception:  # noqa: BLE001 - the network takes no other batch, which MindSpore says in many ways
+    except Exception:  # noqa: BLE001 - MindSpore raises many error types for an unsupported batch size
         return first
 
 
@@ -200,8 +200,8 @@ def _memory() -> int:
 
 
 def _measure_copy_bandwidth() -> float:
-    source, target = np.ones(COPIED, np.uint8), np.empty(COPIED, np.uint8)
-    return COPIED / _seconds(lambda: np.copyto(target, source))
+    source, target = np.ones(COPY_BYTES, np.uint8), np.empty(COPY_BYTES, np.uint8)
+    return COPY_BYTES / _seconds(lambda: np.copyto(target, source))
 
 
 def _of_folder(folder: Path, changes: Sequence[str], scratch: str) -> Work:

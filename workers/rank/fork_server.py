@@ -20,11 +20,11 @@ from pathlib import Path
 from typing import NoReturn
 
 from workers.rank.lazy_imports import deferring_scipy
-from workers.wire.forks import GROUP_FILE, PROGRAM, ROOM, SOCKET, VISIBLE, Fork, Kind
+from workers.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET, VISIBLE, Fork, Kind
 from workers.wire.protocol import decode
 
 PR_SET_PTRACER = 0x59616D61
-LOOK_SECONDS = 5.0
+IDLE_POLL_SECONDS = 5.0
 """Polling interval for the idle shutdown."""
 MAX_REQUEST = 1 << 16
 
@@ -44,22 +44,22 @@ class ForkServer:
         signal.set_wakeup_fd(writing.detach())
         signal.signal(signal.SIGCHLD, lambda number, frame: None)  # Python wakes only for signals with a handler
         self._events.register(listener, selectors.EVENT_READ, self._accept)
-        self._events.register(self._signals, selectors.EVENT_READ, self._tell_ends)
+        self._events.register(self._signals, selectors.EVENT_READ, self._report_exits)
 
     def serve(self) -> None:
         """Serve until no rank remains and either the idle timeout expires or the socket file is removed."""
         used = time.monotonic()
         while self._hosts or (time.monotonic() < used + self._linger and Path(SOCKET).exists()):
-            for key, _ in self._events.select(min(LOOK_SECONDS, self._linger)):
+            for key, _ in self._events.select(min(IDLE_POLL_SECONDS, self._linger)):
                 act: Callable[[], None] = key.data
                 act()
                 used = time.monotonic()
 
     def _accept(self) -> None:
         host, _ = self._listener.accept()
-        self._events.register(host, selectors.EVENT_READ, lambda: self._hear(host))
+        self._events.register(host, selectors.EVENT_READ, lambda: self._handle_request(host))
 
-    def _hear(self, host: socket.socket) -> None:
+    def _handle_request(self, host: socket.socket) -> None:
         data, files = b"", list[int]()
         with contextlib.suppress(ConnectionError):
             data, files, _, _ = socket.recv_fds(host, MAX_REQUEST, 2)
@@ -71,12 +71,12 @@ class ForkServer:
         self._events.unregister(host)
         host.close()
 
-    def _fork(self, asked: Fork, host: socket.socket, channel: int, output: int) -> None:
+    def _fork(self, request: Fork, host: socket.socket, channel: int, output: int) -> None:
         pid = os.fork()
         if pid == 0:
             try:
-                self._forget()
-                self._become_rank(asked, channel, output)
+                self._close_inherited()
+                self._become_rank(request, channel, output)
             except BaseException:
                 traceback.print_exc()
                 sys.stderr.flush()
@@ -85,10 +85,10 @@ class ForkServer:
         os.close(channel)
         os.close(output)
         self._hosts[pid] = host
-        with contextlib.suppress(OSError):  # `_hear` handles the disconnect
+        with contextlib.suppress(OSError):  # `_handle_request` handles the disconnect
             host.send(str(pid).encode())
 
-    def _forget(self) -> None:
+    def _close_inherited(self) -> None:
         """Close inherited server descriptors, so that hosts detect the server's exit while ranks keep running."""
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -96,26 +96,26 @@ class ForkServer:
             os.close(key.fd)
         self._events.close()
 
-    def _become_rank(self, asked: Fork, channel: int, output: int) -> NoReturn:
+    def _become_rank(self, request: Fork, channel: int, output: int) -> NoReturn:
         """Run the requested rank in the forked child."""
         os.setpgid(0, 0)
-        os.chdir(asked.folder)
+        os.chdir(request.folder)
         os.dup2(output, 1)
         os.dup2(output, 2)
-        os.nice(asked.niceness)
-        allow_ptrace(asked.host)
-        del os.environ[ROOM]
-        os.environ.update(asked.late)
+        os.nice(request.niceness)
+        allow_ptrace(request.host)
+        del os.environ[MARK_PADDING]
+        os.environ.update(request.late)
         # Forking after the MindSpore import is untested on NPUs, so start a fresh interpreter there.
-        if not self._can_fork or asked.late.get(VISIBLE):
+        if not self._can_fork or request.late.get(VISIBLE):
             os.set_inheritable(channel, True)
             os.execv(sys.executable, [sys.executable, "-m", self._kind.entry, str(channel)])
-        set_process_title(asked.mark, asked.host)
-        sys.path[0] = asked.folder
-        importlib.import_module(self._kind.entry).live(channel)
-        raise AssertionError("a rank ends its process")
+        set_process_title(request.mark, request.host)
+        sys.path[0] = request.folder
+        importlib.import_module(self._kind.entry).run_and_exit(channel)
+        raise AssertionError("the rank entry point must not return")
 
-    def _tell_ends(self) -> None:
+    def _report_exits(self) -> None:
         self._signals.recv(4096)
         while self._hosts:
             pid, status = os.waitpid(-1, os.WNOHANG)
@@ -138,7 +138,7 @@ def set_process_title(mark: str, host: int) -> None:
     fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     command, command_end, environment, environment_end = (int(field) for field in fields[45:49])
     given = ctypes.string_at(environment, environment_end - environment)
-    begin = given.index(f"{ROOM}=".encode())
+    begin = given.index(f"{MARK_PADDING}=".encode())
     size = given.index(b"\0", begin) - begin
     ctypes.memmove(environment + begin, mark.encode().ljust(size, b"\0"), size)
     title = f"muster-rank {mark.partition('=')[2]} host {host}".encode()

@@ -42,8 +42,8 @@ class HostChannel:
         self._sock = sock
         self._host_gone = host_gone
         self._changed = threading.Condition()
-        self._saying = threading.Lock()
-        self._sending = threading.Lock()
+        self._report_lock = threading.Lock()
+        self._send_lock = threading.Lock()
         self._plan: Plan | None = None
         self._prepare: Prepare | None = None
         self.wanted_save = -1
@@ -56,7 +56,7 @@ class HostChannel:
         self._sent_at = 0.0
 
     def take_work(self) -> Work:
-        """Read the first frame, the work; then listen for commands in the background."""
+        """Read the Work from the first frame, then listen for commands in the background."""
         data = read_frame(self._sock)
         if data is None:
             raise WireError("the host closed the channel before sending the work")
@@ -66,37 +66,39 @@ class HostChannel:
 
     @property
     def report(self) -> RankReport:
-        """The report last made."""
+        """The latest report."""
         return self._report
 
-    def say(self, **changes: Any) -> None:
+    def update_report(self, **changes: Any) -> None:
         """Update the report and send it. Routine progress updates are rate-limited."""
         # The checkpoint and preemption threads also update the report.
-        with self._saying:
+        with self._report_lock:
             fresh = msgspec.structs.replace(self._report, **changes)
-            goes_on = fresh.state == self._report.state == "training" and fresh.notice == self._report.notice
+            is_routine = fresh.state == self._report.state == "training" and fresh.notice == self._report.notice
             # Progress is also not sent while the socket is full: a stopped host must not block its rank.
-            quiet = goes_on and (time.monotonic() - self._sent_at < MIN_REPORT_INTERVAL_SECONDS or not self._is_read())
+            quiet = is_routine and (
+                time.monotonic() - self._sent_at < MIN_REPORT_INTERVAL_SECONDS or not self._is_writable()
+            )
             self._report = fresh
         if not quiet:
             self.flush()
 
-    def book(self, **seconds: float) -> None:
+    def report_durations(self, **seconds: float) -> None:
         """Add named durations, in seconds, to the report."""
-        self.say(seconds=self._report.seconds | seconds)
+        self.update_report(seconds=self._report.seconds | seconds)
 
-    def _is_read(self) -> bool:
+    def _is_writable(self) -> bool:
         return bool(select.select((), (self._sock,), (), 0)[1])
 
     def record(self, *records: Record) -> None:
         """Add records, which are sent before the next report."""
-        with self._saying:
+        with self._report_lock:
             self._records.extend(records)
 
     def flush(self) -> None:
         """Send the records, then the report: once the host has the report, it has the records before it."""
-        with self._sending:
-            with self._saying:  # a concurrently added record must not be lost
+        with self._send_lock:
+            with self._report_lock:  # a concurrently added record must not be lost
                 records, self._records = tuple(self._records), []
             self._sent_at = time.monotonic()
             try:
@@ -106,15 +108,15 @@ class HostChannel:
             except OSError:
                 self._host_gone()
 
-    def tell_checkpoint(self, generation: int, step: int, number: int) -> None:
-        """Report a published checkpoint at once. To be called by the saver's thread."""
+    def report_checkpoint(self, generation: int, step: int, number: int) -> None:
+        """Immediately report a published checkpoint. Called from the checkpoint thread."""
         self.record(Record("checkpoint", generation, step, "", float(number)))
-        self.say(saved=number)
+        self.update_report(saved=number)
         self.flush()
 
-    def tell_trouble(self, why: str) -> None:
+    def report_storage_error(self, why: str) -> None:
         """Immediately report a storage error, or "" for recovery. Called from the checkpoint thread."""
-        self.say(trouble=why)
+        self.update_report(trouble=why)
         self.flush()
 
     def newest_plan(self) -> int:
@@ -125,7 +127,7 @@ class HostChannel:
         """Wait for a plan newer than generation `after`."""
         with self._changed:
             self._changed.wait_for(lambda: self.newest_plan() > after)
-            assert self._plan is not None, "it was waited for"
+            assert self._plan is not None, "the wait ends only with a plan"
             return self._plan
 
     def wait_command(self, after: int) -> Plan | Prepare:
@@ -152,10 +154,10 @@ class HostChannel:
 
     def _listen(self) -> None:
         while (data := read_frame(self._sock)) is not None:
-            self._obey(decode_command(data))
+            self._handle_command(decode_command(data))
         self._host_gone()
 
-    def _obey(self, command: Command) -> None:
+    def _handle_command(self, command: Command) -> None:
         with self._changed:
             match command:
                 case Plan():

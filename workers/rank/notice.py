@@ -18,8 +18,8 @@ _before = threading.local()
 _signal_stack = ctypes.create_string_buffer(1 << 17)
 
 
-def on_notice(tell: Callable[[str], None]) -> Callable[[], None]:
-    """Call `tell` with a reason on each SIGTERM. Must be called from the main thread.
+def on_notice(callback: Callable[[str], None]) -> Callable[[], None]:
+    """Call `callback` with a reason on each SIGTERM. Must be called from the main thread.
 
     The callback runs in its own thread. A signal handler would be delayed by long kernels and could re-enter the code
     that the callback uses.
@@ -32,7 +32,7 @@ def on_notice(tell: Callable[[str], None]) -> Callable[[], None]:
     signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
     # Python writes a signal's number to the wake-up descriptor only if the signal has a handler.
     signal.signal(signal.SIGTERM, _take)
-    os.register_at_fork(before=_hold, after_in_parent=_release, after_in_child=lambda: _forget(writing))
+    os.register_at_fork(before=_hold, after_in_parent=_release, after_in_child=lambda: _reset_in_child(writing))
     os.set_blocking(reading, False)
     lock = threading.Lock()
 
@@ -40,7 +40,7 @@ def on_notice(tell: Callable[[str], None]) -> Callable[[], None]:
         with lock, contextlib.suppress(BlockingIOError):
             while numbers := os.read(reading, 64):
                 if signal.SIGTERM in numbers:
-                    tell(Reason.of("by_sigterm"))
+                    callback(Reason.of("by_sigterm"))
 
     threading.Thread(target=_listen, args=(reading, deliver), name="notice", daemon=True).start()
     return deliver
@@ -75,7 +75,7 @@ def _release() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, _before.mask)
 
 
-def _forget(writing: int) -> None:
+def _reset_in_child(writing: int) -> None:
     """Restore default SIGTERM handling in a child. A pool that terminates its workers is not a preemption."""
     if (now := signal.set_wakeup_fd(-1)) != writing:
         signal.set_wakeup_fd(now)

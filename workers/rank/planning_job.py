@@ -18,15 +18,15 @@ from workers.wire.reports import Result
 
 def measure(work: Work, channel: HostChannel, listener: Listener) -> None:
     """Store the cost profile and finish the job."""
-    channel.say(state="ready", address=listener.address)
+    channel.update_report(state="ready", address=listener.address)
     plan = channel.wait_plan(0)
     pair, is_first = pair_of(plan), plan.members[0].host == work.host
     link = None if pair is None or pair.member(work.host) is None else time_link(pair, work.host, listener)
     if not is_first:
         channel.wait_plan(plan.generation)  # blocks until the host terminates this rank
         return
-    channel.say(state="building")
+    channel.update_report(state="building")
     storage, nothing = open_storage(work.storage), Result(0, 0, {}, "", "", 0)
     storage.put(survey_key(work.job), msgspec.json.encode(msgspec.structs.replace(survey(work), link=link)))
     put_result(storage, work.job, msgspec.to_builtins(nothing))
-    channel.say(state="finished", generation=plan.generation, lived=plan.generation, result=nothing)
+    channel.update_report(state="finished", generation=plan.generation, lived=plan.generation, result=nothing)

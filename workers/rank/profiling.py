@@ -38,33 +38,33 @@ class Recording:
 
     def __init__(self, number: int, until: int, rank: int, ranks: int) -> None:
         self.number, self.until, self.rank = number, until, rank
-        self._most = MAX_EVENTS // ranks
-        self.made: list[StepSpan] = []
+        self._max_events = MAX_EVENTS // ranks
+        self.steps: list[StepSpan] = []
         self.marks: list[Mark] = []
-        self._since_1970 = time.time() - time.perf_counter()
+        self._clock_offset = time.time() - time.perf_counter()
         self.operators = Operators()
 
     def mark(self, activity: Activity) -> None:
         """Record the start of an activity."""
-        if len(self.marks) <= self._most:
+        if len(self.marks) <= self._max_events:
             self.marks.append(Mark(self._now(), activity))
 
     def add(self, step: int, spent: "Clock") -> None:
         """Record a completed step."""
         took = {name: getattr(spent, name) for name in spent.__slots__ if name not in COUNTS}
         now = self._now()
-        self.made.append(StepSpan(step, now - spent.whole, now, took))
+        self.steps.append(StepSpan(step, now - spent.whole, now, took))
 
     def parts(self, host: int) -> dict[str, bytes]:
         """Return the recording as Chrome trace events."""
-        found = list(islice(self.operators.read(), self._most))
-        is_cut = max(len(found), len(self.marks)) >= self._most
-        label = f"only the first {self._most} events of each kind" if is_cut else ""
-        clock = clock_events(host, self.rank, self.made, self.marks, label)
+        found = list(islice(self.operators.read(), self._max_events))
+        is_cut = max(len(found), len(self.marks)) >= self._max_events
+        label = f"only the first {self._max_events} events of each kind" if is_cut else ""
+        clock = clock_events(host, self.rank, self.steps, self.marks, label)
         return {MUSTER: clock, MINDSPORE: operator_events(host, found)}
 
     def _now(self) -> float:
-        return self._since_1970 + time.perf_counter()
+        return self._clock_offset + time.perf_counter()
 
 
 class Profiling:
@@ -72,59 +72,59 @@ class Profiling:
 
     def __init__(self, work: Work, channel: HostChannel, storage: Storage, page: ActivityPage) -> None:
         self._work, self._channel, self._storage, self._page = work, channel, storage, page
-        self.told = (0, 0)
+        self.announced = (0, 0)
         """The latest profile known to this rank, as (number, last step). Sent in its headers."""
-        self._heard = (0, 0)
+        self._agreed = (0, 0)
         """The latest profile known to all members."""
         self._done = 0
         """The latest profile that this rank has started or skipped."""
         self._recording: Recording | None = None
-        self._giving: threading.Thread | None = None
+        self._writer: threading.Thread | None = None
 
-    def hear(self, headers: Iterable[Header]) -> None:
+    def read_requests(self, headers: Iterable[Header]) -> None:
         """Read profile requests from the members' headers."""
-        self._heard = self.told = max(self.told, *(header.profile for header in headers))
+        self._agreed = self.announced = max(self.announced, *(header.profile for header in headers))
 
     def after(self, step: int, spent: "Clock", plan: Plan) -> None:
         """Start, extend or finish a recording after `step` was applied."""
         wanted, steps = self._channel.wanted_profile
-        if wanted > self.told[0]:
-            self.told = wanted, step + 1 + steps  # the next step announces the request
-        number, until = self._heard
+        if wanted > self.announced[0]:
+            self.announced = wanted, step + 1 + steps  # the next step announces the request
+        number, until = self._agreed
         if self._recording is not None:
             self._recording.add(step, spent)
             if step >= self._recording.until:
-                self._give()
+                self._finish_recording()
         elif number > self._done:
             self._done = number
             if step < until:
                 self._begin(number, until, plan)
             else:  # this rank joined after the profiled steps
-                self._channel.say(profiled=number)
+                self._channel.update_report(profiled=number)
 
     def end(self) -> None:
         """Finish the recording and wait until it is stored, before the rank exits."""
-        self._give()
-        if self._giving is not None:
-            self._giving.join()
+        self._finish_recording()
+        if self._writer is not None:
+            self._writer.join()
 
     def _begin(self, number: int, until: int, plan: Plan) -> None:
         member = plan.member(self._work.host)
-        assert member is not None, "only members make steps"
+        assert member is not None, "only members run steps"
         self._recording = Recording(number, until, member.rank, len(plan.members))
-        self._page.told = self._recording.mark
+        self._page.on_change = self._recording.mark
         try:
             self._recording.operators.begin()
         except OSError as error:
             logging.warning("the profile lacks the operators of rank %d: %s", member.rank, error)
 
-    def _give(self) -> None:
-        recording, self._recording, self._page.told = self._recording, None, None
+    def _finish_recording(self) -> None:
+        recording, self._recording, self._page.on_change = self._recording, None, None
         if recording is not None:
             recording.operators.end()
             # Write in the background, since the storage may be slow.
-            self._giving = threading.Thread(target=self._store, args=(recording,), name="profile", daemon=True)
-            self._giving.start()
+            self._writer = threading.Thread(target=self._store, args=(recording,), name="profile", daemon=True)
+            self._writer.start()
 
     def _store(self, recording: Recording) -> None:
         host = self._work.host
@@ -133,4 +133,4 @@ class Profiling:
         except (OSError, StorageError) as error:
             logging.warning("the profile lacks rank %d: %s", recording.rank, error)
         recording.operators.drop()
-        self._channel.say(profiled=recording.number)
+        self._channel.update_report(profiled=recording.number)

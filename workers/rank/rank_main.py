@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from workers.collectives.links import Listener
     from workers.rank.session import Session
 
-GONE = re.compile(r"\s*\(?See file '[^']*' for more details[^\n]*")
+DUMP_FILE_REFERENCE = re.compile(r"\s*\(?See file '[^']*' for more details[^\n]*")
 """MindSpore's reference to a dump file, which is deleted before the user sees the message."""
 
 
@@ -46,7 +46,7 @@ class Stopwatch:
     def lap(self, name: str) -> None:
         """Report the seconds since the last lap as `name`."""
         now = time.monotonic()
-        self.channel.book(**{name: now - self.since})
+        self.channel.report_durations(**{name: now - self.since})
         self.since = now
 
 
@@ -56,7 +56,7 @@ def restore_priority() -> None:
         os.setpriority(os.PRIO_PGRP, os.getpid(), os.getpriority(os.PRIO_PROCESS, os.getppid()))
 
 
-class Tolerant(io.TextIOWrapper):
+class DiskFullTolerantStream(io.TextIOWrapper):
     """A stream that drops text while the disk is full, so that a program that prints does not fail."""
 
     def write(self, text: str) -> int:
@@ -74,9 +74,9 @@ class Tolerant(io.TextIOWrapper):
 def run(channel: HostChannel, work: Work) -> None:
     """Build, probe, and train until the job is done or this rank has left it."""
     watch = Stopwatch(channel, time.monotonic())
-    on_notice(lambda why: channel.say(notice=why))
-    channel.say(state="importing", pid=os.getpid())
-    from workers.collectives.links import listen  # after the first report: the import below takes seconds
+    on_notice(lambda why: channel.update_report(notice=why))
+    channel.update_report(state="importing", pid=os.getpid())
+    from workers.collectives.links import listen  # after the first report, because these imports take seconds
     from workers.collectives.memory import open_memory
     from workers.compute.device.compilations import report_compilations
     from workers.data.seeding import freeze_objects
@@ -88,8 +88,8 @@ def run(channel: HostChannel, work: Work) -> None:
     memory = open_memory()
     listener = listen(work.listen, memory)
     page = ActivityPage(Path("phase"))
-    channel.say(state="building")
-    STARTUP.handler = lambda progress: channel.say(progress=progress)
+    channel.update_report(state="building")
+    STARTUP.handler = lambda progress: channel.update_report(progress=progress)
     if work.goal == "plan":
         from workers.rank.planning_job import measure
 
@@ -100,7 +100,7 @@ def run(channel: HostChannel, work: Work) -> None:
         with STARTUP.track("building"):
             prepared = prepare(work, aligned_zeros if memory is None else memory.floats)
         watch.lap("build")
-        channel.say(state="compiling")
+        channel.update_report(state="compiling")
         freeze_objects()  # speeds up the collection that MindSpore runs before each compilation
         with STARTUP.track("checking"):
             digests = prepared.probe(page)
@@ -109,8 +109,8 @@ def run(channel: HostChannel, work: Work) -> None:
     watch.lap("probe")
     if work.is_newcomer:
         restore_priority()
-    channel.say(state="ready", address=listener.address, probe=digests, numeric_class=prepared.numeric_class,
-                load=prepared.step.load)  # fmt: skip
+    channel.update_report(state="ready", address=listener.address, probe=digests, numeric_class=prepared.numeric_class,
+                          load=prepared.step.load)  # fmt: skip
     session = Session(work, prepared, channel, open_storage(work.storage), page)
     del prepared  # the session frees it after a layout change
     generation = 0
@@ -118,23 +118,23 @@ def run(channel: HostChannel, work: Work) -> None:
     while not is_done:
         plan = session.wait_plan(generation)
         generation = plan.generation
-        is_done = _one_generation(session, plan, listener, channel)
+        is_done = _run_generation(session, plan, listener, channel)
 
 
-def _one_generation(session: "Session", plan: Plan, listener: "Listener", channel: HostChannel) -> bool:
-    """Take part in one generation; say whether this rank has nothing more to do for the job."""
+def _run_generation(session: "Session", plan: Plan, listener: "Listener", channel: HostChannel) -> bool:
+    """Train in one generation. Return whether this rank is done with the job."""
     if not plan.needs(session.work.host):
         session.leave(plan)
         return True
-    channel.say(state="forming", lost=None)
+    channel.update_report(state="forming", lost=None)
     try:
         return session.join(plan, listener)
     except PeerLost as error:
-        channel.say(
+        channel.update_report(
             state="parked", generation=plan.generation, lost=Lost(error.ranks, Reason.from_error(error), error.is_cut)
         )
     except StepAborted:
-        channel.say(state="parked", generation=plan.generation, lost=None)
+        channel.update_report(state="parked", generation=plan.generation, lost=None)
     return False
 
 
@@ -149,14 +149,14 @@ def _failure(error: BaseException, channel: HostChannel) -> Failure:
         case _ if channel.report.state == "importing":
             kind = "storage"  # no user code has run yet, so retry on another node
         case _:
-            # Before the first step an error is the program's fault; within a step it may be the machine's.
+            # An error before the first step is a user error. During a step, the node may be the cause.
             kind = "step" if channel.report.state in ("training", "evaluating", "saving") else "user"
     text = "".join(traceback.format_exception(error))
     cause = error.__cause__
     summary = Reason.from_error(error) if isinstance(error, WorkerError) else f"{type(error).__name__}: {error}"
     if cause is not None and str(cause) not in summary and summary not in str(cause):
         summary = Reason.of("caused", what=summary, cause=f" ({type(cause).__name__}: {cause})")
-    return failure_of(kind, summary, GONE.sub("", text), channel.report.applied)
+    return failure_of(kind, summary, DUMP_FILE_REFERENCE.sub("", text), channel.report.applied)
 
 
 def failure_of(kind: str, summary: str, text: str, step: int) -> Failure:
@@ -169,7 +169,7 @@ def failure_of(kind: str, summary: str, text: str, step: int) -> Failure:
 def main(channel_number: int) -> int:
     """Run a rank on the given host socket descriptor and return its exit code."""
     for name in ("stdout", "stderr"):
-        stream = Tolerant(getattr(sys, name).detach(), "utf-8", "replace", write_through=True)
+        stream = DiskFullTolerantStream(getattr(sys, name).detach(), "utf-8", "replace", write_through=True)
         # Also as sys.__stdout__ and __stderr__: a program that replaces sys.stdout must not thereby close the stream.
         setattr(sys, name, stream)
         setattr(sys, f"__{name}__", stream)
@@ -181,20 +181,20 @@ def main(channel_number: int) -> int:
     except Exception as error:
         traceback.print_exc()  # before the report, which may cause the host to be terminated
         sys.stderr.flush()
-        channel.say(state="failed", failure=_failure(error, channel))
+        channel.update_report(state="failed", failure=_failure(error, channel))
         return 1
     channel.flush()
     return 0
 
 
-def live(channel_number: int, be: Callable[[int], int] = main) -> NoReturn:
+def run_and_exit(channel_number: int, entry: Callable[[int], int] = main) -> NoReturn:
     """Run a rank and exit the process."""
-    code = be(channel_number)
+    code = entry(channel_number)
     sys.stdout.flush()
     sys.stderr.flush()
-    # The end is reported: end now, without waiting for threads of MindSpore or the program.
+    # The outcome is already reported, so exit without joining MindSpore's or the program's threads.
     os._exit(code)
 
 
 if __name__ == "__main__":
-    live(int(sys.argv[1]))
+    run_and_exit(int(sys.argv[1]))

@@ -30,7 +30,7 @@ class Reporting:
     def __init__(self, channel: HostChannel, saving: SaveScheduler, sampling: Sampling) -> None:
         self._channel, self._saving, self._sampling = channel, saving, sampling
         self._pending: list[tuple[int, Record]] = []
-        self._tells = True
+        self._is_reporter = True
         """Whether this rank is one of those that report metrics."""
         self.times = StepTimes()
 
@@ -44,27 +44,29 @@ class Reporting:
         return tuple(self._pending)
 
     def take_over(self, pending: Iterable[tuple[int, Record]], after: int) -> None:
-        """Add another rank's records of later steps than `after`."""
+        """Add another rank's records of the steps after `after`."""
         self._pending += [item for item in pending if item[0] > after]
 
     def enter(self, after: int, rank: int, size: int) -> None:
         """Enter a generation and discard the records of steps later than `after`, which were not applied."""
         self._pending = [item for item in self._pending if item[0] <= after]
-        self._tells = is_reporter(rank, size)
+        self._is_reporter = is_reporter(rank, size)
 
     def commit(self, headers: tuple[Header, ...], generation: int, applied: int) -> None:
         """Report the steps that all members have applied, and release the records of those steps."""
         step = committed(headers)
         self._saving.take_published(max(header.saved for header in headers))
         due = [record for at, record in self._pending if at <= step]
-        self._channel.record(*(record for record in due if self._tells or record.kind not in METRIC_KINDS))
+        self._channel.record(*(record for record in due if self._is_reporter or record.kind not in METRIC_KINDS))
         # Reporters may die before sending, so keep the metrics until the next step shows that they survived.
-        kept = [item for item in self._pending if item[0] == step and item[1].kind == "metric" and not self._tells]
+        kept = [
+            item for item in self._pending if item[0] == step and item[1].kind == "metric" and not self._is_reporter
+        ]
         self._pending = kept + [item for item in self._pending if item[0] > step]
         metrics = {record.name: record.value for record in due if record.kind in METRIC_KINDS}
-        self._channel.say(state="training", generation=generation, applied=applied,
-                          metrics=self._channel.report.metrics | metrics, saved_step=self._saving.published,
-                          **self.position(step), **self.times.told())  # fmt: skip
+        self._channel.update_report(state="training", generation=generation, applied=applied,
+                                    metrics=self._channel.report.metrics | metrics, saved_step=self._saving.published,
+                                    **self.position(step), **self.times.get_report_fields())  # fmt: skip
 
     def position(self, step: int) -> dict[str, int]:
         """Return the report's fields for this number of committed steps."""

@@ -2,7 +2,7 @@
 
 In blocks and eager mode, a rank builds its partition for another layout without compiling. Partitions share the
 tensors that they have in common. The previous partition is kept until all members have entered the new layout, because
-until then a failure may make the controller continue in either one. Its next plan says which.
+until then a failure may make the controller continue in either one. Its next plan selects one.
 """
 
 from collections.abc import Iterator

@@ -25,7 +25,7 @@ from workers.weights.index import Origins
 from workers.wire.protocol import Plan
 from workers.wire.reports import Restored
 
-MACHINE = "mindspore", "numpy", "device", "instructions", "cores", "cann"
+PLATFORM_KEYS = "mindspore", "numpy", "device", "instructions", "cores", "cann"
 """The entries of a numeric class that depend on the machine rather than the program."""
 
 
@@ -76,15 +76,15 @@ def _check_slicing(state: State, stored: Mapping[str, TensorSpec], origins: Orig
             raise DivergenceError(Reason.of("heard_other_slicing", name=origin.name))
 
 
-def notes_of_class(loaded: Loaded, mine: Mapping[str, str]) -> tuple[str, ...]:
+def describe_numeric_changes(loaded: Loaded, mine: Mapping[str, str]) -> tuple[str, ...]:
     """Return a warning if the checkpoint was computed with different hardware or library versions."""
     theirs = loaded.head.get("class", {})
-    parts = [part for part in MACHINE if part in theirs and part in mine and theirs[part] != mine[part]]
+    parts = [part for part in PLATFORM_KEYS if part in theirs and part in mine and theirs[part] != mine[part]]
     there, here = (", ".join(f"{part} {each[part]}" for part in parts) for each in (theirs, mine))
     return (Reason.of("heard_note_class", there=there, here=here),) if parts else ()
 
 
-def refuse_other_start(restored: Restored | None, mine: int, theirs: int) -> Never:
+def raise_restore_mismatch(restored: Restored | None, mine: int, theirs: int) -> Never:
     """Raise an error explaining why this rank restored a different step than its peers."""
     if restored is not None and restored.skipped:  # another try, or another node, may be able to read it
         raise StorageError(Reason.of("refused_alone", step=theirs, why=restored.skipped))

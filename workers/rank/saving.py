@@ -45,13 +45,13 @@ class TensorRoles:
     frozen: frozenset[str] = frozenset()
 
 
-class WishedSave:
+class SaveRequest:
     """Tracks whether a requested checkpoint is still outstanding."""
 
     def __init__(self) -> None:
         self._wanted, self._least = -1, -1
 
-    def lacks(self, wanted: int, step: int, saved: int) -> bool:
+    def is_outstanding(self, wanted: int, step: int, saved: int) -> bool:
         """Return whether to save at `step`, given the requested minimum step and the latest saved or pending one.
 
         Ranks that are replaying after a restart may be far behind `wanted`; they save their current step once. A lag of
@@ -75,7 +75,7 @@ class SaveScheduler:
         self._begun: StartedSave | None = None
         self._began_at = time.monotonic()
         self._is_owed = False
-        self._wished = WishedSave()
+        self._save_request = SaveRequest()
         self.published = -1
         """The latest checkpointed step known to this rank. Sent in its headers."""
         self._agreed = -1
@@ -123,10 +123,10 @@ class SaveScheduler:
         every = self._cadence.every_seconds
         return self._is_owed or (every > 0 and time.monotonic() - self._began_at >= every)
 
-    def lacks(self, wanted: int, step: int) -> bool:
+    def is_outstanding(self, wanted: int, step: int) -> bool:
         """Return whether a requested checkpoint is neither published nor in progress at `step`."""
         begun = self._begun.step if self._begun is not None else -1
-        return self._wished.lacks(wanted, step, max(self._agreed, begun))
+        return self._save_request.is_outstanding(wanted, step, max(self._agreed, begun))
 
     def is_due_after(self, step: int) -> bool:
         """Return whether all ranks save after this step, by the number of steps."""
@@ -181,7 +181,7 @@ class Checkpointing:
         """Replicated tensors that other ranks write in this generation."""
         self._is_legacy = work.legacy_numerics
         """Whether the publisher may run an earlier release, which knows neither frozen files nor abandoned saves."""
-        self._saver = Saver(storage, self._published, channel.tell_trouble)
+        self._saver = Saver(storage, self._published, channel.report_storage_error)
         self.saving = SaveScheduler(work.checkpoint, self._saver, page)
         self.blocked_seconds = 0.0
         """The total time spent in `begin` and `fence`."""
@@ -244,4 +244,4 @@ class Checkpointing:
     def _published(self, save: Save, number: int) -> None:
         """Report a published checkpoint. Called by the saver's thread."""
         self.saving.note_published(save.step)
-        self._channel.tell_checkpoint(save.generation, save.step, number)
+        self._channel.report_checkpoint(save.generation, save.step, number)

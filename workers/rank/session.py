@@ -52,7 +52,7 @@ class Session:
         if prepared.export is not None:
             prepared.export.store(storage, work.job)
         if prepared.notes:
-            channel.say(notes=tuple(prepared.notes))
+            channel.update_report(notes=tuple(prepared.notes))
 
     def wait_plan(self, after: int) -> Plan:
         """Wait for a plan newer than generation `after`, and prepare standbys meanwhile."""
@@ -81,7 +81,9 @@ class Session:
         if self._left_at is not None:
             # detect: from the last applied step to leaving the generation, including the discarded step. decide: from
             # then to receiving this plan.
-            self._book(detect=self._left_at - self._trainer.moved_at, decide=time.monotonic() - self._left_at)
+            self._report_durations(
+                detect=self._left_at - self._trainer.moved_at, decide=time.monotonic() - self._left_at
+            )
         with self._connected(plan, rank, listener) as group:
             outcome = self._trainer.run(plan, group, self._before_step)
         if not isinstance(outcome, Left):
@@ -91,7 +93,7 @@ class Session:
                 self._end(plan, result)
                 return True
             case Stopped(step):
-                self._channel.say(state="stopped", generation=plan.generation, step=step)
+                self._channel.update_report(state="stopped", generation=plan.generation, step=step)
                 return True
             case Left():
                 return False
@@ -127,7 +129,7 @@ class Session:
         if partition.step is not self._trainer.step:
             self._trainer.switch(partition.step, partition.state)
             self._trainer.checkpointing.origins = partition.origins
-            self._channel.say(load=partition.step.load)
+            self._channel.update_report(load=partition.step.load)
 
     def _before_step(self) -> None:
         if self._partitions is not None:
@@ -147,7 +149,7 @@ class Session:
             failure = Failure(kind, summarize(Reason.from_error(error)), "", own.applied)
             status = RankReport("failed", failure=failure)
             traceback.print_exc()
-        self._channel.say(standby=None if layout is None else Standby(layout, command.seat, status))
+        self._channel.update_report(standby=None if layout is None else Standby(layout, command.seat, status))
         self._channel.flush()
 
     def _park(self, plan: Plan) -> None:
@@ -156,7 +158,7 @@ class Session:
         self._trainer.profiling.end()
         # A host that is no member of the plan is done.
         state = "stopped" if plan.member(self.work.host) is None else "parked"
-        self._channel.say(state=state, generation=plan.generation)
+        self._channel.update_report(state=state, generation=plan.generation)
 
     @contextmanager
     def _connected(self, plan: Plan, rank: int, listener: Listener, *, is_short: bool = False) -> Iterator[Group]:
@@ -165,7 +167,7 @@ class Session:
         self._channel.interrupt_by(lambda newer: _abort_if(abort_signal, aborts_generation(plan, False, newer), newer))
         try:
             group = form_group(plan, rank, listener, RENDEZVOUS_TIMEOUT, abort_signal)
-            self._book(form=time.monotonic() - began)
+            self._report_durations(form=time.monotonic() - began)
             self._channel.interrupt_by(
                 lambda newer: _abort_if(abort_signal, aborts_generation(plan, not is_short, newer), newer)
             )
@@ -187,15 +189,15 @@ class Session:
         """Stop gracefully, because the plan does not include this rank."""
         self._trainer.end(plan)
         self._trainer.profiling.end()
-        self._channel.say(state="stopped", generation=plan.generation)
+        self._channel.update_report(state="stopped", generation=plan.generation)
 
-    def _book(self, **seconds: float) -> None:
-        self._channel.book(**seconds)
+    def _report_durations(self, **seconds: float) -> None:
+        self._channel.report_durations(**seconds)
 
     def _end(self, plan: Plan, result: Result) -> None:
         """Write the end record, then report the end. All ranks write the same record; the first write counts."""
         put_result(self._storage, plan.job, msgspec.to_builtins(result))
-        self._channel.say(state="finished", generation=plan.generation, result=result)
+        self._channel.update_report(state="finished", generation=plan.generation, result=result)
 
 
 def _abort_if(abort_signal: AbortSignal, is_over: bool, newer: Plan) -> None:

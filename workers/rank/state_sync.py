@@ -65,8 +65,8 @@ def synchronize_state(
     for turn in plan_copy_rounds(start, partial(peers_of, plan)):
         if group.rank in turn:
             received = _receive_state(state, group, turn[group.rank], has_state=header.applied >= 0)
-        elif takers := {taker: sources for taker, sources in turn.items() if group.rank in sources}:
-            _send_state(state, group, takers, received or extras)
+        elif receivers := {receiver: sources for receiver, sources in turn.items() if group.rank in sources}:
+            _send_state(state, group, receivers, received or extras)
     digest = b"" if len(state_peers) == 1 else state.digest()
     after = msgspec.structs.replace(header, step=state.step, applied=state.step, state=digest)
     if start_of(tree.gather_headers(after), state_peers).behind:
@@ -74,11 +74,11 @@ def synchronize_state(
     return received
 
 
-def _send_state(state: State, group: Group, takers: Mapping[int, tuple[int, ...]], extras: StateExtras) -> None:
-    """Send this rank's slice of the state to each receiver. `takers` maps receivers to their senders."""
+def _send_state(state: State, group: Group, receivers: Mapping[int, tuple[int, ...]], extras: StateExtras) -> None:
+    """Send this rank's slice of the state to each receiver. `receivers` maps receivers to their senders."""
     arrays, text = [state.arrays[name] for name in state.names], encode(extras)
-    shares = {taker: _shares(arrays, sources)[sources.index(group.rank)] for taker, sources in takers.items()}
-    group.exchange({taker: Outgoing(text, _pieces(arrays, *share)) for taker, share in shares.items()}, {})
+    shares = {receiver: _shares(arrays, sources)[sources.index(group.rank)] for receiver, sources in receivers.items()}
+    group.exchange({receiver: Outgoing(text, _pieces(arrays, *share)) for receiver, share in shares.items()}, {})
 
 
 def _receive_state(state: State, group: Group, sources: tuple[int, ...], *, has_state: bool) -> StateExtras:

@@ -16,7 +16,7 @@ class StepCommit:
     """One rank's state in the two-phase commit of a step."""
 
     def __init__(self) -> None:
-        self._mine = UpdateStats({})
+        self._local_stats = UpdateStats({})
         """This rank's statistics. Kept until the next step, since recovering peers may need them."""
         self._index = -1
         """The step that they belong to."""
@@ -27,28 +27,32 @@ class StepCommit:
         self.stats = UpdateStats({})
         """The statistics of all partitions."""
 
-    def agree(self, header: Header, tree: Reduce, records: tuple[ShardRecord, ...], mine: UpdateStats) -> None:
+    def agree(self, header: Header, tree: Reduce, records: tuple[ShardRecord, ...], local: UpdateStats) -> None:
         """Wait until all members have their reduced gradients."""
-        self.records, self._mine, self._index = records, mine, header.applied
-        self._take(tree.gather_headers(self.told(header)))
+        self.records, self._local_stats, self._index = records, local, header.applied
+        self._merge_stats(tree.gather_headers(self.annotate_header(header)))
 
-    def told(self, header: Header) -> Header:
+    def annotate_header(self, header: Header) -> Header:
         """Add this rank's commit status and statistics to a header."""
-        told = {"is_summed": bool(self.records), "is_begun": self.is_begun, "learning_rate": self._mine.learning_rate}
-        return msgspec.structs.replace(header, **told, squares=self._mine.squares, squares_of=self._index)
+        status = {
+            "is_summed": bool(self.records),
+            "is_begun": self.is_begun,
+            "learning_rate": self._local_stats.learning_rate,
+        }
+        return msgspec.structs.replace(header, **status, squares=self._local_stats.squares, squares_of=self._index)
 
-    def must_follow(self, headers: tuple[Header, ...], applied: int) -> bool:
+    def must_complete(self, headers: tuple[Header, ...], applied: int) -> bool:
         """Return whether this rank, at step `applied`, must complete its pending step."""
         if not self.records or find_partial_step(headers) != applied:
             return False
-        self._take(headers)
+        self._merge_stats(headers)
         return True
 
     def end(self) -> None:
         """Clear the pending step after all ranks have applied or discarded it."""
         self.records, self.is_begun = (), False
 
-    def _take(self, headers: tuple[Header, ...]) -> None:
+    def _merge_stats(self, headers: tuple[Header, ...]) -> None:
         current = [header for header in headers if header.squares_of == self._index]
         self.stats = UpdateStats(
             {name: value for header in current for name, value in header.squares.items()},

@@ -66,7 +66,7 @@ class StepTimes:
         if spent.shards:
             self._shards.append((spent.fetch + spent.graph + spent.paced - spent.row) / spent.shards)
 
-    def told(self) -> dict[str, float]:
+    def get_report_fields(self) -> dict[str, float]:
         """Return the fields of a rank's report."""
         if len(self._steps) < MIN_STEPS_MEASURED:
             return dict.fromkeys(REPORT_FIELDS, 0.0)

@@ -39,8 +39,8 @@ def clock_events(host: int, rank: int, made: Sequence[StepSpan], marks: Sequence
     if label:
         events.append(_named("process_labels", host, 0, labels=label))
     for step, began, ended, took in made:
-        told = {name: 1000 * seconds for name, seconds in took.items()}
-        events.append(_slice(f"step {step}", "step", (began, ended), (host, 0), told))
+        args = {name: 1000 * seconds for name, seconds in took.items()}
+        events.append(_slice(f"step {step}", "step", (began, ended), (host, 0), args))
     for mark, after in pairwise(marks):
         if mark.activity is not Activity.IDLE:
             events.append(_slice(mark.activity.name.lower(), "part", (mark.at, after.at), (host, 0)))
@@ -61,14 +61,14 @@ def _joined(events: Sequence[Json]) -> bytes:
     return msgspec.json.encode(events)[1:-1]
 
 
-def _named(what: str, host: int, line: int, **told: str | int) -> Json:
-    return {"name": what, "ph": "M", "pid": host, "tid": line, "args": told}
+def _named(what: str, host: int, line: int, **args: str | int) -> Json:
+    return {"name": what, "ph": "M", "pid": host, "tid": line, "args": args}
 
 
-def _slice(name: str, kind: str, times: tuple[float, float], place: tuple[int, int], told: Json | None = None) -> Json:
+def _slice(name: str, kind: str, times: tuple[float, float], place: tuple[int, int], args: Json | None = None) -> Json:
     began, ended = map(_microseconds, times)
     event = {"name": name, "cat": kind, "ph": "X", "ts": began, "dur": ended - began, "pid": place[0], "tid": place[1]}
-    return event if told is None else event | {"args": told}
+    return event if args is None else event | {"args": args}
 
 
 def _microseconds(seconds: float) -> float:

@@ -44,7 +44,7 @@ from workers.rank.regroup import (
     find_partial_step,
 )
 from workers.rank.reporting import Reporting
-from workers.rank.restoring import notes_of_class, refuse_other_start, restore
+from workers.rank.restoring import describe_numeric_changes, raise_restore_mismatch, restore
 from workers.rank.saving import Checkpointing, TensorRoles
 from workers.rank.state_sync import StateExtras, synchronize_state
 from workers.rank.step_commit import StepCommit
@@ -101,8 +101,12 @@ class Trainer:
         seconds = self.channel.report.seconds | {"load": time.monotonic() - began}
         restored = Restored(loaded.number, loaded.step, loaded.skipped)
         notes = self.channel.report.notes
-        notes += tuple(note for note in notes_of_class(loaded, self.checkpointing.numeric_class) if note not in notes)
-        self.channel.say(restored=restored, applied=loaded.step, step=loaded.step, seconds=seconds, notes=notes)
+        notes += tuple(
+            note for note in describe_numeric_changes(loaded, self.checkpointing.numeric_class) if note not in notes
+        )
+        self.channel.update_report(
+            restored=restored, applied=loaded.step, step=loaded.step, seconds=seconds, notes=notes
+        )
 
     def run(self, plan: Plan, group: Group, before_step: Callable[[], None]) -> Outcome:
         """Train in this generation until it ends. Raise PeerLost if a peer is lost: the state stays as last applied."""
@@ -186,10 +190,12 @@ class Trainer:
         self._reporting.times.begin()
         self.moved_at = time.monotonic()
         seconds = self.channel.report.seconds | {"copy": time.monotonic() - began}
-        self.channel.say(state="training", generation=plan.generation, lived=plan.generation, applied=self.state.step,
-                      entered=self.state.step, steps_total=self.steps_total, seconds=seconds,
-                      metrics=self.channel.report.metrics | self._monitor.metrics,
-                      **self._reporting.position(self.state.step), **self._reporting.times.told())  # fmt: skip
+        self.channel.update_report(
+            state="training", generation=plan.generation, lived=plan.generation, applied=self.state.step,
+            entered=self.state.step, steps_total=self.steps_total, seconds=seconds,
+            metrics=self.channel.report.metrics | self._monitor.metrics,
+            **self._reporting.position(self.state.step), **self._reporting.times.get_report_fields(),
+        )  # fmt: skip
 
     def _reconcile(self, plan: Plan, group: Group, tree: Reduce, groups: RankGroups) -> None:
         """Complete any partly applied step and synchronize to the members' latest state."""
@@ -210,7 +216,7 @@ class Trainer:
         received = synchronize_state(self.state, group, tree, headers, self._extras(), plan)
         self.step.share(group, groups, self.page)
         if received is not None and plan.restore is not None:
-            refuse_other_start(self.channel.report.restored, applied, received.step)
+            raise_restore_mismatch(self.channel.report.restored, applied, received.step)
         if received is not None:
             self._adopt_extras(received, applied)
 
@@ -219,7 +225,7 @@ class Trainer:
     ) -> tuple[Header, ...]:
         """Apply the pending step if another rank has, and otherwise discard it. Return the updated headers."""
         if find_partial_step(headers) is not None:
-            if self._step_commit.must_follow(headers, self.state.step):
+            if self._step_commit.must_complete(headers, self.state.step):
                 self._apply(plan, self._step_commit.records)  # the caller all-gathers the ZeRO-1 shards
             headers = tree.gather_headers(self._opening(plan, has_state_peers=has_state_peers))
         self._step_commit.end()
@@ -239,7 +245,7 @@ class Trainer:
         applied = self.state.step if self._holds_state else -1
         digest = self.state.digest() if has_state_peers and self._holds_state else b""
         header = msgspec.structs.replace(self._header(plan), applied=applied, state=digest)
-        return self._step_commit.told(header)
+        return self._step_commit.annotate_header(header)
 
     def _extras(self) -> StateExtras:
         state = self.state
@@ -329,7 +335,7 @@ class Trainer:
         self._reporting.later(Record(kind, plan.generation, self.state.step, name, value))
 
     def _commit(self, headers: tuple[Header, ...], plan: Plan) -> None:
-        self.profiling.hear(headers)
+        self.profiling.read_requests(headers)
         self._reporting.commit(headers, plan.generation, self.state.step)
 
     def _gather_headers(self, plan: Plan, tree: Reduce, records: tuple[ShardRecord, ...] = ()) -> tuple[Header, ...]:
@@ -342,15 +348,15 @@ class Trainer:
     def _header(self, plan: Plan, records: tuple[ShardRecord, ...] = ()) -> Header:
         generation = plan.generation
         is_due = bool(records) and records[0].shard == 0 and self._saving.is_due()
-        save = is_due or (bool(records) and self._saving.lacks(self.channel.wanted_save, self.state.step + 1))
+        save = is_due or (bool(records) and self._saving.is_outstanding(self.channel.wanted_save, self.state.step + 1))
         save |= self.checkpointing.needs_new_save
         step, newest = self.state.step, max(generation, self.channel.newest_plan())
-        return Header(step, step, newest, save, b"", records, self._saving.published, profile=self.profiling.told)
+        return Header(step, step, newest, save, b"", records, self._saving.published, profile=self.profiling.announced)
 
     def _close(self, plan: Plan, group: Group, tree: Reduce) -> Stopped:
         """Save the state that all members hold, and end once it is published."""
         self._commit(self._gather_headers(plan, tree), plan)
-        self.channel.say(state="saving")
+        self.channel.update_report(state="saving")
         self._save(plan, group)
         self._wait_saved(tree, plan, group)
         return Stopped(self.state.step)
@@ -364,7 +370,7 @@ class Trainer:
         if self.step.model.program.evaluate is None:
             return
         self.page.enter(Activity.EVALUATE, self.state.step)
-        self.channel.say(state="evaluating")
+        self.channel.update_report(state="evaluating")
         records = evaluate(self.step, self.work.shards, self.work.shard_batch, groups.shards)
         self.step.end_exchanges()
         self.step.drop_metrics()
@@ -410,12 +416,12 @@ class Trainer:
             self.step.feed.verify_first_batch()
         else:
             self._evaluate(plan, group, tree, groups)
-        self.channel.say(state="saving")
+        self.channel.update_report(state="saving")
         began, saves = time.perf_counter(), self.checkpointing
-        self.channel.book(checkpoint_blocked=saves.blocked_seconds, checkpoint_count=float(saves.count))
+        self.channel.report_durations(checkpoint_blocked=saves.blocked_seconds, checkpoint_count=float(saves.count))
         self._save(plan, group)
         self._wait_saved(tree, plan, group)
-        self.channel.book(
+        self.channel.report_durations(
             checkpoint_final=time.perf_counter() - began, **self._reporting.times.summary(self.step.clock)
         )
         digest = self._hash_weights(plan, group, tree)

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 Array = NDArray[Any]
 Gather = Callable[[Array], Array]
 """All-gathers an array as float32, stacked in rank order."""
-ASK_EVERY_SECONDS = 0.5
+POLL_INTERVAL_SECONDS = 0.5
 MAX_REASON_BYTES = 512
 WHOLE = 24
 """The number of integer bits that float32 represents exactly."""
@@ -47,7 +47,7 @@ class Agreement:
         save, stop, slowest = self._gather(np.array([request.save, request.stop, seconds], np.float32)).max(axis=0)
         # All ranks derive the next exchange from the same gathered time. The interval grows gradually, because early
         # steps may be faster than later ones.
-        between = min(int(ASK_EVERY_SECONDS / max(float(slowest), 1e-6)), 2 * (step - self._asked_in))
+        between = min(int(POLL_INTERVAL_SECONDS / max(float(slowest), 1e-6)), 2 * (step - self._asked_in))
         self._next, self._asked_at, self._asked_in = step + max(1, between), now, step
         return Request(bool(save), bool(stop))
 

@@ -23,7 +23,7 @@ MAX_TIMES = 20
 
 
 class ResumeStatus(msgspec.Struct, frozen=True):
-    """What a checkpoint's manifest says about resuming from it."""
+    """The resume status stored in a checkpoint's manifest."""
 
     job: str = ""
     is_inherited: bool = False
@@ -94,7 +94,7 @@ class Attempt:
     def report_stopped(self) -> None:
         """Wait for the plan that closes this generation, and report an orderly stop."""
         closing = self.channel.wait_plan(self.plan.generation).generation
-        self.channel.say(state="stopped", generation=closing, lived=closing, entered=self.step)
+        self.channel.update_report(state="stopped", generation=closing, lived=closing, entered=self.step)
 
     def take_unsaved(self) -> tuple[Record, ...]:
         """Return the records for the next save."""
@@ -106,14 +106,14 @@ class Attempt:
         """Report that the script runs."""
         restored = Restored(0 if self.reruns else self.start.number, self.step, self.start.skipped)
         generation = self.plan.generation
-        self.channel.say(state="training", generation=generation, lived=generation, restored=restored,
-                         entered=self.step, step=self.step, applied=self.step)  # fmt: skip
+        self.channel.update_report(state="training", generation=generation, lived=generation, restored=restored,
+                                   entered=self.step, step=self.step, applied=self.step)  # fmt: skip
 
     def enter(self, step: int) -> None:
         """Set the step from which the script resumed, for the next report."""
         self.step = self.entered = step
 
-    def tell(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
+    def report_step(self, step: int, epoch: int, metrics: Mapping[str, float]) -> None:
         """Report progress. Metrics differ between ranks, so only rank 0 records them."""
         now = time.monotonic()
         if step > self.step and self._since is not None:
@@ -124,6 +124,6 @@ class Attempt:
             records = [Record("reading", generation, step, name, value) for name, value in metrics.items()]
             self.channel.record(*records)
             self._unsaved.extend(record for record in records if isfinite(record.value))
-        self.channel.say(entered=self.entered, step=self.step, applied=self.step, epoch=epoch,
-                         step_seconds=median(self._times or [0.0]),
-                         metrics=self.channel.report.metrics | dict(metrics))  # fmt: skip
+        self.channel.update_report(entered=self.entered, step=self.step, applied=self.step, epoch=epoch,
+                                   step_seconds=median(self._times or [0.0]),
+                                   metrics=self.channel.report.metrics | dict(metrics))  # fmt: skip

@@ -11,7 +11,7 @@ from typing import Any
 
 from workers.errors import StorageError
 from workers.host.output import shown
-from workers.rank.rank_main import Tolerant
+from workers.rank.rank_main import DiskFullTolerantStream
 from workers.script.attempt import Attempt
 from workers.script.log_parsing import Counter, Epochs
 from workers.script.progress_bars import BAR, ProgressReader
@@ -56,7 +56,7 @@ class OutputParser:
             attempt.enter(step - 1)
         self._has_progress = True
         self._first_epoch = min(self._first_epoch, 1 if progress.epoch is None else progress.epoch)
-        attempt.tell(step, max(0, (progress.epoch or 0) - self._first_epoch), {"loss": progress.loss})
+        attempt.report_step(step, max(0, (progress.epoch or 0) - self._first_epoch), {"loss": progress.loss})
         if (found := self._counter.epochs) is not None and found != known:
             with contextlib.suppress(StorageError):  # affects only the step numbering of later attempts
                 key = f"{_folder(attempt)}/{attempt.plan.generation:08d}.json"
@@ -73,7 +73,7 @@ def _read_epochs(attempt: Attempt) -> list[Epochs]:
     return [Epochs(**json.loads(data)) for key in keys if (data := attempt.storage.read(key)) is not None]
 
 
-class CapturedStream(Tolerant):
+class CapturedStream(DiskFullTolerantStream):
     """A stream that also passes its lines to `parser`."""
 
     parser: OutputParser

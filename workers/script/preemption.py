@@ -12,12 +12,12 @@ class Preemption:
 
     def __init__(self, channel: HostChannel) -> None:
         self._channel = channel
-        self._deliver = on_notice(lambda why: channel.say(notice=why))
+        self._deliver = on_notice(lambda why: channel.update_report(notice=why))
         self._had_handler = False
         install = signal.signal
 
         def track_handler(number: int, handler: Any) -> Any:
-            # A handler may uninstall itself before the notice thread can look at it.
+            # A handler may uninstall itself before the notice thread can inspect it.
             self._had_handler |= has_own_handler()
             return install(number, handler)
 

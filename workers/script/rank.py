@@ -46,7 +46,7 @@ def main(channel_number: int) -> int:
     preemption = Preemption(channel)
     with _reserved(work.listen) as place:
         host, port = place.getsockname()[:2]
-        channel.say(state="ready", pid=os.getpid(), address=f"{host}:{port}")
+        channel.update_report(state="ready", pid=os.getpid(), address=f"{host}:{port}")
         plan = channel.wait_plan(0)
         try:
             return _join_generation(work, plan, channel, output, preemption)
@@ -70,7 +70,7 @@ def _join_generation(work: Work, plan: Plan, channel: HostChannel, output: Outpu
     """Run the script in its generation, and report its end."""
     member = plan.member(work.host)
     if member is None or plan.restore is None:
-        channel.say(state="stopped", generation=plan.generation)
+        channel.update_report(state="stopped", generation=plan.generation)
         return 0
     storage = open_storage(work.storage)
     start = load_newest(storage, work.job, plan.restore.below)
@@ -107,7 +107,9 @@ def _end_if_idle(newer: Plan, attempt: Attempt, training: Training) -> None:
     """Exit on a stop request if no training hook would handle it. Files that the script saved are kept."""
     if newer.generation <= attempt.plan.generation or training.is_under_way or attempt.handles_notice():
         return
-    attempt.channel.say(state="stopped", generation=newer.generation, lived=newer.generation, entered=attempt.step)
+    attempt.channel.update_report(
+        state="stopped", generation=newer.generation, lived=newer.generation, entered=attempt.step
+    )
     os._exit(0)
 
 
@@ -125,22 +127,22 @@ def _run(attempt: Attempt, training: Training, output: OutputParser, preemption:
     weights, checkpoint = training.finish()
     _finalize_script()
     result = await_completion(attempt, weights, checkpoint)
-    attempt.channel.say(state="finished", result=result)
+    attempt.channel.update_report(state="finished", result=result)
     return 0
 
 
 def _run_script(attempt: Attempt, output: OutputParser) -> Failure | None:
     """Run the script to its end; return why it failed, if it did."""
-    words, folder = attempt.work.script, Path(attempt.work.code)
+    argv, folder = attempt.work.script, Path(attempt.work.code)
     try:
-        running.run(words, folder)
+        running.run(argv, folder)
     except SystemExit as error:
         if error.code not in (None, 0):
             if isinstance(error.code, str):
                 sys.stderr.write(f"{error.code}\n")
             code = error.code if isinstance(error.code, int) else 1
             return _failure(
-                attempt, Reason.of("script_exit", script=running.entry_name(words), code=code), "\n".join(output.last)
+                attempt, Reason.of("script_exit", script=running.entry_name(argv), code=code), "\n".join(output.last)
             )
     except (Stopped, WorkerError):  # raised by Muster, not by the script
         raise
@@ -168,14 +170,14 @@ def _failure(attempt: Attempt, summary: str, text: str) -> Failure:
 
 def _fail(channel: HostChannel, failure: Failure) -> int:
     sys.stderr.flush()
-    channel.say(state="failed", failure=failure)
+    channel.update_report(state="failed", failure=failure)
     return 1
 
 
-def live(channel_number: int) -> NoReturn:
+def run_and_exit(channel_number: int) -> NoReturn:
     """Run a rank and exit the process."""
-    rank_main.live(channel_number, main)
+    rank_main.run_and_exit(channel_number, main)
 
 
 if __name__ == "__main__":
-    live(int(sys.argv[1]))
+    run_and_exit(int(sys.argv[1]))

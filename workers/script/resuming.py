@@ -261,12 +261,12 @@ class Resumer:
                     raise
                 if not has_failed:
                     text = Reason.of("heard_unsaved", step=attempt.step, why=error)
-                    attempt.channel.tell_trouble(text)
+                    attempt.channel.report_storage_error(text)
                 has_failed = True
                 time.sleep(RETRY_SECONDS)
             else:
                 if has_failed:
-                    attempt.channel.tell_trouble("")
+                    attempt.channel.report_storage_error("")
                 return result
 
 

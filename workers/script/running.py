@@ -11,13 +11,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType, TracebackType
 
-from workers.compute.loading.user_modules import ROOT, apply_python_path, step_aside
+from workers.compute.loading.user_modules import ROOT, apply_python_path, prioritize_user_modules
 from workers.messages.reason import Reason
 from workers.wire.protocol import Plan
 
 TOPOLOGY_SECONDS = 600
 """MindSpore's rendezvous timeout, as in msrun."""
-ALONE_SECONDS = 24 * 3600
+COLLECTIVE_TIMEOUT_SECONDS = 24 * 3600
 """Collective timeout. MindSpore's default of 30 s is too short when one rank evaluates alone."""
 CHECKPOINTS = "MUSTER_CHECKPOINT_DIR"
 """Names a directory for the script's own checkpoints, which persists across attempts."""
@@ -43,11 +43,11 @@ def set_up_environment(folder: Path, rank_variables: dict[str, str], *, has_path
     """
     checkpoints = folder / "checkpoints"
     checkpoints.mkdir(exist_ok=True)
-    os.environ.setdefault("MS_CPU_COMM_OP_TIMEOUT", str(ALONE_SECONDS))
+    os.environ.setdefault("MS_CPU_COMM_OP_TIMEOUT", str(COLLECTIVE_TIMEOUT_SECONDS))
     os.environ.update(rank_variables | {CHECKPOINTS: str(checkpoints)})
     if not has_path:  # `python` in a subprocess is this interpreter, as in an activated environment
         os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
-    step_aside(folder)
+    prioritize_user_modules(folder)
     apply_python_path(folder)
     # The project root comes last, so it never shadows a module that plain Python would import.
     sys.path[:] = [*_without_muster(sys.path), str(folder)]
@@ -59,19 +59,19 @@ def _without_muster(entries: Sequence[str]) -> list[str]:
     return [entry for entry in entries if Path(entry).resolve() != ROOT]
 
 
-def run(words: Sequence[str], folder: Path) -> None:
+def run(argv: Sequence[str], folder: Path) -> None:
     """Run `FILE ARGUMENT...` or `-m MODULE ARGUMENT...` with `folder` as the working directory."""
     os.chdir(folder)
     main = ModuleType("__main__")
     vars(main).update(__builtins__=builtins)
-    if words[0] == "-m":
-        sys.modules["__main__"], sys.argv, sys.path[0] = main, ["-m", *words[2:]], str(folder)
-        _run_module(words[1])
+    if argv[0] == "-m":
+        sys.modules["__main__"], sys.argv, sys.path[0] = main, ["-m", *argv[2:]], str(folder)
+        _run_module(argv[1])
         return
-    path = folder / words[0]
-    step_aside(path.parent)
+    path = folder / argv[0]
+    prioritize_user_modules(path.parent)
     main.__file__ = str(path)
-    sys.modules["__main__"], sys.argv, sys.path[0] = main, [*words], str(path.parent)
+    sys.modules["__main__"], sys.argv, sys.path[0] = main, [*argv], str(path.parent)
     exec(compile(path.read_bytes(), str(path), "exec"), vars(main))  # noqa: S102 - running user code is the purpose
 
 
@@ -85,9 +85,9 @@ def _run_module(name: str) -> None:
         raise ModuleNotFoundError(str(error.__context__), name=name) from None
 
 
-def entry_name(words: Sequence[str]) -> str:
+def entry_name(argv: Sequence[str]) -> str:
     """Return the file or module that a command runs."""
-    return words[1] if words[0] == "-m" else words[0]
+    return argv[1] if argv[0] == "-m" else argv[0]
 
 
 def run_exit_handlers() -> None:

@@ -13,7 +13,7 @@ import msgspec
 from workers.messages.compact import compact
 from workers.numerics.epochs import Place
 from workers.numerics.state import Array, sha256_of
-from workers.rank.saving import WishedSave
+from workers.rank.saving import SaveRequest
 from workers.script.agreement import Agreement, Gather, Request, agree_on_reason, find_replicated
 from workers.script.attempt import Attempt, ResumeStatus
 from workers.script.resuming import Resumer
@@ -46,7 +46,7 @@ class Training:
         self._gather, self._joined = gather, joined
         self._resumer = Resumer(attempt, cells, files, gather)
         self._agreement = Agreement(gather, time.monotonic())
-        self._saver = Saver(attempt.storage, self._report_published, attempt.channel.tell_trouble)
+        self._saver = Saver(attempt.storage, self._report_published, attempt.channel.report_storage_error)
         self._call: Call | None = None
         self._places: list[Place] = []
         self._job_step = self._call_steps = self._steps_total = self._completed_bytes = 0
@@ -55,7 +55,7 @@ class Training:
         self._is_skipped = self._is_compiled = False
         self._last_save: Save | None = None
         self._saved, self._saved_at = attempt.step, time.monotonic()
-        self._wished = WishedSave()
+        self._save_request = SaveRequest()
         self.is_under_way = False
         """Whether a stop request will be handled after the next step."""
 
@@ -76,7 +76,7 @@ class Training:
             return resumption
         self._report_start()
         self._steps_total = self._job_step + call.steps - self._call_steps
-        self._attempt.channel.say(steps_total=self._steps_total)
+        self._attempt.channel.update_report(steps_total=self._steps_total)
         self.is_under_way = resumption is None  # a replay of the data can take long, and has nothing to save
         if resumption is None:
             return None
@@ -128,17 +128,17 @@ class Training:
         if self._call is None:
             self._advance(1, epoch, metrics)
         else:  # from a callback: the training loop counts this step, and its state is not consistent yet
-            self._attempt.tell(self._job_step, epoch, metrics)
+            self._attempt.report_step(self._job_step, epoch, metrics)
 
     def _advance(self, count: int, epoch: int, metrics: Mapping[str, float]) -> None:
         attempt, now = self._attempt, time.monotonic()
         attempt.has_hooks, self._reports, self._job_step = True, self._reports + 1, self._job_step + count
-        attempt.tell(self._job_step, epoch, metrics)
+        attempt.report_step(self._job_step, epoch, metrics)
         if not self.is_under_way:
             return
         cadence = attempt.work.checkpoint
         is_late = 0 < cadence.every_seconds <= now - self._saved_at
-        is_late |= self._wished.lacks(attempt.channel.wanted_save, attempt.step, self._saved)
+        is_late |= self._save_request.is_outstanding(attempt.channel.wanted_save, attempt.step, self._saved)
         is_closing = attempt.channel.newest_plan() > attempt.plan.generation
         agreed = self._agreement.exchange(self._reports, Request(is_late, is_closing), now)
         is_due = agreed.save or agreed.stop or (cadence.every_steps and attempt.step % cadence.every_steps < count)
@@ -257,7 +257,7 @@ class Training:
         return self._resumer.is_left_alone or (bool(problem) and not self._attempt.is_forced)
 
     def _announce(self, problem: str) -> None:
-        """Tell the user what a restart from the state just saved would do."""
+        """Report how a restart from the state just saved would resume."""
         is_seekable = self._resumer.is_seekable
         if self._reruns(problem):
             text = compact("heard_resume_left_alone" if self._resumer.is_left_alone else "heard_resume_reruns", problem)
@@ -281,5 +281,5 @@ class Training:
 
     def _report_published(self, save: Save, number: int) -> None:
         """Report a published checkpoint. Called by the saver's thread."""
-        self._attempt.channel.say(saved_step=save.step)
-        self._attempt.channel.tell_checkpoint(save.generation, save.step, number)
+        self._attempt.channel.update_report(saved_step=save.step)
+        self._attempt.channel.report_checkpoint(save.generation, save.step, number)

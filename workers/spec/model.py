@@ -130,7 +130,7 @@ class Layout(Section):
     def _check_rank_counts(self) -> Self:
         if self.min is not None and self.min > self.ranks:
             raise ValueError(f"layout.min is {self.min}, but a replica has only {self.ranks} ranks; lower it")
-        if self.speeds is not None and len(self.told.speeds) != self.network:
+        if self.speeds is not None and len(self.wire.speeds) != self.network:
             raise ValueError(f"layout.speeds is {self.speeds}, but a model copy has {self.network} ranks; "
                              "give one speed per rank")  # fmt: skip
         return self
@@ -146,7 +146,7 @@ class Layout(Section):
         return self.network * self.optimizer
 
     @property
-    def told(self) -> protocol.Layout:
+    def wire(self) -> protocol.Layout:
         """The layout in wire format."""
         return protocol.Layout(self.tensor, self.stages, self.schedule, self.optimizer, protocol.speeds_in(self.speeds))
 
@@ -160,10 +160,10 @@ class Layout(Section):
         return self.choice == "auto" or self == (now.even if self.speeds is None else now)
 
     @property
-    def in_words(self) -> str:
+    def cli_syntax(self) -> str:
         """The layout in CLI syntax."""
-        said = self.model_dump(exclude_defaults=True, exclude={"choice", "min"})
-        return ", ".join(f"{name}={value}" for name, value in said.items()) or "tensor=1, stages=1"
+        fields = self.model_dump(exclude_defaults=True, exclude={"choice", "min"})
+        return ", ".join(f"{name}={value}" for name, value in fields.items()) or "tensor=1, stages=1"
 
 
 class Precision(Section):

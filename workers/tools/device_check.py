@@ -49,10 +49,10 @@ def main() -> int:
         except WorkerError as error:
             write_finding("python", False, str(error))
             return 0
-        words = [python, "-m", "workers.compute.checks.determinism", device, *operators]
+        argv = [python, "-m", "workers.compute.checks.determinism", device, *operators]
         first = {VISIBLE: npu_of(0, 1, os.environ.get(VISIBLE, ""))} if device == "npu" else {}
         env = environment(os.environ | first, {}, f"device-{os.getpid()}")
-        if code := subprocess.run(words, cwd=scratch, env=env, check=False).returncode:
+        if code := subprocess.run(argv, cwd=scratch, env=env, check=False).returncode:
             return code
         write_finding("job", *_compare_rank_counts(device, python, Path(scratch)))
     return 0

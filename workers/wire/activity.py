@@ -43,14 +43,14 @@ class ActivityPage:
         with path.open("w+b") as file:
             file.truncate(PAGE.size)
             self._map = mmap.mmap(file.fileno(), PAGE.size)
-        self.told: Callable[[Activity], None] | None = None
+        self.on_change: Callable[[Activity], None] | None = None
         """Called on each activity change while a profile is being recorded."""
 
     def enter(self, phase: Activity, step: int) -> None:
         """Publish the current activity and step index."""
         PAGE.pack_into(self._map, 0, phase, step)
-        if self.told is not None:
-            self.told(phase)
+        if self.on_change is not None:
+            self.on_change(phase)
 
     @contextmanager
     def within(self, phase: Activity) -> Iterator[None]:

@@ -6,7 +6,7 @@ SOCKET = "socket"
 """The listening socket in a fork server's directory."""
 GROUP_FILE = "group"
 """The file in the folder of a server, or of a rank, that names its process group."""
-ROOM = "MUSTER_ROOM"
+MARK_PADDING = "MUSTER_ROOM"
 """A padding variable in the server's environment. Each rank overwrites it to make its marker visible in /proc."""
 
 
@@ -20,7 +20,7 @@ class Kind(msgspec.Struct, frozen=True):
     """The kind of rank that a fork server starts."""
 
     entry: str
-    """The module whose `live` function is the rank's entry point."""
+    """The module whose `run_and_exit` function is the rank's entry point."""
     loads: str
     """The module to preload before forking."""
 

@@ -21,7 +21,7 @@ from api.rest.schemas import JobList, JobView, Scale, Status
 from service.control.state.job import Phase
 from service.store.listing import Listing, Sort
 from workers.messages.legacy import LEGACY_TEMPLATES
-from workers.messages.reason import SENTENCES
+from workers.messages.reason import MESSAGES
 from workers.spec.errors import field_error, format_errors
 from workers.spec.model import JobSpec, Layout
 from workers.spec.validation import convert_error
@@ -58,10 +58,8 @@ def sentences() -> dict[str, list[str]]:
     nested messages.
     """
     # Older rows hold some messages as bare text, which clients translate by its English wording.
-    legacy = {
-        f"legacy_{code}": [text, SENTENCES[code][1]] for code, text in LEGACY_TEMPLATES.items() if "{" not in text
-    }
-    return legacy | {code: list(texts) for code, texts in SENTENCES.items()}
+    legacy = {f"legacy_{code}": [text, MESSAGES[code][1]] for code, text in LEGACY_TEMPLATES.items() if "{" not in text}
+    return legacy | {code: list(texts) for code, texts in MESSAGES.items()}
 
 
 @router.get("/v1/jobs")

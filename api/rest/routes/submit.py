@@ -12,7 +12,7 @@ from api.rest.backend import Back, Backend
 from api.rest.problems import Problem, validation_problem
 from api.rest.schemas import Bundle, Submitted, Written
 from service.control.scheduling.placement import count_fitting_ranks
-from service.errors import StoreAway
+from service.errors import StoreUnavailable
 from workers.jobfolder import bundle
 from workers.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
 from workers.jobfolder.jobfile import parse_job_file
@@ -115,7 +115,7 @@ def _create_job(
             # Branch before inserting the row, or the controller could start the job from step 0.
             branch(back.storage, start, job)
         made = back.requests.submit(job, spec, back.now(), key)
-    except StoreAway:
+    except StoreUnavailable:
         made = job  # the insert may have committed, so keep the checkpoint
         raise
     finally:

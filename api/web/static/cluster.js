@@ -2,7 +2,7 @@
 
 import { fill, words } from "./i18n.js";
 import { confirm, el, formatDuration, notice, now, once, patch, poll, request, role, timestamp } from "./muster.js";
-import { say } from "./say.js";
+import { translateMessage } from "./messages.js";
 
 const GIB = 2 ** 30, STALE_SECONDS = 10;
 const NAMES = { CPU: "CPU", memory: words.node_memory };
@@ -54,12 +54,12 @@ function card(node) {
   const jobs = node.jobs.length ? el("ul", {}, ...node.jobs.map(jobUsage)) : el("p", { className: "hint" }, words.node_free);
   return el("section", { className: "card node", "data-key": node.id },
     el("div", { className: "head" }, el("h2", { title: node.id }, nameOf(node)), el("span", { className: `pill ${state}` }, words[`node_${state}`])),
-    node.closed ? el("p", { className: "why" }, say(node.closed, node.closed_parts)) : null,
+    node.closed ? el("p", { className: "why" }, translateMessage(node.closed, node.closed_parts)) : null,
     ...(node.is_alive ? [...Object.keys(node.total).sort().map((name) => resourceGauge(node, name)), jobs] : []), nodeButton(node));
 }
 
 function waiting(job) {
-  return el("li", { "data-key": job.id }, el("a", { href: `/jobs/${job.id}` }, job.name), el("span", {}, say(job.reason, job.reason_parts)),
+  return el("li", { "data-key": job.id }, el("a", { href: `/jobs/${job.id}` }, job.name), el("span", {}, translateMessage(job.reason, job.reason_parts)),
     el("small", {}, words.node_since, " ", timestamp(job.created)));
 }
 

@@ -2,7 +2,7 @@
 
 import { fill, translateError, words } from "./i18n.js";
 import { el, idempotencyHeader, request } from "./muster.js";
-import { say } from "./say.js";
+import { translateMessage } from "./messages.js";
 import { upload } from "./upload.js";
 
 const [form, answer, bar, preview, sample] = ["tune", "answer", "upload", "preview", "sample"].map((id) => document.getElementById(id));
@@ -35,7 +35,7 @@ function showPreview({ preview: { sample: spans, notes }, warnings }) {
   sample.replaceChildren(...spans.map(({ text, is_trained }) => (is_trained ? el("mark", {}, text) : text)));
   preview.hidden = !spans.length;
   const others = warnings.filter((warning) => !notes.some(({ text }) => text === warning));
-  showStatus(spans.length ? words.form_acceptable : "", [...notes.map(({ text, parts }) => say(text, parts)), ...others.map(translateError)]);
+  showStatus(spans.length ? words.form_acceptable : "", [...notes.map(({ text, parts }) => translateMessage(text, parts)), ...others.map(translateError)]);
   preview.scrollIntoView();
 }
 
@@ -43,7 +43,7 @@ function showError({ message, errors = [] }) {
   const invalid = inputs.filter((input) => errors.some(({ field }) => field === input.name));
   invalid.forEach((input) => { input.ariaInvalid = "true"; reveal(input); });
   invalid[0]?.focus();
-  showStatus(errors[0]?.parts ? say(message, errors[0].parts) : message, [], true);
+  showStatus(errors[0]?.parts ? translateMessage(message, errors[0].parts) : message, [], true);
 }
 
 function reveal(input) {

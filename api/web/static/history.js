@@ -2,7 +2,7 @@
 
 import { fill, words } from "./i18n.js";
 import { formatDuration, formatNumber, percent } from "./muster.js";
-import { say } from "./say.js";
+import { translateMessage } from "./messages.js";
 
 const PLANNED = ["RESCALE", "PAUSED", "FINISHED", ""];
 const STALL = ["detect", "decide", "form", "copy"];
@@ -40,7 +40,7 @@ export function marks(generations) {
   const started = generations.filter((item) => item.live_at);
   return started.slice(1).map((after, index) => {
     const before = started[index], kind = kindOf(before, after);
-    const why = kind === "lost" || kind === "restarted" ? say(before.cause, before.cause_parts) : say(after.why, after.why_parts);
+    const why = kind === "lost" || kind === "restarted" ? translateMessage(before.cause, before.cause_parts) : translateMessage(after.why, after.why_parts);
     const still = after.is_in_place ? STALL.reduce((sum, part) => sum + (after.seconds[part] ?? 0), 0)
       : (new Date(after.live_at) - new Date(before.ended_at)) / 1000;
     const redone = Math.max(0, before.ended_step - after.from_step);

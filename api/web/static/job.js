@@ -5,7 +5,7 @@ import { cell, el, formatNumber, number, patch, percent, poll, progressBar, requ
 import { byName, drawCurves, drawThroughput } from "./charts.js";
 import { fillLayouts, offerLayouts } from "./layouts.js";
 import { showProfile } from "./profile.js";
-import { say } from "./say.js";
+import { translateMessage } from "./messages.js";
 import { stepClock, formatEpoch, marks, findUserFrame, progressLine, summarizeHistory } from "./history.js";
 import { drawTimeline } from "./timeline.js";
 import { showChartOptions } from "./view.js";
@@ -61,7 +61,7 @@ function show(found) {
   job = found;
   document.title = `${job.name} · ${words[statusOf(job)]} · Muster`;
   patch(byId("name"), [job.name, " ", statusBadge(job)]);
-  patch(byId("reason"), [say(job.reason, job.reason_parts)]);
+  patch(byId("reason"), [translateMessage(job.reason, job.reason_parts)]);
   const wanted = actions(job, { path, hasCheckpoint, show, latest: () => job });
   // Rebuild the buttons only when the set changes, to preserve focus and pending clicks.
   const named = wanted.map((item) => item.textContent).join("|");
@@ -94,10 +94,10 @@ async function refreshJob() {
 
 /** Render an event's first line. Further lines are collapsible, unless they repeat the traceback above. */
 function eventOf(item) {
-  const [first, ...rest] = say(item.text, item.text_parts).split("\n"), more = rest.join("\n").trim();
+  const [first, ...rest] = translateMessage(item.text, item.text_parts).split("\n"), more = rest.join("\n").trim();
   const isAbove = more && job.failure?.traceback?.includes(more.slice(-200));
   const text = more && !isAbove ? el("details", {}, el("summary", {}, first), el("pre", {}, more)) : first;
-  return el("li", {}, timestamp(item.at), el("b", {}, say(item.kind)), el("span", {}, text));
+  return el("li", {}, timestamp(item.at), el("b", {}, translateMessage(item.kind)), el("span", {}, text));
 }
 
 /** Return whether a drill's verdict is pending. Its baseline run may finish long after the job. */
@@ -129,9 +129,9 @@ async function refreshDetails() {
   const shardsOf = (rank) => isScript() ? "–" : rank.first_shard < rank.end_shard ? `${rank.first_shard}–${rank.end_shard - 1}` : words.hot_standby;
   const isPartitioned = ranks.items.some((rank) => rank.stage || rank.part);
   rows("ranks", [...ranks.items.map((rank) => [
-    number(rank.rank), cell(say(rank.state)), nodeOf(rank), cell(`${shardsOf(rank)}${isPartitioned ? fill(words.partition, rank) : ""}`), number(formatNumber(1000 * rank.shard_seconds)),
+    number(rank.rank), cell(translateMessage(rank.state)), nodeOf(rank), cell(`${shardsOf(rank)}${isPartitioned ? fill(words.partition, rank) : ""}`), number(formatNumber(1000 * rank.shard_seconds)),
     number(percent(rank.reduce_share)), number(percent(rank.bubble_share)), number(formatNumber(rank.memory / 2 ** 30)), number(rank.pid),
-  ]), ...newcomers.items.map((rank) => [cell(words.joins), cell(say(rank.state)), nodeOf(rank), cell("–"), cell("–"), cell("–"), cell("–"), cell("–"), number(rank.pid)])]);
+  ]), ...newcomers.items.map((rank) => [cell(words.joins), cell(translateMessage(rank.state)), nodeOf(rank), cell("–"), cell("–"), cell("–"), cell("–"), cell("–"), number(rank.pid)])]);
   await refreshAdvice(ranks.items);
   byId("ranked").hidden = !ranks.items.length;
   const kept = checkpoints.items.filter((item) => !item.is_deleted).reverse();
@@ -160,7 +160,7 @@ async function refreshAdvice(ranks) {
   if (about === adviceKey) return;
   const found = ranks.length ? (await request(`${path}/advice`)).items : [];
   adviceKey = about;
-  patch(byId("advice"), found.map((item) => el("li", {}, say(item.text, item.text_parts))));
+  patch(byId("advice"), found.map((item) => el("li", {}, translateMessage(item.text, item.text_parts))));
 }
 
 function showDrills() {
@@ -170,9 +170,9 @@ function showDrills() {
     return drill.ended && isOver() && !isPending(drill) ? words.drill_inconclusive : words.drill_running;
   };
   rows("drills", drills.flatMap((drill) => drill.strikes.map((strike) => [
-    cell(say(strike.fault)), cell(strike.said ? say(strike.said) : verdict(drill)),
+    cell(translateMessage(strike.fault)), cell(strike.said ? translateMessage(strike.said) : verdict(drill)),
     number(formatNumber(strike.found)), number(formatNumber(strike.back)), number(strike.redone),
-  ]).concat(pendingFaults(drill).map((fault) => [cell(say(fault)), cell(words.drill_pending), number("–"), number("–"), number("–")]))));
+  ]).concat(pendingFaults(drill).map((fault) => [cell(translateMessage(fault)), cell(words.drill_pending), number("–"), number("–"), number("–")]))));
 }
 
 function pendingFaults(drill) {

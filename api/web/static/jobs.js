@@ -3,7 +3,7 @@
 import { fill, words } from "./i18n.js";
 import { cell, el, formatDuration, formatNumber, number, percent, poll, progressBar, request, rows, statusBadge, TERMINAL, timestamp, warnIfStale } from "./muster.js";
 import { offerExample } from "./example.js";
-import { say } from "./say.js";
+import { translateMessage } from "./messages.js";
 
 const PHASES = ["WAITING", "LAUNCHING", "RUNNING", "REGROUPING", "SUCCEEDED", "FAILED", "CANCELLED"];
 const PAGE = 50;
@@ -19,7 +19,7 @@ function ranksOf(job) {
 }
 
 function line(job) {
-  const reason = say(job.reason, job.reason_parts), left = job.seconds_left;
+  const reason = translateMessage(job.reason, job.reason_parts), left = job.seconds_left;
   const tick = el("input", { type: "checkbox", value: job.id, "aria-label": fill(words.choose, { name: job.name }) });
   tick.checked = chosen.has(job.id);
   return [

@@ -2,7 +2,7 @@
 
 import { fill, words } from "./i18n.js";
 import { el, formatNumber, patch, request } from "./muster.js";
-import { say } from "./say.js";
+import { translateMessage } from "./messages.js";
 import { svg } from "./timeline.js";
 
 const LANE = 24, EDGE = 8, LABEL = 60, AXIS = 18;
@@ -36,12 +36,12 @@ function draw(container) {
     const y = index * LANE;
     drawing.append(svg("text", { x: EDGE, y: y + 14 }, `rank ${lane.rank}`), svg("line", { x1: x(lane.begin), x2: x(lane.end), y1: y + 10, y2: y + 10, class: "lane" }));
     drawing.append(...lane.parts.map((part) => svg("rect", { x: x(part.ts), y: y + 2, width: Math.max(0.5, x(part.ts + part.dur) - x(part.ts)), height: 16, fill: TONES[part.name] },
-      svg("title", {}, `${say(part.name)}: ${milliseconds(part.dur)}`))));
+      svg("title", {}, `${translateMessage(part.name)}: ${milliseconds(part.dur)}`))));
   });
   drawing.append(svg("text", { x: LABEL, y: height - 4 }, `${words.step} ${name.split(" ")[1]}`), svg("text", { x: width - EDGE, y: height - 4, "text-anchor": "end" }, milliseconds(last - first)));
   const sums = new Map();
   lanes.flatMap((lane) => lane.parts).forEach((part) => sums.set(part.name, (sums.get(part.name) ?? 0) + part.dur / lanes.length));
-  const legend = [...sums].map(([part, time]) => el("span", {}, el("i", { className: "swatch", style: `background:${TONES[part]}` }), `${say(part)} ${milliseconds(time)}`));
+  const legend = [...sums].map(([part, time]) => el("span", {}, el("i", { className: "swatch", style: `background:${TONES[part]}` }), `${translateMessage(part)} ${milliseconds(time)}`));
   return container.replaceChildren(drawing, el("p", { className: "downloads" }, ...legend));
 }
 
@@ -51,7 +51,7 @@ export async function showProfile(profiles, path) {
   document.getElementById("profiled").hidden = !newest;
   if (!newest) return;
   const link = el("a", { href: `${path}/profiles/${newest.id}`, download: true }, words.download_profile);
-  patch(document.getElementById("profile-state"), newest.ended ? [say(newest.said, newest.said_parts), " ", link] : [fill(words.profiling, newest)]);
+  patch(document.getElementById("profile-state"), newest.ended ? [translateMessage(newest.said, newest.said_parts), " ", link] : [fill(words.profiling, newest)]);
   if (newest.ended && drawn !== newest.id) {
     drawn = newest.id;
     events = await request(`${path}/profiles/${newest.id}?operators=false`).then((found) => found.traceEvents, () => []);  // fails if no rank wrote a trace

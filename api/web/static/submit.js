@@ -5,7 +5,7 @@ import { el, idempotencyHeader, once, request } from "./muster.js";
 import { call } from "./exact.js";
 import { Form, reveal, visit } from "./form.js";
 import { findConflicts } from "./validation.js";
-import { say } from "./say.js";
+import { translateMessage } from "./messages.js";
 import { withoutDefaults } from "./schema.js";
 import { offerExample } from "./example.js";
 import * as code from "./code.js";
@@ -36,7 +36,7 @@ function showOrigin(job) {
   document.getElementById("title").textContent = fill(words.form_from, { name: job.name });
   document.getElementById("folder-how").textContent = words.form_from_folder;
   container.replaceChildren(el("p", {}, before, el("a", { href: `/jobs/${job.id}` }, job.id), after));
-  if (job.phase === "FAILED") container.append(el("p", {}, words.form_from_failed), el("pre", { className: "bad" }, say(job.reason, job.reason_parts)));
+  if (job.phase === "FAILED") container.append(el("p", {}, words.form_from_failed), el("pre", { className: "bad" }, translateMessage(job.reason, job.reason_parts)));
   container.hidden = false;
 }
 

@@ -2,7 +2,7 @@
 
 import { fill, words } from "./i18n.js";
 import { formatDuration } from "./muster.js";
-import { say } from "./say.js";
+import { translateMessage } from "./messages.js";
 
 const LANE = 24, HEAD = 22, EDGE = 8;
 const MAX_LANES = 60;
@@ -26,7 +26,7 @@ function processes(generations, now) {
       const isLost = !stays && !["FINISHED", "RESCALE", "PAUSED", ""].includes(item.outcome) && !(after?.leaving ?? []).includes(host);
       const node = item.nodes[rank] ?? "?";
       const known = found.get(host) ?? { node: node.length > 40 ? node.slice(0, 12) : node, parts: [] };  // without a name this is the node's id: shorten it
-      known.parts.push({ begin, end, rank, generation: item.number, how: stays || item.outcome === "FINISHED" ? null : isLost ? "lost" : "left", why: say(item.cause, item.cause_parts) });
+      known.parts.push({ begin, end, rank, generation: item.number, how: stays || item.outcome === "FINISHED" ? null : isLost ? "lost" : "left", why: translateMessage(item.cause, item.cause_parts) });
       found.set(host, known);
     });
   });

@@ -55,7 +55,7 @@ def find_causes(
     }
 
 
-def gravest(causes: Iterable[Cause], past: Iterable[PastFailure]) -> Cause:
+def select_most_severe(causes: Iterable[Cause], past: Iterable[PastFailure]) -> Cause:
     """Return the most severe cause, reclassified by the job's failure history."""
     order = ("USER", "STEP", "MUSTER", "STORAGE", "MEMORY", "PREEMPTED", "NODE_LOST", "HANG", "STARTUP", "RANK_CRASH")
     return _classify_repeat(min(causes, key=lambda cause: order.index(cause.kind)), tuple(past))

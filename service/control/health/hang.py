@@ -64,15 +64,15 @@ def _evidence(
     waits: list[Stuck] = []
     silent = []
     for number in members:
-        sight = seen.host(number)
-        if isinstance(sight, Starting) and sight.is_silent:  # it has never answered this controller
+        observed = seen.host(number)
+        if isinstance(observed, Starting) and observed.is_silent:  # it has never answered this controller
             silent.append(number)
-        if not isinstance(sight, Reporting) or sight.report.exit is not None:
+        if not isinstance(observed, Reporting) or observed.report.exit is not None:
             continue
-        stuck = sight.report.stuck
-        if sight.is_silent:  # stale report: a rank that was waiting for its peers is not the one they wait for
+        stuck = observed.report.stuck
+        if observed.is_silent:  # stale report: a rank that was waiting for its peers is not the one they wait for
             silent += [number] if stuck is None or stuck.how != "waiting" else []
-        elif stuck is None or (stuck.how != "stopped" and sight.report.rank.generation != generation.number):
+        elif stuck is None or (stuck.how != "stopped" and observed.report.rank.generation != generation.number):
             continue  # making progress, or the evidence is from the previous generation
         elif stuck.how == "waiting":
             waits.append(stuck)

@@ -19,7 +19,7 @@ DRAIN: Final = "drain"
 QUARANTINE: Final = "quarantine"
 CordonKind = Literal["cordon", "drain", "quarantine"]
 CORDON_LABELS: Mapping[str, str] = {CORDON: "cordoned", DRAIN: "draining", QUARANTINE: "quarantined"}
-QUARANTINE_FOR = timedelta(hours=1)
+QUARANTINE_DURATION = timedelta(hours=1)
 """After this time the node accepts ranks again and is evaluated on new measurements."""
 MIN_JOBS_AFFECTED = 3
 """Quarantine threshold: the number of jobs that lost a rank on the node within an hour but run on other nodes."""
@@ -69,8 +69,8 @@ def _applies_to(item: Cordon, node: Node, there: set[str]) -> bool:
 
 def _cordon_node(node: Node, cordons: Iterable[Cordon], now: datetime) -> Node:
     for item in cordons:
-        # An expiry more than QUARANTINE_FOR away means that the clock was set back.
-        if item.kind == QUARANTINE and item.by is not None and not now < item.by <= now + QUARANTINE_FOR:
+        # An expiry more than QUARANTINE_DURATION away means that the clock was set back.
+        if item.kind == QUARANTINE and item.by is not None and not now < item.by <= now + QUARANTINE_DURATION:
             continue
         node = replace(node, closed=_with_cause(CORDON_LABELS[item.kind], item.why))
         if item.kind == DRAIN:
@@ -100,12 +100,12 @@ def find_unhealthy_nodes(healths: Mapping[str, Health]) -> dict[str, Reason]:
     return unhealthy
 
 
-def find_failing_nodes(fates: Iterable[HostOutcome]) -> dict[str, Reason]:
+def find_failing_nodes(outcomes: Iterable[HostOutcome]) -> dict[str, Reason]:
     """Return the nodes that are unreachable, or on which several otherwise healthy jobs lost a rank."""
-    fates = tuple(fates)
-    away = {item.node: Reason.of("unreachable_node") for item in fates if item.fault == UNREACHABLE}
-    lost = {(item.job, item.node) for item in fates if item.fault in NODE_FAILURE_KINDS}
-    lived = {(item.job, item.node) for item in fates} - lost
+    outcomes = tuple(outcomes)
+    away = {item.node: Reason.of("unreachable_node") for item in outcomes if item.fault == UNREACHABLE}
+    lost = {(item.job, item.node) for item in outcomes if item.fault in NODE_FAILURE_KINDS}
+    lived = {(item.job, item.node) for item in outcomes} - lost
     jobs: dict[str, set[str]] = {}
     for job, node in lost:
         lost_elsewhere = any(other == job and place != node for other, place in lost)

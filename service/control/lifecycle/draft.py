@@ -8,7 +8,7 @@ from typing import Any
 from service.control.health.failure import Cause
 from service.control.state.job import MOVES, Event, Generation, GenerationState, Host, HostState, Job, Phase, Snapshot
 from service.control.state.observation import Dead, Notice, Reporting, Seen, Starting, Unknown
-from service.errors import ForbiddenMove
+from service.errors import InvalidTransition
 from workers.messages.reason import Reason, is_repeat, kinds_in
 from workers.spec.model import Layout
 from workers.wire.reports import RankReport
@@ -25,7 +25,7 @@ class Decision:
     generation: Generation | None
     hosts: tuple[Host, ...]
     events: tuple[Event, ...] = ()
-    look_again: datetime | None = None
+    requeue_time: datetime | None = None
     """When to reconcile again even if nothing has changed."""
     next: Generation | None = None
     closed: tuple[Generation, ...] = ()
@@ -43,7 +43,7 @@ class Draft:
     now: datetime
     snapshot: Snapshot
     events: list[Event]
-    look_again: datetime | None = None
+    requeue_time: datetime | None = None
     next: Generation | None = None
     closed: list[Generation] = field(default_factory=list)
     _wanted: tuple[tuple[Host, ...], KeysView[int]] = ((), {}.keys())
@@ -54,9 +54,9 @@ class Draft:
         self.events.append(Event(kind, text))
 
     def move(self, phase: Phase, reason: Reason, **changes: Any) -> None:
-        """Change the job's phase and emit an event. Raises ForbiddenMove if MOVES does not allow the transition."""
+        """Change the job's phase and emit an event. Raises InvalidTransition if MOVES does not allow the transition."""
         if phase not in MOVES[self.job.phase]:
-            raise ForbiddenMove(f"job {self.job.id} cannot go from {self.job.phase} to {phase} ({reason})")
+            raise InvalidTransition(f"job {self.job.id} cannot go from {self.job.phase} to {phase} ({reason})")
         self.job = replace(self.job, phase=phase, reason=reason, **changes)
         self.emit(phase.value, reason)
 
@@ -65,16 +65,16 @@ class Draft:
 
         A change in free capacity alone emits no event, because a job may be queued for days.
         """
-        is_news = not is_repeat(reason, self.job.reason)
-        if is_news and FREE_CAPACITY_CODE in (kinds := kinds_in(reason)):
-            is_news = kinds != kinds_in(self.job.reason)
+        is_new = not is_repeat(reason, self.job.reason)
+        if is_new and FREE_CAPACITY_CODE in (kinds := kinds_in(reason)):
+            is_new = kinds != kinds_in(self.job.reason)
         self.job = replace(self.job, reason=reason)  # even if equal: earlier releases stored no message arguments
-        if is_news:
+        if is_new:
             self.emit(kind, reason)
 
     def requeue_at(self, when: datetime) -> None:
         """Requeue the job no later than `when`."""
-        self.look_again = when if self.look_again is None else min(self.look_again, when)
+        self.requeue_time = when if self.requeue_time is None else min(self.requeue_time, when)
 
     @property
     def next_number(self) -> int:

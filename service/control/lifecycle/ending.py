@@ -5,7 +5,15 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from service.control.health.failure import Cause, delay, describe_budget, find_causes, gravest, is_last, symptoms
+from service.control.health.failure import (
+    Cause,
+    delay,
+    describe_budget,
+    find_causes,
+    is_last,
+    select_most_severe,
+    symptoms,
+)
 from service.control.health.nodes import UNREACHABLE
 from service.control.lifecycle.draft import Draft
 from service.control.state.job import GenerationState, Host, HostState, Phase
@@ -42,7 +50,7 @@ def handle_startup_failure(draft: Draft) -> bool:
     causes = find_causes(draft.live, draft.live.hosts, draft.seen)
     if causes:
         draft.record_faults(causes)
-        fail(draft, gravest(causes.values(), draft.snapshot.past))
+        fail(draft, select_most_severe(causes.values(), draft.snapshot.past))
     elif (text := symptoms(draft.live, draft.seen)) is not None:
         _await_cause(draft, text)
     else:

@@ -17,7 +17,7 @@ def get_startup_deadline(job: Job, launched_at: datetime, reports: Iterable[Rank
 
 
 def awaits_first_report(draft: Draft) -> bool:
-    """Return whether a new controller has yet to hear from a rank that may still be making progress."""
+    """Return whether a new controller has no report yet from a rank that may still be making progress."""
     is_pending = any(draft.seen.host(number) == Starting(is_silent=False) for number in draft.live.hosts)
     return is_pending and kind_of(draft.job.reason) == "starting_progress"
 

@@ -19,7 +19,7 @@ from workers.messages.reason import Reason, in_ranks
 from workers.spec.model import Layout
 from workers.wire.costs import Survey
 
-SAFE = 0.9
+USABLE_MEMORY_SHARE = 0.9
 """Fraction of a node's memory available to ranks. The rest is reserved for other processes."""
 MEASURED, UNMEASURED, WEIGHED = "measure_begun", "measure_failed", "weighed"
 """Keys in `Generation.seconds` that record when an event was emitted, so that it is emitted only once."""
@@ -62,7 +62,7 @@ def propose_layout(draft: Draft, free_ranks: int) -> Job | None:
             _report_kept_layout(draft, ranks, step, best)
             _report_memory_limit(draft, options[0], most)
         return None
-    arguments = {"now": layout.in_words, "then": best.layout.in_words, "ranks": in_ranks(ranks)}
+    arguments = {"now": layout.cli_syntax, "then": best.layout.cli_syntax, "ranks": in_ranks(ranks)}
     why = Reason.of("suits_ranks", **arguments)
     if ranks >= layout.ranks:
         why = Reason.of("chose_layout", faster=f"{1 - best.seconds / step:.0%}", **arguments)
@@ -95,7 +95,7 @@ def _await_cost_profile(draft: Draft) -> Survey | None:
     if profile is None:
         _emit_once(draft, MEASURED, Reason.of("measures_cells", ranks=in_ranks(len(draft.live.hosts))))
     elif isinstance(profile, str):
-        now = draft.job.spec.layout.in_words
+        now = draft.job.spec.layout.cli_syntax
         _emit_once(draft, UNMEASURED, Reason.of("not_measured", now=now, why=Reason.recognize(profile)))
     elif not find_unmeasured_link(draft.hosts, draft.live, draft.seen):
         return profile
@@ -120,17 +120,17 @@ def _is_first(draft: Draft, what: str) -> bool:
 def _options(draft: Draft, survey: Survey, ranks: int, step: float) -> Iterator[Option]:
     """Yield the candidate layouts for `ranks` ranks, with predictions calibrated against the current step time."""
     job, layout, now = draft.job, draft.job.spec.layout, len(draft.live.hosts)
-    known = {item.layout.even.told: item.seconds / item.steps for item in draft.snapshot.lived
+    known = {item.layout.even.wire: item.seconds / item.steps for item in draft.snapshot.lived
              if item.layout and item.ranks == ranks and item.steps >= MIN_STEPS_MEASURED}  # fmt: skip
     if ranks == now:
-        known[layout.even.told] = step
+        known[layout.even.wire] = step
     repeating = 1 + job.spec.redundancy  # with redundancy, half of the ranks are hot standbys
     nodes = len({host.node for host in draft.hosts if host.number in draft.live.hosts})
-    predicted = {_layout(job, each).told: each.seconds for each in _choices(survey, max(1, now // repeating), nodes)}
-    calibration = step / predicted.get(layout.even.told, step)
+    predicted = {_layout(job, each).wire: each.seconds for each in _choices(survey, max(1, now // repeating), nodes)}
+    calibration = step / predicted.get(layout.even.wire, step)
     for choice in _choices(survey, max(1, ranks // repeating), nodes):
         option = _layout(job, choice)
-        seconds = known.get(option.told, choice.seconds * calibration)
+        seconds = known.get(option.wire, choice.seconds * calibration)
         yield Option(option, seconds, choice.memory, ranks // option.ranks)
 
 
@@ -152,23 +152,23 @@ def _memory_budget(draft: Draft, survey: Survey) -> float:
     if draft.job.spec.resources.memory:
         return float(draft.job.spec.resources.memory)
     nodes = Counter(host.node for host in draft.hosts if host.number in draft.live.hosts)
-    return SAFE * survey.memory / max(nodes.values())
+    return USABLE_MEMORY_SHARE * survey.memory / max(nodes.values())
 
 
 def _report_kept_layout(draft: Draft, ranks: int, step: float, best: Option | None) -> None:
     """Emit an event that explains why the layout is kept."""
-    arguments = {"now": draft.job.spec.layout.in_words, "ranks": in_ranks(ranks)}
+    arguments = {"now": draft.job.spec.layout.cli_syntax, "ranks": in_ranks(ranks)}
     if best is None or best.layout.even == draft.job.spec.layout.even or best.seconds >= step:
         draft.emit("LAYOUT", Reason.of("no_better_layout", **arguments))
     else:
         faster = f"{1 - best.seconds / step:.0%}"
-        draft.emit("LAYOUT", Reason.of("keeps_layout", faster=faster, then=best.layout.in_words, **arguments))
+        draft.emit("LAYOUT", Reason.of("keeps_layout", faster=faster, then=best.layout.cli_syntax, **arguments))
 
 
 def _report_memory_limit(draft: Draft, wanted: Option, most: float) -> None:
     """Emit an event if the preferred layout exceeds the memory budget."""
     if wanted.memory > most:
-        arguments = {"layout": wanted.layout.in_words, "needs": _gigabytes(wanted.memory), "there": _gigabytes(most)}
+        arguments = {"layout": wanted.layout.cli_syntax, "needs": _gigabytes(wanted.memory), "there": _gigabytes(most)}
         draft.emit("LAYOUT", Reason.of("layout_too_large", **arguments))
 
 

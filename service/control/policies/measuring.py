@@ -18,11 +18,11 @@ def plan_measurements(snapshot: Snapshot, generation: Generation, seen: Seen, te
     """Return the outstanding profiling commands, by host."""
     if not snapshot.job.may_choose_layout:
         return {}
-    able = _capable_hosts(generation, seen)
-    if able and get_cost_profile(generation, seen) is None:
-        return {next(iter(able)): Measure(snapshot.last, term)}
+    capable = _capable_hosts(generation, seen)
+    if capable and get_cost_profile(generation, seen) is None:
+        return {next(iter(capable)): Measure(snapshot.last, term)}
     ends = find_unmeasured_link(snapshot.hosts, generation, seen)
-    members = tuple(Member(rank, number, able[number].listens, 0, 0) for rank, number in enumerate(ends))
+    members = tuple(Member(rank, number, capable[number].listens, 0, 0) for rank, number in enumerate(ends))
     pair = Plan(snapshot.job.id, generation.number, term, members, generation.secret, None)
     return {number: Measure(snapshot.last, term, pair) for number in ends}
 
@@ -35,13 +35,13 @@ def get_cost_profile(generation: Generation, seen: Seen) -> Survey | str | None:
 
 def find_unmeasured_link(hosts: Iterable[Host], generation: Generation, seen: Seen) -> tuple[int, ...]:
     """Return the two hosts that must measure the inter-node link; empty if it is known or there is only one node."""
-    able, nodes = _capable_hosts(generation, seen), {host.number: host.node for host in hosts}
+    capable, nodes = _capable_hosts(generation, seen), {host.number: host.node for host in hosts}
     if _completeness(get_cost_profile(generation, seen)) != 1:
         return ()
-    first = next(number for number, report in able.items() if isinstance(report.survey, Survey))
-    other = next((number for number, report in able.items()
+    first = next(number for number, report in capable.items() if isinstance(report.survey, Survey))
+    other = next((number for number, report in capable.items()
                   if report.listens and nodes.get(number) != nodes.get(first)), None)  # fmt: skip
-    return () if other is None or not able[first].listens else (first, other)
+    return () if other is None or not capable[first].listens else (first, other)
 
 
 def _completeness(profile: Survey | str | None) -> int:

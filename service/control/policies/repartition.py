@@ -44,7 +44,7 @@ def _layout_for_speeds(draft: Draft, layout: Layout) -> Layout | None:
     if not measurements:
         return None
     shares, speeds = zip(*measurements, strict=True)
-    before = layout.told.speeds or (1,) * layout.network
+    before = layout.wire.speeds or (1,) * layout.network
     now, then = max(share / speed for share, speed in measurements), sum(shares) / sum(speeds)
     copies = len(live.hosts) // layout.network
     proposal = Proposal(now, then, repeats_per_step=draft.job.spec.shard_count / copies, is_rebalance=True)

@@ -14,9 +14,9 @@ from service.control.lifecycle.draft import Draft
 from service.control.ranks.standby import (
     assign_standby,
     get_ready_standby,
+    get_refusal_reason,
     hosts_to_promote,
     hosts_with_standby,
-    why_refused,
 )
 from service.control.scheduling.allocate import Offer
 from service.control.scheduling.degraded_layout import find_degraded_layout
@@ -31,9 +31,9 @@ Seats = dict[int, tuple[Layout, int]]
 def prepare_survivors(draft: Draft, offer: Offer) -> None:
     """Assign standby ranks to the hosts outside full replicas, according to the available capacity."""
     job, layout = draft.job, draft.job.spec.layout
-    is_calm = draft.next is None and job.phase is Phase.RUNNING and not job.is_in_backoff(draft.now)
-    is_calm &= not job.spec.resources.npu  # NPU hosts do not support standby ranks
-    if not is_calm or layout.ranks == 1 or job.whole is not None or job.spec.redundancy or draft.live.is_grid:
+    is_steady = draft.next is None and job.phase is Phase.RUNNING and not job.is_in_backoff(draft.now)
+    is_steady &= not job.spec.resources.npu  # NPU hosts do not support standby ranks
+    if not is_steady or layout.ranks == 1 or job.whole is not None or job.spec.redundancy or draft.live.is_grid:
         return
     _note_refusal(draft)
     members = draft.live.whole
@@ -82,7 +82,11 @@ def _note_refusal(draft: Draft) -> None:
     """Record a degraded layout as rejected if a standby reports that the program does not support it."""
     whole = draft.job.spec.layout
     for host in hosts_with_standby(draft):
-        if host.next_layout is not None and host.next_layout != whole and (why := why_refused(draft, host)) is not None:
+        if (
+            host.next_layout is not None
+            and host.next_layout != whole
+            and (why := get_refusal_reason(draft, host)) is not None
+        ):
             ranks = in_ranks(host.next_layout.ranks)
             draft.emit("LAYOUT", Reason.of("rest_refused", ranks=ranks, why=why))
             draft.job = replace(draft.job, refused_layout=host.next_layout)

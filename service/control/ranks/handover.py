@@ -7,9 +7,9 @@ and keep their copy until the new ranks are training.
 from datetime import timedelta
 
 from service.control.lifecycle.draft import Draft
-from service.control.ranks.standby import hosts_to_promote, why_unready
+from service.control.ranks.standby import get_unready_reason, hosts_to_promote
 from service.control.state.job import Generation
-from service.control.state.membership import why_gone
+from service.control.state.membership import get_failure_reason
 from service.control.state.observation import Reporting
 from service.control.state.replicas import needs_handover
 from workers.messages.reason import Reason
@@ -34,9 +34,9 @@ def failed_handover(draft: Draft) -> Reason | None:
     """Return why the handover has failed, or None."""
     after = draft.next
     assert after is not None, "a handover is planned"
-    failures = [why_gone(draft.seen.host(number)) for number in after.hosts if number not in draft.live.hosts]
+    failures = [get_failure_reason(draft.seen.host(number)) for number in after.hosts if number not in draft.live.hosts]
     failures += [_find_abort_reason(rank, after) for rank in _ranks(draft)]
-    failures += [why_unready(draft, host) for host in hosts_to_promote(draft, after)]
+    failures += [get_unready_reason(draft, host) for host in hosts_to_promote(draft, after)]
     deadline = after.planned_at + timedelta(seconds=draft.job.spec.limits.step)
     draft.requeue_at(deadline)
     if draft.now >= deadline:
@@ -47,8 +47,8 @@ def failed_handover(draft: Draft) -> Reason | None:
 def _ranks(draft: Draft) -> list[RankReport]:
     """Return the reports of all ranks in the handover, including standbys."""
     numbers = {*draft.live.hosts, *(draft.next.hosts if draft.next is not None else ())}
-    sights = [draft.seen.host(number) for number in sorted(numbers)]
-    reports = [sight.report for sight in sights if isinstance(sight, Reporting)]
+    observations = [draft.seen.host(number) for number in sorted(numbers)]
+    reports = [observed.report for observed in observations if isinstance(observed, Reporting)]
     return [report.rank for report in reports] + [report.standby.rank for report in reports if report.standby]
 
 

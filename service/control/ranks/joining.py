@@ -14,7 +14,7 @@ from service.control.lifecycle.startup import get_startup_deadline
 from service.control.ranks.standby import get_ready_standby
 from service.control.scheduling.allocate import Offer
 from service.control.state.job import Host, Phase
-from service.control.state.membership import find_numeric_mismatch, get_rank_report, why_gone
+from service.control.state.membership import find_numeric_mismatch, get_failure_reason, get_rank_report
 from service.control.state.replicas import assign_seats
 from workers.messages.reason import Reason, in_ranks, kind_of
 
@@ -58,7 +58,7 @@ def admit_joining_hosts(draft: Draft) -> tuple[int, ...]:
             continue  # it was in a degraded replica, and has no rank for a full one yet
         report, why = (
             ahead or get_rank_report(draft.seen, number),
-            rows[number].leaves or why_gone(draft.seen.host(number)),
+            rows[number].leaves or get_failure_reason(draft.seen.host(number)),
         )
         # A joining rank is parked if it was part of a plan that never went live.
         if not why and report is not None and report.state in ("ready", "parked"):

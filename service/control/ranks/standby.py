@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from service.control.lifecycle.draft import Draft
 from service.control.state.job import Generation, Host, HostState
-from service.control.state.membership import why_ended, why_gone
+from service.control.state.membership import get_exit_reason, get_failure_reason
 from service.control.state.observation import Reporting
 from workers.messages.reason import Reason
 from workers.spec.model import Layout
@@ -18,7 +18,7 @@ from workers.wire.reports import RankReport, Standby
 def standby_of(draft: Draft, host: Host) -> Standby | None:
     """Return the host's standby rank, once the host has started it."""
     assert host.next_layout is not None, "the host is assigned a standby"
-    layout, seat = host.next_layout.told, host.next_seat or 0
+    layout, seat = host.next_layout.wire, host.next_seat or 0
     match draft.seen.host(host.number):
         case Reporting(report) if host.is_ahead:
             return Standby(layout, seat, report.rank, report.exit)
@@ -53,7 +53,7 @@ def hosts_to_promote(draft: Draft, after: Generation) -> list[Host]:
             or (host.next_layout == after.smaller and host.number in after.rest)]  # fmt: skip
 
 
-def why_refused(draft: Draft, host: Host) -> Reason | None:
+def get_refusal_reason(draft: Draft, host: Host) -> Reason | None:
     """Return why the program does not support the standby's layout, or None."""
     standby = standby_of(draft, host)
     if standby is None or standby.rank.failure is None or standby.rank.failure.kind != "user":
@@ -61,12 +61,12 @@ def why_refused(draft: Draft, host: Host) -> Reason | None:
     return Reason.recognize(standby.rank.failure.summary)
 
 
-def why_unready(draft: Draft, host: Host) -> Reason | None:
+def get_unready_reason(draft: Draft, host: Host) -> Reason | None:
     """Return why the host's standby will never be ready, or None."""
     if host.is_ahead:
-        return host.leaves or why_gone(draft.seen.host(host.number))
+        return host.leaves or get_failure_reason(draft.seen.host(host.number))
     standby = standby_of(draft, host)
-    return None if standby is None else why_ended(standby.rank, standby.exit)
+    return None if standby is None else get_exit_reason(standby.rank, standby.exit)
 
 
 def assign_standby(draft: Draft, host: Host, layout: Layout | None, seat: int | None = None) -> Host:

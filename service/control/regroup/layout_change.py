@@ -18,10 +18,10 @@ from service.control.ranks.joining import joining_hosts, reject_host
 from service.control.ranks.standby import (
     assign_standby,
     get_ready_standby,
+    get_refusal_reason,
+    get_unready_reason,
     hosts_with_standby,
     standby_of,
-    why_refused,
-    why_unready,
 )
 from service.control.scheduling.allocate import Offer
 from service.control.scheduling.degraded_layout import degrade_job
@@ -77,7 +77,7 @@ def _adopt_equivalent_layout(draft: Draft) -> None:
     if job.desired_layout is None or not job.has_layout_request or job.whole is not None:
         return
     target = job.desired_layout.model_copy(update={"speeds": job.desired_layout.speeds or now.speeds})
-    if target.told == now.told:
+    if target.wire == now.wire:
         draft.job = replace(job, spec=job.spec.in_layout(target))
         draft.generation = replace(draft.live, layout=target)
 
@@ -117,7 +117,7 @@ def _cancel_other_standbys(draft: Draft, target: Layout | None) -> None:
 def _is_refused(draft: Draft, target: Layout) -> bool:
     """Reject the layout if a standby reports that the program does not support it. Return whether it was rejected."""
     for host in hosts_with_standby(draft):
-        if (why := why_refused(draft, host)) is not None:
+        if (why := get_refusal_reason(draft, host)) is not None:
             _refuse(draft, target, why)
             return True
     return False
@@ -137,7 +137,7 @@ def _find_failed_standby(draft: Draft) -> tuple[int, Reason] | None:
     """
     reports = [standby.rank for host in hosts_with_standby(draft) if (standby := standby_of(draft, host))]
     for host in hosts_with_standby(draft):
-        why = why_unready(draft, host)
+        why = get_unready_reason(draft, host)
         deadline = get_startup_deadline(draft.job, host.next_since or draft.now, reports)
         if why is None and draft.now < deadline:
             draft.requeue_at(deadline)
@@ -240,7 +240,7 @@ def _describe_change(job: Job, layout: Layout) -> Reason:
     if job.whole is not None:
         return Reason.of("larger_replica")
     if layout.even != job.spec.layout.even:
-        return Reason.of("other_is_faster", layout=layout.in_words)
+        return Reason.of("other_is_faster", layout=layout.cli_syntax)
     return Reason.of("recut", speeds=layout.speeds or "")
 
 

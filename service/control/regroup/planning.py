@@ -29,17 +29,17 @@ def plan_generation(
     `why` overrides the reason derived from the membership change. `is_broken` means that the live ranks lost peers.
     """
     rest, smaller = ((), None) if is_closing else select_degraded_replica(draft, members, may_change=not is_broken)
-    everybody, layout = (*members, *rest), draft.job.spec.layout
+    all_hosts, layout = (*members, *rest), draft.job.spec.layout
     addresses = _addresses(draft, dict.fromkeys(members, layout) | dict.fromkeys(rest, smaller))
     if not all(addresses):
         return  # wait until every joining rank has reported to this controller
-    leaving = _leaving(draft, everybody)
-    why = why or describe_change(draft, everybody, leaving)
+    leaving = _leaving(draft, all_hosts)
+    why = why or describe_change(draft, all_hosts, leaving)
     draft.close_next("SUPERSEDED", why)
     draft.next = Generation(
-        draft.next_number, GenerationState.PLANNED, everybody, why, draft.now, secret(), addresses=addresses,
-        is_in_place=True, leaving=leaving, is_closing=is_closing, shares=assign_by_speed(draft, everybody),
-        layout=layout, smaller=smaller, is_grid=forms_grid(everybody, draft.seen),
+        draft.next_number, GenerationState.PLANNED, all_hosts, why, draft.now, secret(), addresses=addresses,
+        is_in_place=True, leaving=leaving, is_closing=is_closing, shares=assign_by_speed(draft, all_hosts),
+        layout=layout, smaller=smaller, is_grid=forms_grid(all_hosts, draft.seen),
     )  # fmt: skip
     draft.emit("REGROUP", Reason.of("planned", number=draft.next_number, why=why))
     if smaller is not None and rest != draft.live.rest:

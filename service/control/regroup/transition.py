@@ -8,7 +8,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import replace
 from datetime import timedelta
 
-from service.control.health.failure import Cause, delay, describe_budget, find_causes, gravest, is_last
+from service.control.health.failure import Cause, delay, describe_budget, find_causes, is_last, select_most_severe
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import emit_evidence, fail, reap_hosts
 from service.control.policies.balance import propose_rebalance
@@ -136,7 +136,7 @@ def _handle_failures(draft: Draft, newest_plan: Generation, secret: Callable[[],
     """Exclude lost members. Return False while it is unclear which are lost, or if the loss ends the generation."""
     causes = _find_lost_members(draft, newest_plan)
     if causes:
-        cause = gravest(causes.values(), draft.snapshot.past)
+        cause = select_most_severe(causes.values(), draft.snapshot.past)
         is_over = is_last(draft.snapshot, cause)
         members = {*newest_plan.hosts, *_waiting(draft, newest_plan)}
         holders = members & set(draft.live.hosts) & set(draft.wanted()) - set(causes)
@@ -212,20 +212,20 @@ def _find_blocking_failures(draft: Draft, after: Generation, known: Container[in
              if cause.kind == "HANG"}  # fmt: skip
     if draft.now < after.planned_at + MAX_WAIT_FOR_JOIN:
         return failures
-    deaf = [number for number in staying if _has_missed_plan(draft.seen.host(number), after)]
-    if len(deaf) < len(staying):
-        failures |= {number: Cause("NODE_LOST", Reason.of("deaf", host=number), -1) for number in deaf}
+    unresponsive = [number for number in staying if _has_missed_plan(draft.seen.host(number), after)]
+    if len(unresponsive) < len(staying):
+        failures |= {number: Cause("NODE_LOST", Reason.of("deaf", host=number), -1) for number in unresponsive}
     return failures
 
 
-def _has_missed_plan(sight: HostSeen, plan: Generation) -> bool:
+def _has_missed_plan(observed: HostSeen, plan: Generation) -> bool:
     """Return whether a host is unresponsive and has not received the plan."""
-    return _is_silent(sight) and not (isinstance(sight, Reporting) and sight.report.generation >= plan.number)
+    return _is_silent(observed) and not (isinstance(observed, Reporting) and observed.report.generation >= plan.number)
 
 
-def _is_silent(sight: HostSeen) -> bool:
+def _is_silent(observed: HostSeen) -> bool:
     """Return whether several consecutive calls to a host went unanswered."""
-    return isinstance(sight, Reporting | Starting) and sight.is_silent
+    return isinstance(observed, Reporting | Starting) and observed.is_silent
 
 
 def _exclude_members(draft: Draft, causes: Mapping[int, Cause], cause: Cause) -> None:

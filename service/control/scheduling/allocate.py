@@ -226,13 +226,13 @@ def _describe_capacity(claim: Claim, free: Mapping[str, Mapping[str, int]], capa
     """Describe the resources per rank and the matching free capacity of the nodes."""
     wanted = claim.resources.wanted()
     names = {node.id: node.name for node in capacity.nodes}
-    roomiest = sorted(free, key=lambda node: (-min((free[node].get(name, 0) for name in wanted), default=0), node))
+    most_free = sorted(free, key=lambda node: (-min((free[node].get(name, 0) for name in wanted), default=0), node))
     descriptions = [
         f"{names[node]} {amounts({name: max(0, free[node].get(name, 0)) / UNIT for name in wanted})}"
-        for node in roomiest[:MAX_NODES_LISTED]
+        for node in most_free[:MAX_NODES_LISTED]
     ]
-    if len(roomiest) > MAX_NODES_LISTED:
-        descriptions.append(Reason.of("less_elsewhere", count=len(roomiest) - MAX_NODES_LISTED))
+    if len(most_free) > MAX_NODES_LISTED:
+        descriptions.append(Reason.of("less_elsewhere", count=len(most_free) - MAX_NODES_LISTED))
     closed = [
         Reason.of("closed_node", node=node.name, why=node.closed)
         for node in capacity.nodes if node.is_alive and node.closed

@@ -57,22 +57,22 @@ def get_rank_report(seen: Seen, number: int) -> RankReport | None:
 def forms_grid(members: Sequence[int], seen: Seen) -> bool:
     """Return whether to use hierarchical all-reduce: the group must be large, and every rank must support it."""
     return needs_grid(len(members)) and all(
-        isinstance(sight := seen.host(number), Reporting) and sight.report.knows_grids for number in members
+        isinstance(observed := seen.host(number), Reporting) and observed.report.knows_grids for number in members
     )
 
 
-def why_ended(rank: RankReport, end: Exit | None) -> Reason | None:
+def get_exit_reason(rank: RankReport, end: Exit | None) -> Reason | None:
     """Return why a starting rank has failed or exited, or None."""
     if rank.failure is not None:
         return Reason.recognize(rank.failure.summary)
     return None if end is None else Reason.of("process_ended")
 
 
-def why_gone(sight: HostSeen) -> Reason | None:
+def get_failure_reason(observed: HostSeen) -> Reason | None:
     """Return why a starting host or its rank has failed or exited, or None."""
-    match sight:
+    match observed:
         case Reporting(report):
-            return why_ended(report.rank, report.exit)
+            return get_exit_reason(report.rank, report.exit)
         case Dead(why):
             return Reason.recognize(why)
         case _:

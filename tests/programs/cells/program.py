@@ -57,7 +57,7 @@ class Primitives(nn.Cell):
 
 
 class Always(nn.Cell):
-    """Drops out in evaluations too, as ops.dropout does that is not told of the training."""
+    """Applies dropout during evaluation too, like ops.dropout without the `training` argument."""
 
     def construct(self, x):
         return ops.dropout(x, 0.5)

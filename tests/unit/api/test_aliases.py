@@ -21,8 +21,8 @@ def muster(bench, monkeypatch):
     monkeypatch.setenv("MUSTER_TOKEN", "unused")
     monkeypatch.setattr(Client, "__init__", lambda self, *_: setattr(self, "_http", bench.client("o" * 64)))
 
-    def run(*words, code=0):
-        result = CliRunner().invoke(app, words)
+    def run(*argv, code=0):
+        result = CliRunner().invoke(app, argv)
         assert result.exit_code == code, result.output
         return result.output
 

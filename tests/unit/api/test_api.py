@@ -159,7 +159,7 @@ def test_operator_requests_a_layout_change(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(
-    ("wish", "said"),
+    ("wish", "message"),
     [
         ({"stages": 3}, "replica size (3 ranks); use 3"),
         ({"tensor": 0}, "greater than 0"),
@@ -167,11 +167,11 @@ def test_operator_requests_a_layout_change(bench: Bench) -> None:
         ({"schedule": "fastest"}, "1f1b"),
     ],
 )
-def test_invalid_layout_is_refused(bench: Bench, wish: Json, said: str) -> None:
+def test_invalid_layout_is_refused(bench: Bench, wish: Json, message: str) -> None:
     bench.submit(ranks={"initial": 4, "min": 4, "max": 4})
     answer = bench.operator.post("/v1/jobs/j1/layout", json=wish)
     assert answer.status_code == 422
-    assert said in str(answer.json())
+    assert message in str(answer.json())
 
 
 @pytest.mark.parametrize("ranks", [0, -1, 5, 10**30, "2", "many", None, 1.5, True, {}, []])

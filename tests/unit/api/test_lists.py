@@ -106,7 +106,7 @@ def test_pause_and_resume(bench: Bench) -> None:
     assert bench.user.post("/v1/jobs/j1/pause").status_code == 202
     assert bench.user.post("/v1/jobs/j1/resume").json()["desired_paused"] is False
     kinds = [item["kind"] for item in bench.user.get("/v1/jobs/j1/events").json()["items"]]
-    assert kinds == ["SUBMITTED", "PAUSE", "RESUME"], "asking twice is told once"
+    assert kinds == ["SUBMITTED", "PAUSE", "RESUME"], "a repeated request emits one event"
     answer = bench.user.post("/v1/jobs/j1/checkpoint")
     assert (answer.status_code, "is not training" in answer.json()["detail"]) == (409, True)
 

@@ -9,19 +9,20 @@ import pytest
 from playwright.sync_api import Page, Route, sync_playwright
 
 from service.settings import ROOT
-from workers.messages.reason import SENTENCES, Reason, in_ranks, parts_of
+from workers.messages.reason import MESSAGES, Reason, in_ranks, parts_of
 
 pytestmark = pytest.mark.browser
 HTML = """<!doctype html><html lang="zh"><script type="module">
-import { say } from "/static/say.js"; window.say = say;</script></html>"""
+import { translateMessage } from "/static/messages.js";
+window.translateMessage = translateMessage;</script></html>"""
 
 
 def answer(route: Route) -> None:
     match route.request.url.removeprefix("http://muster"):
-        case "/static/say.js":
-            route.fulfill(path=ROOT / "api" / "web" / "static" / "say.js", content_type="text/javascript")
+        case "/static/messages.js":
+            route.fulfill(path=ROOT / "api" / "web" / "static" / "messages.js", content_type="text/javascript")
         case "/v1/sentences":
-            route.fulfill(json={kind: list(texts) for kind, texts in SENTENCES.items()})
+            route.fulfill(json={kind: list(texts) for kind, texts in MESSAGES.items()})
         case _:
             route.fulfill(body=HTML, content_type="text/html; charset=utf-8")
 
@@ -33,33 +34,33 @@ def page() -> Iterator[Page]:
         made = browser.new_page()
         made.route("**/*", answer)
         made.goto("http://muster/")
-        made.wait_for_function("() => window.say !== undefined")
+        made.wait_for_function("() => window.translateMessage !== undefined")
         yield made
         browser.close()
 
 
-def said(page: Page, text: str, parts: dict[str, Any] | None = None) -> str:
+def translate(page: Page, text: str, parts: dict[str, Any] | None = None) -> str:
     stored = json.loads(json.dumps(parts if parts is not None else parts_of(text)))  # as it comes from a database
-    return str(page.evaluate("([text, parts]) => say(text, parts)", [str(text), stored]))
+    return str(page.evaluate("([text, parts]) => translateMessage(text, parts)", [str(text), stored]))
 
 
 def test_nested_message_is_translated(page: Page) -> None:
     why = Reason.all([Reason.of("without", ranks="1", why="RANK_CRASH"), Reason.of("more", ranks=in_ranks(1))])
     assert why == "without rank 1: RANK_CRASH; adding 1 rank"
     reason = Reason.of("go_on", count=2, step=8, why=why)
-    assert said(page, reason) == "2 个 rank 从第 8 步继续训练（不含 rank 1：rank 崩溃；增加 1 个 rank）"
+    assert translate(page, reason) == "2 个 rank 从第 8 步继续训练（不含 rank 1：rank 崩溃；增加 1 个 rank）"
 
 
 def test_user_text_and_old_messages_are_not_translated(page: Page) -> None:
-    assert said(page, "ValueError: {bad}") == "ValueError: {bad}"
-    assert said(page, "old words", {"kind": "of another release", "values": {}}) == "old words"
+    assert translate(page, "ValueError: {bad}") == "ValueError: {bad}"
+    assert translate(page, "old words", {"kind": "of another release", "values": {}}) == "old words"
 
 
 def test_constant_messages_of_earlier_releases_are_translated(page: Page) -> None:
-    assert [said(page, text) for text in ("all steps are done", "NODE_LOST")] == ["所有步均已完成", "节点丢失"]
+    assert [translate(page, text) for text in ("all steps are done", "NODE_LOST")] == ["所有步均已完成", "节点丢失"]
 
 
 def test_user_names_that_equal_messages_are_not_translated(page: Page) -> None:
     holds = Reason.of("holds", name="save", job="idle", ranks=in_ranks(2))
-    assert said(page, holds) == "save（idle）占用 2 个 rank"
-    assert said(page, Reason.of("closed_node", node="storage", why="draining")) == "storage（正在腾空）"
+    assert translate(page, holds) == "save（idle）占用 2 个 rank"
+    assert translate(page, Reason.of("closed_node", node="storage", why="draining")) == "storage（正在腾空）"

@@ -10,9 +10,9 @@ from api.cli.__main__ import app
 from tests.fakes.world import SURVEY
 
 
-def planned(*words: str) -> tuple[int, str]:
+def planned(*argv: str) -> tuple[int, str]:
     """Return the exit code and what was written."""
-    ended = CliRunner().invoke(app, ["plan", *words])
+    ended = CliRunner().invoke(app, ["plan", *argv])
     return ended.exit_code, " ".join(ended.output.split())
 
 
@@ -48,7 +48,7 @@ def test_more_replicas_than_micro_batches_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "problem"),
+    ("argv", "problem"),
     [
         ("--memory 40", "--memory is '40': write a size with its unit: 2GB, 500MiB"),
         ("--memory much", "--memory is 'much': write a size with its unit"),
@@ -59,8 +59,8 @@ def test_more_replicas_than_micro_batches_are_refused(tmp_path: Path) -> None:
         ("--cores 4 --device A100", "--cores has no effect with --device"),
     ],
 )
-def test_invalid_options_are_refused_before_profiling(words: str, problem: str, tmp_path: Path) -> None:
-    code, shown = planned(str(tmp_path), "--ranks", "4", *words.split())
+def test_invalid_options_are_refused_before_profiling(argv: str, problem: str, tmp_path: Path) -> None:
+    code, shown = planned(str(tmp_path), "--ranks", "4", *argv.split())
     assert code == 3
     assert problem in shown
 

@@ -22,10 +22,10 @@ def running(bench: Bench) -> str:
     return job
 
 
-def end(bench: Bench, job: str, said: Reason = NOTHING) -> None:
+def end(bench: Bench, job: str, message: Reason = NOTHING) -> None:
     """End the job's profile as the controller does."""
     stores = bench.lead()
-    stores.profiles.end(stores.profiles.list_active()[job], said, stores.jobs.term, at(1))
+    stores.profiles.end(stores.profiles.list_active()[job], message, stores.jobs.term, at(1))
 
 
 def test_profiling_an_idle_job_is_refused_with_a_remedy(bench: Bench) -> None:

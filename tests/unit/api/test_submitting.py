@@ -53,9 +53,9 @@ def test_invalid_json_is_refused_with_its_position(bench: Bench) -> None:
 
 def test_forbidden_response_explains_the_roles(bench: Bench) -> None:
     job = bench.submit().json()["id"]
-    said = bench.user.post(f"/v1/jobs/{job}/scale", json={"ranks": 2}).json()["detail"]
-    assert "require the operator role" in said
-    assert "operator.token" in said
+    message = bench.user.post(f"/v1/jobs/{job}/scale", json={"ranks": 2}).json()["detail"]
+    assert "require the operator role" in message
+    assert "operator.token" in message
 
 
 def test_latest_weights_can_be_downloaded_alone(bench: Bench) -> None:

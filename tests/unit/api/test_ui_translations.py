@@ -67,17 +67,17 @@ WRONG: list[dict[str, Any]] = [
 """Invalid inputs for the form or its YAML editor."""
 
 
-def told_of_specs(bench: Bench) -> list[str]:
+def collect_spec_errors(bench: Bench) -> list[str]:
     bench.lead().jobs.show_nodes([Node("a1", "node-a", {"CPU": 1.0})], bench.now)
     bench.save(bench.submit().json()["id"])
-    said = [error["problem"] for changes in WRONG for error in bench.submit(**changes).json()["errors"]]
+    messages = [error["problem"] for changes in WRONG for error in bench.submit(**changes).json()["errors"]]
     doubtful = bench.submit(
         params={"rate": "0,5", "rest": "None"}, resources={"memory": 512, "npu": 1}, ranks={"initial": 2, "min": 2}
     )
-    return [*said, *doubtful.json()["warnings"]]
+    return [*messages, *doubtful.json()["warnings"]]
 
 
-def told_of_wishes(bench: Bench) -> list[str]:
+def collect_request_errors(bench: Bench) -> list[str]:
     """Return the errors for job page actions that come at the wrong time or have invalid input."""
     trains, waits, ends = running(bench), *(bench.submit().json()["id"] for _ in range(2))
     bench.operator.post(f"/v1/jobs/{ends}/cancel")
@@ -105,9 +105,9 @@ def test_api_errors_have_chinese_translations(bench: Bench, tmp_path: Path) -> N
     for name, text in {"empty": "", "simple": "python a.py", "complex": "cd x; python a.py"}.items():
         (tmp_path / "code" / f"{name}.sh").write_text(text)
     bench.digest, bench.data = packing.pack(tmp_path / "code")
-    said = [*told_of_specs(bench), *told_of_wishes(bench)]
+    messages = [*collect_spec_errors(bench), *collect_request_errors(bench)]
     known = {name.removeprefix("api: ") for name in words("refusals")}
     forms = {re.compile(re.sub(r"\\{(\w+)\\}", "(.+?)", re.escape(name)), re.DOTALL): name for name in known}
-    found = {text: [name for form, name in forms.items() if form.fullmatch(text)] for text in said}
+    found = {text: [name for form, name in forms.items() if form.fullmatch(text)] for text in messages}
     assert [text for text, names in found.items() if len(names) != 1] == []
     assert {name for names in found.values() for name in names} == known

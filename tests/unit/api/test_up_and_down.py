@@ -29,7 +29,7 @@ def job(name: str, **changes: Any) -> Json:
 
 
 @pytest.mark.parametrize(
-    ("jobs", "said"),
+    ("jobs", "expected"),
     [
         ([], []),
         ([job("cancelled", desired_run="cancel")], []),
@@ -39,10 +39,10 @@ def job(name: str, **changes: Any) -> Json:
         (None, ["the API did not respond"]),
     ],
 )
-def test_down_lists_the_interrupted_jobs(jobs: list[Json] | None, said: list[str]) -> None:
+def test_down_lists_the_interrupted_jobs(jobs: list[Json] | None, expected: list[str]) -> None:
     text = describe_interrupted_jobs(jobs)
-    assert [part for part in said if part not in text] == []
-    assert bool(text) == bool(said)
+    assert [part for part in expected if part not in text] == []
+    assert bool(text) == bool(expected)
 
 
 @pytest.fixture
@@ -83,10 +83,10 @@ def test_down_works_without_a_responsive_api(
 
     monkeypatch.setattr("api.cli.admin.MAX_ANSWER_SECONDS", 0.1)
     monkeypatch.setattr(Client, "of_home", lambda home: client_over(httpx.MockTransport(answer)))
-    said = CliRunner().invoke(app, ["down"])
+    result = CliRunner().invoke(app, ["down"])
     is_over.set()
-    assert (said.exit_code, said.stdout, stopped) == (0, "down\n", [7])
-    assert "the API did not respond" in said.stderr
+    assert (result.exit_code, result.stdout, stopped) == (0, "down\n", [7])
+    assert "the API did not respond" in result.stderr
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])

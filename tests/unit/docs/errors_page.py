@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from workers.messages.reason import CATALOGS, SENTENCES
+from workers.messages.reason import CATALOGS, MESSAGES
 
 ERRORS_HEAD = """# Troubleshooting
 
@@ -235,14 +235,14 @@ def errors_page() -> str:
 
 def render_in_context(code: str) -> str:
     """Render a template, in bold within its enclosing messages if it has any."""
-    text = _escape_template(SENTENCES[code][0])
+    text = _escape_template(MESSAGES[code][0])
     if _find_key(NESTED, code) or _find_key(CONTEXTS, code):
         text = re.sub(r"^(; )?(.*)", r"\1**\2**", text)
     elif code in CATALOGS["fragments.json"]:
         raise ValueError(f"the fragment {code} has no context; add it to NESTED in {__file__}")
     while slot := _find_key(NESTED, code):
         code, argument = slot.split(".")
-        before, after = _escape_template(SENTENCES[code][0]).split(f"{{{argument}}}", 1)
+        before, after = _escape_template(MESSAGES[code][0]).split(f"{{{argument}}}", 1)
         text = before + text + after
     return (_find_key(CONTEXTS, code) or "{}").replace("{}", text)
 

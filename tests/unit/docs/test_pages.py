@@ -10,7 +10,7 @@ from api import VERSION
 from service.settings import ROOT
 from tests.unit.docs.errors_page import ERRORS_HEAD, render_in_context
 from tests.unit.docs.pages import PAGES
-from workers.messages.reason import SENTENCES, Reason
+from workers.messages.reason import MESSAGES, Reason
 from workers.program import Context, Program
 
 DOCS = ROOT / "docs"
@@ -39,7 +39,7 @@ def test_a_fragment_is_shown_within_its_enclosing_messages():
 def test_every_name_in_messages_is_defined_in_a_table():
     tables = ERRORS_HEAD + (DOCS / "concepts" / "jobs.md").read_text("utf-8")
     defined = re.findall(r"`(\w+)`", "".join(re.findall(r"^\|[^|]*", tables, re.MULTILINE)))
-    assert {english for code, (english, _) in SENTENCES.items() if code.startswith("name_")} <= set(defined)
+    assert {english for code, (english, _) in MESSAGES.items() if code.startswith("name_")} <= set(defined)
 
 
 def test_relative_links_resolve():

@@ -14,7 +14,7 @@ from benchmarks.planner import GPT3, errors, on_a100, read
 from service.planning.accelerators import step_seconds
 from service.planning.configs import parse_config
 from service.planning.devices import devices
-from service.planning.plan import REACHED, SAFE, plans, stages_of
+from service.planning.plan import REACHED, USABLE_MEMORY_SHARE, plans, stages_of
 from service.planning.spread import STATE, Cut, Spread, count_parameters, memory, needs
 from service.planning.transformer import Transformer
 
@@ -80,7 +80,7 @@ def test_oversized_model_does_not_fit() -> None:
 @pytest.mark.parametrize("row", rows("recomputation"), ids=lambda row: str(row["hidden"]))
 def test_layouts_published_as_too_large_do_not_fit(row: dict[str, float]) -> None:
     assert row["state"] + row["kept_none"] > 80
-    assert memory(*recomputed(row, "none")) > SAFE * on_a100().device.memory
+    assert memory(*recomputed(row, "none")) > USABLE_MEMORY_SHARE * on_a100().device.memory
 
 
 def test_the_layout_chosen_for_gpt3_is_among_the_best_measured() -> None:
@@ -106,15 +106,15 @@ def test_stage_recomputes_only_if_memory_requires_it() -> None:
     assert needed == sorted(needed, reverse=True)
 
 
-def told(tmp_path: Path, config: object, *words: str) -> tuple[int, str]:
+def run_plan(tmp_path: Path, config: object, *argv: str) -> tuple[int, str]:
     path = tmp_path / "config.json"
     path.write_text(json.dumps(config))
-    ended = CliRunner().invoke(app, ["plan", str(path), "--ranks", "64", *words])
+    ended = CliRunner().invoke(app, ["plan", str(path), "--ranks", "64", *argv])
     return ended.exit_code, ended.output
 
 
 def test_plan_reads_hub_configs(tmp_path: Path) -> None:
-    code, text = told(tmp_path, CONFIG, "--device", "H200", "--json")
+    code, text = run_plan(tmp_path, CONFIG, "--device", "H200", "--json")
     assert (code, json.loads(text)[0]["fits"]) == (0, True)
 
 
@@ -131,14 +131,14 @@ def test_plan_reads_hub_configs(tmp_path: Path) -> None:
     ],
 )
 def test_unsupported_input_is_reported(config: object, device: str, text: str, tmp_path: Path) -> None:
-    code, output = told(tmp_path, config, "--device", *device.split())
+    code, output = run_plan(tmp_path, config, "--device", *device.split())
     assert code == 3
     assert text in " ".join(output.split())
 
 
 def test_flash_attention_fits_longer_sequences(tmp_path: Path) -> None:
     usual, flash = (
-        json.loads(told(tmp_path, LLAMA3, "--device", "A100", "--recompute", "none", "--json", *more)[1])[0]
+        json.loads(run_plan(tmp_path, LLAMA3, "--device", "A100", "--recompute", "none", "--json", *more)[1])[0]
         for more in ((), ("--flash",))
     )
     assert flash["seconds"] < usual["seconds"]
@@ -147,7 +147,7 @@ def test_flash_attention_fits_longer_sequences(tmp_path: Path) -> None:
 def test_custom_device_is_read_from_a_file(tmp_path: Path) -> None:
     mine = tmp_path / "mine.yaml"
     mine.write_text(MINE)
-    code, output = told(tmp_path, LLAMA3, "--device", str(mine), "--json")
+    code, output = run_plan(tmp_path, LLAMA3, "--device", str(mine), "--json")
     assert (code, json.loads(output)[0]["fits"]) == (0, True)
 
 
@@ -164,7 +164,7 @@ def test_custom_device_is_read_from_a_file(tmp_path: Path) -> None:
 def test_invalid_device_file_is_reported(text: str, problem: str, tmp_path: Path) -> None:
     mine = tmp_path / "mine.yaml"
     mine.write_text(text)
-    code, output = told(tmp_path, CONFIG, "--device", str(mine))
+    code, output = run_plan(tmp_path, CONFIG, "--device", str(mine))
     assert code == 3
     assert problem in " ".join(output.split())
 

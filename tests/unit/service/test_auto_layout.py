@@ -40,8 +40,8 @@ def seen(count: int = 4, survey: Survey | str | None = SIX) -> dict[int, HostSee
     """Return reports of training ranks, the first of which has a cost profile."""
     found = dict[int, HostSeen]()
     for number in range(1, count + 1):
-        told = {"can_prepare": True, "survey": survey if number == 1 else None}
-        found[number] = Reporting(msgspec.structs.replace(report(number).report, **told))
+        fields = {"can_prepare": True, "survey": survey if number == 1 else None}
+        found[number] = Reporting(msgspec.structs.replace(report(number).report, **fields))
     return found
 
 
@@ -51,23 +51,25 @@ def job(**changes: Any) -> Job:
 
 
 def choice(
-    of: Job, sights: dict[int, HostSeen] | None = None, room: int = 0, lived: tuple[GenerationSpeed, ...] = ()
+    of: Job, observations: dict[int, HostSeen] | None = None, room: int = 0, lived: tuple[GenerationSpeed, ...] = ()
 ) -> tuple[Layout | None, list[str]]:
     """Return the selected layout and its event messages."""
-    sights = seen() if sights is None else sights
-    numbers = tuple(sights)
+    observations = seen() if observations is None else observations
+    numbers = tuple(observations)
     snapshot = Snapshot(of, live(hosts=numbers), tuple(host(n) for n in numbers), (), None, 1, lived)
-    draft = Draft(of, snapshot.generation, snapshot.hosts, Seen(sights), LATER, snapshot, [])
+    draft = Draft(of, snapshot.generation, snapshot.hosts, Seen(observations), LATER, snapshot, [])
     found = propose_layout(draft, room)
     return None if found is None else found.spec.layout, [event.text for event in draft.events]
 
 
 def test_fastest_layout_is_selected_with_a_reason() -> None:
     """With six micro-batches, two of four data-parallel ranks get two. Tensor parallelism balances the load."""
-    layout, told = choice(job())
+    layout, messages = choice(job())
     assert layout is not None
-    assert (layout.choice, layout.in_words, layout.min) == ("auto", "tensor=2", 1)
-    assert told == [Reason.of("chose_layout", ranks="4 ranks", faster="25%", then="tensor=2", now="tensor=1, stages=1")]
+    assert (layout.choice, layout.cli_syntax, layout.min) == ("auto", "tensor=2", 1)
+    assert messages == [
+        Reason.of("chose_layout", ranks="4 ranks", faster="25%", then="tensor=2", now="tensor=1, stages=1")
+    ]
 
 
 def test_layout_is_kept_without_a_speedup() -> None:
@@ -90,10 +92,10 @@ def test_speed_does_not_sacrifice_the_second_state_holder() -> None:
 
 
 def test_oversized_layout_is_excluded_and_reported() -> None:
-    layout, told = choice(job(resources={"memory": "325MB"}))
+    layout, messages = choice(job(resources={"memory": "325MB"}))
     assert layout is not None
-    assert layout.in_words == "tensor=4"
-    assert told[1:] == [Reason.of("layout_too_large", layout="tensor=2", needs="0.354 GB", there="0.325 GB")]
+    assert layout.cli_syntax == "tensor=4"
+    assert messages[1:] == [Reason.of("layout_too_large", layout="tensor=2", needs="0.354 GB", there="0.325 GB")]
 
 
 def test_measurements_override_predictions() -> None:
@@ -119,35 +121,35 @@ def test_one_host_profiles_the_cells_once() -> None:
     of = job()
     snapshot = Snapshot(of, live(hosts=(1, 2)), (host(1), host(2)), (), None, 1)
 
-    def told(sights: dict[int, HostSeen]) -> list[int]:
-        effects = required_effects(snapshot, Seen(sights), 5)
+    def measuring_hosts(observations: dict[int, HostSeen]) -> list[int]:
+        effects = required_effects(snapshot, Seen(observations), 5)
         return [each.number for each in effects if isinstance(getattr(each, "command", None), Measure)]
 
-    assert told(seen(2, None)) == [1]
-    assert told(seen(2)) == []
-    assert told(seen(2, "its program needs a network")) == [], "it would fail again"
+    assert measuring_hosts(seen(2, None)) == [1]
+    assert measuring_hosts(seen(2)) == []
+    assert measuring_hosts(seen(2, "its program needs a network")) == [], "it would fail again"
 
 
 def test_two_hosts_measure_the_inter_node_link_once() -> None:
     hosts = (host(1), host(2), host(3, node="b"))
 
-    def told(survey: Survey | str, listens: str = "10.0.0.1:99") -> dict[int, Plan | None]:
-        sights = {number: Reporting(msgspec.structs.replace(sight.report, listens=listens))
-                  for number, sight in seen(3, survey).items() if isinstance(sight, Reporting)}  # fmt: skip
+    def link_plans(survey: Survey | str, listens: str = "10.0.0.1:99") -> dict[int, Plan | None]:
+        observations = {number: Reporting(msgspec.structs.replace(observed.report, listens=listens))
+                        for number, observed in seen(3, survey).items() if isinstance(observed, Reporting)}  # fmt: skip
         snapshot = Snapshot(job(), live(hosts=(1, 2, 3)), hosts, (), None, 1)
-        effects = [each for each in required_effects(snapshot, Seen(sights), 5) if isinstance(each, SendCommand)]
+        effects = [each for each in required_effects(snapshot, Seen(observations), 5) if isinstance(each, SendCommand)]
         return {each.number: each.command.pair for each in effects if isinstance(each.command, Measure)}
 
-    found = told(SIX)
+    found = link_plans(SIX)
     assert [*found] == [1, 3]
     assert found[1] == found[3]
     assert found[1] is not None
     assert [(each.rank, each.host, each.address) for each in found[1].members] == [
         (0, 1, "10.0.0.1:99"), (1, 3, "10.0.0.1:99"),
     ]  # fmt: skip
-    assert told(msgspec.structs.replace(SIX, link=LINK)) == {}
-    assert told("its program needs a network") == {}
-    assert told(SIX, "") == {}, "hosts of an earlier release cannot"
+    assert link_plans(msgspec.structs.replace(SIX, link=LINK)) == {}
+    assert link_plans("its program needs a network") == {}
+    assert link_plans(SIX, "") == {}, "hosts of an earlier release cannot"
 
 
 def test_profiling_start_or_failure_is_reported_once() -> None:
@@ -156,8 +158,10 @@ def test_profiling_start_or_failure_is_reported_once() -> None:
     ])  # fmt: skip
     before = GenerationSpeed(4, 100, 3000.0, 0.1, 0.0, parts=frozenset({"measure_begun", "measure_failed"}))
     assert choice(job(), seen(survey=None), lived=(before,)) == (None, [])
-    _, told = choice(job(), seen(survey="the program reads a file that is gone"))
-    assert told == [Reason.of("not_measured", now="tensor=1, stages=1", why="the program reads a file that is gone")]
+    _, messages = choice(job(), seen(survey="the program reads a file that is gone"))
+    assert messages == [
+        Reason.of("not_measured", now="tensor=1, stages=1", why="the program reads a file that is gone")
+    ]
     assert choice(job(), seen(survey="the program reads a file that is gone"), lived=(before,)) == (None, [])
 
 
@@ -180,10 +184,10 @@ def test_ranks_prepare_the_chosen_layout_while_they_train() -> None:
     assert sorted(item.next_seat or 0 for item in decision.hosts) == [0, 0, 1, 1]
 
 
-def beside(sight: HostSeen, standby: Standby) -> HostSeen:
+def beside(observed: HostSeen, standby: Standby) -> HostSeen:
     """Build the report of a host with this standby rank."""
-    assert isinstance(sight, Reporting)
-    return Reporting(msgspec.structs.replace(sight.report, standby=standby))
+    assert isinstance(observed, Reporting)
+    return Reporting(msgspec.structs.replace(observed.report, standby=standby))
 
 
 @pytest.mark.parametrize(
@@ -196,9 +200,9 @@ def beside(sight: HostSeen, standby: Standby) -> HostSeen:
 )
 def test_a_chosen_layout_that_cannot_start_is_not_tried_again(rank: RankReport, end: Exit | None, why: str) -> None:
     begun = turn(job(), live(hosts=(1, 2, 3, 4)), tuple(host(n) for n in range(1, 5)), seen(), now=LATER)
-    sights, seat = seen(), begun.hosts[1].next_seat or 0
-    sights[2] = beside(sights[2], Standby(protocol.Layout(tensor=2), seat, rank, end))
-    refused = again(begun, sights, now=at(2401))
+    observations, seat = seen(), begun.hosts[1].next_seat or 0
+    observations[2] = beside(observations[2], Standby(protocol.Layout(tensor=2), seat, rank, end))
+    refused = again(begun, observations, now=at(2401))
     assert [str(event.text) for event in refused.events] == [Reason.of("layout_refused", why=why)]
     later = again(again(refused, seen(), now=at(2402)), seen(), now=at(2403))
     assert [item.next_layout for item in later.hosts] == [None] * 4
@@ -213,15 +217,15 @@ def test_last_rank_of_a_redundant_job_keeps_its_layout() -> None:
 
 def test_failed_automatic_handover_causes_no_restart() -> None:
     begun = turn(job(), live(hosts=(1, 2, 3, 4)), tuple(host(n) for n in range(1, 5)), seen(), now=LATER)
-    sights = seen()
+    observations = seen()
     for item in begun.hosts:
         rank = RankReport("ready", address=f"x:{item.number}", numeric_class={"device": "CPU"})
         standby = Standby(protocol.Layout(tensor=2), item.next_seat or 0, rank)
-        sights[item.number] = beside(sights[item.number], standby)
-    planned = again(begun, sights, now=at(2401))
+        observations[item.number] = beside(observations[item.number], standby)
+    planned = again(begun, observations, now=at(2401))
     assert planned.next is not None
     assert planned.next.layout.tensor == 2
-    late = again(planned, sights, now=at(2500))
+    late = again(planned, observations, now=at(2500))
     assert late.next is not None
     assert (late.next.number, late.next.hosts, late.next.is_closing) == (3, (1, 2, 3, 4), False)
     assert (late.next.layout, late.job.refused_layout) == (

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 from service.control.decide import decide
-from service.control.health.nodes import QUARANTINE, QUARANTINE_FOR, Cordon, apply_cordons
+from service.control.health.nodes import QUARANTINE, QUARANTINE_DURATION, Cordon, apply_cordons
 from service.control.lifecycle.clock_jumps import clamp_row
 from service.control.scheduling.allocate import Offer
 from service.control.state.job import Phase, Snapshot
@@ -31,13 +31,13 @@ def test_startup_times_out_despite_a_backward_clock_jump() -> None:
     assert first.generation is not None
     assert first.generation.planned_at == NOW, "it is written, so that the wait has an end"
     limit = waiting.job.spec.limits.start
-    assert first.look_again == at(limit)
+    assert first.requeue_time == at(limit)
     later = decide(Snapshot(first.job, first.generation, first.hosts), offer, seen, at(limit), lambda: "")
     assert later.job.phase is Phase.DRAINING
 
 
 def test_quarantine_from_the_future_expires() -> None:
     (node,) = apply_cordons(
-        [Node("a", "a", {})], [Cordon("a", "a", QUARANTINE, "slow", NOW + QUARANTINE_FOR + HOUR)], NOW
+        [Node("a", "a", {})], [Cordon("a", "a", QUARANTINE, "slow", NOW + QUARANTINE_DURATION + HOUR)], NOW
     )
     assert not node.closed

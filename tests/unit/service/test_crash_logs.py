@@ -20,7 +20,7 @@ PYTHON = """Traceback (most recent call last):
 ValueError: the database is on a network file system
 """
 OURS = json.dumps({"event": "ready to lead"}) + "\n" + json.dumps(
-    {"event": "left", "exception": [{"exc_type": "StoreAway", "exc_value": "no room"}]}
+    {"event": "left", "exception": [{"exc_type": "StoreUnavailable", "exc_value": "no room"}]}
 )  # fmt: skip
 
 
@@ -29,7 +29,7 @@ OURS = json.dumps({"event": "ready to lead"}) + "\n" + json.dumps(
     [
         (RAY, "bash: line 1: /opt/my: No such file or directory"),
         (PYTHON, "ValueError: the database is on a network file system"),
-        (OURS, "StoreAway: no room"),
+        (OURS, "StoreUnavailable: no room"),
         ("all is well\n\n", "all is well"),
         ("", ""),
     ],

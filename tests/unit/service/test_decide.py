@@ -35,9 +35,9 @@ def turn(
     now: datetime = SOON,
     past: tuple[PastFailure, ...] = (),
 ) -> Decision:
-    sights = seen if isinstance(seen, Seen) else Seen(seen or {})
+    observations = seen if isinstance(seen, Seen) else Seen(seen or {})
     last = current.number if current is not None else 0
-    return decide(Snapshot(state, current, hosts, past, None, last), offer, sights, now, lambda: "ab" * 32)
+    return decide(Snapshot(state, current, hosts, past, None, last), offer, observations, now, lambda: "ab" * 32)
 
 
 def two_hosts() -> tuple[Host, ...]:
@@ -184,7 +184,7 @@ def test_a_rank_with_another_probe_is_refused() -> None:
 
 
 def test_a_job_of_an_earlier_release_starts_again_by_the_rules_of_this_one() -> None:
-    """Its probe differs since the release before was wrong: no rank is to blame, and the event says so, once."""
+    """The probe differs because of a bug in the previous release. One event reports this, and no rank is blamed."""
     stored = {"device": "CPU", "data": "old"}
     state = job(Phase.LAUNCHING, generation=2, probe={"result": "first"}, numeric_class=stored)
     ready = both("ready", numeric_class={"device": "CPU", "data": "new", "rules": "2"})
@@ -202,7 +202,7 @@ def test_a_job_of_an_earlier_release_starts_again_by_the_rules_of_this_one() -> 
 def test_a_generation_is_live_when_all_its_members_train() -> None:
     state = job(Phase.LAUNCHING, generation=1)
     planned = generation(seal=1, addresses=("x", "y"))
-    half: dict[int, HostSeen] = {1: report(1), 2: report(2, "forming", told=0)}
+    half: dict[int, HostSeen] = {1: report(1), 2: report(2, "forming", received=0)}
     assert turn(state, planned, two_hosts(), half).job.phase is Phase.LAUNCHING
     whole = turn(state, planned, two_hosts(), both(step=0))
     assert whole.job.phase is Phase.RUNNING
@@ -216,7 +216,7 @@ def test_steps_that_were_committed_unseen_count_for_the_generation_that_made_the
         1, (1, 2), state=GenerationState.ENDED, live_at=at(0), ended_at=at(1), from_step=0, ended_step=5
     )
     restored = Restored(3, 8, ())
-    seen = {number: report(number, told=2, restored=restored, lived=2) for number in (3, 4)}
+    seen = {number: report(number, received=2, restored=restored, lived=2) for number in (3, 4)}
     state = job(Phase.LAUNCHING, generation=2, step=5)
     snapshot = Snapshot(state, generation(2, (3, 4)), (host(3, 2), host(4, 2)), last=2, before=before)
     decision = decide(snapshot, ROOM, Seen(seen), SOON, lambda: "ab" * 32)
@@ -245,16 +245,16 @@ def test_restored_but_from_zero() -> None:
 def test_a_skipped_checkpoint_is_an_event_with_file_and_reason() -> None:
     why = "checkpoint 4 (step 8): saves/x/piece-0 has 3 bytes, not 9"
     seen = both(restored=Restored(3, 4, (why,)))
-    told = {number: replace_told(sight, 2) for number, sight in seen.items()}
+    told = {number: with_received(observed, 2) for number, observed in seen.items()}
     state = job(Phase.LAUNCHING, generation=2, step=8)
     decision = turn(state, generation(2, seal=5, addresses=("x", "y")), two_hosts(), told)
     assert f"CHECKPOINT_SKIPPED {why}" in texts(decision)
     assert decision.job.replaying_from == 4
 
 
-def replace_told(sight: HostSeen, told: int) -> HostSeen:
-    number = sight.report.host  # type: ignore[union-attr]
-    return report(number, told=told, restored=sight.report.rank.restored)  # type: ignore[union-attr]
+def with_received(observed: HostSeen, told: int) -> HostSeen:
+    number = observed.report.host  # type: ignore[union-attr]
+    return report(number, received=told, restored=observed.report.rank.restored)  # type: ignore[union-attr]
 
 
 def test_the_shown_step_is_a_high_water_mark() -> None:
@@ -267,7 +267,7 @@ def test_the_shown_step_is_a_high_water_mark() -> None:
 
 
 def test_reports_of_another_generation_say_nothing_about_this_one() -> None:
-    assert turn(running(step=5), live(), two_hosts(), both(told=0, step=7)).job.step == 5
+    assert turn(running(step=5), live(), two_hosts(), both(received=0, step=7)).job.step == 5
 
 
 def both_killed(**changes: Any) -> dict[int, HostSeen]:
@@ -295,7 +295,7 @@ def test_peers_lost_while_starting_is_a_symptom_that_waits_for_its_cause() -> No
     starting, planned = job(Phase.LAUNCHING, generation=1), generation(addresses=("x:1", "x:2"), seal=1)
     early = turn(starting, planned, two_hosts(), {1: parked, 2: report(2, "forming")})
     assert early.job.phase is Phase.LAUNCHING
-    assert early.look_again == at(2)
+    assert early.requeue_time == at(2)
     with_cause = turn(starting, early.generation, two_hosts(), {1: parked, 2: killed(2)}, now=at(1.1))
     assert with_cause.generation is not None
     assert has_code(with_cause.generation.cause, "crashed", rank=1, how="signal 9")
@@ -316,8 +316,8 @@ def test_a_program_that_does_not_import_is_never_retried() -> None:
     assert decision.job.reason == "USER: rank 1: it broke"
 
 
-def test_a_cluster_that_was_taken_down_as_a_whole_costs_no_budget() -> None:
-    """`muster down` and `up` again and again: a host on a node this cluster never had is nobody's failure."""
+def test_cluster_shutdown_does_not_use_the_failure_budget() -> None:
+    """Hosts lost to repeated `muster down` and `muster up` do not count against the failure budget."""
     past = tuple(PastFailure("PREEMPTED", -1, "taken down") for _ in range(50))
     seen = Seen({}, displaced=frozenset({1, 2}))
     decision = turn(running(), live(), two_hosts(), seen, past=past)
@@ -378,7 +378,7 @@ def test_a_node_that_does_not_answer_holds_its_job_for_a_while_only() -> None:
     doomed = tuple(replace(item, state=HostState.DOOMED) for item in two_hosts())
     seen: dict[int, HostSeen] = {1: Dead("ended", False, True), 2: Dead("no answer", False, False, is_away=True)}
     held = turn(draining, ended, doomed, seen, now=at(10))
-    assert (held.job.phase, held.look_again) == (Phase.DRAINING, at(40))
+    assert (held.job.phase, held.requeue_time) == (Phase.DRAINING, at(40))
     assert texts(held) == ("TROUBLE " + Reason.of("node_away", host=2, seconds=30))
     assert (held.hosts[1].fault, held.hosts[1].lost_at) == (UNREACHABLE, at(10))
     still = turn(held.job, held.generation, held.hosts, seen, now=at(39))
@@ -443,7 +443,7 @@ def test_backoff_doubles() -> None:
 
 def test_a_backoff_is_waited_for() -> None:
     state = job(generation=1, not_before=at(5), reason="again")
-    assert turn(state).look_again == at(5)
+    assert turn(state).requeue_time == at(5)
     assert turn(state, now=at(5)).job.phase is Phase.LAUNCHING
 
 

@@ -43,10 +43,10 @@ def trains(*numbers: int, **changes: Any) -> dict[int, HostSeen]:
 
 def beside(number: int, layout: protocol.Layout, seat: int = 0, **changes: Any) -> dict[int, HostSeen]:
     """Build the report of a host with a ready standby rank."""
-    sight = of_new(report(number, "parked", probe={}, lived=1))
-    assert isinstance(sight, Reporting)
+    observed = of_new(report(number, "parked", probe={}, lived=1))
+    assert isinstance(observed, Reporting)
     rank = RankReport(**{"state": "ready", "address": f"x:{number}", "numeric_class": {"device": "CPU"}} | changes)
-    return {number: Reporting(msgspec.structs.replace(sight.report, standby=Standby(layout, seat, rank)))}
+    return {number: Reporting(msgspec.structs.replace(observed.report, standby=Standby(layout, seat, rank)))}
 
 
 def turn(

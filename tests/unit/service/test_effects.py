@@ -33,11 +33,11 @@ def test_previously_ready_host_is_never_relaunched() -> None:
 
 def test_plan_is_resent_until_acknowledged() -> None:
     planned = generation(seal=1, addresses=("x:1", "y:2"))
-    found = effects(launching(), planned, (host(1), host(2)), {1: report(1, told=0), 2: report(2, told=1)})
+    found = effects(launching(), planned, (host(1), host(2)), {1: report(1, received=0), 2: report(2, received=1)})
     assert len(found) == 1
-    told = found[0]
-    assert isinstance(told, SendCommand)
-    plan = told.command
+    effect = found[0]
+    assert isinstance(effect, SendCommand)
+    plan = effect.command
     assert isinstance(plan, Plan)
     assert (plan.term, plan.restore) == (3, Restore(1))
     assert [(m.rank, m.host, m.begin, m.end, m.address) for m in plan.members] == [

@@ -34,10 +34,10 @@ def test_regroup_stall_is_the_sum_of_its_phases() -> None:
         ended(1, 0, 4, from_step=0, ended_step=40),
         live(2, live_at=at(4.5), from_step=40, is_in_place=True, seconds=parts),
     ]
-    told = summarize_goodput(generations, at(10))
-    assert told.goodput == pytest.approx(0.95)
-    assert told.stalled == pytest.approx(0.5)
-    assert told.steps_redone == 0
+    summary = summarize_goodput(generations, at(10))
+    assert summary.goodput == pytest.approx(0.95)
+    assert summary.stalled == pytest.approx(0.5)
+    assert summary.steps_redone == 0
 
 
 def test_restart_costs_startup_time_and_repeated_steps() -> None:
@@ -45,9 +45,9 @@ def test_restart_costs_startup_time_and_repeated_steps() -> None:
         ended(1, 0, 4, from_step=0, ended_step=40),
         ended(2, 6, 10, from_step=20, ended_step=60, outcome="FINISHED"),
     ]
-    told = summarize_goodput(generations, at(99))
-    assert told.goodput == pytest.approx(1 - (2 + 2) / 10)
-    assert (told.stalled, told.steps_redone) == (2.0, 20)
+    summary = summarize_goodput(generations, at(99))
+    assert summary.goodput == pytest.approx(1 - (2 + 2) / 10)
+    assert (summary.stalled, summary.steps_redone) == (2.0, 20)
 
 
 def test_ongoing_stall_counts_until_now() -> None:
@@ -81,8 +81,8 @@ def test_a_lost_rank_that_was_replaced_is_one_fault_and_no_rescale() -> None:
         grown(3, (1, 3), Reason.of("more", ranks=in_ranks(1))),
         grown(4, (1, 3, 4), Reason.of("more", ranks=in_ranks(1)), ""),
     ]
-    told = summarize_goodput(generations, at(99))
-    assert (told.faults, told.rescales) == (1, 1)
+    summary = summarize_goodput(generations, at(99))
+    assert (summary.faults, summary.rescales) == (1, 1)
 
 
 def test_eviction_counts_as_a_recovered_fault() -> None:
@@ -91,8 +91,8 @@ def test_eviction_counts_as_a_recovered_fault() -> None:
         grown(1, (1, 2), Reason.of("first_start")),
         grown(2, (2, 3), Reason.all([Reason.of("more", ranks=in_ranks(1)), leaves]), ""),
     ]
-    told = summarize_goodput(generations, at(99))
-    assert (told.faults, told.rescales) == (1, 0)
+    summary = summarize_goodput(generations, at(99))
+    assert (summary.faults, summary.rescales) == (1, 0)
 
 
 def test_fault_that_ends_two_generations_counts_once() -> None:

@@ -5,7 +5,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from service.control.health.failure import find_causes, gravest
+from service.control.health.failure import find_causes, select_most_severe
 from service.control.health.hang import describe_stall
 from service.control.state.job import PastFailure
 from service.control.state.observation import HostSeen, Reporting, Seen, Starting
@@ -94,14 +94,14 @@ def test_hung_save_is_not_a_user_error() -> None:
     slow = replace(stuck(2, "busy"))
     slow = replace(slow, report=msgspec.structs.replace(slow.report, stuck=Stuck("busy", "save", 7, 600.0)))
     cause = find_causes(GROUP, GROUP.hosts, Seen({1: stuck(1, "waiting"), 2: slow, 3: report(3)}))[2]
-    assert gravest([cause], [PastFailure("HANG", 7, cause.text)]).kind == "HANG"
+    assert select_most_severe([cause], [PastFailure("HANG", 7, cause.text)]).kind == "HANG"
 
 
 def test_repeated_hang_is_a_user_error_unless_caused_by_a_signal() -> None:
     for how, kind in (("busy", "USER"), ("stopped", "HANG")):
         hosts = {1: stuck(1, "waiting"), 2: stuck(2, how), 3: report(3)}
         cause = find_causes(GROUP, GROUP.hosts, Seen(hosts))[2]
-        again = gravest(
+        again = select_most_severe(
             [cause],
             [
                 PastFailure(

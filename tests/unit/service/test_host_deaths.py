@@ -84,12 +84,12 @@ def test_pending_terminations_do_not_block_commands(monkeypatch: pytest.MonkeyPa
     for name, value in {"list_nodes": ((), {}), "listed": (well,), "find_actor": MagicMock()}.items():
         monkeypatch.setattr(ray_cluster, name, lambda *_, value=value: value)
     monkeypatch.setattr(ray_cluster.RayCluster, "_listen", lambda *_: None)
-    monkeypatch.setattr(ray_cluster.RayCluster, "_ended", end)
+    monkeypatch.setattr(ray_cluster.RayCluster, "_terminate", end)
     monkeypatch.setattr(ray_cluster.ray, "get", lambda ref, timeout: told.set())
     cluster = ray_cluster.RayCluster(tmp_path)
     for number in range(100):
         cluster.end(HostName("lost", number), NODE)
-    cluster.tell(well, SaveCommand(1, 1, 0))
+    cluster.send_command(well, SaveCommand(1, 1, 0))
     is_told = told.wait(5)
     answers.set()
     cluster.close()

@@ -13,8 +13,8 @@ from workers.wire.protocol import Prepare
 
 
 def test_the_standby_of_a_member_can_be_cancelled():
-    addresses = tuple(sight.report.rank.address for sight in trains(1, 2).values())
-    seen = Seen(trains(1) | beside(2, PAIR.told, address=addresses[1]))
+    addresses = tuple(observed.report.rank.address for observed in trains(1, 2).values())
+    seen = Seen(trains(1) | beside(2, PAIR.wire, address=addresses[1]))
     snapshot = Snapshot(running(), replace(live(), addresses=addresses), hosts(0, 1), last=1)
     [effect] = required_effects(snapshot, seen, 1)
     assert (effect.number, effect.command) == (2, Prepare(1, 1, None))

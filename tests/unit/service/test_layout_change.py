@@ -30,22 +30,22 @@ def asked(**changes: Any) -> Job:
     return running(desired_layout=PAIR, **changes)
 
 
-def of_new(sight: HostSeen) -> HostSeen:
+def of_new(observed: HostSeen) -> HostSeen:
     """A host of this release."""
-    assert isinstance(sight, Reporting)
-    return Reporting(msgspec.structs.replace(sight.report, can_prepare=True))
+    assert isinstance(observed, Reporting)
+    return Reporting(msgspec.structs.replace(observed.report, can_prepare=True))
 
 
 def ready(number: int, seat: int, **changes: Any) -> HostSeen:
     """Build the report of a training host with a ready standby rank."""
     rank = RankReport(**{"state": "ready", "address": f"x:{number}", "numeric_class": {"device": "CPU"}} | changes)
-    sight = of_new(report(number))
-    assert isinstance(sight, Reporting)
-    return Reporting(msgspec.structs.replace(sight.report, standby=Standby(HALVES, seat, rank)))
+    observed = of_new(report(number))
+    assert isinstance(observed, Reporting)
+    return Reporting(msgspec.structs.replace(observed.report, standby=Standby(HALVES, seat, rank)))
 
 
 def new(*numbers: int) -> dict[int, HostSeen]:
-    return {number: of_new(sight) for number, sight in trains(*numbers).items()}
+    return {number: of_new(observed) for number, observed in trains(*numbers).items()}
 
 
 def first(seen: Mapping[int, HostSeen] | None = None, **changes: Any) -> Decision:
@@ -53,7 +53,7 @@ def first(seen: Mapping[int, HostSeen] | None = None, **changes: Any) -> Decisio
     return turn(asked(**changes), live(), (host(1), host(2)), seen or new(1, 2))
 
 
-def told(decision: Decision, seen: Mapping[int, HostSeen]) -> dict[int, Any]:
+def get_commands(decision: Decision, seen: Mapping[int, HostSeen]) -> dict[int, Any]:
     snapshot = Snapshot(decision.job, decision.generation, decision.hosts, next=decision.next, last=2)
     effects = required_effects(snapshot, Seen(seen), 1)
     return {effect.number: effect.command for effect in effects if isinstance(effect, SendCommand)}
@@ -67,8 +67,8 @@ def taken_over() -> Decision:
 def test_hosts_prepare_the_layout_while_their_ranks_train() -> None:
     decision = first()
     assert (decision.next, decision.job.phase) == (None, Phase.RUNNING)
-    assert told(decision, new(1, 2)) == {1: Prepare(2, 1, HALVES, 0), 2: Prepare(2, 1, HALVES, 1)}
-    assert told(decision, {1: ready(1, 0), 2: ready(2, 1)}) == {}, "once is enough"
+    assert get_commands(decision, new(1, 2)) == {1: Prepare(2, 1, HALVES, 0), 2: Prepare(2, 1, HALVES, 1)}
+    assert get_commands(decision, {1: ready(1, 0), 2: ready(2, 1)}) == {}, "once is enough"
 
 
 def test_standbys_take_over_once_all_are_ready() -> None:
@@ -77,7 +77,7 @@ def test_standbys_take_over_once_all_are_ready() -> None:
     decision = taken_over()
     assert decision.next is not None
     assert (decision.next.hosts, decision.next.addresses, decision.next.layout) == ((1, 2), ("x:1", "x:2"), PAIR)
-    plan = told(decision, {1: ready(1, 0), 2: ready(2, 1)})[1]
+    plan = get_commands(decision, {1: ready(1, 0), 2: ready(2, 1)})[1]
     assert isinstance(plan, Plan)
     assert (plan.layout, plan.given_in, [giver.host for giver in plan.givers]) == (HALVES, Layout(), [1, 2])
     after = again(decision, new(1, 2) | trains(1, 2, generation=2, lived=2, probe={"result of seat 0": "q"}))
@@ -91,7 +91,7 @@ def test_additional_hosts_are_launched_in_advance() -> None:
     decision = turn(asked(), live(hosts=(1,)), (host(1),), new(1), offer=ONE)
     ahead = decision.hosts[-1]
     assert (ahead.node, ahead.seat, ahead.is_ahead) == ("b", 1, True)
-    seen = {1: ready(1, 0), 4: report(4, "ready", generation=0, told=0, probe={})}
+    seen = {1: ready(1, 0), 4: report(4, "ready", generation=0, received=0, probe={})}
     taken = again(decision, seen)
     assert taken.next is not None
     assert taken.next.hosts == (1, 4)
@@ -116,7 +116,7 @@ def test_unsupported_layout_costs_no_step() -> None:
     decision = again(first(), {1: refused, 2: ready(2, 1)})
     assert (decision.next, decision.job.phase, decision.job.refused_layout) == (None, Phase.RUNNING, PAIR)
     assert decision.events[-1].text.endswith("it has too few cells")
-    assert told(decision, {1: refused, 2: ready(2, 1)}) == {1: Prepare(2, 1, None), 2: Prepare(2, 1, None)}
+    assert get_commands(decision, {1: refused, 2: ready(2, 1)}) == {1: Prepare(2, 1, None), 2: Prepare(2, 1, None)}
 
 
 def test_ranks_of_an_earlier_release_checkpoint_and_restart() -> None:

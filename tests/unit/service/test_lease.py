@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import Engine
 
-from service.errors import Deposed
+from service.errors import LeaseLost
 from service.store import lease, tables
 from service.store.engine import open_engine, writing
 from service.store.lease import ClockLease, check_term, new_term
@@ -45,7 +45,7 @@ def test_stopped_controller_loses_the_lease(engine: Engine) -> None:
     assert eventually(second.is_held, 5), "the first one has said nothing for a while"
     new_term(engine, "b", NOW)
     assert not first.is_held()
-    with pytest.raises(Deposed), writing(engine) as connection:
+    with pytest.raises(LeaseLost), writing(engine) as connection:
         check_term(connection, term)
 
 

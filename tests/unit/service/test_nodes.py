@@ -51,8 +51,8 @@ def test_only_draining_nodes_evict_ranks_with_a_deadline() -> None:
 
 
 def test_ray_drain_notices_apply() -> None:
-    told = replace(TWO[0], notice=Notice("its node was told to go", at(30)))
-    assert apply_cordons([told], [], NOW)[0].closed == "draining: its node was told to go"
+    noticed_node = replace(TWO[0], notice=Notice("its node was told to go", at(30)))
+    assert apply_cordons([noticed_node], [], NOW)[0].closed == "draining: its node was told to go"
 
 
 def test_cordon_follows_the_node_name() -> None:
@@ -95,9 +95,9 @@ def fell(job: str, node: str, fault: str = "RANK_CRASH") -> HostOutcome:
 
 
 def test_node_that_lost_ranks_of_three_jobs_is_failing() -> None:
-    fates = [fell(job, node, fault) for job in "xyz" for node, fault in (("a", "RANK_CRASH"), ("b", ""))]
-    assert list(find_failing_nodes(fates)) == ["a"]
-    assert find_failing_nodes(fates[:4]) == {}, "two jobs are not enough"
+    outcomes = [fell(job, node, fault) for job in "xyz" for node, fault in (("a", "RANK_CRASH"), ("b", ""))]
+    assert list(find_failing_nodes(outcomes)) == ["a"]
+    assert find_failing_nodes(outcomes[:4]) == {}, "two jobs are not enough"
 
 
 def test_unresponsive_node_takes_no_ranks() -> None:
@@ -126,15 +126,17 @@ def test_last_node_is_never_quarantined(database: str | None, tmp_path: object) 
         return Reporting(changed(there.report, node=node, health=health))
 
     bad = Health(0.1, 0.004, 0.01, 0.001)
-    assert not any(node.closed for node in warden.look(nodes, NOW).nodes)
-    warden.learn("j1", Seen({1: measured(1, "a", WELL), 2: measured(2, "b", bad)}))
-    assert not any(node.closed for node in warden.look(nodes, at(11)).nodes), "once may be chance"
-    warden.learn("j1", Seen({3: measured(3, "a", WELL), 4: measured(4, "b", bad)}))
-    assert [bool(node.closed) for node in warden.look(nodes, at(22)).nodes] == [False, True]
-    warden.learn("j2", Seen({1: measured(1, "a", Health(0, 0, 0, 0, "it computes wrong"))}))
-    assert [bool(node.closed) for node in warden.look(nodes, at(33)).nodes] == [False, True], "somebody must work"
+    assert not any(node.closed for node in warden.refresh_cordons(nodes, NOW).nodes)
+    warden.record_health_checks("j1", Seen({1: measured(1, "a", WELL), 2: measured(2, "b", bad)}))
+    assert not any(node.closed for node in warden.refresh_cordons(nodes, at(11)).nodes), "once may be chance"
+    warden.record_health_checks("j1", Seen({3: measured(3, "a", WELL), 4: measured(4, "b", bad)}))
+    assert [bool(node.closed) for node in warden.refresh_cordons(nodes, at(22)).nodes] == [False, True]
+    warden.record_health_checks("j2", Seen({1: measured(1, "a", Health(0, 0, 0, 0, "it computes wrong"))}))
+    assert [bool(node.closed) for node in warden.refresh_cordons(nodes, at(33)).nodes] == [False, True], (
+        "somebody must work"
+    )
     store.open("node-b", at(34))
-    assert not any(node.closed for node in warden.look(nodes, at(35)).nodes)
+    assert not any(node.closed for node in warden.refresh_cordons(nodes, at(35)).nodes)
     databases.close()
 
 

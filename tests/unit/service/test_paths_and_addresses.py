@@ -13,7 +13,7 @@ from service.errors import Unsupported
 from service.install import mounts
 from service.install.home import free_port, is_free, own_address, prepare
 from service.install.mounts import kind_of
-from service.settings import LONGEST, LOOPBACK, Settings
+from service.settings import LOOPBACK, MAX_RAY_PATH_BYTES, Settings
 
 LOCAL = "/dev/sda1 / ext4 rw 0 0\n"
 AUTOMOUNTED = "systemd-1 /home autofs rw,direct 0 0\nserver:/home /home nfs4 rw 0 0\n"
@@ -45,9 +45,9 @@ def test_up_refuses_a_network_home_without_creating_files(
     monkeypatch.setenv("MUSTER_HOME", str(tmp_path / "m"))
     refused = CliRunner().invoke(app, ["up"])
     assert refused.exit_code == 3
-    said = refused.output + refused.stderr
-    assert f"is on {kind}" in said
-    assert "MUSTER_HOME" in said
+    message = refused.output + refused.stderr
+    assert f"is on {kind}" in message
+    assert "MUSTER_HOME" in message
     assert not (tmp_path / "m").exists()
     prepare(Settings(home=tmp_path / "m", database="postgresql+psycopg://h/d"))
 
@@ -59,7 +59,7 @@ def test_rays_sockets_have_short_paths_under_a_long_temporary_folder(
     job.mkdir()
     monkeypatch.setattr("tempfile.tempdir", str(job))
     folder = Settings(home=tmp_path).ray_folder
-    assert len(os.fsencode(folder)) <= LONGEST
+    assert len(os.fsencode(folder)) <= MAX_RAY_PATH_BYTES
     assert os.access(folder.parent, os.W_OK)
     monkeypatch.setattr("tempfile.tempdir", "/var/tmp")
     assert Settings(home=tmp_path).ray_folder.parent == Path("/var/tmp"), "one that is short enough stays"

@@ -18,8 +18,8 @@ ROWS = Snapshot(job(Phase.RUNNING, generation=1), live(), (host(1), host(2)), la
 
 def able(number: int, **changes: Any) -> HostSeen:
     """A host of this release."""
-    said = report(number, **changes)
-    return Reporting(msgspec.structs.replace(said.report, can_profile=True))
+    observed = report(number, **changes)
+    return Reporting(msgspec.structs.replace(observed.report, can_profile=True))
 
 
 def test_request_repeats_until_the_first_trace_then_awaits_the_rest() -> None:
@@ -45,13 +45,13 @@ def test_old_ranks_are_skipped_or_end_the_profile_with_a_remedy() -> None:
 
 
 @pytest.mark.parametrize(
-    ("phase", "said"), [(Phase.LAUNCHING, None), (Phase.DRAINING, None), (Phase.WAITING, "profile_stopped")]
+    ("phase", "expected"), [(Phase.LAUNCHING, None), (Phase.DRAINING, None), (Phase.WAITING, "profile_stopped")]
 )
-def test_profile_waits_through_a_restart_but_not_a_pause(phase: Phase, said: str | None) -> None:
+def test_profile_waits_through_a_restart_but_not_a_pause(phase: Phase, expected: str | None) -> None:
     ending = {"ending": Phase.SUCCEEDED} if phase is Phase.DRAINING else {}
     rows = Snapshot(job(phase, generation=1, **ending), None, ())
     found = next_profile_action(PROFILE, rows, Seen(), 2)
-    assert (None if found is None else kind_of(found.said)) == said  # type: ignore[union-attr]
+    assert (None if found is None else kind_of(found.said)) == expected  # type: ignore[union-attr]
 
 
 def test_no_request_is_sent_before_a_rank_reports() -> None:

@@ -23,11 +23,11 @@ VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "HTTP_PROXY", "HTTPS_PROX
 @contextmanager
 def answering(body: bytes) -> Iterator[tuple[str, list[str]]]:
     """Run a loopback server that responds with `body`. Yield its address and the requests it received."""
-    heard: list[str] = []
+    received: list[str] = []
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            heard.append(self.requestline)
+            received.append(self.requestline)
             self.send_response(200)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
@@ -38,19 +38,19 @@ def answering(body: bytes) -> Iterator[tuple[str, list[str]]]:
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()
-        yield f"127.0.0.1:{server.server_port}", heard
+        yield f"127.0.0.1:{server.server_port}", received
         server.shutdown()
 
 
 @pytest.fixture
 def proxied(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     """Route all traffic through a proxy, and yield the requests that it received."""
-    with answering(b"{}") as (place, heard):
+    with answering(b"{}") as (place, received):
         for name in VARIABLES:
             monkeypatch.setenv(name, f"http://{place}")
         for name in ("no_proxy", "NO_PROXY"):
             monkeypatch.delenv(name, raising=False)
-        yield heard
+        yield received
 
 
 @pytest.mark.parametrize("all_proxy", ["", "socks5://127.0.0.1:9", "socks://127.0.0.1:9"])
@@ -60,12 +60,12 @@ def test_loopback_requests_bypass_proxies(
     for name in ("all_proxy", "ALL_PROXY") if all_proxy else ():
         monkeypatch.setenv(name, all_proxy)
     monkeypatch.setenv("MUSTER_HOME", str(tmp_path))
-    with answering(b'{"jobs": [], "next": null}') as (place, heard):
+    with answering(b'{"jobs": [], "next": null}') as (place, received):
         Settings(home=tmp_path, api_port=int(place.partition(":")[2])).save()
         (tmp_path / "operator.token").write_text("secret")
         done = CliRunner().invoke(app, ["jobs", "--json"])
     assert (done.exit_code, done.output.strip()) == (0, "[]"), done.output
-    assert len(heard) == 1
+    assert len(received) == 1
     assert proxied == []
 
 
@@ -85,9 +85,9 @@ def test_service_libraries_bypass_proxies_on_loopback(proxied: list[str], monkey
     """MLflow's client uses `requests`."""
     for name, value in bypass_proxies(os.environ).items():
         monkeypatch.setenv(name, value)
-    with answering(b"{}") as (place, heard):
+    with answering(b"{}") as (place, received):
         assert requests.get(f"http://{place}/api", timeout=10).json() == {}
-    assert heard == ["GET /api HTTP/1.1"]
+    assert received == ["GET /api HTTP/1.1"]
     assert proxied == []
 
 

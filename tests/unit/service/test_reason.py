@@ -10,7 +10,7 @@ from service.control.health.drill import FAULTS
 from service.control.state.job import Phase
 from service.settings import ROOT
 from workers.messages.legacy import LEGACY_TEMPLATES
-from workers.messages.reason import CATALOGS, SENTENCES, Reason, in_ranks, parts_of
+from workers.messages.reason import CATALOGS, MESSAGES, Reason, in_ranks, parts_of
 from workers.spec.model import FAILURES
 
 SOURCES = [
@@ -30,7 +30,7 @@ def find_calls():
     return [node for path in SOURCES for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.Call)]
 
 
-def made() -> Iterator[tuple[str, set[str], bool]]:
+def find_message_calls() -> Iterator[tuple[str, set[str], bool]]:
     """Find each message in the source: its code, its argument names, and whether that list is complete."""
     for node in find_calls():
         match node:
@@ -51,21 +51,21 @@ def kinds_of(node: ast.expr) -> list[str]:
 
 
 def test_every_message_call_supplies_its_template_arguments() -> None:
-    told = list(made())
-    assert len(told) > 60
-    for kind, names, are_all in told:
-        english, chinese = SENTENCES[kind]
+    calls = list(find_message_calls())
+    assert len(calls) > 60
+    for kind, names, are_all in calls:
+        english, chinese = MESSAGES[kind]
         wanted = values_in(english) | values_in(chinese)
         assert wanted - names == set() or not are_all, f"{kind} lacks values"
 
 
 def test_translations_use_the_same_arguments() -> None:
-    for kind, (english, chinese) in SENTENCES.items():
+    for kind, (english, chinese) in MESSAGES.items():
         assert values_in(english) == values_in(chinese), kind
 
 
 def test_chinese_templates_are_translated() -> None:
-    for kind, (english, chinese) in SENTENCES.items():
+    for kind, (english, chinese) in MESSAGES.items():
         words = re.sub(r"\{\w+\}|rank", "", english)
         assert re.search("[一-鿿]", chinese) or not re.search("[a-z]", words), kind
 
@@ -73,21 +73,21 @@ def test_chinese_templates_are_translated() -> None:
 def test_every_code_is_used() -> None:
     words = {word for path in SOURCES for word in re.findall(r"\w+", path.read_text(encoding="utf-8"))}
     retired = {"refused_few_shares", "refused_large", "refused_positions"}  # in stored events and from older hosts
-    assert {code for code in SENTENCES.keys() - words if not code.startswith("name_")} == retired
+    assert {code for code in MESSAGES.keys() - words if not code.startswith("name_")} == retired
 
 
 def test_codes_are_unique() -> None:
-    assert sum(map(len, CATALOGS.values())) == len(SENTENCES)
+    assert sum(map(len, CATALOGS.values())) == len(MESSAGES)
 
 
 def test_released_codes_keep_their_arguments() -> None:
     for code, template in LEGACY_TEMPLATES.items():
-        assert set(re.findall(r"\{(\w+)\}", template)) == values_in(SENTENCES[code][0]), code
+        assert set(re.findall(r"\{(\w+)\}", template)) == values_in(MESSAGES[code][0]), code
 
 
 def test_reason_is_english_text_with_its_code_and_arguments() -> None:
     reason = Reason.of("parked", count=1, least=in_ranks(2))
-    assert reason == SENTENCES["parked"][0].format(count=1, least="2 ranks")
+    assert reason == MESSAGES["parked"][0].format(count=1, least="2 ranks")
     least = {"kind": "ranks", "values": {"count": 2}}
     assert parts_of(reason) == {"kind": "parked", "values": {"count": 1, "least": least}}
 
@@ -97,12 +97,12 @@ def test_braces_in_a_value_are_text() -> None:
 
 
 def test_the_kinds_of_events_and_failures_have_names() -> None:
-    said = {
+    emitted = {
         node.args[0].value
         for node in find_calls()
         if node.args and isinstance(node.args[0], ast.Constant)
         and getattr(node.func, "attr", getattr(node.func, "id", "")) in ("emit", "Event", "Cause", "drain")
     }  # fmt: skip
-    named = {english for english, _ in SENTENCES.values()}
-    assert len(said) > 15
-    assert {*said, *FAILURES, *FAULTS, *Phase} <= named
+    named = {english for english, _ in MESSAGES.values()}
+    assert len(emitted) > 15
+    assert {*emitted, *FAILURES, *FAULTS, *Phase} <= named

@@ -17,8 +17,8 @@ def test_unreachable_node_blocks_the_loop_once() -> None:
     reports = {number: msgspec.structs.replace(report(number).report, pending=1) for number in RANKS}
     cluster, stores = MagicMock(), MagicMock()
     cluster.drain.return_value = None
-    cluster.observe.return_value = {number: Reporting(said, is_reachable=False) for number, said in reports.items()}
+    cluster.observe.return_value = {number: Reporting(each, is_reachable=False) for number, each in reports.items()}
     snapshot = Snapshot(job(), live(hosts=tuple(RANKS)), tuple(host(number) for number in RANKS))
-    seen = Seen({number: Reporting(said) for number, said in reports.items()})
+    seen = Seen({number: Reporting(each) for number, each in reports.items()})
     Records(stores, cluster, MagicMock()).take_due(snapshot, seen, NOW)
     assert cluster.drain.call_count == 1

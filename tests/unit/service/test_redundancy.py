@@ -104,15 +104,15 @@ def test_micro_batches_go_to_active_ranks() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "message"),
     [
         ({"ranks": {"initial": 1}}, "ranks.initial 1 gives only one replica: .*; raise ranks.initial to 2"),
         ({"layout": {"tensor": 2}}, "ranks.initial 2 gives only one replica: .*; raise ranks.initial to 4"),
         ({"redundancy": 2}, "less than or equal to 1"),
     ],
 )
-def test_redundancy_requires_a_second_replica(changes: dict[str, Any], said: str) -> None:
-    with pytest.raises(ValidationError, match=said):
+def test_redundancy_requires_a_second_replica(changes: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValidationError, match=message):
         spec(**{"redundancy": 1} | changes)
 
 

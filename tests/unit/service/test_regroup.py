@@ -44,8 +44,8 @@ def trains(*numbers: int, **changes: Any) -> dict[int, HostSeen]:
 
 
 def parked(number: int, lost: int | None, generation: int = 1, *, is_cut: bool = False) -> HostSeen:
-    said = None if lost is None else Lost((lost,), "closed its connection", is_cut)
-    return report(number, "parked", generation=generation, told=generation, lost=said)
+    reported = None if lost is None else Lost((lost,), "closed its connection", is_cut)
+    return report(number, "parked", generation=generation, received=generation, lost=reported)
 
 
 def turn(
@@ -122,8 +122,8 @@ def test_joining_rank_that_trained_unobserved_counts_as_a_holder() -> None:
     """It joined at step 50 during a controller outage, and then the only other rank was killed."""
     state = running(step=49, next_host=3, spec=spec(ranks={"initial": 1, "max": 2}))
     joining = generation(2, (1, 2), addresses=("x:1", "x:2"), is_in_place=True)
-    newcomer = report(2, "parked", generation=2, told=2, lived=2, entered=50, step=70, applied=71)
-    decision = turn(state, live(hosts=(1,)), (host(1), host(2)), {1: killed(1, told=2), 2: newcomer}, after=joining)
+    newcomer = report(2, "parked", generation=2, received=2, lived=2, entered=50, step=70, applied=71)
+    decision = turn(state, live(hosts=(1,)), (host(1), host(2)), {1: killed(1, received=2), 2: newcomer}, after=joining)
     assert decision.generation is not None
     assert (decision.generation.number, decision.generation.from_step) == (2, 50)
     assert decision.next is not None
@@ -140,9 +140,9 @@ def test_second_death_during_rendezvous_leads_to_another_plan() -> None:
 
 def test_joining_rank_cannot_continue_without_a_state_holder() -> None:
     four = (*three(), host(4))
-    grown = turn(running(desired_ranks=4), of_three(), four, trains(1, 2, 3) | {4: report(4, "ready", told=0)})
+    grown = turn(running(desired_ranks=4), of_three(), four, trains(1, 2, 3) | {4: report(4, "ready", received=0)})
     assert grown.next is not None
-    dead = {number: killed(number) for number in (1, 2, 3)} | {4: report(4, "ready", told=0)}
+    dead = {number: killed(number) for number in (1, 2, 3)} | {4: report(4, "ready", received=0)}
     decision = again(grown, dead)
     assert (decision.job.phase, decision.job.ending) == (Phase.DRAINING, Phase.WAITING)
     assert set(states(decision).values()) == {"DOOMED"}
@@ -154,7 +154,7 @@ def test_peer_reports_exclude_unresponsive_but_not_parked_ranks() -> None:
     seen = {1: parked(1, 1), 2: report(2), 3: parked(3, 0)}
     waits = turn(running(), of_three(), three(), seen)
     assert waits.next is None
-    assert waits.look_again == at(1.3)
+    assert waits.requeue_time == at(1.3)
     late = again(waits, seen, now=at(1.3))
     assert late.next is not None
     assert late.next.hosts == (1, 3)
@@ -170,9 +170,9 @@ def test_each_suspicion_gets_its_own_grace_period() -> None:
     seen = {1: parked(1, 1), 2: report(2), 3: parked(3, 0)}
     first = turn(running(), of_three(), three(), seen)
     over = again(first, trains(1, 2, 3), now=at(2))
-    assert again(over, seen, now=at(60)).look_again == at(60.3)
+    assert again(over, seen, now=at(60)).requeue_time == at(60.3)
     troubled = turn(running(trouble="the disk is full"), of_three(), three(), trains(1, 2, 3))
-    assert again(troubled, seen, now=at(60)).look_again == at(60.3)
+    assert again(troubled, seen, now=at(60)).requeue_time == at(60.3)
 
 
 def test_single_link_failure() -> None:
@@ -208,21 +208,21 @@ def test_the_largest_connected_set_is_taken(cuts: tuple[tuple[int, int], ...], f
 
 def test_replacement_launches_after_its_backoff_during_training() -> None:
     entered = again(lost_one(), trains(1, 3, generation=2, entered=8), now=at(1.1))
-    assert entered.look_again == at(2.1), "not while the survivors find their pace"
+    assert entered.requeue_time == at(2.1), "not while the survivors find their pace"
     joining = again(entered, trains(1, 3, generation=2), now=at(2.2), offer=Offer(("b",), "x"))
     newcomer = joining.hosts[-1]
     assert (newcomer.number, newcomer.node, newcomer.wanted_at) == (4, "b", at(2.2))
     assert joining.job.phase is Phase.RUNNING
     starting = again(joining, trains(1, 3, generation=2) | {4: Starting()}, now=at(2.5))
     assert starting.next is None
-    grown = again(starting, trains(1, 3, generation=2) | {4: report(4, "ready", told=0)}, now=at(3))
+    grown = again(starting, trains(1, 3, generation=2) | {4: report(4, "ready", received=0)}, now=at(3))
     assert grown.next is not None
     assert (grown.next.hosts, grown.next.why) == ((1, 3, 4), Reason.of("more", ranks="1 rank"))
     assert grown.job.phase is Phase.RUNNING, "the others train on until they agree on a step"
 
 
 def test_rank_of_another_numeric_class_is_refused() -> None:
-    other = report(4, "ready", told=0, numeric_class={"device": "Ascend"})
+    other = report(4, "ready", received=0, numeric_class={"device": "Ascend"})
     decision = turn(running(), of_three(), (*three(), host(4)), trains(1, 2, 3) | {4: other})
     assert decision.next is None
     assert states(decision)[4] == "DOOMED"
@@ -230,10 +230,10 @@ def test_rank_of_another_numeric_class_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    "sight", [Dead("its actor died", False, True), failed(4), killed(4)], ids=["host gone", "failed", "killed"]
+    "observed", [Dead("its actor died", False, True), failed(4), killed(4)], ids=["host gone", "failed", "killed"]
 )
-def test_failed_joining_rank_does_not_affect_the_members(sight: HostSeen) -> None:
-    decision = turn(running(), of_three(), (*three(), host(4)), trains(1, 2, 3) | {4: sight})
+def test_failed_joining_rank_does_not_affect_the_members(observed: HostSeen) -> None:
+    decision = turn(running(), of_three(), (*three(), host(4)), trains(1, 2, 3) | {4: observed})
     assert (decision.job.phase, decision.next) == (Phase.RUNNING, None)
     assert states(decision)[4] == "DOOMED"
     assert "JOIN_FAILED" in [event.kind for event in decision.events]
@@ -278,7 +278,7 @@ def test_preempted_rank_leaves_like_an_evicted_one() -> None:
     leaving = again(turn(running(), of_three(), three(), seen), seen)
     assert leaving.next is not None
     assert (leaving.next.hosts, leaving.next.why) == ((1, 3), Reason.of("leaves", rank=1, why="told to go by SIGTERM"))
-    newcomer = trains(1, 2, 3) | {4: report(4, "compiling", told=0, notice="told to go by SIGTERM")}
+    newcomer = trains(1, 2, 3) | {4: report(4, "compiling", received=0, notice="told to go by SIGTERM")}
     refused = again(turn(running(), of_three(), (*three(), host(4)), newcomer), newcomer)
     assert states(refused)[4] == "DOOMED"
 
@@ -290,7 +290,7 @@ def test_replacement_joins_before_an_indispensable_rank_leaves() -> None:
     assert (starting.next, states(starting)[4]) == (None, "WANTED")
     waits = again(starting, trains(1, 2, 3) | {4: Starting()})
     assert (waits.next, waits.events) == (None, ())
-    swapped = again(waits, trains(1, 2, 3) | {4: report(4, "ready", told=0)}, now=at(3))
+    swapped = again(waits, trains(1, 2, 3) | {4: report(4, "ready", received=0)}, now=at(3))
     assert swapped.next is not None
     assert (swapped.next.hosts, swapped.next.leaving) == ((1, 3, 4), (2,))
     assert swapped.next.why == Reason.all(
@@ -317,7 +317,7 @@ def test_one_evicted_rank_stays_until_a_joining_rank_has_the_state() -> None:
     state = running(desired_leaving=(1, 2, 3), spec=spec(ranks={"initial": 1, "max": 4}))
     hosts = (replace(host(1), leaves="its operator asks"), host(4))
     current = live(hosts=(1,))
-    seen = {1: report(1), 4: report(4, "ready", told=0)}
+    seen = {1: report(1), 4: report(4, "ready", received=0)}
     first = turn(state, current, hosts, seen)
     assert first.next is not None
     assert first.next.hosts == (1, 4)
@@ -346,7 +346,7 @@ def test_death_during_a_closing_generation_leads_to_another_plan() -> None:
 def test_parked_ranks_checkpoint_and_release_hosts_after_the_timeout() -> None:
     state = running(spec=spec(ranks={"initial": 3, "min": 2, "max": 4}, limits={"park_for": 60}))
     parking = turn(state, of_three(), three(), {1: parked(1, 1), 2: killed(2), 3: killed(3)})
-    assert again(parking, {1: parked(1, 1)}, now=at(2)).look_again == at(61)
+    assert again(parking, {1: parked(1, 1)}, now=at(2)).requeue_time == at(61)
     assert again(parking, {1: parked(1, 1)}, now=at(60)).next is None
     closing = again(parking, {1: parked(1, 1)}, now=at(61))
     assert closing.next is not None
@@ -363,7 +363,7 @@ def test_insufficient_joining_rank_does_not_extend_parking() -> None:
     waits = turn(state, four, hosts, seen, offer=Offer(("a",), ""))
     more = again(waits, seen, offer=Offer(("a",), ""), now=at(10))
     assert states(more)[5] == "WANTED"
-    late = again(more, seen | {5: report(5, "ready", told=0)}, now=at(700))
+    late = again(more, seen | {5: report(5, "ready", received=0)}, now=at(700))
     assert late.next is not None
     assert late.next.is_closing
 
@@ -379,7 +379,7 @@ def test_too_few_ranks_park_until_more_join() -> None:
     )
     assert again(waits, {1: parked(1, 1)}, now=at(3)).events == ()
     joining = again(waits, {1: parked(1, 1)}, now=at(4), offer=Offer(("b",), "x"))
-    grown = again(joining, {1: parked(1, 1), 4: report(4, "ready", told=0)}, now=at(5))
+    grown = again(joining, {1: parked(1, 1), 4: report(4, "ready", received=0)}, now=at(5))
     assert grown.next is not None
     assert grown.next.hosts == (1, 4)
     assert again(grown, trains(1, 4, generation=2, entered=7), now=at(6)).job.phase is Phase.RUNNING
@@ -396,8 +396,8 @@ def test_exception_is_retried_once_then_is_a_user_error() -> None:
 
 def test_exit_zero_in_the_middle() -> None:
     """Only the end record means success. A second early exit at the same step is a user error."""
-    sight = report(2)
-    ended = replace(sight, report=msgspec.structs.replace(sight.report, exit=Exit(0, None, False, "")))
+    observed = report(2)
+    ended = replace(observed, report=msgspec.structs.replace(observed.report, exit=Exit(0, None, False, "")))
     assert turn(running(), of_three(), three(), trains(1, 3) | {2: ended}).next is not None
     past = (PastFailure("RANK_CRASH", 0, "rank 0 ended with exit code 0 and no end record"),)
     second = turn(running(), of_three(), three(), trains(1, 3) | {2: ended}, past=past)
@@ -411,9 +411,9 @@ def test_repeated_kill_at_one_step_is_not_a_user_error() -> None:
     assert turn(running(), of_three(), three(), seen, past=past).next is not None
 
 
-@pytest.mark.parametrize("sight", [Dead("its node is gone", True, False), None], ids=["dead", "not known any more"])
-def test_a_lost_node_has_its_own_budget(sight: HostSeen | None) -> None:
-    seen = trains(1, 3) | ({2: sight} if sight is not None else {})
+@pytest.mark.parametrize("observed", [Dead("its node is gone", True, False), None], ids=["dead", "not known any more"])
+def test_a_lost_node_has_its_own_budget(observed: HostSeen | None) -> None:
+    seen = trains(1, 3) | ({2: observed} if observed is not None else {})
     decision = turn(running(), of_three(), three(), seen)
     assert decision.generation is not None
     assert decision.generation.outcome == "NODE_LOST"
@@ -453,13 +453,13 @@ def test_capacity_of_gone_hosts_is_released_during_training() -> None:
 
 
 def test_joining_rank_that_never_starts_rendezvous_is_excluded() -> None:
-    waiting = {4: report(4, "ready", told=2)}
+    waiting = {4: report(4, "ready", received=2)}
     four = (*three(), host(4))
-    grown = turn(running(desired_ranks=4), of_three(), four, trains(1, 2, 3) | {4: report(4, "ready", told=0)})
+    grown = turn(running(desired_ranks=4), of_three(), four, trains(1, 2, 3) | {4: report(4, "ready", received=0)})
     assert grown.next is not None
-    forming = {number: report(number, "forming", told=2) for number in (1, 2, 3)} | waiting
+    forming = {number: report(number, "forming", received=2) for number in (1, 2, 3)} | waiting
     early = again(grown, forming, now=at(20))
-    assert (early.next, early.look_again) == (grown.next, at(31))
+    assert (early.next, early.requeue_time) == (grown.next, at(31))
     late = again(early, forming, now=at(31))
     assert late.next is not None
     assert late.next.hosts == (1, 2, 3)
@@ -468,7 +468,7 @@ def test_joining_rank_that_never_starts_rendezvous_is_excluded() -> None:
 
 def test_joining_rank_death_during_rendezvous_spares_the_live_generation() -> None:
     four = (*three(), host(4))
-    grown = turn(running(desired_ranks=4), of_three(), four, trains(1, 2, 3) | {4: report(4, "ready", told=0)})
+    grown = turn(running(desired_ranks=4), of_three(), four, trains(1, 2, 3) | {4: report(4, "ready", received=0)})
     died = again(grown, trains(1, 2, 3) | {4: killed(4)})
     assert died.next is not None
     assert (died.next.hosts, died.closed[0].outcome) == ((1, 2, 3), "RANK_CRASH")
@@ -488,8 +488,8 @@ def test_joining_rank_of_an_abandoned_plan_joins_the_next() -> None:
 
 def test_joining_rank_of_an_abandoned_plan_is_planned_once() -> None:
     four = (*three(), host(4))
-    grown = turn(running(desired_ranks=4), of_three(), four, trains(1, 2, 3) | {4: report(4, "ready", told=0)})
-    lost = again(grown, {1: parked(1, 2, 2), 2: killed(2), 3: parked(3, 1, 2), 4: report(4, "ready", told=0)})
+    grown = turn(running(desired_ranks=4), of_three(), four, trains(1, 2, 3) | {4: report(4, "ready", received=0)})
+    lost = again(grown, {1: parked(1, 2, 2), 2: killed(2), 3: parked(3, 1, 2), 4: report(4, "ready", received=0)})
     assert lost.next is not None
     assert lost.next.hosts == (1, 3, 4)
 
@@ -499,13 +499,13 @@ def test_evicted_sole_holder_stays() -> None:
     state = running(desired_leaving=(1,), spec=spec(ranks={"initial": 3, "min": 1, "max": 4}))
     hosts = (replace(host(1), leaves="its operator asks"), host(2), host(3), host(4))
     planned = generation(2, (1, 2, 3, 4), is_in_place=True, addresses=("a", "b", "c", "d"))
-    seen = trains(1) | {number: report(number, "ready", told=0) for number in (2, 3)} | {4: killed(4)}
+    seen = trains(1) | {number: report(number, "ready", received=0) for number in (2, 3)} | {4: killed(4)}
     decision = turn(state, live(hosts=(1,)), hosts, seen, after=planned)
     assert decision.next is not None
     assert (decision.next.hosts, decision.next.leaving) == ((1, 2, 3), ())
 
 
-def told(by: float | None, *numbers: int) -> Seen:
+def with_notice(by: float | None, *numbers: int) -> Seen:
     return Seen(
         trains(1, 2, 3),
         notices={number: Notice("its node drains", None if by is None else at(by)) for number in numbers},
@@ -521,8 +521,8 @@ def noticed(before: Decision, seen: Seen, now: float, offer: Offer = NO_ROOM) ->
 
 def test_draining_ranks_leave_immediately_if_others_hold_the_state() -> None:
     start = Decision(running(), of_three(), three())
-    marked = noticed(start, told(60, 2), 1)
-    decision = noticed(marked, told(60, 2), 1)
+    marked = noticed(start, with_notice(60, 2), 1)
+    decision = noticed(marked, with_notice(60, 2), 1)
     assert decision.next is not None
     assert (decision.next.hosts, decision.next.leaving) == ((1, 3), (2,))
     assert "its node drains" in decision.next.why
@@ -531,7 +531,7 @@ def test_draining_ranks_leave_immediately_if_others_hold_the_state() -> None:
 def test_sole_replica_checkpoints_on_notice_and_leaves_before_the_deadline() -> None:
     """The grace period is too short for a replacement, so the save must finish before the deadline."""
     start = Decision(running(spec=spec(ranks={"initial": 1, "max": 4})), live(hosts=(1,)), (host(1),))
-    seen, room = told(60, 1), Offer(("b",), "")
+    seen, room = with_notice(60, 1), Offer(("b",), "")
     marked = noticed(start, seen, 1, room)
     rows = Snapshot(marked.job, marked.generation, marked.hosts)
     assert SaveCommand(1, 5, 7) in [
@@ -554,18 +554,18 @@ def test_signal_deadline_comes_from_the_spec() -> None:
 
 def test_earlier_deadline_overrides_a_previous_notice() -> None:
     start = Decision(running(spec=spec(ranks={"initial": 1, "max": 4})), live(hosts=(1,)), (host(1),))
-    marked = noticed(noticed(start, told(None, 1), 1), told(20, 1), 2)
+    marked = noticed(noticed(start, with_notice(None, 1), 1), with_notice(20, 1), 2)
     assert [item.leaves_by for item in marked.hosts] == [at(20)]
 
 
 def test_hang_is_detected_while_a_generation_is_planned() -> None:
     grown = turn(
-        running(desired_ranks=4), of_three(), (*three(), host(4)), trains(1, 2, 3) | {4: report(4, "ready", told=0)}
+        running(desired_ranks=4), of_three(), (*three(), host(4)), trains(1, 2, 3) | {4: report(4, "ready", received=0)}
     )
     assert grown.next is not None
     hung = [replace(there, report=msgspec.structs.replace(there.report, stuck=Stuck(how, "compute", 7, 12.0)))
             for there, how in ((report(1), "waiting"), (report(2), "idle"))]  # fmt: skip
-    decision = again(grown, trains(3) | {1: hung[0], 2: hung[1], 4: report(4, "ready", told=0)})
+    decision = again(grown, trains(3) | {1: hung[0], 2: hung[1], 4: report(4, "ready", received=0)})
     assert states(decision)[2] == "DOOMED"
     assert decision.next is not None
     assert 2 not in decision.next.hosts

@@ -25,8 +25,8 @@ def stages(first: float, second: float, share: float = 0.5, **changes: Any) -> d
     """Build two pipeline ranks from their times per micro-batch and the first stage's share of the network."""
     found = dict[int, HostSeen]()
     for number, seconds, held in ((1, first, share), (2, second, 1 - share)):
-        sight = report(number, shard_seconds=seconds, step_seconds=1.0, load=held, **changes)
-        found[number] = Reporting(msgspec.structs.replace(sight.report, can_prepare=True))
+        observed = report(number, shard_seconds=seconds, step_seconds=1.0, load=held, **changes)
+        found[number] = Reporting(msgspec.structs.replace(observed.report, can_prepare=True))
     return found
 
 
@@ -72,15 +72,15 @@ def test_unprofitable_repartition_is_skipped(seen: dict[int, HostSeen], of: Job,
 def ready(decision: Decision, **changes: Any) -> dict[int, HostSeen]:
     """Both hosts are training and have a ready standby for the new partitioning."""
     found = dict[int, HostSeen]()
-    for number, sight in stages(0.1, 0.3).items():
-        assert isinstance(sight, Reporting)
+    for number, observed in stages(0.1, 0.3).items():
+        assert isinstance(observed, Reporting)
         cut, seat = decision.hosts[number - 1].next_layout, decision.hosts[number - 1].next_seat
         assert cut.speeds == "10-3"
         assert seat == decision.hosts[number - 1].seat, "the speeds are those of the ranks in these places"
         values = {"state": "ready", "address": f"x:{number}", "numeric_class": {"device": "CPU"}}
         rank = RankReport(**values | changes)
         standby = Standby(Told(stages=2, speeds=(10, 3)), seat or 0, rank)
-        found[number] = Reporting(msgspec.structs.replace(sight.report, standby=standby))
+        found[number] = Reporting(msgspec.structs.replace(observed.report, standby=standby))
     return found
 
 

@@ -96,7 +96,9 @@ def test_full_replicas_continue_after_a_rank_is_lost() -> None:
 def test_only_the_lost_rank_is_replaced_and_then_all_train_again() -> None:
     first = lost_the_second()
     assert first.next is not None
-    seen: dict[int, HostSeen] = {number: report(number, generation=2, told=2, lived=2, entered=7) for number in (1, 4)}
+    seen: dict[int, HostSeen] = {
+        number: report(number, generation=2, received=2, lived=2, entered=7) for number in (1, 4)
+    }
     of_its_seat = {"result of seat 0": "p"}
     seen[3] = report(3, "parked", lived=1, probe=of_its_seat, lost=Lost((1,), "closed its connection"))
     second = turn(first.job, live(hosts=(1, 2, 3, 4)), first.hosts, seen, after=first.next, seconds=2)
@@ -105,7 +107,7 @@ def test_only_the_lost_rank_is_replaced_and_then_all_train_again() -> None:
     third = turn(second.job, second.generation, second.hosts, seen, room=4, seconds=5)
     fresh = [item for item in third.hosts if item.number > 4]
     assert [(item.number, item.seat) for item in fresh] == [(5, 1)]
-    seen[5] = report(5, "ready", generation=0, told=0, probe={"result of seat 1": "q"})
+    seen[5] = report(5, "ready", generation=0, received=0, probe={"result of seat 1": "q"})
     assert third.generation is not None
     fourth = turn(third.job, third.generation, third.hosts, seen, seconds=9)
     assert fourth.next is not None
@@ -114,10 +116,10 @@ def test_only_the_lost_rank_is_replaced_and_then_all_train_again() -> None:
 
 def test_waiting_survivor_replaces_a_lost_rank_first() -> None:
     first = lost_the_second()
-    said = Lost((1,), "closed its connection")
-    seen: dict[int, HostSeen] = {number: report(number, "parked", lost=said) for number in (3, 4)}
+    message = Lost((1,), "closed its connection")
+    seen: dict[int, HostSeen] = {number: report(number, "parked", lost=message) for number in (3, 4)}
     both = {"result of seat 0": "p"}
-    seen[3] = report(3, "parked", lost=said, probe=both)
+    seen[3] = report(3, "parked", lost=message, probe=both)
     second = turn(first.job, live(hosts=(1, 2, 3, 4)), first.hosts, seen | {1: killed(1, applied=7)}, after=first.next)
     assert second.job.phase is Phase.REGROUPING, "the third and the fourth hold all of the state"
     assert second.next is not None
@@ -127,8 +129,8 @@ def test_waiting_survivor_replaces_a_lost_rank_first() -> None:
 def test_ranks_on_the_node_of_an_unreachable_rank_are_lost_too() -> None:
     """Otherwise the next generation would include it, and lose any state that only it held."""
     hosts = tuple(replace(host, node="b" if host.number in (1, 2) else "a") for host in FOUR)
-    said = Lost((1,), "its machine has not answered for 5 s", is_cut=True)
-    seen: dict[int, HostSeen] = {number: report(number, "parked", lost=said) for number in (3, 4)}
+    message = Lost((1,), "its machine has not answered for 5 s", is_cut=True)
+    seen: dict[int, HostSeen] = {number: report(number, "parked", lost=message) for number in (3, 4)}
     seen |= {number: replace(report(number), is_reachable=False, is_silent=True) for number in (1, 2)}
     first = turn(running(), live(hosts=(1, 2, 3, 4)), hosts, seen)
     assert first.generation is not None
@@ -175,7 +177,7 @@ def test_sole_holder_hands_over_its_partition_if_capacity_allows() -> None:
     marked = turn(replace(state, desired_leaving=(2,)), current, hosts, seen, room=1)
     joining = turn(marked.job, current, marked.hosts, seen, room=1)
     assert [(item.number, item.seat) for item in joining.hosts] == [(1, 0), (2, 1), (3, 1)]
-    seen[3] = report(3, "ready", generation=0, told=0, probe={"result of seat 1": "q"})
+    seen[3] = report(3, "ready", generation=0, received=0, probe={"result of seat 1": "q"})
     decision = turn(joining.job, current, joining.hosts, seen, seconds=9)
     assert decision.next is not None
     assert (decision.next.hosts, decision.next.leaving, decision.next.is_closing) == ((1, 3), (2,), False)
@@ -183,12 +185,12 @@ def test_sole_holder_hands_over_its_partition_if_capacity_allows() -> None:
     assert [giver.host for giver in plan_of(snapshot, decision.next, 1).givers] == [1, 2]
 
 
-@pytest.mark.parametrize("is_told", [True, False], ids=["of this release", "of one that stored no layout with it"])
-def test_failed_handover_falls_back_to_a_checkpoint(is_told: bool) -> None:
+@pytest.mark.parametrize("has_layout", [True, False], ids=["of this release", "of one that stored no layout with it"])
+def test_failed_handover_falls_back_to_a_checkpoint(has_layout: bool) -> None:
     state, current, hosts = only_replica()
     layout = state.spec.layout
-    current = replace(current, layout=layout if is_told else None)
-    seen: dict[int, HostSeen] = {1: report(1), 2: report(2), 3: report(3, "ready", generation=0, told=0)}
+    current = replace(current, layout=layout if has_layout else None)
+    seen: dict[int, HostSeen] = {1: report(1), 2: report(2), 3: report(3, "ready", generation=0, received=0)}
     hosts = (hosts[0], replace(hosts[1], leaves=Reason("it is told to go")), Host(3, 1, "a", seat=1))
     after = replace(current, number=2, state=GenerationState.PLANNED, hosts=(1, 3), leaving=(2,), layout=layout)
     decision = turn(state, current, hosts, seen, after=after, seconds=999)
@@ -241,7 +243,7 @@ def test_default_replica_is_one_rank() -> None:
 
 @pytest.mark.parametrize(("ranks", "near"), [(3, "2 or 4"), (5, "4 or 6")])
 def test_partial_replica_rank_counts_are_refused_with_valid_ones(ranks: int, near: str) -> None:
-    said = rf"ranks.initial is {ranks}, but must be a multiple of the replica size \(2 ranks\); use {near}"
+    message = rf"ranks.initial is {ranks}, but must be a multiple of the replica size \(2 ranks\); use {near}"
     changes = {"layout": {"tensor": 2}, "shards": 8, "ranks": {"initial": ranks, "max": 8}}
-    with pytest.raises(ValidationError, match=said):
+    with pytest.raises(ValidationError, match=message):
         JobSpec.model_validate(spec().model_dump() | changes)

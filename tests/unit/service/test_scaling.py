@@ -43,17 +43,17 @@ def turn(
     return decide(snapshot, offer, Seen(seen), at(seconds), lambda: "ab" * 32)
 
 
-def said(decision: Decision) -> list[str]:
+def event_texts(decision: Decision) -> list[str]:
     return [event.text for event in decision.events if event.kind == "SCALING"]
 
 
 def test_stable_free_capacity_is_used() -> None:
     first = turn(running(), ROOM, 10)
-    assert (first.job.target, first.job.room_since, said(first)) == (2, at(10), [])
-    assert first.look_again == at(60)
+    assert (first.job.target, first.job.room_since, event_texts(first)) == (2, at(10), [])
+    assert first.requeue_time == at(60)
     later = turn(first.job, ROOM, 70)
     assert later.job.target == 8
-    assert said(later) == [
+    assert event_texts(later) == [
         Reason.of("grows", have=2, ranks="8 ranks", patience=60, faster="75%", saved=300, stall="1.00")
     ]
     assert [item.number for item in later.hosts] == [1, 2, 3, 4, 5, 6, 7, 8]
@@ -69,7 +69,7 @@ def test_rescale_loop() -> None:
 
 def test_no_scaling_before_measurements() -> None:
     waits = turn(running(room_since=at(0)), ROOM, 70, pace={})
-    assert (waits.job.target, said(waits), waits.look_again) == (2, [], at(71))
+    assert (waits.job.target, event_texts(waits), waits.requeue_time) == (2, [], at(71))
 
 
 def test_ranks_that_a_user_pinned_stay_pinned() -> None:
@@ -80,15 +80,15 @@ def test_ranks_that_a_user_pinned_stay_pinned() -> None:
 def test_rejected_scale_up_is_explained_once() -> None:
     short = turn(running(room_since=at(0), step=997), ROOM, 70)
     assert short.job.target == 2
-    assert said(short) == [Reason.of("no_time", ranks="2 ranks", most=8, saved=0.9, stall="1.00")]
-    assert short.look_again == at(130)
-    assert said(turn(short.job, ROOM, 130)) == []
+    assert event_texts(short) == [Reason.of("no_time", ranks="2 ranks", most=8, saved=0.9, stall="1.00")]
+    assert short.requeue_time == at(130)
+    assert event_texts(turn(short.job, ROOM, 130)) == []
 
 
 def test_zero_stabilization_window_does_not_busy_loop() -> None:
     """Otherwise the reconcile loop would spin."""
     hasty = spec(ranks=RANKS, shards=8, steps=1000, scaling={"patience": 0})
-    assert turn(running(room_since=at(0), step=997, spec=hasty), ROOM, 70).look_again == at(71)
+    assert turn(running(room_since=at(0), step=997, spec=hasty), ROOM, 70).requeue_time == at(71)
 
 
 def test_smallest_equally_fast_rank_count_is_selected() -> None:
@@ -108,7 +108,7 @@ def test_scale_up_without_gain_is_reverted() -> None:
     before = GenerationSpeed(2, 100, 40.0, 0.0, 8.0)
     grown = turn(running(aim=4), NONE, 61, hosts=4, lived=(before,))
     assert grown.job.target == 2
-    assert said(grown) == [Reason.of("no_faster", ranks="2 ranks", now=0.4, have=4, then=0.4, before=2)]
+    assert event_texts(grown) == [Reason.of("no_faster", ranks="2 ranks", now=0.4, have=4, then=0.4, before=2)]
     faster = turn(running(aim=4), NONE, 61, hosts=4, lived=(before,), pace={"step_seconds": 0.2, "shard_seconds": 0.1})
     assert faster.job.target == 4
 
@@ -116,17 +116,17 @@ def test_scale_up_without_gain_is_reverted() -> None:
 def test_measured_stall_is_the_cost_of_a_change() -> None:
     lived = (GenerationSpeed(2, 10, 4.0, 0.0, 8.0), GenerationSpeed(3, 10, 4.0, 90.0, 8.0))
     costly = turn(running(room_since=at(0)), ROOM, 70, lived=lived)
-    assert said(costly) == [Reason.of("no_time", ranks="2 ranks", most=8, saved=294.0, stall="90.00")]
+    assert event_texts(costly) == [Reason.of("no_time", ranks="2 ranks", most=8, saved=294.0, stall="90.00")]
 
 
 def test_capacity_of_an_unreplaced_rank_is_released() -> None:
     less = turn(running(aim=4, next_host=5), NONE, 5, hosts=3)
-    assert (less.job.target, said(less)) == (3, [Reason.of("room_lost", ranks="3 ranks")])
+    assert (less.job.target, event_texts(less)) == (3, [Reason.of("room_lost", ranks="3 ranks")])
 
 
 def test_borrowed_ranks_are_reclaimed_for_a_waiting_job() -> None:
     asked = turn(running(aim=4, next_host=5), replace(NONE, asked_back=1), 5, hosts=4)
-    assert (asked.job.target, said(asked)) == (3, [Reason.of("asked_back", ranks="1 rank")])
+    assert (asked.job.target, event_texts(asked)) == (3, [Reason.of("asked_back", ranks="1 rank")])
     assert asked.next is not None
     assert (asked.next.hosts, asked.next.leaving) == ((1, 2, 3), (4,))
 

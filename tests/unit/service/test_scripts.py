@@ -18,7 +18,7 @@ from service.control.state.observation import HostSeen, Reporting, Seen
 from service.settings import ROOT
 from tests.builders import DIGEST, at, capacity, failed, host, job, killed, live, report
 from tests.messages import has_code
-from workers.messages.reason import SENTENCES, Reason
+from workers.messages.reason import MESSAGES, Reason
 from workers.spec.model import JobSpec, Resources
 from workers.wire.protocol import Plan
 from workers.wire.reports import Stuck
@@ -85,8 +85,8 @@ def test_change_ends_the_generation_gracefully(wish: dict[str, Any], why: str) -
     assert decision.next is not None
     assert (decision.next.is_closing, decision.next.hosts, decision.next.why) == (True, (1, 2), why)
     rows = Snapshot(decision.job, decision.generation, decision.hosts, next=decision.next)
-    told = required_effects(rows, Seen(trains()), 1)
-    plans = [effect.command for effect in told if isinstance(effect, SendCommand) and isinstance(effect.command, Plan)]
+    found = required_effects(rows, Seen(trains()), 1)
+    plans = [effect.command for effect in found if isinstance(effect, SendCommand) and isinstance(effect.command, Plan)]
     assert [plan.is_closing for plan in plans] == [True, True]
 
 
@@ -95,8 +95,8 @@ def closing() -> Generation:
 
 
 def test_hosts_are_released_after_the_save() -> None:
-    said = {number: report(number, "stopped", told=2, step=9, lived=2, entered=9) for number in (1, 2)}
-    decision = turn(running(desired_ranks=1), said, closing(), now=3)
+    reported = {number: report(number, "stopped", received=2, step=9, lived=2, entered=9) for number in (1, 2)}
+    decision = turn(running(desired_ranks=1), reported, closing(), now=3)
     assert (decision.job.phase, decision.job.ending, decision.job.step) == (Phase.DRAINING, Phase.WAITING, 9)
     assert has_code(decision.job.reason, "saved_and_waits", step=9)
     assert decision.closed[0].outcome == "RESCALE"
@@ -150,9 +150,9 @@ def test_deadlocked_ranks_are_terminated_with_their_stacks() -> None:
     assert first.job.phase is Phase.RUNNING
     then = turn(first.job, stuck, now=31, current=first.generation)
     assert then.job.ending is Phase.WAITING
-    told = "\n".join(event.text for event in then.events if event.kind == "EVIDENCE")
-    assert "stack 1" in told
-    assert "stack 2" in told
+    found = "\n".join(event.text for event in then.events if event.kind == "EVIDENCE")
+    assert "stack 1" in found
+    assert "stack 2" in found
 
 
 def test_script_command_is_parsed_and_the_rank_count_is_fixed() -> None:
@@ -195,4 +195,4 @@ def test_resume_policy_must_fit_the_job():
 def test_resume_messages_match_the_catalog():
     source = "".join(path.read_text() for path in ROOT.glob("workers/**/script/*.py"))
     used = set(re.findall(r"heard_resume_\w+", source))
-    assert used == {code for code in SENTENCES if code.startswith("heard_resume_")}
+    assert used == {code for code in MESSAGES if code.startswith("heard_resume_")}

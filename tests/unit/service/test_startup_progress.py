@@ -25,7 +25,7 @@ def decide_at(seconds, hosts, **changes):
 def test_progress_is_shown_without_events_and_restarts_the_timeout():
     decision = decide_at(1299, LOADING)
     reason = decision.job.reason
-    assert (decision.job.phase, decision.events, decision.look_again) == (Phase.LAUNCHING, (), at(1300))
+    assert (decision.job.phase, decision.events, decision.requeue_time) == (Phase.LAUNCHING, (), at(1300))
     assert has_code(reason, "starting_progress", rank=1)
     (shown,) = progress_items({"reason": reason, "reason_parts": reason.parts})
     assert has_code(shown, "progress_loading", done=30, total=90)

@@ -17,7 +17,7 @@ from service.control.health.nodes import find_failing_nodes
 from service.control.lifecycle.draft import Decision
 from service.control.state.job import Event, Generation, GenerationState, Host, HostState, Job, Phase
 from service.control.state.observation import Node
-from service.errors import Conflict, Deposed, Fenced, NotFound
+from service.errors import Conflict, Fenced, LeaseLost, NotFound
 from service.store import tables as t
 from service.store.bulk import BulkStore
 from service.store.bulk_tables import bulk_metadata
@@ -128,17 +128,17 @@ def test_deposed_controller_cannot_write(bench: Bench) -> None:
     before, old = bench.submit(), bench.jobs
     old_bulk = bench.bulk
     bench.lead()
-    with pytest.raises(Deposed):
+    with pytest.raises(LeaseLost):
         old.commit(before, Decision(replace(before.snapshot.job, reason="x"), None, ()), at(1))
-    with pytest.raises(Deposed):
+    with pytest.raises(LeaseLost):
         old.show_ranks("j1", [])
-    with pytest.raises(Deposed):
+    with pytest.raises(LeaseLost):
         old.show_nodes([], NOW)
-    with pytest.raises(Deposed):
+    with pytest.raises(LeaseLost):
         old.add_events("j1", 1, [Event("X", "y")], NOW)
-    with pytest.raises(Deposed):
+    with pytest.raises(LeaseLost):
         old_bulk.take("j1", 1, 1, [], NOW)
-    with pytest.raises(Deposed):
+    with pytest.raises(LeaseLost):
         old_bulk.forget_checkpoint("j1", 1)
     assert bench.jobs.load("j1") == before
 

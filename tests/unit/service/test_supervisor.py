@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from service.install.commands import FOREIGN, service_environment
+from service.install.commands import EXCLUDED_VARIABLES, service_environment
 from service.install.supervisor import Service, Supervisor
 from service.settings import Settings
 from tests.eventually import eventually
@@ -25,7 +25,7 @@ def test_health_checks_are_strict_across_machines_and_lenient_on_one(
 
 
 def test_inherited_ray_address_is_ignored_but_limits_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in (*((name, "theirs") for name in FOREIGN), ("RAY_min_memory_free_bytes", "7")):
+    for name, value in (*((name, "theirs") for name in EXCLUDED_VARIABLES), ("RAY_min_memory_free_bytes", "7")):
         monkeypatch.setenv(name, value)
     environment = service_environment(Settings(home=tmp_path, ray_address="127.0.0.1:1"))
     assert "theirs" not in environment.values()

@@ -28,7 +28,7 @@ def test_longest_waiting_resync_comes_first() -> None:
 def test_failing_job_backs_off_exponentially_and_reports_once() -> None:
     queue = WorkQueue()
     assert [queue.back_off("a", "full disk", NOW), queue.back_off("a", "full disk", at(1))] == [True, False]
-    assert [queue.rests("a", at(seconds)) for seconds in (2.9, 3)] == [True, False]
+    assert [queue.is_in_backoff("a", at(seconds)) for seconds in (2.9, 3)] == [True, False]
     queue.recover("a")
     assert queue.back_off("a", "full disk", at(9))
 
@@ -39,4 +39,4 @@ def test_backward_clock_jump_requeues_all_jobs() -> None:
     queue.back_off("b", "why", at(3600))
     queue.reset(["a", "b"])
     assert queue.take_due(NOW) == {"a", "b"}
-    assert not queue.rests("b", NOW)
+    assert not queue.is_in_backoff("b", NOW)

@@ -50,7 +50,7 @@ def test_hint_works_with_a_space_in_the_path() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "message"),
     [
         (
             {"loss_fn": 1},
@@ -61,10 +61,10 @@ def test_hint_works_with_a_space_in_the_path() -> None:
         ({"epochs": 1}, Reason.of("advice_takes", form="Program", what="epochs.", names="network,")),
     ],
 )
-def test_unknown_program_argument_lists_the_valid_ones(given: dict[str, int], said: str) -> None:
+def test_unknown_program_argument_lists_the_valid_ones(given: dict[str, int], message: str) -> None:
     with pytest.raises(TypeError) as raised:
         Program(**given)  # type: ignore[arg-type]
-    assert said in advice(raised.value)
+    assert message in advice(raised.value)
 
 
 def test_path_passed_instead_of_a_string_gets_a_hint() -> None:

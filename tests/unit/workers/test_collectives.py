@@ -82,7 +82,7 @@ def together(ranks: list[Rank], act: Callable[[Rank, HostGroup], Any]) -> list[A
                 results[rank.rank] = act(rank, group)
             finally:
                 group.close()
-        except Exception as error:  # noqa: BLE001 - the test looks at it
+        except Exception as error:  # noqa: BLE001 - the test inspects it
             results[rank.rank] = error
 
     threads = [threading.Thread(target=one, args=(rank,)) for rank in ranks]

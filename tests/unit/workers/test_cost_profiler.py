@@ -29,8 +29,8 @@ class End:
 
     def __init__(self, storage: Path, number: int) -> None:
         work = msgspec.structs.replace(work_of(job(), number, str(storage)), listen="127.0.0.1")
-        self.told: list[Survey | str] = []
-        self.surveying = CostProfiler(work, lambda: (work, {}, "/nowhere/python"), self.told.append)
+        self.results: list[Survey | str] = []
+        self.surveying = CostProfiler(work, lambda: (work, {}, "/nowhere/python"), self.results.append)
         self.member = Member(number - 1, number, self.surveying.listen(), 0, 0)
 
 
@@ -53,18 +53,18 @@ def pair(*ends: End) -> Measure:
 def test_link_measurement_is_stored_with_the_cost_profile(ends: tuple[End, End], tmp_path: Path) -> None:
     one, other = ends
     one.surveying.begin(Measure(1, 1))
-    eventually(lambda: one.told == [SURVEY], 10)
+    eventually(lambda: one.results == [SURVEY], 10)
     eventually(lambda: not one.surveying._busy.locked())
     for end in ends:
         end.surveying.begin(pair(*ends))
-    found = eventually(lambda: one.told[1:], 20)[0]
+    found = eventually(lambda: one.results[1:], 20)[0]
     assert isinstance(found, Survey)
     assert isinstance(found.link, Link)
     assert found.link.speed > 0
     assert msgspec.structs.replace(found, link=None) == SURVEY
     stored = open_storage(str(tmp_path)).read(survey_key("j1"))
     assert msgspec.json.decode(stored or b"", type=Survey) == found
-    assert other.told == [], "it has measured no cells"
+    assert other.results == [], "it has measured no cells"
     eventually(lambda: not any(end.surveying._busy.locked() for end in ends))
     one.surveying.begin(pair(*ends))
     assert not one.surveying._busy.locked(), "that is done"
@@ -76,9 +76,9 @@ def test_profile_is_kept_despite_a_storage_error(tmp_path: Path) -> None:
     (tmp_path / "found").write_bytes(msgspec.json.encode(SURVEY))
     python.write_text(f"#!/bin/sh\ntouch {storage}\ncat {tmp_path}/found\n")
     python.chmod(0o755)
-    work, told = work_of(job(), 1, str(storage)), list[Survey | str]()
-    CostProfiler(work, lambda: (work, os.environ, str(python)), told.append).begin(Measure(1, 1))
-    assert eventually(lambda: told) == [SURVEY]
+    work, profiles = work_of(job(), 1, str(storage)), list[Survey | str]()
+    CostProfiler(work, lambda: (work, os.environ, str(python)), profiles.append).begin(Measure(1, 1))
+    assert eventually(lambda: profiles) == [SURVEY]
 
 
 def test_cost_profile_of_an_earlier_release_is_readable() -> None:

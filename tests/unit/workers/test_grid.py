@@ -20,11 +20,11 @@ def plan(count: int, layout: Layout) -> Plan:
 
 @given(COUNTS)
 def test_dissemination_reaches_all_ranks_in_few_rounds(count: int) -> None:
-    heard = [{rank} for rank in range(count)]
+    gathered = [{rank} for rank in range(count)]
     turns = distances(count)
     for turn in turns:
-        heard = [known.union(*(heard[rank - far] for far in turn)) for rank, known in enumerate(heard)]
-    assert all(known == set(range(count)) for known in heard)
+        gathered = [known.union(*(gathered[rank - far] for far in turn)) for rank, known in enumerate(gathered)]
+    assert all(known == set(range(count)) for known in gathered)
     assert sum(map(len, turns)) <= 21, "few connections"
 
 

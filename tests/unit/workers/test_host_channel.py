@@ -39,8 +39,8 @@ def test_no_record_is_lost_between_two_threads() -> None:
             channel.flush()
         came: list[int] = []
         while (frame := read_frame(theirs)) is not None:
-            said = unpack(frame)
-            came += [record.step for record in said] if isinstance(said, tuple) else []
+            message = unpack(frame)
+            came += [record.step for record in message] if isinstance(message, tuple) else []
     assert came == [1, 2]
 
 
@@ -50,8 +50,8 @@ def test_backlog_is_sent_in_frames_within_the_size_limit() -> None:
 
     def listen() -> None:
         while (frame := read_frame(theirs)) is not None:
-            said = unpack(frame)
-            came.extend(record.step for record in said) if isinstance(said, tuple) else None
+            message = unpack(frame)
+            came.extend(record.step for record in message) if isinstance(message, tuple) else None
 
     with theirs:
         listener = threading.Thread(target=listen)

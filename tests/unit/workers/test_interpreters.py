@@ -13,7 +13,7 @@ from workers.host.packages import cache
 from workers.host.packages.pip_config import read_settings, uv_environment
 
 
-def says(folder: Path, answer: str) -> str:
+def make_interpreter(folder: Path, answer: str) -> str:
     """Create a fake interpreter with a fixed output."""
     made = folder / "python"
     made.write_text(f"#!/bin/sh\necho '{answer}'\n")
@@ -23,7 +23,7 @@ def says(folder: Path, answer: str) -> str:
 
 def test_ranks_use_the_service_python_by_default(tmp_path: Path) -> None:
     assert interpreter("", tmp_path, tmp_path) == sys.executable
-    other = says(tmp_path, "[[3, 12], []]")
+    other = make_interpreter(tmp_path, "[[3, 12], []]")
     assert interpreter(other, tmp_path, tmp_path) == other
 
 
@@ -37,7 +37,7 @@ def test_ranks_use_the_service_python_by_default(tmp_path: Path) -> None:
 )
 def test_unsuitable_python_is_refused_with_a_remedy(tmp_path: Path, answer: str, problem: str) -> None:
     with pytest.raises(UnfitPython, match=problem):
-        interpreter(says(tmp_path, answer), tmp_path, tmp_path)
+        interpreter(make_interpreter(tmp_path, answer), tmp_path, tmp_path)
 
 
 @pytest.fixture

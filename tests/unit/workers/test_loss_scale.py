@@ -14,11 +14,11 @@ def test_scale_halves_on_overflow_and_doubles_after_stable_steps() -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "compute", "told"),
+    ("asked", "compute", "expected"),
     [(None, "fp32", 1.0), (None, "fp16", 0.0), ("dynamic", "fp32", 0.0), (1024.0, "fp16", 1024.0)],
 )
-def test_fp16_defaults_to_dynamic_loss_scaling(asked: float | str | None, compute: str, told: float) -> None:
-    assert resolve_loss_scale(asked, compute) == told
+def test_fp16_defaults_to_dynamic_loss_scaling(asked: float | str | None, compute: str, expected: float) -> None:
+    assert resolve_loss_scale(asked, compute) == expected
 
 
 def test_one_gradient_that_is_not_finite_is_an_overflow() -> None:

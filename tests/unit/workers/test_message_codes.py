@@ -6,13 +6,13 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from service.control.health.failure import Cause, gravest
+from service.control.health.failure import Cause, select_most_severe
 from service.control.state.job import PastFailure
 from service.settings import ROOT
 from workers.compute.loading.error_hints import Given, of_build, of_graph
 from workers.errors import PeerLost, ProgramError
 from workers.messages.compact import compact, expand
-from workers.messages.reason import SENTENCES, Reason, error_code, kind_of, kinds_in, parts_of
+from workers.messages.reason import MESSAGES, Reason, error_code, kind_of, kinds_in, parts_of
 from workers.program import Program
 from workers.rank.rank_main import _failure
 from workers.script.running import summarize_error
@@ -140,11 +140,11 @@ OLD_HANG_VALUES = {"rank": 0, "phase": "compute", "step": 7, "how": "finishes no
     ],
 )
 def test_a_failure_is_compared_with_rows_stored_before_the_upgrade(stored, cause, is_final):
-    assert gravest([cause], [PastFailure(cause.kind, 7, stored)]).is_final == is_final
+    assert select_most_severe([cause], [PastFailure(cause.kind, 7, stored)]).is_final == is_final
 
 
 @pytest.mark.parametrize(("signal", "is_final"), [(9, False), (11, True)])
 def test_rewording_does_not_change_the_retry_policy(signal, is_final, monkeypatch):
     past = [PastFailure("RANK_CRASH", 7, crash(signal).text)]
-    monkeypatch.setitem(SENTENCES, "crashed", ("any wording", ""))
-    assert gravest([crash(signal)], past).is_final == is_final
+    monkeypatch.setitem(MESSAGES, "crashed", ("any wording", ""))
+    assert select_most_severe([crash(signal)], past).is_final == is_final

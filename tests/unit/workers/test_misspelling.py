@@ -18,7 +18,7 @@ PASSED_ON = "def build(ctx):\n    return make(**ctx.params)\n\ndef make(learning
 
 
 @pytest.mark.parametrize(
-    ("program", "params", "told"),
+    ("program", "params", "expected"),
     [
         (DIRECT, {"learning_rate": 1, "optimizer": {"weight_decay": 0}, "batch-norm": True}, []),
         (DIRECT, {"learning_rate": 1, "lerning_rate": 1}, ["did you mean 'learning_rate'?"]),
@@ -31,7 +31,7 @@ PASSED_ON = "def build(ctx):\n    return make(**ctx.params)\n\ndef make(learning
         ("from my_package import build\n", {}, []),
     ],
 )
-def test_misspelled_name_is_reported(program: str, params: dict[str, Any], told: list[str], tmp_path: Path) -> None:
+def test_misspelled_name_is_reported(program: str, params: dict[str, Any], expected: list[str], tmp_path: Path) -> None:
     notes = list(notes_of(params, write(tmp_path, program=program)))
-    assert [end in note for end, note in zip(told, notes, strict=True)] == [True] * len(told), notes
+    assert [end in note for end, note in zip(expected, notes, strict=True)] == [True] * len(expected), notes
     assert [note for note in notes if parts_of(note) is None] == [], "and told in Chinese too"

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from workers.host.output import MAX_BYTES_AT_ONCE, MAX_LINE_CHARACTERS, Output
-from workers.rank.rank_main import Tolerant
+from workers.rank.rank_main import DiskFullTolerantStream
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def write(path: Path, text: str) -> None:
 
 def test_a_program_may_print_though_the_disk_is_full() -> None:
     with Path("/dev/full").open("wb", 0) as full, full:
-        stream = Tolerant(full, "utf-8", "replace", write_through=True)
+        stream = DiskFullTolerantStream(full, "utf-8", "replace", write_through=True)
         assert stream.write("so it goes") == 10
         stream.flush()
         stream.detach()

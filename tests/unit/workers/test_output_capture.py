@@ -47,11 +47,11 @@ def test_first_loss_is_reported_immediately(tmp_path: Path, printed: OutputParse
     """A rate-limited report would wait for the next line, which may come an epoch later."""
 
     class Counting(Channel):
-        def say(self, **changes: Any) -> None:
-            said.append(changes)
+        def update_report(self, **changes: Any) -> None:
+            reports.append(changes)
 
-    said, channel = list[dict[str, Any]](), Counting()
+    reports, channel = list[dict[str, Any]](), Counting()
     printed.listen(training(tmp_path, 0, 1, None, Cells(), channel)._attempt)
     printed.add_line("epoch 3, step 7, loss 0.5")
-    (once,) = said
+    (once,) = reports
     assert (once["entered"], once["step"], once["metrics"]) == (6, 7, {"loss": 0.5})

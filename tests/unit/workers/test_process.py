@@ -118,9 +118,9 @@ HUNGRY = """
 import os, subprocess, sys
 from pathlib import Path
 from workers.host.output import Output
-from workers.host.process import RankProcess, kills_for_memory
+from workers.host.process import RankProcess, count_oom_kills
 Path(sys.argv[1], "cgroup.procs").write_text(str(os.getpid()))
-before = kills_for_memory()
+before = count_oom_kills()
 child = subprocess.Popen([sys.executable, "-c", "b = [bytes(1 << 20) + b'x' for _ in range(400)]"])
 rank = RankProcess("m", child, None, Path("."), Output(Path("none")), before)
 print(rank.wait().out_of_memory)

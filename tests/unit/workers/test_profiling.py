@@ -41,14 +41,14 @@ class Rank:
     """A rank's profiler, without a training loop."""
 
     def __init__(self, host: int, folder: Path) -> None:
-        self.channel: Any = SimpleNamespace(wanted_profile=(0, 0), say=self.say)
-        self.said: list[int] = []
+        self.channel: Any = SimpleNamespace(wanted_profile=(0, 0), update_report=self.update_report)
+        self.reported: list[int] = []
         self.page = ActivityPage(folder / f"phase-{host}")
         work: Any = SimpleNamespace(job="j1", host=host)
         self.profiling = Profiling(work, self.channel, FolderStorage(folder), self.page)
 
-    def say(self, profiled: int) -> None:
-        self.said.append(profiled)
+    def update_report(self, profiled: int) -> None:
+        self.reported.append(profiled)
 
 
 @pytest.fixture
@@ -60,10 +60,10 @@ def ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Rank]:
 def make(ranks: list[Rank], steps: range) -> None:
     """Simulate the trainer's steps. `steps` lists the applied step count after each."""
     for step in steps:
-        headers = [Header(step - 1, step - 1, 1, False, b"", (), profile=rank.profiling.told) for rank in ranks]
+        headers = [Header(step - 1, step - 1, 1, False, b"", (), profile=rank.profiling.announced) for rank in ranks]
         for rank in ranks:
             rank.page.enter(Activity.COMPUTE, step - 1)
-            rank.profiling.hear(headers)
+            rank.profiling.read_requests(headers)
             rank.page.enter(Activity.IDLE, step)
             rank.profiling.after(step, SPENT, PLAN)
 
@@ -86,8 +86,8 @@ def test_request_to_one_rank_profiles_the_same_steps_on_all(ranks: list[Rank], t
     for rank in ranks:
         rank.profiling.end()
     assert recorded(tmp_path) == {host: ["step 6", "step 7"] for host in (1, 2, 3)}
-    assert [rank.said for rank in ranks] == [[1]] * 3
-    assert all(rank.page.told is None for rank in ranks), "afterwards nothing is recorded any more"
+    assert [rank.reported for rank in ranks] == [[1]] * 3
+    assert all(rank.page.on_change is None for rank in ranks), "afterwards nothing is recorded any more"
 
 
 def test_lost_and_late_ranks_do_not_block_the_profile(ranks: list[Rank], tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ def test_lost_and_late_ranks_do_not_block_the_profile(ranks: list[Rank], tmp_pat
     assert recorded(tmp_path) == {host: ["step 3", "step 4", "step 5"] for host in (1, 2)}
     late = Rank(4, tmp_path)
     make([ranks[0], late], range(10, 12))
-    assert late.said == [1]
+    assert late.reported == [1]
 
 
 def test_rank_that_ends_early_delivers_a_partial_trace(ranks: list[Rank], tmp_path: Path) -> None:
@@ -138,7 +138,7 @@ def test_full_storage_does_not_stop_training(
     make(ranks, range(1, 5))
     for rank in ranks:
         rank.profiling.end()
-    assert [rank.said for rank in ranks] == [[1]] * 3
+    assert [rank.reported for rank in ranks] == [[1]] * 3
     assert "the profile lacks rank 2: no space left" in caplog.text
 
 

@@ -208,12 +208,12 @@ def channel() -> Iterator[tuple[HostChannel, socket.socket, threading.Event]]:
 def test_records_are_sent_before_the_report_that_depends_on_them() -> None:
     with channel() as (made, mine, _):
         made.record(*records(1, 2))
-        made.say(state="training", step=2)
+        made.update_report(state="training", step=2)
         frames = [read_frame(mine), read_frame(mine)]
     assert unpack(frames[0] or b"") == records(1, 2)
-    told = unpack(frames[1] or b"")
-    assert isinstance(told, RankReport)
-    assert (told.state, told.step) == ("training", 2)
+    sent = unpack(frames[1] or b"")
+    assert isinstance(sent, RankReport)
+    assert (sent.state, sent.step) == ("training", 2)
 
 
 def test_the_newest_plan_is_kept() -> None:

@@ -46,8 +46,8 @@ def test_rank_exit_is_detected_while_a_forked_child_lives(tmp_path: Path, monkey
         pid=popen.pid, server=ended, wait=lambda limit: popen.wait() if limit is None else popen.poll()
     )
     process = RankProcess("", forked, mine, tmp_path, Output(log))  # type: ignore[arg-type]
-    monkeypatch.setattr(RankHost, "_refuse_unfit", lambda self: None)
-    kept = lambda self, work, folder: SupervisedRank(process, work, self._outbox, self._hear)  # noqa: E731
+    monkeypatch.setattr(RankHost, "_check_node_health", lambda self: None)
+    kept = lambda self, work, folder: SupervisedRank(process, work, self._outbox, self._on_rank_update)  # noqa: E731
     monkeypatch.setattr(RankHost, "_start", kept)
     made = RankHost(encode(work_of(job(), 1, str(tmp_path))), "n", str(tmp_path), ())
     try:
@@ -73,7 +73,7 @@ def test_step_of_a_dead_rank_is_known(tmp_path: Path) -> None:
         wait=lambda: Exit(None, 11, False, ""),
         close=mine.close,
     )
-    kept = SupervisedRank(process, work_of(job(), 1, str(tmp_path)), Outbox(), lambda rank, is_news: None)  # type: ignore[arg-type]
+    kept = SupervisedRank(process, work_of(job(), 1, str(tmp_path)), Outbox(), lambda rank, is_update: None)  # type: ignore[arg-type]
     kept.run()
     assert (kept.report.applied, kept.exit) == (7, Exit(None, 11, False, ""))
 
@@ -81,7 +81,7 @@ def test_step_of_a_dead_rank_is_known(tmp_path: Path) -> None:
 @pytest.fixture
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RankHost]:
     """A host whose rank takes commands and does nothing."""
-    monkeypatch.setattr(RankHost, "_own", lambda self, earlier: None)
+    monkeypatch.setattr(RankHost, "_start_first_rank", lambda self, earlier: None)
     made = RankHost(encode(work_of(job(), 1, str(tmp_path))), "n", str(tmp_path), ())
     mine, theirs = socket.socketpair()
     with closing(mine), closing(theirs):
@@ -90,20 +90,20 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RankHost]:
 
 
 def test_npu_host_has_no_standby_rank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RankHost, "_own", lambda self, earlier: None)
+    monkeypatch.setattr(RankHost, "_start_first_rank", lambda self, earlier: None)
     for npu in (0, 1):
         work = msgspec.structs.replace(work_of(job(), 1, str(tmp_path)), npu=npu)
         made = RankHost(encode(work), "n", str(tmp_path), ())
         assert decode(HostReport, made.report(0, 0.1)).can_prepare is (npu == 0)
 
 
-def told(host: RankHost, term: int, generation: int) -> str:
+def send_plan(host: RankHost, term: int, generation: int) -> str:
     answer = host.tell(encode(Plan("j1", generation, term, (), "", None)))
     return "" if answer is None else decode(Refused, answer).why
 
 
 def test_commands_of_a_deposed_controller_are_rejected(host: RankHost) -> None:
-    assert told(host, 5, 2) == ""
-    assert "has seen (5, 2)" in told(host, 4, 3), "an older term"
-    assert "has seen (5, 2)" in told(host, 5, 1), "an older generation"
-    assert told(host, 6, 3) == ""
+    assert send_plan(host, 5, 2) == ""
+    assert "has seen (5, 2)" in send_plan(host, 4, 3), "an older term"
+    assert "has seen (5, 2)" in send_plan(host, 5, 1), "an older generation"
+    assert send_plan(host, 6, 3) == ""

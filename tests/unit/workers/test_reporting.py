@@ -15,13 +15,13 @@ class Channel:
     """Records a rank's messages."""
 
     def __init__(self) -> None:
-        self.told: list[Record] = []
+        self.recorded: list[Record] = []
         self.report = RankReport()
 
     def record(self, *records: Record) -> None:
-        self.told += records
+        self.recorded += records
 
-    def say(self, **fields: Any) -> None:
+    def update_report(self, **fields: Any) -> None:
         pass
 
 
@@ -51,10 +51,10 @@ def test_metric_survives_the_loss_of_its_reporters() -> None:
     rank.enter(6, 1, MANY)
     rank.later(loss(7))
     rank.commit(at(7), 1, 7)
-    assert channel.told == []
+    assert channel.recorded == []
     rank.enter(7, 0, 2)
     rank.commit(at(7), 2, 7)
-    assert channel.told == [loss(7)]
+    assert channel.recorded == [loss(7)]
 
 
 def test_metric_reported_by_others_is_discarded() -> None:
@@ -63,4 +63,4 @@ def test_metric_reported_by_others_is_discarded() -> None:
     rank.later(loss(7))
     rank.commit(at(7), 1, 7)
     rank.commit(at(8), 1, 8)
-    assert (rank.pending(), channel.told) == ((), [])
+    assert (rank.pending(), channel.recorded) == ((), [])

@@ -8,7 +8,7 @@ import pytest
 
 from tests.eventually import eventually
 from workers.errors import PeerLost
-from workers.rank.saving import SaveScheduler, WishedSave
+from workers.rank.saving import SaveRequest, SaveScheduler
 from workers.storage.checkpoint import Save, Saver
 from workers.storage.folder import FolderStorage
 from workers.storage.lineage import Checkpoint, counting, read_lineage
@@ -107,11 +107,11 @@ def test_two_successive_writer_losses_do_not_block(
     assert publisher.is_due()
     until = time.monotonic() + 10
 
-    def look() -> None:
+    def poll() -> None:
         assert time.monotonic() < until, "it waits for a piece that nobody will write"
 
-    publisher.begin(Save(JOB, 7, 3, 0, 1, {"ledger": ""}), STATE, plan(3, 1), look)
-    publisher.wait(7, look)
+    publisher.begin(Save(JOB, 7, 3, 0, 1, {"ledger": ""}), STATE, plan(3, 1), poll)
+    publisher.wait(7, poll)
     assert saved(tmp_path) == [7]
 
 
@@ -119,13 +119,13 @@ def test_wait_for_a_save_is_interruptible(tmp_path: Path) -> None:
     publisher = writers(tmp_path, 2)[0]
     begin(publisher, 4, plan(1, 1, 2), 0)
 
-    def look() -> None:
+    def poll() -> None:
         raise PeerLost(1, "closed its connection")
 
     with pytest.raises(PeerLost):
-        publisher.wait(4, look)
+        publisher.wait(4, poll)
     with pytest.raises(PeerLost):
-        publisher.begin(Save(JOB, 8, 1, 0, 2, {}), STATE, plan(1, 1, 2), look)
+        publisher.begin(Save(JOB, 8, 1, 0, 2, {}), STATE, plan(1, 1, 2), poll)
 
 
 def test_finished_writer_reports_that_it_waits_for_peers(tmp_path: Path) -> None:
@@ -134,12 +134,12 @@ def test_finished_writer_reports_that_it_waits_for_peers(tmp_path: Path) -> None
     begin(publisher, 4, plan(1, 1, 2), 0)
     seen = set()
 
-    def look() -> None:
+    def poll() -> None:
         seen.add(read_activity(tmp_path / "phase-0"))
         if (Activity.GATHER, 4) in seen and not other.has(4):
             begin(other, 4, plan(1, 1, 2), 1)
 
-    publisher.wait(4, look)
+    publisher.wait(4, poll)
     assert (Activity.GATHER, 4) in seen
     other.wait(4)
     assert read_activity(tmp_path / "phase-1") == (Activity.SAVE, 4)
@@ -157,14 +157,14 @@ def test_save_that_lost_a_writer_is_due_again_immediately(tmp_path: Path) -> Non
 
 
 def test_requested_checkpoint_is_saved_once_during_a_replay() -> None:
-    wished = WishedSave()
-    assert (wished.lacks(-1, 40, -1), wished.lacks(100, 40, 36)) == (False, True)
-    assert not any(wished.lacks(100, step, 40) for step in range(41, 120))
-    assert wished.lacks(101, 60, 40), "another one"
+    request = SaveRequest()
+    assert (request.is_outstanding(-1, 40, -1), request.is_outstanding(100, 40, 36)) == (False, True)
+    assert not any(request.is_outstanding(100, step, 40) for step in range(41, 120))
+    assert request.is_outstanding(101, 60, 40), "another one"
 
 
 def test_lagging_rank_waits_for_the_requested_step() -> None:
-    wished = WishedSave()
-    assert wished.lacks(100, 99, 99)
-    assert wished.lacks(100, 100, 99)
-    assert not wished.lacks(100, 101, 100)
+    request = SaveRequest()
+    assert request.is_outstanding(100, 99, 99)
+    assert request.is_outstanding(100, 100, 99)
+    assert not request.is_outstanding(100, 101, 100)

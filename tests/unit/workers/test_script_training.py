@@ -86,10 +86,10 @@ class Channel:
     """A rank's channel to its host. `plan` is the latest plan received."""
 
     def __init__(self, plan: int = 1) -> None:
-        self.report, self.wanted_save, self.plan, self.said = RankReport(), -1, plan, dict[str, Any]()
+        self.report, self.wanted_save, self.plan, self.reported = RankReport(), -1, plan, dict[str, Any]()
 
-    def say(self, **changes: Any) -> None:
-        self.said |= changes
+    def update_report(self, **changes: Any) -> None:
+        self.reported |= changes
 
     def record(self, *records: Any) -> None:
         """Discard the record."""
@@ -97,11 +97,11 @@ class Channel:
     def flush(self):
         """Nothing is buffered."""
 
-    def tell_checkpoint(self, generation: int, step: int, number: int) -> None:
-        self.say(saved=number)
+    def report_checkpoint(self, generation: int, step: int, number: int) -> None:
+        self.update_report(saved=number)
 
-    def tell_trouble(self, why: str) -> None:
-        self.say(trouble=why)
+    def report_storage_error(self, why: str) -> None:
+        self.update_report(trouble=why)
 
     def newest_plan(self) -> int:
         return self.plan
@@ -187,7 +187,7 @@ def test_all_ranks_stop_at_the_same_step_after_it_is_saved(tmp_path: Path) -> No
             try:
                 end_step(mine, step)
             except Stopped:
-                assert (channel.said["state"], channel.said["lived"]) == ("stopped", 2)
+                assert (channel.reported["state"], channel.reported["lived"]) == ("stopped", 2)
                 return step
         raise AssertionError("it was told to stop")
 

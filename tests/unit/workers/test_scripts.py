@@ -15,7 +15,7 @@ from workers.wire.protocol import Member, Plan
 
 
 @pytest.mark.parametrize(
-    ("line", "told"),
+    ("line", "expected"),
     [
         ("epoch: 4 step: 10, loss is 1.70", Progress(1.7, 4, 10)),
         ("epoch: 9, step: 0, loss is 1.56", Progress(1.56, 9, 0)),
@@ -30,8 +30,8 @@ from workers.wire.protocol import Member, Plan
         ("epoch 3 begins", None),
     ],
 )
-def test_common_log_lines_are_parsed(line: str, told: Progress | None) -> None:
-    assert parse_progress(line) == told
+def test_common_log_lines_are_parsed(line: str, expected: Progress | None) -> None:
+    assert parse_progress(line) == expected
 
 
 def test_steps_accumulate_across_epochs_and_attempts() -> None:
@@ -104,13 +104,13 @@ def among(ranks: int, act: Callable[[int, Callable[[Any], Any]], Any]) -> list[A
 
 def test_all_ranks_see_a_request_at_the_same_step() -> None:
     def train(rank: int, gather: Callable[[Any], Any]) -> list[int]:
-        agreement, now, heard = Agreement(gather, 0.0), 0.0, []
+        agreement, now, steps = Agreement(gather, 0.0), 0.0, []
         for step in range(1, 400):
             now += 0.01 * (1 + rank)  # one rank is slower and has a different clock
-            wish = Request(save=True) if rank == 1 and step > 200 and not heard else NOTHING
-            if agreement.exchange(step, wish, now).save:
-                heard.append(step)
-        return heard
+            request = Request(save=True) if rank == 1 and step > 200 and not steps else NOTHING
+            if agreement.exchange(step, request, now).save:
+                steps.append(step)
+        return steps
 
     first, second = among(2, train)
     assert first == second

@@ -277,14 +277,14 @@ def pieces(storage: FolderStorage, root: Path, step: int) -> list[Path]:
     return sorted((root / "s").rglob(f"saves/{step:010d}-g1/*.safetensors"))
 
 
-@pytest.mark.parametrize("harm", ["truncated", "flipped", "missing piece", "missing manifest", "torn manifest"])
-def test_corrupt_latest_checkpoint_is_skipped(storage: FolderStorage, tmp_path: Path, harm: str) -> None:
+@pytest.mark.parametrize("corruption", ["truncated", "flipped", "missing piece", "missing manifest", "torn manifest"])
+def test_corrupt_latest_checkpoint_is_skipped(storage: FolderStorage, tmp_path: Path, corruption: str) -> None:
     """The one before is used, and what was skipped is named with its reason."""
     save(storage, 4)
     newest = save(storage, 8)
     border = seal(storage, JOB, 2, 8).number
     piece, entry = pieces(storage, tmp_path, 8)[0], tmp_path / "s" / key(JOB, newest)
-    match harm:
+    match corruption:
         case "truncated":
             os.truncate(piece, 10)
         case "flipped":
@@ -305,10 +305,10 @@ def test_corrupt_latest_checkpoint_is_skipped(storage: FolderStorage, tmp_path: 
         "missing piece": "is missing",
         "missing manifest": "is missing",
         "torn manifest": Reason.of("invalid_manifest", key=key(JOB, newest), why=""),
-    }[harm]
+    }[corruption]
     assert len(loaded.skipped) == 1
     assert words in loaded.skipped[0]
-    assert (piece.name if "manifest" not in harm else entry.name) in loaded.skipped[0]
+    assert (piece.name if "manifest" not in corruption else entry.name) in loaded.skipped[0]
 
 
 def test_a_job_whose_checkpoints_are_all_broken_never_starts_at_zero(storage: FolderStorage, tmp_path: Path) -> None:
@@ -333,16 +333,16 @@ def test_retiring_a_checkpoint_deletes_its_shards(storage: FolderStorage, tmp_pa
 
 def test_failed_write_is_retried_until_it_succeeds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.storage.checkpoint.RETRY_SECONDS", 0.01)
-    blocked, said, numbers = tmp_path / "s", list[str](), list[int]()
+    blocked, errors, numbers = tmp_path / "s", list[str](), list[int]()
     blocked.write_text("a file, not a folder")
-    saver = Saver(FolderStorage(blocked), lambda save, number: numbers.append(number), said.append)
+    saver = Saver(FolderStorage(blocked), lambda save, number: numbers.append(number), errors.append)
     saver.begin(Save(JOB, 1, 1, 0, 1, {}), tensors(1))
-    eventually(lambda: said)
+    eventually(lambda: errors)
     blocked.unlink()
     saver.wait()
     assert len(numbers) == 1
-    assert "step 1 cannot be saved" in said[0]
-    assert said[1:] == [""], "it says once that it waits, and once that it is over"
+    assert "step 1 cannot be saved" in errors[0]
+    assert errors[1:] == [""], "it says once that it waits, and once that it is over"
 
 
 def test_failed_save_is_not_reported_as_finished(storage: FolderStorage) -> None:

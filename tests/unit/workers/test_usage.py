@@ -18,11 +18,11 @@ def test_child_usage_counts_toward_its_rank(monkeypatch: pytest.MonkeyPatch) -> 
     process = subprocess.Popen([sys.executable, "-c", PARENT])
     meter = Meter(process.pid)
     try:
-        assert meter.look() is None, "nothing is known before some time has passed"
-        found = eventually(lambda: (seen := meter.look()) and seen.memory > 96 << 20 and seen.cpu > 0.05 and seen, 30)
+        assert meter.sample() is None, "nothing is known before some time has passed"
+        found = eventually(lambda: (seen := meter.sample()) and seen.memory > 96 << 20 and seen.cpu > 0.05 and seen, 30)
         assert found.memory < 200 << 20
         assert found.cpu < 1.5, "one thread computes"
     finally:
         subprocess.run(["pkill", "-KILL", "-P", str(process.pid)], check=False)
         process.wait(10)
-    assert eventually(lambda: meter.look() is None), "it has ended"
+    assert eventually(lambda: meter.sample() is None), "it has ended"

@@ -43,7 +43,7 @@ MAX_WATCHED_SIZE = 1 << 14
 
 @dataclass(frozen=True, slots=True)
 class BlockNetwork:
-    """What the passes of all layouts share within a process."""
+    """State shared by the forward passes of all layouts within a process."""
 
     network: Network
     structure: Structure

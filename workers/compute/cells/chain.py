@@ -34,13 +34,13 @@ def is_chain(network: nn.Cell) -> bool:
     )
 
 
-def chain_of(program: Program, wish: str) -> dict[str, nn.Cell]:
+def chain_of(program: Program, field: str) -> dict[str, nn.Cell]:
     """Return a sequential network's cells by name. Raise ProgramError if the program cannot be split.
 
-    `wish` names the spec field that requires the split, for the error message.
+    `field` names the spec field that requires the split, for the error message.
     """
     if not is_chain(program.network):
-        raise ProgramError(Reason.of("refused_chain", wish=wish, type=type(program.network).__name__))
+        raise ProgramError(Reason.of("refused_chain", wish=field, type=type(program.network).__name__))
     if program.loss is None:
-        raise ProgramError(Reason.of("refused_inner_loss", wish=wish))
+        raise ProgramError(Reason.of("refused_inner_loss", wish=field))
     return dict(program.network.name_cells())

@@ -17,13 +17,13 @@ class Modes:
     """The cells of a network, by their paths, that stay in evaluation mode while it trains."""
 
     network: nn.Cell
-    resting: frozenset[str]
+    eval_paths: frozenset[str]
 
     def train(self) -> None:
         """Put the network into training mode."""
         self.network.set_train()
         for path, cell in self.network.cells_and_names():
-            if path in self.resting:
+            if path in self.eval_paths:
                 cell.add_flags(training=False)
 
     def evaluate(self) -> None:
@@ -32,7 +32,7 @@ class Modes:
 
     def note(self) -> str:
         """Return a warning that lists the cells kept in evaluation mode, or ""."""
-        tops = sorted(path for path in self.resting if not path or path.rpartition(".")[0] not in self.resting)
+        tops = sorted(path for path in self.eval_paths if not path or path.rpartition(".")[0] not in self.eval_paths)
         named = ", ".join(path or "the network" for path in tops[:8])
         return Reason.of("heard_note_modes", cells=named) if tops else ""
 
@@ -43,6 +43,6 @@ def capture_modes(network: nn.Cell) -> Modes:
     If no trainable cell is in training mode, `build` is assumed to have merely run an evaluation, and all cells train.
     """
     cells = dict(network.cells_and_names())
-    resting = frozenset(path for path, cell in cells.items() if cell.get_flags().get("training") is False)
-    learns = any(cell.trainable_params(recurse=False) for path, cell in cells.items() if path not in resting)
-    return Modes(network, resting if learns else frozenset())
+    eval_paths = frozenset(path for path, cell in cells.items() if cell.get_flags().get("training") is False)
+    learns = any(cell.trainable_params(recurse=False) for path, cell in cells.items() if path not in eval_paths)
+    return Modes(network, eval_paths if learns else frozenset())

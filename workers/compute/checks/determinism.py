@@ -27,12 +27,12 @@ from workers.errors import ProgramError
 from workers.wire.findings import Finding, write_finding
 
 UPDATES = 20
-COPIED = 64 << 20
+COPY_BYTES = 64 << 20
 """Parameter size in bytes for the bandwidth test."""
 RUNS = 5
-DRAWN = "fb6e1617bfd7b843b9c4857af7aedcd2224807793f2a55a45fd0abdccd8a81d2"
+RNG_DIGEST = "fb6e1617bfd7b843b9c4857af7aedcd2224807793f2a55a45fd0abdccd8a81d2"
 """The hash of the first dropout RNG values on any device whose integer multiplication matches the CPU's."""
-ABSENT = "Unsupported op [", "operator needs to be supplemented with an adapter"
+UNSUPPORTED_ERRORS = "Unsupported op [", "operator needs to be supplemented with an adapter"
 """MindSpore's messages for a missing kernel on CPU and NPU."""
 NO_KERNEL = "skipped: MindSpore has no kernel for this device"
 Digests = tuple[str, str]
@@ -125,7 +125,7 @@ def check_determinism(names: Sequence[str]) -> Iterator[Finding]:
         try:
             first, second = runs[name]()
         except Exception as error:  # noqa: BLE001 - an operator without a kernel is a finding
-            is_absent = any(text in str(error) for text in ABSENT)
+            is_absent = any(text in str(error) for text in UNSUPPORTED_ERRORS)
             yield name, None if is_absent else False, NO_KERNEL if is_absent else f"failed: {first_line(error)}"
         else:
             yield name, first == second, "deterministic" if first == second else "nondeterministic: two runs differ"
@@ -137,7 +137,7 @@ def _update_twice(make: Callable[[list[Parameter]], nn.Optimizer]) -> list[str]:
 
 def _measure_bandwidth() -> str:
     """Measure how fast a parameter is written and read."""
-    parameter, values = Parameter(Tensor(np.zeros(COPIED, np.uint8)), name="copied"), np.ones(COPIED, np.uint8)
+    parameter, values = Parameter(Tensor(np.zeros(COPY_BYTES, np.uint8)), name="copied"), np.ones(COPY_BYTES, np.uint8)
     seconds = []
     for _ in range(RUNS):
         began = time.perf_counter()
@@ -148,12 +148,12 @@ def _measure_bandwidth() -> str:
         seconds.append((written - began, time.perf_counter() - written))
     both, back = (min(each) for each in zip(*seconds, strict=True))
     there = max(both - back, 1e-9)
-    return f"host to device {COPIED / there / 1e9:.1f} GB/s, device to host {COPIED / back / 1e9:.1f} GB/s"
+    return f"host to device {COPY_BYTES / there / 1e9:.1f} GB/s, device to host {COPY_BYTES / back / 1e9:.1f} GB/s"
 
 
 def _check_arithmetic() -> Iterator[Finding]:
     """Check that integer wraparound and float overflow match the CPU. A mismatch would otherwise be silent."""
-    if digest(HashUniform(0)((4096,))) == DRAWN:
+    if digest(HashUniform(0)((4096,))) == RNG_DIGEST:
         yield "dropout", True, "masks match the CPU reference"
     else:
         yield "dropout", False, "masks differ from the CPU reference, so the drop rate may be wrong; disable dropout"

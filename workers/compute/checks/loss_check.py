@@ -13,7 +13,7 @@ from workers.messages.reason import Reason
 from workers.numerics.sampling import Ids
 from workers.numerics.state import State
 
-SHARDS_LOOKED_AT = 4
+MAX_SHARDS_CHECKED = 4
 NUDGE = np.float32(2**-6)
 SUM = Reason.of("heard_note_sum")
 
@@ -50,7 +50,7 @@ def _note_of_lengths(step: Step) -> str:
     sampling = step.sampling
     whole = [
         ids
-        for shard in range(min(SHARDS_LOOKED_AT, sampling.shards))
+        for shard in range(min(MAX_SHARDS_CHECKED, sampling.shards))
         if len(ids := sampling.ids(0, shard)) == sampling.shard_batch
     ]
     batches = [step.feed.fetch(ids, 0).arrays for ids in whole]

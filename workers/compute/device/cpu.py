@@ -19,20 +19,20 @@ def cpu_class(cpuinfo: str, machine: str) -> dict[str, str]:
     part ids and the features instead.
     """
     lines = [line.partition(":") for line in cpuinfo.splitlines()]
-    said = [(name.strip(), value.strip()) for name, _, value in lines]
-    first = dict(reversed(said))
+    entries = [(name.strip(), value.strip()) for name, _, value in lines]
+    first = dict(reversed(entries))
     flags = set(first.get("flags", "").split())
     found = {
         "device": f"CPU {first.get('model name') or machine}",
         "instructions": " ".join([machine, *(flag for flag in FLAGS if flag in flags)]),
     }
-    kinds = sorted({f"{maker}/{part}" for maker, part in zip(_all(said, MAKER), _all(said, PART), strict=False)})
+    kinds = sorted({f"{maker}/{part}" for maker, part in zip(_all(entries, MAKER), _all(entries, PART), strict=False)})
     features = set(first.get("Features", "").split())
     return found | ({"cores": " ".join([*kinds, *(flag for flag in FEATURES if flag in features)])} if kinds else {})
 
 
-def _all(said: list[tuple[str, str]], name: str) -> list[str]:
-    return [value for given, value in said if given == name]
+def _all(entries: list[tuple[str, str]], name: str) -> list[str]:
+    return [value for given, value in entries if given == name]
 
 
 def numeric_cpu() -> dict[str, str]:

@@ -42,11 +42,11 @@ def evaluate(step: Step, shards: int, batch: int, mine: tuple[int, int]) -> tupl
     if wanted is None:
         return ()
     feed = Feed(wanted.dataset, step.model.program, 0, training=False)
-    dealt = split_evenly(_batches(step.model.program, feed, batch), shards)
+    assigned = split_evenly(_batches(step.model.program, feed, batch), shards)
     records = []
     for shard in range(*mine):
         sums, samples = [0.0] * _count_sums(wanted), 0
-        for number in range(*dealt[shard]):
+        for number in range(*assigned[shard]):
             values, used = _one_batch(step, wanted, feed, number, batch)
             sums = [total + value for total, value in zip(sums, values, strict=True)]
             samples += used

@@ -95,8 +95,8 @@ class Model:
     def update_loss_scale(self, *, overflows: bool) -> None:
         """Update the dynamic loss scale."""
         if self.scaler is not None and self.scaler.follows:
-            scale, calm = self.views[LOSS_SCALE_KEY]
-            self.views[LOSS_SCALE_KEY][:] = update_loss_scale(float(scale), int(calm), overflows=overflows)
+            scale, good_steps = self.views[LOSS_SCALE_KEY]
+            self.views[LOSS_SCALE_KEY][:] = update_loss_scale(float(scale), int(good_steps), overflows=overflows)
 
     def flat(self) -> Floats:
         """Allocate a zeroed flat gradient buffer."""

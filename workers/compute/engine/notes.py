@@ -11,11 +11,11 @@ from workers.program import Program
 
 def notes_of(program: Program, parts: Sequence[nn.Cell], weights: Sequence[Parameter], scale: float) -> tuple[str, ...]:
     """Return the warnings for a program. `parts` holds the network, and the loss if it is a cell."""
-    found = (*_notes_of_loss(program, parts, weights), *map(_note_of_norms, parts), *_notes_of_scale(scale))
+    found = (*_describe_loss(program, parts, weights), *map(_describe_norms, parts), *_describe_loss_scale(scale))
     return tuple(note for note in found if note)
 
 
-def _notes_of_loss(program: Program, parts: Sequence[nn.Cell], weights: Sequence[Parameter]) -> Iterator[str]:
+def _describe_loss(program: Program, parts: Sequence[nn.Cell], weights: Sequence[Parameter]) -> Iterator[str]:
     own = {id(item) for item in program.network.get_parameters()}
     # A bound parameter, such as an untied output head, is declared to be part of the model.
     if trained := [item.name for item in weights if id(item) not in own and not get_binding(item)]:
@@ -26,11 +26,11 @@ def _notes_of_loss(program: Program, parts: Sequence[nn.Cell], weights: Sequence
         yield (Reason.of("heard_note_kept", names=", ".join(kept[:8])))
 
 
-def _notes_of_scale(scale: float) -> Iterator[str]:
+def _describe_loss_scale(scale: float) -> Iterator[str]:
     if scale != 1:
         yield (Reason.of("heard_note_scale", scale=f"{scale:g}"))
 
 
-def _note_of_norms(part: nn.Cell) -> str:
+def _describe_norms(part: nn.Cell) -> str:
     names = [path for path, cell in part.cells_and_names() if isinstance(cell, nn.SyncBatchNorm)]
     return Reason.of("heard_note_norms", cells=", ".join(names[:8])) if names else ""

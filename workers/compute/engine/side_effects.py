@@ -26,7 +26,7 @@ READ_ONLY = frozenset({"Load", "Depend", "UpdateState", "BatchNorm", "BatchNormG
 
 @dataclass(frozen=True, slots=True)
 class Inspection:
-    """What is known about a graph cell."""
+    """The inspection results of a graph cell."""
 
     compilations: int = 0
     writable: frozenset[str] = frozenset()

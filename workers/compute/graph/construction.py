@@ -33,8 +33,8 @@ def plan_stages(work: Work, program: Program, feed: Feed, sampling: Sampling) ->
         return (WHOLE,)
     mesh = Mesh(layout, work.seat)
     # Cell costs depend on the tensor-parallel degree.
-    words = ("cut-into", mesh.stage_count, layout.tensor, *layout.speeds)
-    key = f"{folder(work.job)}/{'-'.join(map(str, words))}.json"
+    key_fields = ("cut-into", mesh.stage_count, layout.tensor, *layout.speeds)
+    key = f"{folder(work.job)}/{'-'.join(map(str, key_fields))}.json"
     batches = [*_fetch_each_size(program, feed, sampling)]
     return find_stages(program, batches, mesh, open_storage(work.storage), key)
 

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
-from workers.compute.loading.user_modules import apply_python_path, step_aside
+from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.tensor_parallel import vocabulary
 from workers.compute.tensor_parallel.sums import Sum
@@ -31,7 +31,7 @@ from workers.wire.protocol import Layout
 def load(entry: str, code: Path) -> Callable[[Context], Any]:
     """Import `module:function` from the code folder. Raise ProgramError on failure."""
     module_name, _, function = entry.partition(":")
-    step_aside(code)
+    prioritize_user_modules(code)
     apply_python_path(code)
     sys.path.insert(0, str(code))
     try:

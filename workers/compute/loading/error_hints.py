@@ -17,10 +17,10 @@ OF_BUILD = (
     (r"Unsupported device target", Reason.of("advice_device")),
     (r"but got <class 'pathlib\.|TypeError: path: .* is not string", Reason.of("advice_path")),
 )
-LOST = re.compile(r"No such file or directory: '(.+?)'|.*(?:file|folder|path)[:,]? (.+?) does not exist|"
-                  r"did not match any files: \['(.+?)'|FileNotFoundError: (.+) not found")  # fmt: skip
-"""How Python, MindSpore and numpy report a file that they do not find."""
-UNKNOWN = re.compile(r"(Program|Evaluation)\.__init__\(\) got an unexpected keyword argument '(\w+)'")
+MISSING_FILE = re.compile(r"No such file or directory: '(.+?)'|.*(?:file|folder|path)[:,]? (.+?) does not exist|"
+                          r"did not match any files: \['(.+?)'|FileNotFoundError: (.+) not found")  # fmt: skip
+"""The missing-file errors of Python, MindSpore and NumPy."""
+UNKNOWN_ARGUMENT = re.compile(r"(Program|Evaluation)\.__init__\(\) got an unexpected keyword argument '(\w+)'")
 CONTEXT = re.compile(r"In file .*workers/program\.py")
 """Matches errors in which compiled code calls `ctx`."""
 
@@ -44,18 +44,18 @@ def of_build(error: BaseException, brought: Callable[[str], str]) -> str:
     there.
     """
     text = "\n".join(f"{type(each).__name__}: {each}" for each in _chain(error))
-    found = [sentence for pattern, sentence in OF_BUILD if re.search(pattern, text)]
+    found = [hint for pattern, hint in OF_BUILD if re.search(pattern, text)]
     return Reason.all([*found, *_of_files(text, brought), *_of_arguments(text)])
 
 
 def _of_files(text: str, brought: Callable[[str], str]) -> Iterator[str]:
-    lost = {next(filter(None, groups)) for groups in LOST.findall(text)}
+    lost = {next(filter(None, groups)) for groups in MISSING_FILE.findall(text)}
     for name in sorted(filter(None, map(brought, lost))):
         yield Reason.of("advice_asset", name=name, call=f"ctx.asset({name!r})")
 
 
 def _of_arguments(text: str) -> Iterator[str]:
-    if found := UNKNOWN.search(text):
+    if found := UNKNOWN_ARGUMENT.search(text):
         form, given = found.groups()
         names = [field.name for field in fields(Program if form == "Program" else Evaluation)]
         near = [name for name in names if name in given or given in name] or get_close_matches(given, names, 1)

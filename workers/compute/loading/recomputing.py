@@ -21,20 +21,20 @@ def recompute(network: nn.Cell, asked: str | Sequence[str]) -> None:
 
 def find_recomputed(network: nn.Cell, asked: str | Sequence[str]) -> list[nn.Cell] | None:
     """Return the cells that the spec's `recompute` names, or None for "all"."""
-    chosen = (asked,) if isinstance(asked, str) else tuple(asked)
-    if chosen in (NONE, ALL):
-        return [] if chosen == NONE else None
+    names = (asked,) if isinstance(asked, str) else tuple(asked)
+    if names in (NONE, ALL):
+        return [] if names == NONE else None
     known = {name: cell for name, cell in network.cells_and_names() if name}
-    strange = [name for name in chosen if name not in known]
-    if strange:
+    unknown = [name for name in names if name not in known]
+    if unknown:
         sliced = tuple(
             f"{name}."
             for name, cell in known.items()
             if isinstance(cell, RowParallelDense | ColumnParallelDense | VocabParallelEmbedding)
         )
         own = [name for name in known if not name.startswith(sliced)]
-        raise ProgramError(Reason.of("refused_recompute", names=", ".join(strange), cells=", ".join(own[:MAX_NAMED])))
-    return [known[name] for name in chosen]
+        raise ProgramError(Reason.of("refused_recompute", names=", ".join(unknown), cells=", ".join(own[:MAX_NAMED])))
+    return [known[name] for name in names]
 
 
 def _top_level_cells(network: nn.Cell) -> Iterator[nn.Cell]:

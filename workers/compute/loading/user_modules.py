@@ -20,7 +20,7 @@ from workers.wire.forks import JOB_PYTHONPATH
 
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = __name__.partition(".")[0]
-ELSEWHERE = "muster_"
+RENAME_PREFIX = "muster_"
 """The prefix of the new names."""
 
 
@@ -32,7 +32,7 @@ def apply_python_path(code: Path) -> None:
     for entry in entries:
         if entry not in sys.path:
             _check_shadowing(entry)
-        step_aside(Path(entry))
+        prioritize_user_modules(Path(entry))
     sys.path[1:] = dict.fromkeys([*entries, *sys.path[1:]])
     inherited = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys([*entries, *inherited]))
@@ -48,7 +48,7 @@ def _check_shadowing(entry: str) -> None:
             raise ProgramError(Reason.of("heard_shadowed_library", name=name))
 
 
-def step_aside(code: Path) -> None:
+def prioritize_user_modules(code: Path) -> None:
     """Give the program's modules precedence over Muster's packages of the same name."""
     ours = [item.name for item in ROOT.iterdir() if item.is_dir()]
     theirs = [name for name in ours if (code / f"{name}.py").exists() or any((code / name).rglob("*.py"))]
@@ -62,7 +62,7 @@ def step_aside(code: Path) -> None:
         # A child process of the program would import Muster's main module by its name, but needs nothing of it.
         main.__spec__ = None
         del main.__file__
-    if PACKAGE in theirs and ELSEWHERE + PACKAGE not in sys.modules:  # a program may be built twice, as for a plan
+    if PACKAGE in theirs and RENAME_PREFIX + PACKAGE not in sys.modules:  # a program may be built twice, as for a plan
         for found in pkgutil.walk_packages(sys.modules[PACKAGE].__path__, f"{PACKAGE}."):
             # A job's Python may lack libraries that only hosts and the CLI need, such as PyYAML.
             with contextlib.suppress(ModuleNotFoundError):
@@ -73,7 +73,7 @@ def step_aside(code: Path) -> None:
 
 def _rename(module: ModuleType, name: str) -> None:
     """Rename a module, also in what it defines: MindSpore looks up a function's globals by its module's name."""
-    new = ELSEWHERE + name
+    new = RENAME_PREFIX + name
     sys.modules[new] = module
     module.__name__ = new
     if module.__spec__ is not None:

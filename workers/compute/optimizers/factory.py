@@ -40,9 +40,9 @@ def trained(optimizer: nn.Optimizer, trainable: Collection[Parameter]) -> list[P
     Omitted parameters stay frozen. Raises ProgramError if one is not a trainable parameter of the program.
     """
     known = {id(item) for item in trainable}
-    strange = [item.name for item in optimizer.parameters if id(item) not in known]
-    if strange:
-        raise ProgramError(Reason.of("refused_strange", names=", ".join(strange[:5])))
+    unknown = [item.name for item in optimizer.parameters if id(item) not in known]
+    if unknown:
+        raise ProgramError(Reason.of("refused_strange", names=", ".join(unknown[:5])))
     return list(optimizer.parameters)
 
 

@@ -23,9 +23,9 @@ from numpy.typing import NDArray
 from workers.snapshot.graph import array_digest
 
 Array = NDArray[Any]
-PATIENCE_SECONDS = 600
+RENDEZVOUS_TIMEOUT_SECONDS = 600
 """Rendezvous timeout, as in msrun."""
-COME = "come"
+ARRIVALS_KEY = "come"
 """The store key that counts arrived ranks."""
 POLL_SECONDS = 0.002
 WAKE_SECONDS = 0.02, 0.25
@@ -47,12 +47,12 @@ def meet(host: str, port: int, rank: int, ranks: int) -> None:
         return
 
     def join() -> None:
-        store = TCPStore(host, port, ranks, rank == 0, timedelta(seconds=PATIENCE_SECONDS))
-        store.add(COME, 1)
-        while store.add(COME, 0) < ranks:
+        store = TCPStore(host, port, ranks, rank == 0, timedelta(seconds=RENDEZVOUS_TIMEOUT_SECONDS))
+        store.add(ARRIVALS_KEY, 1)
+        while store.add(ARRIVALS_KEY, 0) < ranks:
             time.sleep(POLL_SECONDS)
-        with _kept_awake():
-            management._init_cluster_with_store(PATIENCE_SECONDS * 1000, ranks, rank, store, "")
+        with _interrupting_sleeps():
+            management._init_cluster_with_store(RENDEZVOUS_TIMEOUT_SECONDS * 1000, ranks, rank, store, "")
         _kept.append(store)
 
     management.init_cluster = join
@@ -73,7 +73,7 @@ def _start_scheduler_on_init() -> None:
 
 
 @contextmanager
-def _kept_awake() -> Iterator[None]:
+def _interrupting_sleeps() -> Iterator[None]:
     """Interrupt sleeps in the main thread. MindSpore waits 3 s if a peer's address is not yet available."""
     if threading.current_thread() is not threading.main_thread():
         yield

@@ -68,7 +68,7 @@ class CallState:
         self.inputs = self._digest_inputs()
 
     def _digest_inputs(self) -> str:
-        """Return a digest that tells this call from others in the script: call site, hyperparameters and data."""
+        """Return a digest that identifies this call in the script by call site, hyperparameters and data."""
         frames = traceback.walk_stack(None)
         lines = [line for frame, line in frames if frame.f_globals is vars(sys.modules["__main__"])]
         values = self._graph.baseline_values()

@@ -98,7 +98,7 @@ def _run_uv(requirements: Requirements, arguments: Sequence[str], lines: Sequenc
         return ended.stderr
     is_transient = ended.returncode < 0 or (TRANSIENT.search(ended.stderr) and "peer certificate" not in ended.stderr)
     details = _shorten(requirements.redact(ended.stderr)) or f"uv exited with code {ended.returncode}"
-    if "not found in the package registry" in details:  # uv says the same of HTTP 401 and 403
+    if "not found in the package registry" in details:  # uv prints the same message for HTTP 401 and 403
         details += " Check the package name, and the index URL and credentials in pip's configuration."
     raise (InstallInterrupted if is_transient else UnfitPython)(Reason.of("heard_install_failed", details=details))
 

@@ -108,13 +108,13 @@ class _Reader:
 
 def _split_options(line: str) -> Iterator[tuple[str, str]]:
     """Yield the long name and the value of each option on a line."""
-    words = iter(shlex.split(line))
-    for word in words:
-        name, _, value = word.removeprefix("--").partition("=")
-        if word[:2] in SHORT_OPTIONS:
-            name, value = SHORT_OPTIONS[word[:2]], word[2:].removeprefix("=")
+    tokens = iter(shlex.split(line))
+    for token in tokens:
+        name, _, value = token.removeprefix("--").partition("=")
+        if token[:2] in SHORT_OPTIONS:
+            name, value = SHORT_OPTIONS[token[:2]], token[2:].removeprefix("=")
         if name not in {*FLAGS, *REPEATABLE, *SHORT_OPTIONS.values()}:
-            raise ValueError(f"unknown option {re.split('[=:]', word)[0]!r}")
-        if not (value := "true" if name in FLAGS else value or next(words, "")):
-            raise ValueError(f"option {word} needs a value")
+            raise ValueError(f"unknown option {re.split('[=:]', token)[0]!r}")
+        if not (value := "true" if name in FLAGS else value or next(tokens, "")):
+            raise ValueError(f"option {token} needs a value")
         yield name, value

@@ -41,11 +41,11 @@ class MFLossMonitor(Callback):
         self.began = time.time()
 
     def on_train_step_end(self, run_context):
-        told = run_context.original_args()
+        cb_params = run_context.original_args()
         time.sleep(self.pause)
-        loss, step = float(told.net_outputs.asnumpy()), (told.cur_step_num - 1) % told.batch_num + 1
+        loss, step = float(cb_params.net_outputs.asnumpy()), (cb_params.cur_step_num - 1) % cb_params.batch_num + 1
         print("{ Epoch:[%3d/%3d], step:[%5d/%5d], loss:[%5.3f/%5.3f], per_step_time: %dms"
-              % (told.cur_epoch_num, self.epochs, step, told.batch_num, loss, loss, 1000 * (time.time() - self.began)))
+              % (cb_params.cur_epoch_num, self.epochs, step, cb_params.batch_num, loss, loss, 1000 * (time.time() - self.began)))
 
 
 def main(config):

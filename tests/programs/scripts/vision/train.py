@@ -24,18 +24,18 @@ class StateMonitor(Callback):
         self.args, self.network, self.optimizer, self.rank = args, network, optimizer, rank
 
     def on_train_step_end(self, run_context):
-        told = run_context.original_args()
+        cb_params = run_context.original_args()
         time.sleep(self.args.pause)
-        batch = (told.cur_step_num - 1) % told.batch_num + 1
-        loss = float(told.net_outputs.asnumpy())
-        logger.info(f"Epoch: [{told.cur_epoch_num}/{self.args.epoch_size}], batch: [{batch}/{told.batch_num}], "
+        batch = (cb_params.cur_step_num - 1) % cb_params.batch_num + 1
+        loss = float(cb_params.net_outputs.asnumpy())
+        logger.info(f"Epoch: [{cb_params.cur_epoch_num}/{self.args.epoch_size}], batch: [{batch}/{cb_params.batch_num}], "
                     f"loss: {loss:.6f}, lr: {self.args.lr:.6f}")
 
     def on_train_epoch_end(self, run_context):
-        told = run_context.original_args()
+        cb_params = run_context.original_args()
         if self.rank == 0:
             os.makedirs(self.args.ckpt_save_dir, exist_ok=True)
-            name = f"{self.args.model}-{told.cur_epoch_num}_{told.batch_num}.ckpt"
+            name = f"{self.args.model}-{cb_params.cur_epoch_num}_{cb_params.batch_num}.ckpt"
             ms.save_checkpoint(self.network, os.path.join(self.args.ckpt_save_dir, name), async_save=True)
             ms.save_checkpoint(self.optimizer, os.path.join(self.args.ckpt_save_dir, f"optim_{self.args.model}.ckpt"))
 

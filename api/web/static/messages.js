@@ -24,7 +24,7 @@ function render(value) {
 }
 
 /** Return a service message in the UI language. `parts` holds its code and arguments, as in `reason_parts`. */
-export function say(text, parts = null) {
+export function translateMessage(text, parts = null) {
   try {
     return render(parts ?? text ?? "");
   } catch {
