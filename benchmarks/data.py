@@ -1,8 +1,8 @@
 """A rank's memory and indexing time as its dataset grows tenfold, and the step time with and without prefetching.
 
-The text has about 100 bytes per line, and every run starts with an empty cache. Private memory is the peak of
-`RssAnon`. The peak RSS also counts mapped cache pages, which ranks share and the kernel can reclaim. Indexing includes
-hashing. `ctx.text_dataset` uses a word-level tokenizer, and reaches 2 GB only with `--full`.
+The text has about 100 bytes per line, and the table 1 KB per row. Every run starts with an empty cache. Private memory
+is the peak of `RssAnon`. The peak RSS also counts mapped cache pages, which ranks share and the kernel can reclaim.
+Indexing includes hashing. `ctx.text_dataset` uses a word-level tokenizer, and reaches 2 GB only with `--full`.
 
 Prefetching is measured on one rank with a free core, for an MLP on 320 × 240 JPEG images and on arrays in memory.
 """
@@ -72,6 +72,15 @@ def write_text(path: Path, megabytes: int) -> None:
         os.fsync(file.fileno())
 
 
+def write_table(path: Path, megabytes: int) -> None:
+    """Write CSV rows of 1,000 bytes, each with a text and a label."""
+    rng = random.Random(0)
+    block = "".join(f"{' '.join(rng.choices(WORDS, k=111))[:997]},{row % 10}\n" for row in range(1000)).encode()
+    with path.open("wb") as file:
+        file.writelines([block] * megabytes)
+        os.fsync(file.fileno())
+
+
 def write_tokenizer(folder: Path) -> None:
     """Write a tokenizer for WORDS."""
     tokenizer = Tokenizer(models.WordLevel({word: index for index, word in enumerate(["?", "end", *WORDS])}, "?"))
@@ -88,10 +97,10 @@ def write_images(folder: Path) -> None:
 
 
 def compare_sizes(kind: str, megabytes: int, folder: Path, servers: ForkServers, report: Report) -> None:
-    """Train on a text file, and on one of ten times its size."""
+    """Train on a file, and on one of ten times its size."""
     params, found = {"kind": kind, "path": str(folder / "corpus.txt"), "tokenizer": str(folder), "prefetch": False}, []
     for size in (megabytes, 10 * megabytes):
-        write_text(folder / "corpus.txt", size)
+        (write_table if kind == "CSVDataset" else write_text)(folder / "corpus.txt", size)
         found.append(measured := measure_run(params, 200, servers))
         report.row(f"{kind}, {size:,} MB", measured.private, measured.resident, measured.indexing, "")
     (small, large), name = found, f"{kind}, {megabytes} to {10 * megabytes:,} MB"
@@ -127,7 +136,8 @@ def main() -> int:
         ratio = compare_prefetching({"kind": "arrays", "path": "", "width": 256}, 1000, 2 * pairs + 1, servers, report)
         report.goal("arrays: prefetch=True gives at most 1.05 × the step time", ratio, ratio <= 1.05)
         write_tokenizer(folder)
-        compare_sizes("TextFileDataset", chosen.megabytes, folder, servers, report)
+        for kind in ("TextFileDataset", "CSVDataset"):
+            compare_sizes(kind, chosen.megabytes, folder, servers, report)
         tokenized = chosen.megabytes if chosen.full else max(1, chosen.megabytes // 10)
         compare_sizes("ctx.text_dataset", tokenized, folder, servers, report)
     return report.end(chosen.check)

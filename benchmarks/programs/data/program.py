@@ -21,6 +21,8 @@ def to_sample(item, rng):
 def open_dataset(ctx, kind, path):
     if kind == "TextFileDataset":
         return ds.TextFileDataset(path)
+    if kind == "CSVDataset":
+        return ds.CSVDataset(path, column_defaults=["", 0], column_names=["text", "label"]).project(["text"])
     if kind == "ctx.text_dataset":
         return ctx.text_dataset(path, ctx.params["tokenizer"], length=FEATURES).train
     if kind == "ImageFolderDataset":
