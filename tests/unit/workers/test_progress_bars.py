@@ -19,7 +19,7 @@ def capture(folder, generation=1):
         storage=open_storage(str(folder)),
         has_hooks=False,
         enter=lambda step: None,
-        tell=lambda step, epoch, metrics: reports.append((step, epoch, metrics["loss"])),
+        report_step=lambda step, epoch, metrics: reports.append((step, epoch, metrics["loss"])),
     )
     printed.listen(attempt)
     return capture_stream(io.TextIOWrapper(io.BytesIO()), printed), reports
