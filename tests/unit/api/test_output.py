@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 
 import api.cli.__main__  # noqa: F401 - its commands belong to the app
 from api.cli.shell import app
+from tests.messages import has_code
 from tests.unit.api.still import JOB
 
 Json = dict[str, Any]
@@ -57,4 +58,4 @@ def test_followed_submission_prints_only_json_on_stdout(tmp_path: Any) -> None:
     (tmp_path / "job.yaml").write_text("name: x")
     done = CliRunner().invoke(app, ["submit", str(tmp_path), "--follow", "--json"])
     assert json.loads(done.stdout)["id"] == "j1"
-    assert "all steps are done" in done.stderr
+    assert has_code(done.stderr, "done")

@@ -300,14 +300,14 @@ def test_peers_lost_while_starting_is_a_symptom_that_waits_for_its_cause() -> No
     assert with_cause.generation is not None
     assert has_code(with_cause.generation.cause, "crashed", rank=1, how="signal 9")
     late = turn(starting, early.generation, two_hosts(), {1: parked, 2: report(2, "forming")}, now=at(3))
-    assert "no host reported the cause" in late.job.reason
+    assert has_code(late.job.reason, "no_cause")
 
 
 def test_the_budget_ends_a_job() -> None:
     past = tuple(PastFailure("RANK_CRASH", step, "rank 0 ended with signal 9 and no end record") for step in range(5))
     decision = turn(running(), live(), two_hosts(), {1: report(1), 2: killed(2)}, past=past)
     assert decision.job.ending is Phase.FAILED
-    assert "failure 6, retry limit 5" in decision.job.reason
+    assert has_code(decision.job.reason, "budget", count=6, budget=5)
 
 
 def test_a_program_that_does_not_import_is_never_retried() -> None:

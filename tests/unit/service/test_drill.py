@@ -40,11 +40,11 @@ def test_last_replica_is_spared_with_a_reason() -> None:
     alone = Snapshot(TWO, live(hosts=(1,)), (host(1),))
     spared = plan_next_fault(DRILL, alone, 1, at(61), 0.0)
     assert spared is not None
-    assert "only copy" in spared.said
+    assert has_code(spared.said, "only_rank")
     together = Snapshot(TWO, live(), HOSTS)
     spared = plan_next_fault(replace(DRILL, faults=("node",)), together, 1, at(3), 0.0)
     assert spared is not None
-    assert "one node" in spared.said
+    assert has_code(spared.said, "one_node")
 
 
 @pytest.mark.parametrize(

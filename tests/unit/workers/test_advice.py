@@ -46,7 +46,7 @@ def test_hint_works_with_a_space_in_the_path() -> None:
     error = ValueError("For 'load_checkpoint', the checkpoint file: my data/train.npz does not exist, please check")
     assert has_code(advice(error, "my data/train.npz"), "advice_asset", call=r"ctx.asset\('my data/train.npz'\)")
     text = "Unsupported exception\n# 5 In file /home/a b/workers/program.py:143, 8~29\n  if name"
-    assert "ctx.metric cannot be called" in of_graph(RuntimeError(text), WHOLE)
+    assert has_code(of_graph(RuntimeError(text), WHOLE), "advice_metric")
 
 
 @pytest.mark.parametrize(
@@ -79,5 +79,5 @@ def test_loss_error_is_extracted_from_the_mindspore_message() -> None:
 
 def test_column_hint_is_given_only_for_type_errors() -> None:
     given = Given(("int32", "float64"), 8, 8)
-    assert "column 1 (0-based) of the batch is float64" in of_graph(TypeError("the input type must be same"), given)
+    assert has_code(of_graph(TypeError("the input type must be same"), given), "advice_wide", names=1)
     assert of_graph(ValueError("shapes {2, 8} and {3, 8} do not match"), given) == ""

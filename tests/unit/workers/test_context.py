@@ -21,5 +21,5 @@ def test_a_job_that_counts_epochs_knows_its_steps_with_its_dataset() -> None:
 def test_a_learning_rate_follows_the_samples_of_a_step_after_a_warm_up() -> None:
     context = Context(0, {}, Path(), steps=4, batch=512)
     assert context.rate(0.1, per_batch=256, warmup=2) == [0.1, 0.2, 0.2, 0.2]
-    with pytest.raises(ProgramError, match="per_batch 0"):
+    with pytest.raises(ProgramError, match=pattern("refused_rate", batch=0)):
         context.rate(0.1, per_batch=0)

@@ -295,7 +295,7 @@ def test_invalid_datasets_are_refused_with_a_message() -> None:
 
 
 def test_a_collate_that_loses_samples_is_refused() -> None:
-    with pytest.raises(ProgramError, match="collate returned 1 samples for 2 items"):
+    with pytest.raises(ProgramError, match=pattern("refused_collated", found=1, wanted=2)):
         feed([1, 2, 3], collate=lambda items: (np.array(items[:1]),)).fetch(np.array([0, 1]), 0)
 
 
