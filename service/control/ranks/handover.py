@@ -44,6 +44,12 @@ def failed_handover(draft: Draft) -> Reason | None:
     return next((text for text in failures if text is not None), None)
 
 
+def has_lost_peer(draft: Draft) -> bool:
+    """Return whether a rank reports that it lost a peer during the handover."""
+    after = draft.next
+    return after is not None and any(_find_abort_reason(rank, after) is not None for rank in _ranks(draft))
+
+
 def _ranks(draft: Draft) -> list[RankReport]:
     """Return the reports of all ranks in the handover, including standbys."""
     numbers = {*draft.live.hosts, *(draft.next.hosts if draft.next is not None else ())}

@@ -13,7 +13,7 @@ from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import emit_evidence, fail, reap_hosts
 from service.control.policies.balance import propose_rebalance
 from service.control.ranks.degraded_replica import prepare_survivors, select_degraded_replica
-from service.control.ranks.handover import failed_handover, is_handover
+from service.control.ranks.handover import failed_handover, has_lost_peer, is_handover
 from service.control.ranks.joining import (
     MAX_WAIT_FOR_JOIN,
     admit_joining_hosts,
@@ -179,13 +179,13 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
     losses = collect_peer_losses(newest_plan, members, draft.seen)
     silent = [number for number in losses.silent if number in members and number not in causes] if losses else []
     if losses is None or not silent:
+        # Aborting a handover takes a restart, which the survivors of a crash can avoid once the crash is reported.
+        if not causes and is_handover(draft) and has_lost_peer(draft) and _wait_for_reports(draft):
+            return None
         if draft.live.symptom_at is not None and not draft.live.is_closing:
             draft.generation = replace(draft.live, symptom_at=None)  # reset the grace period
         return causes
-    since = draft.live.symptom_at or draft.now
-    if draft.now < since + MAX_SILENCE:
-        draft.generation = replace(draft.live, symptom_at=since)
-        draft.requeue_at(since + MAX_SILENCE)
+    if _wait_for_reports(draft):
         return None
     for number in silent:
         text = Reason.of("lost_by_peers", rank=newest_plan.hosts.index(number), said=losses.text)
@@ -195,6 +195,16 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
         lost = accusers if is_theirs else {number, *_find_unresponsive_on_node(draft, number, members)}
         causes |= {each: Cause("NODE_LOST", text, -1) for each in lost if each not in causes}
     return causes
+
+
+def _wait_for_reports(draft: Draft) -> bool:
+    """Start or continue the grace period for hosts to report a lost rank. Return False once it is over."""
+    since = draft.live.symptom_at or draft.now
+    if draft.now >= since + MAX_SILENCE:
+        return False
+    draft.generation = replace(draft.live, symptom_at=since)
+    draft.requeue_at(since + MAX_SILENCE)
+    return True
 
 
 def _find_unresponsive_on_node(draft: Draft, number: int, members: Iterable[int]) -> set[int]:

@@ -135,13 +135,21 @@ def test_hosts_with_an_npu_prepare_no_second_rank_on_it() -> None:
 
 
 def test_failed_handover_keeps_the_state_on_the_old_ranks() -> None:
-    decision = again(taken_over(), {1: parked(1, 3, 2), 2: ready(2, 1)})
+    seen = {1: parked(1, 3, 2), 2: ready(2, 1)}
+    decision = again(again(taken_over(), seen, now=at(10)), seen, now=at(11))
     assert decision.next is not None
     assert (decision.next.number, decision.next.is_closing) == (3, True)
     assert decision.next.layout == spec_model.Layout()
     late = again(taken_over(), {1: ready(1, 0), 2: ready(2, 1)}, now=at(1000))
     assert late.next is not None
     assert late.next.is_closing
+
+
+def test_a_crash_during_the_handover_needs_no_restart_if_a_peer_reports_it_first() -> None:
+    waiting = again(taken_over(), {1: parked(1, 3, 2), 2: ready(2, 1)}, now=at(10))
+    decision = again(waiting, {1: parked(1, 3, 2), 2: killed(2)}, now=at(10.1))
+    assert decision.next is not None
+    assert (decision.next.hosts, decision.next.is_closing) == ((1,), False)
 
 
 def test_a_lost_rank_is_left_out_before_the_layout_changes() -> None:
