@@ -5,6 +5,7 @@ import json
 import random
 import tarfile
 
+import numpy as np
 import pytest
 
 from tests.resume.harness import ROOT, Job, fork_servers
@@ -73,6 +74,10 @@ def steps_in(points):
     return sum("step" in point for point in points)
 
 
+def load_final(job):
+    return load_newest(job.storage, "j", read_lineage(job.storage, "j")[-1].number + 1)
+
+
 def result_of(job):
     return json.loads(job.files()["result-0.json"])
 
@@ -138,7 +143,7 @@ def test_repeated_kills_end_with_the_final_weights_of_the_last_network(new_job, 
     for point in points:
         job.run("kill", point)
     assert job.run().files() == plain(shape).files()
-    saved = load_newest(job.storage, "j", read_lineage(job.storage, "j")[-1].number + 1)
+    saved = load_final(job)
     weights = {name: saved.tensors[key] for name, key in saved.head["networks"][saved.head["main_network"]].items()}
     expected = (plain(shape).workdir / "final.ckpt").read_bytes()
     assert len(weights) == {"student": 2, "callback_state": 4}[shape]
@@ -160,14 +165,18 @@ def test_resume_policy(new_job, shape, resume, steps, event):
     assert (steps_in(job.run().points()), result_of(job)["updates"], job.report.entered) == (steps, 6, 6 - steps)
 
 
-def test_checkpoint_of_6bc8056_resumes(new_job, plain):
+def test_checkpoint_of_6bc8056_resumes(new_job):
+    """The checkpoint's two steps were computed on one CPU model, and others round differently."""
     job = new_job("simple")
     with tarfile.open(ROOT / "tests/migrations/6bc8056/script-checkpoint.tar.gz") as archive:
         archive.extractall(job.folder / "storage", filter="data")
     job.generation = 1
     assert job.run("kill", "0/step-6").points()[0] == "0/step-3"
     assert job.run().points()[0] == "0/step-5"
-    assert job.files() == plain("simple").files()
+    resumed, expected = load_final(job).tensors, load_final(new_job("simple").run()).tensors
+    assert resumed.keys() == expected.keys()
+    for name, value in expected.items():
+        np.testing.assert_allclose(resumed[name], value, rtol=0, atol=1e-6, err_msg=name)
 
 
 def test_another_job_starts_from_the_checkpoint(new_job, plain):
