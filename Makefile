@@ -73,6 +73,7 @@ test: system check ## run the checks and the test suite
 endurance: system setup ## run the long tests that make test omits (hours on two cores)
 	$(BIN)/pytest -q -n 2 --dist loadfile --no-loadscope-reorder --durations=25 -m endurance
 	PYTHONPATH=. $(BIN)/python -m benchmarks.false_alarms --check
+	PYTHONPATH=. $(BIN)/python -m benchmarks.environments --check
 	PYTHONPATH=. $(BIN)/python -m tests.control_plane.simulation --schedules 2000
 
 BENCHMARKS ?= $(shell PYTHONPATH=. $(BIN)/python -m benchmarks.publish --list)

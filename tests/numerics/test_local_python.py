@@ -1,5 +1,6 @@
 """Local runs honour `python` and `environment.PYTHONPATH`."""
 
+import re
 import shutil
 import subprocess
 
@@ -49,3 +50,10 @@ def test_worker_entry_points_import_in_a_minimal_environment(tmp_path):
         cwd=ROOT,
         check=True,
     )
+
+
+def test_graph_mode_needs_no_package_that_mindspore_2_9_added():
+    """A quick substitute for `benchmarks.environments`, which installs the earlier releases."""
+    sources = [path for path in (ROOT / "workers").rglob("*.py") if "blocks" not in path.parts]
+    pattern = re.compile(r"^(from|import) mindspore\.graph\b", re.MULTILINE)  # a guarded import is indented
+    assert [path.name for path in sources if pattern.search(path.read_text())] == []

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import numpy as np
 from mindspore import Parameter, Tensor, nn
-from mindspore.graph.api import _cell_graph_executor
+from mindspore.nn.cell import _cell_graph_executor
 
 from workers.compute.cells.serialization import export_mindir
 from workers.compute.optimizers.dataflow import trace_update
