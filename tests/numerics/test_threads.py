@@ -17,7 +17,8 @@ SPLIT_BY_CORES = ["operator batch matmul, transposed", "operator Conv2d same"]
 CASES = [*SPLIT_BY_CORES, "operator product of denormals", "optimizer RMSProp"]
 
 
-def test_one_thread_on_64_cores_matches_plain_mindspore_on_a_one_core_machine():
+def test_one_thread_on_64_cores_matches_plain_mindspore_on_a_one_core_machine(monkeypatch):
+    monkeypatch.setenv("ONEDNN_MAX_CPU_ISA", "AVX2")  # with AVX-512, the unpinned control does not differ either
     plain = run_setting(Setting(1, is_simulated=True, flags=("--unpinned",)), SPLIT_BY_CORES)
     control = run_setting(Setting(64, is_simulated=True, flags=("--unpinned",)), SPLIT_BY_CORES)
     pinned = run_setting(Setting(64, is_simulated=True), SPLIT_BY_CORES)
