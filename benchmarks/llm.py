@@ -3,7 +3,8 @@
 Both train all 30 layers in fp32 with AdamW; Muster runs `examples/finetune` as a service job. Throughput uses 8 × 256
 tokens per step. PyTorch gets the fastest of threads or DDP and of all micro-batch sizes, selected on a tenth of the
 model (with `--full`, on all of it). The other rows use one rank, one thread and 2 × 128 tokens. Muster's peak RSS
-covers startup, training, save and restore; PyTorch's covers startup and training.
+covers startup, training, save and restore; PyTorch's covers startup and training. Startup is the median of five
+alternating starts, each on a new service.
 
 Without `--only`, the `memory_wall` benchmark runs afterwards.
 """
@@ -13,14 +14,16 @@ import sys
 from pathlib import Path
 
 from benchmarks.finetuning.single_rank import compare_single_rank
+from benchmarks.finetuning.startup import compare_startup
 from benchmarks.finetuning.throughput import CORES, compare_throughput
 from benchmarks.finetuning.workload import create_model_parser, prepare_workload
 from benchmarks.memory_wall import measure_memory_wall
 from benchmarks.report import Report
 from benchmarks.service import running
 
-# Throughput runs first, so that both frameworks are in the page cache when startup is timed.
-SECTIONS = {"throughput": compare_throughput, "rank": compare_single_rank}
+ON_A_SERVICE = {"throughput": compare_throughput, "rank": compare_single_rank}
+# Startup is timed last, when both frameworks are in the page cache.
+SECTIONS = (*ON_A_SERVICE, "startup")
 
 
 def main() -> int:
@@ -32,9 +35,11 @@ def main() -> int:
     report = Report("llm", ("measurement", "Muster", "baseline", "ratio"), figures={"model": Path(options.model).name})
     with prepare_workload(options) as workload:
         for section in options.only or SECTIONS:
-            # A new service has no fork server yet, so startup includes importing MindSpore.
+            if section == "startup":
+                compare_startup(workload, report)
+                continue
             with running(CORES) as service:
-                SECTIONS[section](service, workload, report)
+                ON_A_SERVICE[section](service, workload, report)
     status = report.end(options.check)
     return status if options.only else max(status, measure_memory_wall().end(options.check))
 

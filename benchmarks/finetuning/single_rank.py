@@ -1,4 +1,4 @@
-"""Losses, memory, startup, optimizer update, checkpoint and export on one rank with one thread."""
+"""Losses, memory, optimizer update, checkpoint and export on one rank with one thread."""
 
 import multiprocessing
 import re
@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
-from datetime import datetime
 from functools import partial
 from pathlib import Path
 
@@ -28,8 +27,6 @@ class Run:
     """Measurements of a finished job."""
 
     job: str
-    startup: float
-    """Seconds from submission to the start of the first step."""
     peak: int
     """The rank's peak RSS in bytes."""
     seconds: Json
@@ -38,7 +35,6 @@ class Run:
 
 def compare_single_rank(service: Service, workload: Workload, report: Report) -> None:
     """Train, save, restore and export. PyTorch's peak memory covers only loading and training."""
-    launched = time.time()
     baseline = workload.run_baseline(BATCH, range(STEPS))
     run = run_job(service, workload, steps=STEPS, checkpoint={"every_seconds": 0, "every_steps": CHECKPOINT_STEP})
     resumed = run_job(service, workload, steps=STEPS + 1, start_from={"job": run.job})
@@ -48,7 +44,6 @@ def compare_single_rank(service: Service, workload: Workload, report: Report) ->
     blocked = run.seconds["checkpoint_blocked"] / run.seconds["checkpoint_count"]
     for name, unit, ours, theirs, limit, reference in (
         ("peak memory", "GB", max(run.peak, resumed.peak) / 1e9, baseline["peak"] / 1e9, 1.1, "PyTorch"),
-        ("submit to first step", "s", run.startup, baseline["ready_at"] - launched, 1.5, "PyTorch"),
         ("optimizer update", "s", run.seconds["step_apply"], update, 2, "PyTorch's fused AdamW"),
         ("training blocked by a checkpoint", "s", blocked, async_save, 0.3, "MindSpore's asynchronous save"),
     ):
@@ -60,7 +55,7 @@ def compare_single_rank(service: Service, workload: Workload, report: Report) ->
     continued = replace(workload, model=exported).run_baseline(BATCH, range(STEPS, STEPS + 1))
     compare_losses(report, "loss of the exported model", resumed.losses[-1:], continued)
     report.figures["rank"] = {"muster": run.seconds, "losses": run.losses, "pytorch": baseline}
-    report.figures["rank"] |= {"peak": run.peak, "resumed_peak": resumed.peak, "resumed_startup": resumed.startup}
+    report.figures["rank"] |= {"peak": run.peak, "resumed_peak": resumed.peak}
 
 
 def compare_losses(report: Report, name: str, losses: list[float], baseline: Json) -> None:
@@ -86,9 +81,8 @@ def measure_job(service: Service, submit: Callable[[], str]) -> Run:
     generation = service.finish(job)
     if not peak or generation["number"] != 1:
         raise RuntimeError(f"the rank of {job} restarted or was never observed")
-    startup = datetime.fromisoformat(generation["live_at"]).timestamp() - submitted
     losses = [point["value"] for point in service.client.rows(job, "metrics") if point["name"] == "loss"]
-    return Run(job, startup, peak, generation["seconds"], losses)
+    return Run(job, peak, generation["seconds"], losses)
 
 
 def export_model(service: Service, workload: Workload, job: str, report: Report) -> Path:

@@ -1,0 +1,41 @@
+"""Time from submission to the first step on a new service, compared with PyTorch's start."""
+
+import time
+from datetime import datetime
+
+from benchmarks.finetuning.single_rank import BATCH, STEPS
+from benchmarks.finetuning.throughput import CORES
+from benchmarks.finetuning.workload import TIMEOUT, Batch, Workload
+from benchmarks.report import Report, median
+from benchmarks.service import running
+
+ROUNDS, MAX_RATIO = 5, 1.5
+
+
+def compare_startup(workload: Workload, report: Report) -> None:
+    """Alternate between the frameworks. Page faults dominate a start, and their cost varies on a virtual machine."""
+    theirs, ours = zip(*((time_baseline(workload), time_job(workload)) for _ in range(ROUNDS)), strict=True)
+    ratio = median(ours) / median(theirs)
+    report.row("submit to first step, s", median(ours), median(theirs), ratio)
+    report.row("its range, s", *(f"{min(each):.3g} to {max(each):.3g}" for each in (ours, theirs)), "")
+    report.compare("SmolLM2-135M, submit to first step", "s", median(ours), {"PyTorch": median(theirs)})
+    report.goal(f"submit to first step at most {MAX_RATIO} × PyTorch", ratio, ratio <= MAX_RATIO)
+    report.figures["startup"] = {"muster": ours, "pytorch": theirs}
+
+
+def time_baseline(workload: Workload) -> float:
+    """Return the seconds until PyTorch is ready for its first step, whose size does not matter."""
+    launched = time.time()
+    return workload.run_baseline(Batch(1, 8), range(1))["ready_at"] - launched
+
+
+def time_job(workload: Workload) -> float:
+    """Return the seconds until a job trains. A new service has no fork server, so they include MindSpore's import."""
+    with running(CORES) as service:
+        submitted = time.time()
+        job = workload.submit(service, BATCH, steps=STEPS)
+        for status in service.client.watch(job, TIMEOUT.total_seconds(), every=0.5):
+            if status["phase"] == "RUNNING":
+                [generation] = service.client.rows(job, "generations")
+                return datetime.fromisoformat(generation["live_at"]).timestamp() - submitted
+        raise RuntimeError(service.client.job(job)["reason"])
