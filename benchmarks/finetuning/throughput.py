@@ -17,18 +17,24 @@ def compare_throughput(service: Service, workload: Workload, report: Report) -> 
     """Report tokens per second at the median step time."""
     steps = 7 if workload.is_full else 5
     trials = tune_baseline(workload)
-    _, ranks, size = min(trials)
-    arguments = f"--threads={CORES // ranks}", f"--micro-batch={size}"
-    baseline = workload.run_baseline(BATCH, range(steps), *arguments, ranks=ranks)
+    finalists = [min(trial for trial in trials if trial[1] == ranks)[1:] for ranks in (1, CORES)]
+    runs = {finalist: time_baseline(workload, steps, *finalist) for finalist in finalists}
+    (ranks, size), baseline = min(runs.items(), key=lambda run: median(run[1]))
     job = workload.submit(service, BATCH, micro_batch=MICRO_BATCH, steps=steps, ranks={"initial": CORES, "min": CORES})
     seconds, tokens = service.finish(job)["seconds"], BATCH.samples * BATCH.length
-    ours, theirs = tokens / seconds["step_whole"], tokens / median([step["seconds"] for step in baseline["steps"]])
+    ours, theirs = tokens / seconds["step_whole"], tokens / median(baseline)
     configurations = f"{CORES} × 1, {MICRO_BATCH}", f"{ranks} × {CORES // ranks}, {size}"
     report.row("tokens/s on two cores", ours, theirs, ours / theirs)
     report.row("ranks × threads, micro-batch size", *configurations, "")
     report.compare("SmolLM2-135M, step of 8 × 256 tokens", "s", tokens / ours, {"PyTorch": tokens / theirs})
     report.goal(f"throughput at least {MIN_RATIO} × PyTorch's", ours / theirs, ours >= MIN_RATIO * theirs)
-    report.figures["throughput"] = {"muster": seconds, "pytorch": baseline, "pytorch_trials": trials}
+    report.figures["throughput"] = {"muster": seconds, "pytorch": [*runs.items()], "pytorch_trials": trials}
+
+
+def time_baseline(workload: Workload, steps: int, ranks: int, size: int) -> list[float]:
+    """Return PyTorch's step times on the whole model, in seconds."""
+    arguments = f"--threads={CORES // ranks}", f"--micro-batch={size}"
+    return [step["seconds"] for step in workload.run_baseline(BATCH, range(steps), *arguments, ranks=ranks)["steps"]]
 
 
 def tune_baseline(workload: Workload) -> list[tuple[float, int, int]]:
@@ -37,7 +43,7 @@ def tune_baseline(workload: Workload) -> list[tuple[float, int, int]]:
     for ranks in (1, CORES):
         sizes = [size for size in (1, 2, 4, 8) if size * ranks <= BATCH.samples]
         arguments = [f"--threads={CORES // ranks}", f"--shrink={1 if workload.is_full else SHRINK}", "--micro-batch"]
-        steps = workload.run_baseline(BATCH, range(2 * len(sizes)), *arguments, *map(str, sizes), ranks=ranks)["steps"]
+        steps = workload.run_baseline(BATCH, range(3 * len(sizes)), *arguments, *map(str, sizes), ranks=ranks)["steps"]
         for size in sizes:
             trials.append((min(step["seconds"] for step in steps if step["micro_batch"] == size), ranks, size))
     return trials
