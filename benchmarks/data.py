@@ -5,6 +5,7 @@ is the peak of `RssAnon`. The peak RSS also counts mapped cache pages, which ran
 Indexing includes hashing. `ctx.text_dataset` uses a word-level tokenizer, and reaches 2 GB only with `--full`.
 
 Prefetching is measured on one rank with a free core, for an MLP on 320 × 240 JPEG images and on arrays in memory.
+Arrays are read too fast to start a worker, so their ratio mostly shows the machine's timing noise.
 """
 
 import os
