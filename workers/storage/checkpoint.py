@@ -79,13 +79,12 @@ def write_piece(storage: Storage, save: Save, snapshot: LazySnapshot, frozen: Fr
     shared = frozen.store(save.job, snapshot, save.frozen.intersection(snapshot.specs), check)
     names = snapshot.specs.keys() - {name for piece in shared for name in piece["tensors"]}
     key = save.get_key(save.writer, "safetensors")
-    if storage.size(key) is not None and storage.size(save.get_key(save.writer, "done.json")) is None:
-        storage.delete(key)  # left by a failed attempt, which may have included other frozen weights
-    shard = write_file(storage, key, snapshot, names, check)
+    # A shard without a marker is left by a failed attempt, which may have included other frozen weights.
+    is_stale = storage.size(key) is not None and storage.size(save.get_key(save.writer, "done.json")) is None
+    shard = write_file(storage, key, snapshot, names, check, overwrite=is_stale)
     if not storage.is_remote:  # only earlier releases verify the SHA-256, and they cannot open an object store
         shard["sha256"] = read_sha256(storage, key)
-        for piece in shared:
-            piece["sha256"] = frozen.verify(piece)
+    shared = [frozen.verify(piece) for piece in shared]
     if save.origins is not None:
         for piece in (shard, *shared):
             piece["origins"] = {name: save.origins[name] for name in piece["tensors"] if name in save.origins}

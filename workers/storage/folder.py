@@ -73,6 +73,13 @@ class FolderStorage:
 
     def put_stream(self, key: str, chunks: Iterable[Chunk]) -> bool:
         """See Storage.put_stream."""
+        return self._write(key, chunks, _publish)
+
+    def replace(self, key: str, chunks: Iterable[Chunk]) -> None:
+        """See Storage.replace."""
+        self._write(key, chunks, os.replace)
+
+    def _write(self, key: str, chunks: Iterable[Chunk], publish: Callable[[Path, Path], None]) -> bool:
         target = self._path(key)
         staging = target.with_name(f".{target.name}.{secrets.token_hex(6)}.staging")
         try:
@@ -82,7 +89,7 @@ class FolderStorage:
                 file.flush()
                 os.fsync(file.fileno())
             try:
-                _publish(staging, target)
+                publish(staging, target)
             except FileExistsError:
                 return False
             self._sync(target.parent)

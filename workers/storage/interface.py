@@ -26,15 +26,31 @@ class Storage(Protocol):
     """Whether every call is a network request, which is worth batching or running in the background."""
 
     def put(self, key: str, data: bytes) -> bool:
-        """Store an object atomically and durably. Return False and change nothing if the key exists."""
+        """Store an object atomically and durably. Return False and change nothing if the key exists.
+
+        Of concurrent writers, exactly one succeeds, whatever the size.
+        """
         ...
 
     def put_stream(self, key: str, chunks: Iterable[Chunk]) -> bool:
-        """Like `put`, but consume all of `chunks`, each before requesting the next. Store nothing if they raise."""
+        """Store an object atomically and durably. Return False and change nothing if the key existed before the call.
+
+        All of `chunks` are consumed, each before the next is requested. Nothing is stored if they raise.
+
+        Unlike `put`, this does not arbitrate between concurrent writers: several may return True, and the object is
+        then the whole content of any one. The key must have a single writer, or determine the content.
+        """
+        ...
+
+    def replace(self, key: str, chunks: Iterable[Chunk]) -> None:
+        """Like `put_stream`, but atomically overwrite the object if it exists.
+
+        Never delete a key in order to write it again: an object store may execute the deletion after the write.
+        """
         ...
 
     def copy(self, source: str, target: str) -> None:
-        """Copy an object unless `target` exists. The copies can be deleted independently."""
+        """Copy an object unless `target` exists, as `put_stream` would. The copies can be deleted independently."""
         ...
 
     def read(self, key: str) -> bytes | None:

@@ -267,15 +267,19 @@ def retire(storage: Storage, job: str, number: int) -> None:
 def sweep_debris(storage: Storage, job: str) -> None:
     """Remove the files that no published checkpoint uses. Call only after all of the job's hosts have exited."""
     storage.sweep_staging(folder(job))
+    # Files are listed before the lineage is read, so that a delayed sweep spares a checkpoint published meanwhile.
+    shards = storage.list(f"{folder(job)}/saves")
+    # The next generation reuses the keys of frozen weights, and an object store may execute a delete request late.
+    frozen = [] if storage.is_remote else storage.list(frozen_folder(job))
     entries = read_lineage(storage, job)
     if any(isinstance(entry, Broken) for entry in entries):
         return  # some pieces may belong to the broken entry, and a user may want to rescue them
     owned = {save_folder(job, entry.step, entry.generation) for entry in entries if isinstance(entry, Checkpoint)}
-    for name in storage.list(f"{folder(job)}/saves"):
+    for name in shards:
         if name.rsplit("/", 1)[0] not in owned:
             storage.delete(name)
     used = {piece["key"] for entry in entries if isinstance(entry, Checkpoint) for piece in entry.manifest["pieces"]}
-    for name in set(storage.list(frozen_folder(job))) - used:
+    for name in set(frozen) - used:
         storage.delete(name)
 
 

@@ -117,14 +117,13 @@ class RetryingStorage:
 
     def put_stream(self, key: str, chunks: Iterable[Chunk]) -> bool:
         """See Storage.put_stream. Only the caller can retry, because the chunks are consumed."""
-
-        def track_progress(request: Request) -> Iterator[Chunk]:
-            for chunk in chunks:
-                request.progressed_at = time.monotonic()
-                yield chunk
-
         with DELAYS.watch() as request:
-            return self._storage.put_stream(key, track_progress(request))
+            return self._storage.put_stream(key, _track_progress(request, chunks))
+
+    def replace(self, key: str, chunks: Iterable[Chunk]) -> None:
+        """See Storage.replace. Only the caller can retry."""
+        with DELAYS.watch() as request:
+            self._storage.replace(key, _track_progress(request, chunks))
 
     def copy(self, source: str, target: str) -> None:
         """See Storage.copy."""
@@ -181,6 +180,12 @@ class RetryingStorage:
     def sweep_staging(self, prefix: str) -> None:
         """See Storage.sweep_staging."""
         self._retry(lambda: self._storage.sweep_staging(prefix))
+
+
+def _track_progress(request: Request, chunks: Iterable[Chunk]) -> Iterator[Chunk]:
+    for chunk in chunks:
+        request.progressed_at = time.monotonic()
+        yield chunk
 
 
 def open_job_storage(root: str, timeout: float = math.inf) -> Storage:

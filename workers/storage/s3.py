@@ -91,28 +91,39 @@ class S3Storage:
                 return self._put_multipart(key, chain((head.pop(0) for _ in range(len(head))), copies))
         return self.put(key, b"".join(head))
 
-    def _put_multipart(self, key: str, chunks: Iterator[bytes]) -> bool:
-        write_id, is_sent = secrets.token_hex(16), False
+    def replace(self, key: str, chunks: Iterable[Chunk]) -> None:
+        """See Storage.replace."""
+        self._write_multipart(_check_key(key), _copy_chunks(chunks))
 
+    def _put_multipart(self, key: str, chunks: Iterator[bytes]) -> bool:
         def produce() -> Iterator[bytes]:
-            nonlocal is_sent
-            yield from self._limit_size(key, chunks)
+            yield from chunks
             if self.size(key) is not None:
                 raise _KeyExists
-            is_sent = True
 
         if self.size(key) is not None:
             for _ in chunks:  # callers compute checksums as the chunks are consumed
                 pass
             return False
         try:
-            feed_consumer(partial(self._upload, key, write_id), produce())
+            self._write_multipart(key, produce())
         except _KeyExists:
             return False
+        return True
+
+    def _write_multipart(self, key: str, chunks: Iterator[bytes]) -> None:
+        write_id, is_sent = secrets.token_hex(16), False
+
+        def produce() -> Iterator[bytes]:
+            nonlocal is_sent
+            yield from self._limit_size(key, chunks)
+            is_sent = True
+
+        try:
+            feed_consumer(partial(self._upload, key, write_id), produce())
         except StorageError:
             if not is_sent or self._read_write_id(key) != write_id:  # otherwise only the last response was lost
                 raise
-        return True
 
     def _limit_size(self, key: str, chunks: Iterator[bytes]) -> Iterator[bytes]:
         size, limit = 0, PART_BYTES * MAX_PARTS

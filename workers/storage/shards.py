@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator
 import numpy as np
 import xxhash
 
-from workers.errors import CorruptFile, StorageError
+from workers.errors import CorruptFile, StorageError, StorageRefused, StorageUnavailable
 from workers.messages.reason import Reason
 from workers.storage.index import build_header, describe_tensor
 from workers.storage.interface import Chunk, Storage
@@ -26,7 +26,9 @@ REVERIFY_SECONDS = 600.0
 """The interval at which a frozen weight's file is read back. Every save checks its size."""
 
 
-def write_file(storage: Storage, key: str, snapshot: LazySnapshot, names: Collection[str], check: Check) -> Json:
+def write_file(
+    storage: Storage, key: str, snapshot: LazySnapshot, names: Collection[str], check: Check, *, overwrite: bool
+) -> Json:
     """Stream tensors into a safetensors file, and return its manifest entry without the SHA-256."""
     header, offsets = build_header({name: snapshot.specs[name] for name in names})
     tensors: Json = {}
@@ -42,7 +44,8 @@ def write_file(storage: Storage, key: str, snapshot: LazySnapshot, names: Collec
             tensors[name] = describe_tensor(snapshot.specs[name], offset, checksum.hexdigest())
             snapshot.mark_written(name)
 
-    storage.put_stream(key, stream())
+    write = storage.replace if overwrite else storage.put_stream
+    write(key, stream())
     return {"key": key, "size": len(header) + sum(snapshot.specs[name].nbytes for name in names), "tensors": tensors}
 
 
@@ -58,8 +61,8 @@ class FrozenStore:
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
-        self._verified: dict[str, tuple[float, str]] = {}
-        """The time of the last verification and the SHA-256, by key."""
+        self._verified_at: dict[str, float] = {}
+        self._sha256: dict[str, str] = {}
         self._corrupt: set[str] = set()
         self._excluded: set[str] = set()
         """The weights that go into every checkpoint, because they change or their file is unreadable."""
@@ -78,9 +81,9 @@ class FrozenStore:
                 continue
             size = sizes.get(key) if self._storage.is_remote else self._storage.size(key)
             if key in self._corrupt or size != piece["size"]:
-                if size is not None:
-                    self._storage.delete(key)
-                write_file(self._storage, key, snapshot, [name], check)
+                write_file(self._storage, key, snapshot, [name], check, overwrite=size is not None)
+                if self._storage.is_remote:  # reading back every upload would double its traffic
+                    self._verified_at[key] = time.monotonic()
                 self._corrupt.discard(key)
             snapshot.mark_written(name)
             pieces.append(piece)
@@ -90,21 +93,27 @@ class FrozenStore:
         """Return the sizes of the job's frozen files. On a shared file system, the listing may be outdated."""
         return {item.key: item.size for item in self._storage.scan(frozen_folder(job))}
 
-    def verify(self, piece: Json) -> str:
-        """Return the SHA-256 of an intact file. Raise StorageError for a damaged one; `store` then replaces it."""
+    def verify(self, piece: Json) -> Json:
+        """Return a file's manifest entry, with its SHA-256 in a folder.
+
+        Raises StorageError if the file is damaged; `store` then replaces it.
+        """
         key = piece["key"]
-        if key not in self._verified or time.monotonic() - self._verified[key][0] >= REVERIFY_SECONDS:
-            try:
+        try:
+            if key not in self._verified_at or time.monotonic() - self._verified_at[key] >= REVERIFY_SECONDS:
                 verify_piece(self._storage, piece)
-                sha256 = self._verified[key][1] if key in self._verified else read_sha256(self._storage, key)
-            except CorruptFile as error:
-                self._corrupt.add(key)
-                raise StorageError(Reason.of("frozen_file_corrupt", key=key, why=error)) from error
-            except StorageError:
-                self._excluded.update(piece["tensors"])  # the file may be intact, so it must not be deleted
-                raise
-            self._verified[key] = time.monotonic(), sha256
-        return self._verified[key][1]
+                self._verified_at[key] = time.monotonic()
+            if not self._storage.is_remote and key not in self._sha256:
+                self._sha256[key] = read_sha256(self._storage, key)
+        except CorruptFile as error:
+            self._corrupt.add(key)
+            raise StorageError(Reason.of("frozen_file_corrupt", key=key, why=error)) from error
+        except (StorageUnavailable, StorageRefused):  # these say nothing about the file
+            raise
+        except StorageError:
+            self._excluded.update(piece["tensors"])  # the file may be intact, so it must not be deleted
+            raise
+        return piece if self._storage.is_remote else piece | {"sha256": self._sha256[key]}
 
 
 def _describe_frozen(job: str, snapshot: LazySnapshot, name: str) -> Json:

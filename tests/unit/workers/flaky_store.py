@@ -30,6 +30,10 @@ class FlakyStore(FolderStorage):
             raise StorageUnavailable("connection reset")
         return is_new
 
+    def replace(self, key, chunks):
+        self._request(key)
+        super().replace(key, chunks)
+
     def read_into(self, key, offset, buffer):
         self._request(key)
         self.bytes_read += len(buffer)

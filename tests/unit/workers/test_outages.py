@@ -22,8 +22,10 @@ from workers.messages.reason import Reason
 from workers.rank.host_channel import HostChannel
 from workers.script import start_checkpoint
 from workers.storage.checkpoint import Save, Saver, wait_for_pieces
-from workers.storage.lineage import read_lineage
+from workers.storage.folder import FolderStorage
+from workers.storage.lineage import read_lineage, sweep_debris
 from workers.storage.retrying import DELAYS, RetryingStorage, locate_client
+from workers.storage.verifying import find
 
 # ruff: noqa: F811 - `store` is a fixture
 
@@ -94,6 +96,50 @@ def test_a_save_reads_no_tensor_back_and_its_requests_do_not_grow_with_frozen_we
     begin(store.client, make_state("abcdef"), 2, saver=saver, frozen=frozenset("abcde")).wait()
     assert store.bytes_read == 0
     assert len(store.requests) <= 7, store.requests
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_save_repairs_a_corrupt_frozen_object_for_all_checkpoints(store, monkeypatch, is_restarted):
+    (saver := begin(store.client, make_state(), frozen=frozenset("a"))).wait()
+    flip_last_bit(store, *store.list("jobs/j/frozen"))
+    assert find(store, "j", 1) is None
+    if not is_restarted:
+        monkeypatch.setattr("workers.storage.shards.REVERIFY_SECONDS", 0)
+    begin(store.client, make_state(), 2, saver=None if is_restarted else saver, frozen=frozenset("a")).wait()
+    assert all(find(store, "j", step) for step in (1, 2))
+    assert_equal(load(store).tensors, make_state())
+
+
+@pytest.mark.parametrize("leftover", ["shard", "truncated frozen weight", "frozen weight"])
+def test_a_late_deletion_cannot_hit_a_published_checkpoint(store, monkeypatch, leftover):
+    begin(store.client, make_state(), frozen=frozenset("a")).wait()
+    [frozen], deletions = store.list("jobs/j/frozen"), []
+    for prefix in ("jobs/j/lineage", "jobs/j/saves"):
+        store.delete_tree(prefix)
+    monkeypatch.setattr(store, "delete", lambda key: FolderStorage.delete(store, key) or deletions.append(key))
+    if leftover == "frozen weight":
+        sweep_debris(store, "j")
+    elif leftover == "shard":
+        store.put(Save("j", 1, 1, 0, 1, {}).get_key(0, "safetensors"), b"stale")
+    else:
+        store.place(frozen).write_bytes(b"short")
+    begin(store.client, make_state(), frozen=frozenset("a")).wait()
+    for key in deletions:  # the store executes an earlier attempt of each request, which had timed out
+        FolderStorage.delete(store, key)
+    assert_equal(load(store).tensors, make_state())
+
+
+def test_a_delayed_sweep_spares_a_checkpoint_that_is_published_meanwhile(store, monkeypatch):
+    list_keys = store.list
+
+    def publish_first(prefix):
+        if prefix == "jobs/j/saves":
+            begin(store.client, make_state()).wait()
+        return list_keys(prefix)
+
+    monkeypatch.setattr(store, "list", publish_first)
+    sweep_debris(store, "j")
+    assert_equal(load(store).tensors, make_state())
 
 
 def test_an_empty_shard_verifies(store):

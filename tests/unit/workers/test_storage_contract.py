@@ -107,6 +107,39 @@ def test_one_of_several_concurrent_puts_wins(storage):
     assert (won.count(True), storage.read("key")) == (1, bytes([won.index(True)]))
 
 
+def test_a_large_put_has_one_winner_and_concurrent_streams_never_mix(storage):
+    contents, barrier = [LARGE, LARGE[::-1]], threading.Barrier(2)
+
+    def write(content):
+        def stream():
+            yield content
+            barrier.wait(30)
+
+        storage.put_stream("stream", stream())
+        return storage.put("put", content)
+
+    with ThreadPoolExecutor(2) as pool:
+        won = list(pool.map(write, contents))
+    assert won.count(True) == 1
+    assert (storage.read("put") == contents[won.index(True)], storage.read("stream") in contents) == (True, True)
+
+
+def test_a_replacement_is_atomic(storage):
+    def stream(content):
+        yield content
+        assert storage.read("key") == b"old"
+
+    def fail():
+        yield b"partial"
+        raise KeyError("the producer's own error")
+
+    storage.replace("key", [b"old"])
+    with pytest.raises(KeyError):
+        storage.replace("key", fail())
+    storage.replace("key", stream(LARGE))
+    assert (storage.read("key") == LARGE, [item.key for item in storage.scan("")]) == (True, ["key"])
+
+
 def test_a_large_stream_round_trips(storage):
     assert storage.put_stream("large", reuse_buffer(LARGE))
     again = reuse_buffer(LARGE[::-1] * 2)
@@ -188,6 +221,8 @@ def test_a_write_whose_response_is_lost_recognizes_its_own_object(proxy):
     assert (storage.put("small", b"mine"), storage.put("small", b"mine")) == (True, False)
     assert storage.put_stream("large", [LARGE])
     assert storage.read("large") == LARGE
+    storage.replace("large", [b"new"])
+    assert storage.read("large") == b"new"
 
 
 @pytest.mark.parametrize("fault", ["409", "503", "down"])
