@@ -8,23 +8,18 @@ from api.rest.backend import Backend
 from service.control.lifecycle.retention import RetentionClock
 from service.settings import Settings
 from service.store.cleanup import Tombstone
-from workers.errors import StorageUnavailable
 from workers.jobfolder import bundle
-from workers.messages.reason import Reason
 from workers.spec.model import DIGEST
 from workers.storage.config import CONFIG_FILE, Timeouts, load_config
 from workers.storage.folder import FolderStorage
 from workers.storage.interface import Storage
 from workers.storage.lineage import abandon
 from workers.storage.multipart import abort_uploads
-from workers.storage.threads import DaemonExecutor
 from workers.storage.uploads import EXPIRY, list_retained
 
 TOMBSTONE_LIFETIME = timedelta(days=30)
 MAX_WRITE_DURATION = timedelta(days=1)
 """An incomplete multipart upload of this age is abandoned."""
-MAX_LOCKED_SECONDS = 1
-"""How long the removal of an input from an object store may hold its database lock."""
 
 
 def locate_tensorboard(back: Backend, job: str, name: str) -> tuple[Storage, str]:
@@ -53,7 +48,7 @@ def collect_inputs(back: Backend, clock: RetentionClock) -> None:
     marks = back.cleanup.inputs.mark_unused([digest for digest in stored if DIGEST.fullmatch(digest)], clock.now)
     for digest, since in marks.items():
         if clock.measure_age(since) >= EXPIRY:
-            back.cleanup.inputs.collect(digest, since, partial(_remove_input, back))
+            back.cleanup.inputs.collect(digest, since, back.now(), partial(_remove_input, back))
     back.uploads.remove_expired(clock.now)
 
 
@@ -69,13 +64,5 @@ def _list_bundles(storage: Storage) -> Iterator[str]:
 
 
 def _remove_input(back: Backend, digest: str) -> None:
-    """Remove an input while the database is locked. With SQLite, the controller waits for that lock."""
-
-    def remove() -> None:
-        back.storage.delete(bundle.key(digest))
-        back.uploads.release(digest)  # deleting a large file could take seconds
-
-    try:
-        DaemonExecutor().submit(remove).result(MAX_LOCKED_SECONDS if back.storage.is_remote else None)
-    except TimeoutError as error:
-        raise StorageUnavailable(Reason.of("s3_timeout", seconds=MAX_LOCKED_SECONDS)) from error
+    back.storage.delete(bundle.key(digest))
+    back.uploads.release(digest)

@@ -11,14 +11,12 @@ from api.rest.auth import AuthConfig, Role
 from api.rest.backend import Backend
 from api.rest.housekeeping import start_housekeeping
 from service.clock import utc_now
-from service.install.storage_setup import SERVICE_TIMEOUTS
+from service.install.storage_setup import SERVICE_TIMEOUTS, verify_at_startup
 from service.settings import Settings, read_token
 from service.store.engine import open_databases
-from workers.errors import StorageRefused, StorageUnavailable
+from workers.errors import StorageRefused
 from workers.pretrained.hub_access import read_hub_access
-from workers.storage.backends import open_home_storage, verify_storage
-from workers.storage.config import find_root
-from workers.storage.interface import Storage
+from workers.storage.backends import open_home_storage
 
 ID_LETTERS = "abcdefghjkmnpqrstuvwxyz23456789"
 
@@ -30,28 +28,17 @@ def new_job_id() -> str:
     return "".join(secrets.choice(ID_LETTERS) for _ in range(10))
 
 
-def _open_verified_storage(settings: Settings) -> Storage:
-    """Raises StorageRefused for an unfit object store. An outage does not prevent the start."""
-    storage = open_home_storage(settings.home, SERVICE_TIMEOUTS)
-    try:
-        if storage.is_remote:
-            verify_storage(storage, find_root(settings.home))
-    except StorageUnavailable as error:
-        log.warning("the storage is unavailable and was not verified", why=str(error))
-    return storage
-
-
 def run_api(settings: Settings) -> int:
     """Serve requests until the process is terminated."""
     try:
-        storage = _open_verified_storage(settings)
+        verify_at_startup(settings.home)
     except StorageRefused as error:
         log.error("the storage cannot be used", why=str(error))
         return 1
     backend = Backend.open(
         open_databases(settings.database_url, settings.metrics_url),
         settings.home,
-        storage=storage,
+        storage=open_home_storage(settings.home, SERVICE_TIMEOUTS),
         now=utc_now,
         new_id=new_job_id,
         has_mlflow=bool(settings.mlflow),

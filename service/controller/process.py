@@ -18,9 +18,11 @@ from service.cluster.ray_cluster import RayCluster, connect
 from service.controller.reconciler import Reconciler
 from service.controller.stores import Stores
 from service.errors import ClusterUnavailable, LeaseLost, StoreUnavailable
+from service.install.storage_setup import verify_at_startup
 from service.settings import Settings
 from service.store.engine import open_databases
 from service.store.lease import ClockLease, FileLease, Lease, new_term
+from workers.errors import StorageRefused
 from workers.storage.backends import open_home_storage
 from workers.storage.config import find_root
 from workers.storage.threads import DaemonExecutor
@@ -51,6 +53,11 @@ class BackgroundExecutor(DaemonExecutor):
 
 def run_controller(settings: Settings) -> int:
     """Run as the leader until another controller takes over. Return the exit code."""
+    try:
+        verify_at_startup(settings.home)
+    except StorageRefused as error:
+        log.error("the storage cannot be used", why=str(error))
+        return 1
     provider = None if settings.autoscaler is None else load_provider_config(settings.autoscaler).describe()
     engine, bulk = open_databases(settings.database_url, settings.metrics_url)
     # Connect before taking the lease, so that a controller waiting for Ray does not block another one.

@@ -1,10 +1,12 @@
-"""Selection of an installation's storage from command-line options, verified before it is saved."""
+"""Selection of an installation's storage from command-line options, verified before it is saved and at startup."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import structlog
 
 from service.errors import Unsupported
 from workers.errors import StorageError, StorageUnavailable
@@ -13,6 +15,8 @@ from workers.storage.config import CONFIG_FILE, S3Config, Timeouts, load_config,
 
 SERVICE_TIMEOUTS = Timeouts(response=10, retry=2)
 """For requests that a user is waiting for."""
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +75,16 @@ def configure_storage(home: Path, options: StorageOptions, environment: Mapping[
                 raise
         if config != stored:
             save_config(home / CONFIG_FILE, config)
+
+
+def verify_at_startup(home: Path) -> None:
+    """Raise StorageRefused if an installation's object store is unfit. An outage does not prevent the start."""
+    if (config := load_config(home / CONFIG_FILE)) is None:
+        return
+    try:
+        verify_storage(open_storage(config.url, config, SERVICE_TIMEOUTS), config.url)
+    except StorageUnavailable as error:
+        log.warning("the storage is unavailable and was not verified", why=str(error))
 
 
 def _refuse_relocation(home: Path, stored: S3Config | None, config: S3Config) -> None:

@@ -136,7 +136,7 @@ def submit_draft(
     if isinstance(spec, JobSpec) and key and not dry_run and (known := back.requests.submitted_with(key, owner, spec)):
         return _describe_job(known, spec, back, by, 200)
     if isinstance(spec, JobSpec):
-        back.cleanup.inputs.keep([spec.bundle, *spec.data.values()])
+        back.cleanup.inputs.keep([spec.bundle, *spec.data.values()], back.now())
     team, team_errors = check_team(draft, by.caller, back, default_team)
     start, errors = check_submission(draft, by.caller, back)
     if team is not None:
@@ -227,6 +227,6 @@ def store_bundle(back: Backend, digest: str, data: bytes) -> None:
     if bundle.digest_of(data) != digest:
         raise Problem(422, f"the body's SHA-256 is {bundle.digest_of(data)}, not {digest}; upload it again")
     bundle.files(data)  # rejects archives that ranks could not unpack
-    back.cleanup.inputs.keep([digest])
+    back.cleanup.inputs.keep([digest], back.now())
     back.storage.put(bundle.key(digest), data)
     back.requests.add_bundle(digest, len(data), back.now())

@@ -29,7 +29,7 @@ class UploadStatus(BaseModel):
 @router.get("/v1/data/{digest}")
 def get_upload(digest: Digest, back: Back) -> UploadStatus:
     """Get the number of bytes received of the data with this SHA-256."""
-    back.cleanup.inputs.keep([digest])
+    back.cleanup.inputs.keep([digest], back.now())
     received, is_complete = back.uploads.read_status(digest)
     return UploadStatus(received=received, is_complete=is_complete)
 

@@ -40,6 +40,7 @@ pruned_jobs = Table(
     ForeignKeyConstraint(["job"], ["jobs.id"]),
 )  # fmt: skip
 
+# A row is the mark of an unused input, or the lease of its deletion. See service/store/inputs.py.
 unused_inputs = Table(
     "unused_inputs", metadata,
     Column("digest", sa.String(64), primary_key=True),

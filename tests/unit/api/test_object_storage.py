@@ -3,16 +3,20 @@
 import hashlib
 import io
 import os
+import re
 import zipfile
 from dataclasses import replace
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
+from structlog.testing import capture_logs
 
-from api.rest import purging
+from api.rest import server as api_server
 from api.rest.housekeeping import purge_deleted_jobs, sweep
 from service.clock import utc_now
+from service.controller import process
 from service.errors import Unsupported
 from service.install import storage_setup
 from service.install.storage_migration import migrate_storage
@@ -20,15 +24,19 @@ from service.install.storage_setup import StorageOptions, configure_storage
 from service.settings import Settings
 from service.store import tables
 from service.store.engine import writing
+from service.store.inputs import LEASE_DURATION
 from tests.messages import pattern
 from tests.s3_server import BUCKET, FaultProxy, run_moto
+from tests.unit.api.bench import SPEC
+from tests.unit.api.ended_jobs import let_pass, select
 from tests.unit.api.test_deletion import delete, end, submit, sweep_after
 from tests.unit.api.test_uploads import CONTENT, DIGEST, install, put
 from workers.errors import StorageUnavailable
+from workers.jobfolder import bundle
 from workers.storage.backends import open_home_storage, open_storage
 from workers.storage.config import CONFIG_FILE, Timeouts, find_root, load_config, save_config
 from workers.storage.s3 import S3Storage
-from workers.storage.uploads import EXPIRY
+from workers.storage.uploads import EXPIRY, data_key
 
 pytestmark = pytest.mark.slow
 
@@ -106,13 +114,63 @@ def test_only_abandoned_uploads_are_removed(remote, server, tmp_path):
     assert server.list_uploads(tmp_path.name) == [f"{tmp_path.name}-other/data/x"]
 
 
-def test_a_stalled_store_does_not_keep_the_database_locked(remote, proxy, monkeypatch):
-    monkeypatch.setattr(purging, "MAX_LOCKED_SECONDS", 0.05)
-    inputs, digest = remote.backend.cleanup.inputs, remote.upload()
-    inputs.mark_unused([digest], remote.now)
-    proxy.fault = "stalled"
-    with pytest.raises(StorageUnavailable, match=pattern("s3_timeout")):
-        inputs.collect(digest, remote.now, lambda _: purging._remove_input(remote.backend, digest))
+def request_input(bench, kind):
+    """Upload an input again, submit a job that uses it, and return both responses."""
+    if kind == "data":
+        return put(bench, CONTENT), bench.submit(data={"rows": DIGEST})
+    uploaded = bench.user.put(
+        f"/v1/bundles/{bench.digest}", content=bench.data, headers={"Content-Type": "application/zip"}
+    )
+    return uploaded, bench.user.post("/v1/jobs", json=SPEC | {"bundle": bench.digest})
+
+
+@pytest.mark.parametrize("kind", ["bundle", "data"])
+@pytest.mark.parametrize("times_out", [True, False])
+def test_an_input_cannot_be_referenced_while_its_deletion_is_in_flight(remote, monkeypatch, kind, times_out):
+    remote.upload() if kind == "bundle" else put(remote, CONTENT)
+    key, responses = bundle.key(remote.digest) if kind == "bundle" else data_key(DIGEST), []
+    remote.backend.cleanup.inputs.mark_unused([remote.digest if kind == "bundle" else DIGEST], remote.now - 2 * EXPIRY)
+    execute_deletion = S3Storage.delete
+
+    def delete_slowly(storage, name):
+        if name == key and times_out:
+            raise StorageUnavailable("the request timed out, but the store has received it")
+        if name == key:  # these requests write to the database, so they also show that it is not locked
+            responses.extend(request_input(remote, kind))
+        execute_deletion(storage, name)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(S3Storage, "delete", delete_slowly)
+        sweep(remote.backend)
+    if times_out:
+        remote.now += LEASE_DURATION - timedelta(seconds=1)
+        sweep(remote.backend)  # as another API process would
+        responses.extend(request_input(remote, kind))
+        remote.storage.delete(key)
+        remote.now += timedelta(seconds=1)
+    assert [response.status_code for response in responses] == [503, 503]
+    assert "is being deleted" in responses[0].json()["detail"]
+    assert request_input(remote, kind)[1].status_code == 201
+    let_pass(remote, hours=1)
+    sweep(remote.backend)
+    assert remote.storage.size(key)
+    assert select(remote.engine, sa.select(tables.cleanup.unused_inputs)) == []
+
+
+@pytest.mark.parametrize(("module", "run"), [(process, process.run_controller), (api_server, api_server.run_api)])
+def test_a_service_refuses_a_store_without_put_if_absent_but_starts_in_an_outage(
+    proxy, tmp_path, monkeypatch, module, run
+):
+    monkeypatch.setattr(storage_setup, "SERVICE_TIMEOUTS", Timeouts(retry=0.05))
+    monkeypatch.setattr(module, "open_databases", Mock(side_effect=InterruptedError("the service has started")))
+    save_config(tmp_path / CONFIG_FILE, proxy.config(tmp_path.name))
+    proxy.fault = "ignore_condition"
+    with capture_logs() as logs:
+        assert run(Settings(home=tmp_path)) == 1
+    assert re.search(pattern("s3_no_conditional_put"), logs[-1]["why"])
+    for proxy.fault in ("down", None):
+        with pytest.raises(InterruptedError):
+            run(Settings(home=tmp_path))
 
 
 def test_only_a_verified_store_is_configured_and_its_location_is_kept(proxy, tmp_path, monkeypatch):
