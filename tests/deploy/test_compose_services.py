@@ -16,7 +16,7 @@ from service.settings import load_settings, read_token
 from service.store.engine import open_engine
 from service.store.queries import Queries
 from tests.deploy.image import Containers, Image
-from tests.e2e.jobs import undisturbed, wait_step
+from tests.e2e.jobs import AT_MOST_TWO, undisturbed, wait_step
 from tests.eventually import eventually
 from tests.network import needs_root, switched
 from tests.postgres import Postgres
@@ -70,7 +70,7 @@ def live(muster: Muster, second: Client, postgres: Postgres, seconds: int) -> No
     first = muster.client
     # Ray gives up on a node that has not started within 30 s, as on a busy machine; its supervisor tries again.
     eventually(lambda: first.is_ready() and second.is_ready() and len(first.nodes()) == 5, 300)
-    job = muster.submit(pace_ms=100, **LONG)
+    job = muster.submit(pace_ms=100, ranks=AT_MOST_TWO, **LONG)
     assert second.job(job)["id"] == job, "what one API was told the other one knows"
     wait_step(muster, job, 10)
 

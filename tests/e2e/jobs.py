@@ -23,6 +23,8 @@ from workers.wire.activity import Activity, read_activity
 Json = dict[str, Any]
 ONE: Json = {"initial": 1, "min": 1, "max": 1}
 """A single rank, for tests that need no more. Each rank takes seconds of CPU time to start."""
+AT_MOST_TWO: Json = {"initial": 2, "min": 1, "max": 2}
+"""For tests that count ranks. With its own `ranks.max`, the tiny program grows to four after `scaling.patience`."""
 
 
 def undisturbed(code: Path, **changes: Any) -> Json:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.jobs import ONE, held, lived, undisturbed, wait_ranks, wait_step
+from tests.e2e.jobs import AT_MOST_TWO, ONE, held, lived, undisturbed, wait_ranks, wait_step
 from tests.eventually import eventually
 from tests.messages import has_code, pattern
 from tests.service_fixture import TINY, Muster
@@ -44,7 +44,9 @@ def test_job_grows_shrinks_and_is_suspended_without_changing_its_weights(muster:
 @pytest.mark.endurance
 def test_micro_batches_move_from_a_slow_rank_to_a_fast_one(muster: Muster, tmp_path: Path) -> None:
     params = {"fault": "drag", "folder": str(tmp_path)}
-    job = muster.submit(TINY, shards=8, epochs=200, params=params, balance="measured", scaling={"patience": 2})
+    job = muster.submit(
+        TINY, ranks=AT_MOST_TWO, shards=8, epochs=200, params=params, balance="measured", scaling={"patience": 2}
+    )
     wait_step(muster, job, 10)
     first, slow = muster.client.rows(job, "ranks")
     assert (first["end_shard"], slow["first_shard"]) == (4, 4)

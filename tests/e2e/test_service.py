@@ -14,7 +14,7 @@ import pytest
 from api.client import Client, MusterError
 from service.install.commands import SERVICE
 from service.settings import load_settings, service_mark
-from tests.e2e.jobs import ONE, held, kill_in, lived, undisturbed, wait_gone, wait_ranks, wait_step
+from tests.e2e.jobs import AT_MOST_TWO, ONE, held, kill_in, lived, undisturbed, wait_gone, wait_ranks, wait_step
 from tests.eventually import eventually
 from tests.messages import has_code, pattern
 from tests.service_fixture import TINY, Muster, cli, host_of, is_below, listening, rank_trees
@@ -108,7 +108,7 @@ def test_survivors_below_min(muster: Muster) -> None:
 
 @pytest.mark.endurance
 def test_ranks_leave_gracefully_on_request_and_on_sigterm(muster: Muster, tmp_path: Path) -> None:
-    job = muster.submit(params=held(tmp_path), **LONG)
+    job = muster.submit(params=held(tmp_path), ranks=AT_MOST_TWO, **LONG)
     wait_step(muster, job, 10)
     before = muster.client.rows(job, "ranks")
     muster.client.leave(job, 0)

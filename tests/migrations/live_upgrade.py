@@ -15,7 +15,7 @@ from pathlib import Path
 
 from api.client import Client
 from service.settings import ROOT
-from tests.e2e.jobs import held, undisturbed, wait_ranks, wait_step
+from tests.e2e.jobs import AT_MOST_TWO, held, undisturbed, wait_ranks, wait_step
 from tests.eventually import eventually
 from tests.service_fixture import TINY, Muster
 
@@ -80,7 +80,7 @@ def main() -> None:
         muster = Muster(home, client)
         with served(old, home):
             eventually(client.is_ready, 60)
-            job = muster.submit(TINY, **program)
+            job = muster.submit(TINY, ranks=AT_MOST_TWO, **program)
             wait_ranks(muster, job, 2)
             before = [row["pid"] for row in client.rows(job, "ranks")]
             step = wait_step(muster, job, 20)["step"]
