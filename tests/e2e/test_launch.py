@@ -46,7 +46,7 @@ def test_missing_module_and_shadowed_library_are_named(muster, tmp_path):
     (tmp_path / "src/numpy.py").touch()
     for command, problem in {
         "-m pkg.x": pattern("refused_module", name="pkg.x"),
-        "PYTHONPATH=src -m x": "provides numpy",
+        "PYTHONPATH=src -m x": pattern("heard_shadowed_library", name="numpy"),
     }.items():
         ended = muster.client.wait(muster.client.submit({"name": "x", "script": command}, tmp_path)["id"], 200)
         assert re.search(problem, ended["reason"])
