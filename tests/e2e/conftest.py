@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from api.client import Client
+from api.responses import TERMINAL_PHASES
 from service.install.home import free_port
 from tests.service_fixture import Muster, cli, leftovers, shared_memory
 
@@ -25,3 +26,18 @@ def muster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Muster]:
     assert down.returncode == 0, down.stderr
     assert leftovers(home) == []
     assert shared_memory() <= shared
+
+
+@pytest.fixture(autouse=True)
+def cancel_jobs_after_failure(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Cancel the jobs of a failed test. They would keep their capacity, and the following tests would time out."""
+    if "muster" not in request.fixturenames:
+        yield
+        return
+    client = request.getfixturevalue("muster").client
+    failures, earlier = request.session.testsfailed, {job["id"] for job in client.jobs()}
+    yield
+    if request.session.testsfailed > failures:
+        for job in client.jobs():
+            if job["id"] not in earlier and job["phase"] not in TERMINAL_PHASES:
+                client.cancel(job["id"])

@@ -3,6 +3,7 @@
 import signal
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -32,11 +33,38 @@ SHORT: dict[str, Any] = {"epochs": None, "steps": 350}
 RANKS = 3
 
 
+class SharedCluster:
+    """A cluster that starts on first use, and again after it has been stopped."""
+
+    def __init__(self, folders: pytest.TempPathFactory) -> None:
+        self._folders, self._stack = folders, ExitStack()
+        self._machines: Machines | None = None
+
+    def start(self) -> Machines:
+        if self._machines is None:
+            self._machines = self._stack.enter_context(machines(self._folders.mktemp("machines")))
+            self._machines.muster.client.configure_scheduler(policy="fifo")  # the faults need ranks on several nodes
+        return self._machines
+
+    def stop(self) -> None:
+        self._machines = None
+        self._stack.close()
+
+
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    with machines(tmp_path_factory.mktemp("machines")) as made:
-        made.muster.client.configure_scheduler(policy="fifo")  # these faults need ranks spread over the nodes
-        yield made
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster]:
+    shared = SharedCluster(tmp_path_factory)
+    yield shared
+    shared.stop()
+
+
+@pytest.fixture
+def cluster(shared_cluster: SharedCluster, request: pytest.FixtureRequest) -> Iterator[Machines]:
+    """Stop the cluster after a failed test, whose jobs and injected faults would make the following tests time out."""
+    failures = request.session.testsfailed
+    yield shared_cluster.start()
+    if request.session.testsfailed > failures:
+        shared_cluster.stop()
 
 
 def places(cluster: Machines, muster: Muster, job: str) -> list[str]:
