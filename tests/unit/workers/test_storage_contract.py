@@ -274,6 +274,7 @@ def test_a_store_without_put_if_absent_is_refused(proxy, fault):
 
 @slow
 def test_aws_variables_do_not_redirect_the_client(moto, monkeypatch):
+    verify_storage(connect(moto), "root")  # moto runs in this process, and must not initialize with these variables
     with FaultProxy(moto) as decoy:
         for name in ("ENDPOINT_URL_S3", "ENDPOINT_URL", "PROXY_URL", "METADATA_ENDPOINT", "STS_ENDPOINT",
                      "EC2_METADATA_SERVICE_ENDPOINT", "CONTAINER_CREDENTIALS_FULL_URI"):  # fmt: skip
