@@ -18,8 +18,6 @@ class Cache:
     unread: dict[str, Claim] = field(default_factory=dict)
     """Claims of jobs whose rows this controller has never been able to load."""
     offers: dict[str, Offer] = field(default_factory=dict)
-    holds: dict[str, str] = field(default_factory=dict)
-    """What holds the jobs for which node autoscaling overrides the scheduler's explanation."""
     seals: dict[str, SealSeen] = field(default_factory=dict)
     claims: dict[str, tuple[Versioned, Claim]] = field(default_factory=dict)
     """Each job's claim, with the rows from which it was computed."""

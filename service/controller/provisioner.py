@@ -9,6 +9,7 @@ import structlog
 from service.clock import IntervalTimer
 from service.cluster.port import Cluster
 from service.control.health.nodes import RELEASE, RELEASE_TIMEOUT, Cordon, find_obsolete_cordons
+from service.control.provisioning.awaiting import AwaitingSince, select_unserved, track_awaiting
 from service.control.provisioning.explaining import Explanation, describe_problem, explain_waits
 from service.control.provisioning.plan import Plan, adjust_claim, plan_workers
 from service.control.provisioning.release import (
@@ -19,6 +20,7 @@ from service.control.provisioning.release import (
     track_unneeded,
 )
 from service.control.scheduling.claims import Claim, Offer
+from service.control.scheduling.ordering import PastUsage
 from service.control.state.observation import Capacity
 from service.control.state.teams import SchedulerConfig
 from service.control.state.workers import Bounds, Provider, WorkerRequest, WorkerStatus
@@ -27,6 +29,8 @@ from service.controller.stores import Stores
 from workers.messages.reason import NOTHING, Reason
 
 PLAN_INTERVAL = timedelta(seconds=1)
+
+Inputs = tuple[list[Claim], Capacity, SchedulerConfig, Provider, Bounds, PastUsage]
 
 log = structlog.get_logger()
 
@@ -37,13 +41,18 @@ class Provisioner:
     def __init__(self, stores: Stores, cluster: Cluster, cache: Cache, provider: Provider | None) -> None:
         self._stores, self._cluster, self._cache, self._provider = stores, cluster, cache, provider
         self._timer = IntervalTimer(PLAN_INTERVAL)
-        self._planned: tuple[tuple[list[Claim], Capacity, SchedulerConfig, Provider, Bounds], Plan] | None = None
+        self._planned: tuple[Inputs, Plan] | None = None
         self._unneeded_since: UnneededSince = {}
         self._shown: tuple[WorkerStatus, Reason] | None = None
         self._explanations: Mapping[str, Explanation] = {}
         self._is_cleared = False
+        self._awaiting_since: AwaitingSince = {}
+        self.unserved: frozenset[str] | None = None if provider is None else frozenset()
+        """The waiting jobs that, by the latest plan, can expect no new workers. None without node autoscaling."""
 
-    def resize(self, capacity: Capacity, now: datetime) -> tuple[set[str], bool]:
+    def resize(
+        self, capacity: Capacity, config: SchedulerConfig, past: PastUsage, now: datetime
+    ) -> tuple[set[str], bool]:
         """Plan if it is time, after a scheduling pass over all jobs.
 
         Return the jobs whose explanation changed, and whether workers were cordoned, which invalidates the offers.
@@ -53,8 +62,8 @@ class Provisioner:
             return set(), False
         if not self._timer.begin_if_due(now):
             return set(), False
-        provider, claims, config = self._provider, self._list_claims(now), self._stores.teams.load_config()
-        inputs = claims, capacity, config, provider, self._stores.autoscaling.load_bounds()
+        provider, claims = self._provider, self._list_claims(now)
+        inputs = claims, capacity, config, provider, self._stores.autoscaling.load_bounds(), past
         if self._planned is None or self._planned[0] != inputs:
             self._planned = inputs, plan_workers(*inputs)
         plan = self._planned[1]
@@ -62,6 +71,9 @@ class Provisioner:
         self._show_status(WorkerStatus(provider, count_workers(plan, capacity.nodes, provider)), problem)
         has_released = self._update_cordons(plan, capacity, provider, now)
         self._cluster.request_workers(build_request(plan, capacity.nodes, self._list_occupied(), provider))
+        waiting = [claim.job for claim in claims if claim.is_waiting]
+        self._awaiting_since = track_awaiting(plan, waiting, self._awaiting_since, now)
+        self.unserved = select_unserved(waiting, {} if problem else self._awaiting_since, now)
         explanations = explain_waits(plan, claims, self._cache.offers, config, problem)
         return self._replace_explanations(explanations), has_released
 
@@ -70,6 +82,10 @@ class Provisioner:
         if (explanation := self._explanations.get(job)) is None:
             return offer
         return replace(offer, text=explanation.text, is_head=offer.is_head or explanation.is_head)
+
+    def amend_hold(self, job: str, hold: str) -> str:
+        """Return what holds a queued job, accounting for new workers."""
+        return self._explanations[job].hold if job in self._explanations else hold
 
     def hide_terminated(self, capacity: Capacity) -> Capacity:
         """Return the nodes to display. Ray lists terminated workers too, which never return."""
@@ -107,7 +123,6 @@ class Provisioner:
 
     def _replace_explanations(self, explanations: Mapping[str, Explanation]) -> set[str]:
         before, self._explanations = self._explanations, explanations
-        self._cache.holds = {job: explanation.hold for job, explanation in explanations.items()}
         return {job for job in {*before, *explanations} if before.get(job) != explanations.get(job)}
 
     def _clear_once(self) -> None:

@@ -92,24 +92,27 @@ class Reconciler:
         self._drills.refresh(now)
         self._profiles.refresh(now)
         self._scheduler.reload(now)
-        due = self._scheduler.update_offers(capacity, now)
+        due = self._update_offers(capacity, now)
         # Host updates come first: a rank may have died, and reloading all jobs takes longer.
         self._reconcile_all(woken, capacity, now)
-        due |= self._refresh() | self._queue.take_due(now) | self._scheduler.update_offers(capacity, now)
+        due |= self._refresh() | self._queue.take_due(now) | self._update_offers(capacity, now)
         due |= self._stores.tasks.take_finished()
-        explained, has_released = self._provisioner.resize(capacity, now)
+        explained, has_released = self._provisioner.resize(capacity, self._scheduler.config, self._scheduler.past, now)
         if has_released:  # no rank may start on these nodes
             self._nodes.invalidate()
             capacity = self._nodes.refresh_cordons(self._cluster.capacity(), now)
-            due |= self._scheduler.update_offers(capacity, now)
+            due |= self._update_offers(capacity, now)
         self._reconcile_all(due | explained, capacity, now)
         self._resync(due | woken, capacity, now)
         self._status.show_nodes(self._provisioner.hide_terminated(capacity), now)
-        self._scheduler.show_queue(now)
+        self._scheduler.show_queue(self._provisioner.amend_hold, now)
         self._scheduler.review_suspensions(now)
         self._end_orphans(now)
         self._records.prune(now)
         self._retention.prune(now)
+
+    def _update_offers(self, capacity: Capacity, now: datetime) -> set[str]:
+        return self._scheduler.update_offers(capacity, self._provisioner.unserved, now)
 
     def _reconcile_all(self, due: Collection[str], capacity: Capacity, now: datetime) -> None:
         """Reconcile these jobs, oldest first, except those in error backoff."""

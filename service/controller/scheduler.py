@@ -1,6 +1,7 @@
 """Runs scheduling passes for the reconciler, and publishes the queue."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Container, Sequence
+from dataclasses import replace
 from datetime import datetime, timedelta
 
 from service.clock import IntervalTimer
@@ -38,8 +39,8 @@ class Scheduler:
 
     def __init__(self, stores: Stores, cache: Cache) -> None:
         self._stores, self._cache = stores, cache
-        self._config = SchedulerConfig()
-        self._past: PastUsage = {}
+        self.config = SchedulerConfig()
+        self.past: PastUsage = {}
         self._inputs: Inputs | None = None
         self._reviewed: Inputs | None = None
         self._demand: tuple[object, ...] = ()
@@ -54,17 +55,22 @@ class Scheduler:
         """Periodically reload the teams and their past usage."""
         if self._config_timer.begin_if_due(now):
             config = self._stores.teams.load_config()
-            if config != self._config:
-                self._config = config
+            if config != self.config:
+                self.config = config
                 self._cache.claims.clear()
         if self._usage_timer.begin_if_due(now):
-            self._past = self._stores.usage.load_past_usage(now, self._config.half_life)
+            self.past = self._stores.usage.load_past_usage(now, self.config.half_life)
 
-    def update_offers(self, capacity: Capacity, now: datetime) -> set[str]:
-        """Run a pass if any of its inputs changed, and return the jobs whose offer changed."""
+    def update_offers(self, capacity: Capacity, unserved: Container[str] | None, now: datetime) -> set[str]:
+        """Run a pass if any of its inputs changed, and return the jobs whose offer changed.
+
+        `unserved` holds the waiting jobs that can expect no new workers. It is None without node autoscaling.
+        """
         cache = self._cache
         claims = [self._get_claim(item, now) for item in cache.known.values()] + [*cache.unread.values()]
-        inputs = claims, capacity, self._config, self._past
+        if unserved is not None:
+            claims = [self._mark_awaiting(claim, unserved) for claim in claims]
+        inputs = claims, capacity, self.config, self.past
         if inputs == self._inputs and not self._is_outdated:
             return set()
         self._allocation = self._run_pass(inputs, now)
@@ -99,15 +105,22 @@ class Scheduler:
         job, claims = item.snapshot.job, self._cache.claims
         known = claims.get(job.id)
         if known is None or known[0] is not item or (known[1].expires is not None and now >= known[1].expires):
-            known = claims[job.id] = (item, claim_of(item.snapshot, self._config, now))
+            known = claims[job.id] = (item, claim_of(item.snapshot, self.config, now))
         return known[1]
 
-    def show_queue(self, now: datetime) -> None:
+    def _mark_awaiting(self, claim: Claim, unserved: Container[str]) -> Claim:
+        """Return the claim with `awaits_workers` set. A new job awaits workers until a plan has considered it."""
+        if claim.is_waiting and claim.awaits_workers != (awaits := claim.job not in unserved):
+            claim = replace(claim, awaits_workers=awaits)
+            self._cache.claims[claim.job] = self._cache.known[claim.job], claim
+        return claim
+
+    def show_queue(self, amend_hold: Callable[[str, str], str], now: datetime) -> None:
         """Publish each waiting job's position, the limit that holds it, and its estimated start."""
         if self._inputs is None or not self._queue_timer.begin_if_due(now):
             return
         backoffs = self._find_backoffs(now)
-        entries = [(claim.job, self._cache.holds.get(claim.job, str(hold))) for claim, hold in self._allocation.queue]
+        entries = [(claim.job, amend_hold(claim.job, hold)) for claim, hold in self._allocation.queue]
         queued = {job for job, _ in entries}
         entries += [(job, "backoff") for job in backoffs if job not in queued]
         if entries != self._shown or (entries and self._estimate_timer.begin_if_due(now)):

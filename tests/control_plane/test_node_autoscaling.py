@@ -4,12 +4,14 @@ from contextlib import contextmanager
 
 import pytest
 
+from service.control.provisioning.awaiting import WORKER_TIMEOUT
 from service.control.scheduling.shortage import SMALL_CLUSTER_CODES
 from service.control.state.workers import WorkerGroup, WorkerRequest
 from service.errors import Conflict
 from service.store import tables as t
 from service.store.autoscaling import AutoscalingStore
 from service.store.cordons import CordonStore
+from service.store.teams import TeamStore
 from tests.control_plane.shared_cluster import shared_cluster
 from tests.messages import has_code
 
@@ -115,6 +117,58 @@ def test_an_urgent_gang_gets_the_workers_with_which_it_can_preempt():
         cluster.configure(min_runtime=0)
         cluster.submit("urgent", 6, priority="urgent")
         cluster.reach(urgent=6, backfill=0)
+
+
+def start_long_job(cluster):
+    """Fill one worker with a job that yields to short ones."""
+    cluster.submit("long", 2, 2, 4)
+    cluster.until(lambda: cluster.row("long").step_times)
+
+
+def test_a_short_job_waits_for_a_new_worker_and_suspends_a_long_job_only_at_the_maximum():
+    with growing_cluster(most=2) as cluster:
+        start_long_job(cluster)
+        cluster.submit("short", 2, steps=500)
+        cluster.advance()
+        cluster.restart_controller()
+        cluster.reach(long=2, short=2)
+        assert cluster.codes("long", "SUSPENDED") == []
+        cluster.submit("another", 2, steps=500)
+        cluster.reach(long=0, short=2, another=2)
+        assert cluster.codes("long", "SUSPENDED") == ["suspended_for_short_job"]
+
+
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_a_long_job_yields_if_the_workers_do_not_arrive(is_reported):
+    with growing_cluster() as cluster:
+        start_long_job(cluster)
+        cluster.submit("short", 2, steps=500)
+        if is_reported:
+            cluster.autoscaler.out_of_stock = {"cpu"}
+        else:
+            cluster.autoscaler.booting = [("cpu", 10_000)]
+            assert cluster.stays_constant(turns=9, seconds=WORKER_TIMEOUT.total_seconds() / 10)
+            cluster.advance(3, seconds=WORKER_TIMEOUT.total_seconds() / 10)
+        cluster.reach(long=0, short=2)
+
+
+def test_an_urgent_job_does_not_wait_and_the_suspended_job_brings_a_worker():
+    with growing_cluster() as cluster:
+        start_long_job(cluster)
+        cluster.submit("urgent", 2, priority="urgent")
+        for _ in range(12):
+            cluster.advance()
+            assert cluster.world.request.counts == {"cpu": 2}, "also while the job saves its checkpoint"
+        cluster.reach(long=2, urgent=2)
+        assert (cluster.nodes_of("urgent"), cluster.nodes_of("long"), cluster.count_redone()) == ("AA", "BB", 0)
+
+
+def test_the_plan_uses_the_teams_that_the_scheduler_has_loaded(monkeypatch):
+    loads, load = [], TeamStore.load_config
+    monkeypatch.setattr(TeamStore, "load_config", lambda store: loads.append(store) or load(store))
+    with growing_cluster() as cluster:
+        cluster.advance(3)
+        assert len(loads) == 3
 
 
 def test_a_failing_provider_is_reported_and_disabling_withdraws_the_request():

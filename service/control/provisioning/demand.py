@@ -1,18 +1,19 @@
 """Admission of the jobs' requested ranks against team limits and the maximum number of workers.
 
 Jobs are served in the scheduler's tiers: first within quota, then by priority, and all minimum sizes of a tier before
-its requested sizes. Ranks beyond a job's request are never counted.
+its requested sizes. The queue order, the quota test and the head selection are the scheduler's own functions. Ranks
+beyond a job's request are never counted. Ranks beyond a team's quota are, since the scheduler admits them as borrowed.
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
-from math import inf
 from typing import Literal
 
 from service.control.provisioning.fleet import Bin, Fleet, Packing, count_ranks, subtract
-from service.control.scheduling.admission import add_usage, find_exceeded, select_guaranteed
+from service.control.scheduling.admission import add_usage, find_exceeded, order_running_first, select_guaranteed
 from service.control.scheduling.claims import Claim
+from service.control.scheduling.ordering import PastShares, has_passed, order_claims, select_new_heads
 from service.control.scheduling.placement import Needs, to_units
 from service.control.scheduling.utility import scaling_of
 from service.control.state.teams import SchedulerConfig
@@ -52,9 +53,9 @@ class Admission:
         self.heads = set[str]()
         """Jobs at the head of their queue that have no ticket."""
 
-    def run(self, claims: Iterable[Claim]) -> None:
+    def run(self, claims: Iterable[Claim], past: PastShares) -> None:
         """Serve all jobs."""
-        queue = sorted((claim for claim in claims if claim.least), key=self._get_place)
+        queue = order_claims((claim for claim in claims if claim.least), self._config, past)
         for team in {claim.team for claim in queue if self._quotas.get(claim.team)}:
             own = (claim for claim in queue if claim.team == team and self._can_ever_fit(claim))
             self._guaranteed |= select_guaranteed(own, self._quotas[team], {})
@@ -63,15 +64,16 @@ class Admission:
             add_usage(self._unserved[claim.team, claim.priority], claim.needs, min(claim.own, len(claim.staying)))
         for claim in filter(_is_immovable, queue):
             self._keep_minimum(claim)
-        for _, tier in groupby(queue, key=lambda claim: (claim.job in self._guaranteed, claim.priority)):
+        tiers = groupby(queue, key=lambda claim: (claim.job in self._guaranteed, claim.priority))
+        for tier in (order_running_first(list(tier), self._is_backfill) for _, tier in tiers):
             for admitted in [admitted for claim in tier if (admitted := self._admit_minimum(claim))]:
                 self._admit_request(admitted)
-        self._find_heads(queue)
+        held = (claim for claim in queue if self.verdicts.get(claim.job) in ("workers", "limit", "maximum"))
+        self.heads = select_new_heads(claim for claim in held if claim.is_waiting)
 
-    def _get_place(self, claim: Claim) -> tuple[int, float, float]:
-        """Under the elastic policy, the head of a queue goes before the jobs that have passed it."""
-        ticket = claim.ticket if self._config.policy == "elastic" else None if claim.is_waiting else 0.0
-        return -claim.priority, inf if ticket is None else ticket, claim.created
+    def _is_backfill(self, running: Claim, head: Claim) -> bool:
+        """Return whether the head of a queue can reclaim a running job's capacity."""
+        return self._config.policy == "elastic" and has_passed(running, head) and not (head.yields and running.is_short)
 
     def _keep_minimum(self, claim: Claim) -> None:
         nodes = claim.staying[: claim.least]
@@ -165,13 +167,6 @@ class Admission:
             if (needs, ranks) not in self._fits_ever:
                 self._fits_ever[needs, ranks] = count_ranks(self._largest.pack(needs, ranks)) == ranks
         return any(self._fits_ever[shape] for shape in shapes)
-
-    def _find_heads(self, queue: Iterable[Claim]) -> None:
-        heads: dict[tuple[str, int], Claim] = {}
-        for claim in queue:
-            if claim.is_waiting and self.verdicts.get(claim.job) in ("workers", "limit", "maximum"):
-                heads.setdefault((claim.team, claim.priority), claim)
-        self.heads = {claim.job for claim in heads.values() if claim.ticket is None}
 
 
 def _is_immovable(claim: Claim) -> bool:

@@ -7,9 +7,11 @@ from dataclasses import dataclass, replace
 from service.control.provisioning.consolidation import consolidate
 from service.control.provisioning.demand import Admission, Verdict, occupy_nodes
 from service.control.provisioning.fleet import Bin, Fleet, count_ranks
-from service.control.provisioning.templates import build_templates
+from service.control.provisioning.templates import build_templates, estimate_largest_capacity
 from service.control.scheduling.claims import Claim, Offer, as_suspended
 from service.control.scheduling.constraints import bind_constraints
+from service.control.scheduling.degraded_layout import min_ranks
+from service.control.scheduling.ordering import PastShares, PastUsage, compute_past_shares
 from service.control.scheduling.placement import to_units
 from service.control.state.job import Job, Phase
 from service.control.state.observation import Capacity, Node
@@ -40,6 +42,9 @@ def adjust_claim(claim: Claim, job: Job, offer: Offer | None, now: float) -> Cla
         claim = replace(claim, own=max(claim.own, job.own), is_protected=True)
     elif claim.is_waiting and claim.own != job.own:  # its target may include opportunistic ranks that it had before
         claim = replace(claim, own=max(claim.least, job.own))
+    elif not claim.least and _is_being_suspended(job):
+        # The scheduler sees no demand while the job saves its checkpoint, but its workers can start meanwhile.
+        return replace(as_suspended(claim, now), least=min_ranks(job), own=max(min_ranks(job), job.own))
     if offer is not None and offer.suspends:
         return as_suspended(claim, now)
     if offer is not None and offer.released:
@@ -48,9 +53,16 @@ def adjust_claim(claim: Claim, job: Job, offer: Offer | None, now: float) -> Cla
     return claim
 
 
+def _is_being_suspended(job: Job) -> bool:
+    """Return whether a job is releasing its hosts for a suspension, and will then wait in the queue."""
+    will_wait = job.desired_run == "run" and not job.desired_paused and job.ending in (None, Phase.WAITING)
+    return job.is_suspended and job.phase is not Phase.WAITING and will_wait
+
+
 def plan_workers(
-    claims: Sequence[Claim], capacity: Capacity, config: SchedulerConfig, provider: Provider, bounds: Bounds
-) -> Plan:
+    claims: Sequence[Claim], capacity: Capacity, config: SchedulerConfig, provider: Provider, bounds: Bounds,
+    past: PastUsage | None = None,
+) -> Plan:  # fmt: skip
     """Pack the admitted, requested ranks onto as few workers as possible, within the bounds."""
     least, most = bounds.clamp(provider)
     templates, nodes = build_templates(provider, capacity.nodes, claims), _select_alive(capacity)
@@ -65,7 +77,7 @@ def plan_workers(
     addable = {group.name: group.max_workers - alive[group.name] for group in provider.groups}
     fleet = Fleet(sorted(bins, key=lambda item: not item.is_needed), templates, addable, most - alive.total())
     admission = Admission(fleet, _build_largest(nodes, templates, provider, most), config, binding.alternatives)
-    admission.run(binding.claims)
+    admission.run(binding.claims, _compute_shares(past or {}, estimate_largest_capacity(capacity, provider, bounds)))
     consolidate(fleet.bins)
     _fill_minimum(fleet, provider, least)
     workers = [item for item in fleet.bins if item.group]
@@ -83,6 +95,13 @@ def count_fitting_at_maximum(claim: Claim, capacity: Capacity, provider: Provide
     largest = _build_largest(bound[: len(nodes)], bound[len(nodes) :], provider, bounds.clamp(provider)[1])
     options = binding.alternatives.get(claim.job, binding.claims)
     return max(count_ranks(largest.pack(option.needs, option.least)) * option.bundle for option in options)
+
+
+def _compute_shares(past: PastUsage, largest: Capacity) -> PastShares:
+    """Return the past usage relative to the largest cluster, since the current one may be empty."""
+    names = {name for amounts in past.values() for name in amounts}
+    totals = {name: sum(node.total.get(name, 0) for node in _select_alive(largest)) for name in names}
+    return compute_past_shares(past, totals)
 
 
 def _select_alive(capacity: Capacity) -> list[Node]:

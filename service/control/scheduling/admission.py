@@ -5,7 +5,7 @@ memory too. A job that uses none of the named resources borrows.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import groupby
 
 from service.control.scheduling.claims import Claim
@@ -50,7 +50,7 @@ def select_guaranteed(queue: Iterable[Claim], quota: Units, used: Units) -> set[
     guaranteed, promised = set[str](), Counter(used)
     for _, level in groupby(queue, key=lambda claim: claim.priority):
         covered = []
-        for claim in _order_for_quota(list(level)):
+        for claim in order_running_first(list(level), has_passed):
             if fits_quota(quota, promised, claim.needs, claim.least_later or claim.least):
                 guaranteed.add(claim.job)
                 covered.append(claim)
@@ -62,10 +62,10 @@ def select_guaranteed(queue: Iterable[Claim], quota: Units, used: Units) -> set[
     return guaranteed
 
 
-def _order_for_quota(level: list[Claim]) -> list[Claim]:
+def order_running_first(level: list[Claim], is_backfill: Callable[[Claim, Claim], bool]) -> list[Claim]:
     """Move the running jobs to the front, except those that the first waiting job can suspend as backfill."""
     head = next((claim for claim in level if claim.is_waiting), None)
-    return level if head is None else sorted(level, key=lambda claim: claim.is_waiting or has_passed(claim, head))
+    return level if head is None else sorted(level, key=lambda claim: claim.is_waiting or is_backfill(claim, head))
 
 
 def select_over_limit(queue: Iterable[Claim], limits: Units) -> list[Claim]:

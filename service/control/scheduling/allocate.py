@@ -18,7 +18,7 @@ from service.control.scheduling.estimates import estimate_waits
 from service.control.scheduling.granting import Approval, Rounds
 from service.control.scheduling.ledger import Grant, Hold, Ledger
 from service.control.scheduling.lookahead import grant_without_cycles
-from service.control.scheduling.ordering import PastUsage
+from service.control.scheduling.ordering import PastUsage, select_new_heads
 from service.control.scheduling.placement import VIRTUAL_PREFIX, FreeCapacity, to_units
 from service.control.scheduling.preparation import Problem
 from service.control.scheduling.shortage import Shortages
@@ -112,18 +112,11 @@ def _launch(plan: Assignment, idle: FreeCapacity, used: Counter[str]) -> tuple[s
     return () if grant.claim.is_waiting else tuple(nodes)
 
 
-def _find_new_heads(rounds: Rounds) -> set[str]:
-    """Return the jobs without a ticket that are first among the refused jobs of their team and priority."""
-    heads: dict[tuple[str, int], Claim] = {}
-    for job, grant in rounds.ledger.grants.items():
-        if job in rounds.considered and not grant.nodes:
-            heads.setdefault((grant.claim.team, grant.claim.priority), grant.claim)
-    return {claim.job for claim in heads.values() if claim.ticket is None}
-
-
 def _build_empty_offers(rounds: Rounds, shortages: Shortages) -> dict[str, Offer]:
     """Return the offers of the jobs that neither have nor get ranks. Thousands of them share a few objects."""
-    heads, shared, offers = _find_new_heads(rounds), dict[tuple[int, bool, bool], Offer](), dict[str, Offer]()
+    considered = rounds.considered
+    refused = [grant.claim for job, grant in rounds.ledger.grants.items() if job in considered and not grant.nodes]
+    heads, shared, offers = select_new_heads(refused), dict[tuple[int, bool, bool], Offer](), dict[str, Offer]()
     for job, grant in rounds.ledger.grants.items():
         if not (grant.nodes or grant.claim.staying):
             text = shortages.describe(grant) if grant.claim.own else NOTHING

@@ -103,6 +103,8 @@ class Claim:
     """Whether the elastic policy sizes the job, and has not measured it to be long (see job_length.py)."""
     yields: bool = False
     """Whether the job is long, and can be suspended for a short job of its team."""
+    awaits_workers: bool = False
+    """Whether the job waits, and node autoscaling may add workers for it. It then suspends no long job."""
     max_seconds: float | None = None
     """The part of `max_runtime` that was left at `started`, or is left while the job waits."""
     started: float | None = None

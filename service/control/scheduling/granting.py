@@ -206,7 +206,7 @@ class Rounds:
         reclaims, passes = is_queued and claim.ticket is not None, is_queued and claim.is_short and not is_guaranteed
         # A request cannot succeed where a smaller one with the same rights has failed.
         rights = is_guaranteed, request.ranks <= self._approval.sizes.get(claim.job, 0), reclaims, passes
-        kind = claim.team, claim.priority, claim.needs, claim.yields, rights, is_over_limit
+        kind = claim.team, claim.priority, claim.needs, claim.yields, claim.awaits_workers, rights, is_over_limit
         if count < self._refused.get(kind, count + 1):
             if self._preempt(Preemptor(grant, count, *rights, self._fair_share), request.ranks):
                 return None

@@ -52,6 +52,14 @@ def order_claims(claims: Iterable[Claim], config: SchedulerConfig, past: PastSha
     return sorted(claims, key=key)
 
 
+def select_new_heads(refused: Iterable[Claim]) -> set[str]:
+    """Return the jobs without a ticket that are the first of their team and priority. `refused` is in queue order."""
+    heads: dict[tuple[str, int], Claim] = {}
+    for claim in refused:
+        heads.setdefault((claim.team, claim.priority), claim)
+    return {claim.job for claim in heads.values() if claim.ticket is None}
+
+
 def has_passed(other: Claim, claim: Claim) -> bool:
     """Return whether `other` was started, or is about to be, while `claim` was at the head of its queue."""
     if claim.ticket is None or other.ticket is None:

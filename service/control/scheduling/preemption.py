@@ -8,7 +8,8 @@ A request can preempt a job for one of five reasons:
 - backfill: the job started while the requesting job was at the head of its queue. Across teams, this requires that the
   requesting team is below its fair share, so that this reason and the previous one cannot undo each other.
 - short_job: the job is long and borrows, and a short job of its team and priority that is no larger is waiting.
-  A long job also yields to a suspended one that was submitted before it.
+  A long job also yields to a suspended one that was submitted before it. It is not suspended for a job that awaits
+  new workers.
 
 Nothing is preempted unless the request then fits, and no job that is not needed for that.
 """
@@ -187,7 +188,7 @@ def _find_cause(request: Preemptor, other: Grant, lost: float) -> Cause | None:
 def _find_cause_within_team(request: Preemptor, other: Grant) -> Cause | None:
     """Return why the request may preempt a job of its own team and priority."""
     claim, theirs = request.grant.claim, other.claim
-    is_yielding = theirs.yields and not other.guaranteed
+    is_yielding = theirs.yields and not other.guaranteed and (theirs.is_waiting or not claim.awaits_workers)
     if request.passes_long_jobs and is_yielding and claim.least <= theirs.least:
         return "suspended_for_short_job"
     if not request.reclaims_backfill or (claim.yields and theirs.is_short):

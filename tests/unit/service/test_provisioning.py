@@ -7,6 +7,7 @@ import pytest
 import yaml
 
 from service.autoscaling.config import load_provider_config
+from service.control.provisioning.awaiting import track_awaiting
 from service.control.provisioning.plan import plan_workers
 from service.control.provisioning.release import select_releases, track_unneeded
 from service.control.scheduling.claims import Constraint
@@ -28,9 +29,11 @@ def worker(name, group=SMALL, labels=(), **changes):
     )
 
 
-def plan(claims, *nodes, groups=(SMALL,), teams=(), least=None, most=None):
+def plan(claims, *nodes, groups=(SMALL,), teams=(), least=None, most=None, past=None, policy="elastic"):
     provider = Provider(groups, sum(group.max_workers for group in groups))
-    return plan_workers(claims, Capacity((HEAD, *nodes)), config(*teams), provider, Bounds(least, most))
+    return plan_workers(
+        claims, Capacity((HEAD, *nodes)), config(*teams, policy=policy), provider, Bounds(least, most), past
+    )
 
 
 def test_only_requested_ranks_count_and_unmanaged_nodes_fill_first():
@@ -52,6 +55,48 @@ def test_limits_cut_the_demand_and_quota_goes_first_at_the_maximum():
     assert (made.new, made.verdicts["b"]) == ({"small": 2}, "limit")
     made = plan([claim("borrows", 8, priority="urgent"), claim("owns", 2, team="t")], teams=[team("t", quota=2)])
     assert (made.new, made.verdicts) == ({"small": 1}, {"owns": "workers", "borrows": "maximum"})
+
+
+def test_a_team_that_borrows_beyond_its_quota_gets_workers_up_to_its_limit():
+    for limit, workers in ((None, 4), (6, 3), (2, 1)):
+        assert plan([claim("a", 1, 8, team="t")], teams=[team("t", quota=2, limit=limit)]).new == {"small": workers}
+
+
+@pytest.mark.parametrize("policy", ["elastic", "fifo"])
+def test_the_plan_and_the_scheduler_agree_on_the_next_job_and_the_head_of_the_queue(policy):
+    past, full = {("default", "heavy"): {"CPU": 4.0}}, Capacity((worker("a"),))
+    new = [claim(name, 2, owner=name, created=float(at)) for at, name in enumerate(("heavy", "light", "other"))]
+    ticketed = [claim("head", 2, created=2.0, ticket=3.0), claim("stopped", 2, ticket=4.0, was_suspended=True)]
+    for claims in (new, ticketed):
+        offers = offers_for(claims, full, config(policy=policy), past)
+        made = plan(claims, most=1, past=past, policy=policy)
+        assert [job for job, verdict in made.verdicts.items() if verdict == "workers"] == [
+            job for job, offer in offers.items() if offer.nodes
+        ]
+        made = plan(claims, *full.nodes, most=1, past=past, policy=policy)
+        assert made.heads == {job for job, offer in offers.items() if offer.is_head}
+
+
+@pytest.mark.parametrize(
+    ("running", "stopped"),
+    [({"ticket": 1.0}, {}), ({"ticket": 3.0, "is_short": True}, {"yields": True})],
+    ids=["started before the suspension", "short job"],
+)
+def test_a_suspended_job_gets_no_workers_while_a_job_that_it_cannot_suspend_uses_the_limit(running, stopped):
+    claims = [
+        claim("stopped", 2, team="t", ticket=2.0, was_suspended=True, **stopped),
+        claim("running", 2, on="aa", team="t", created=1.0, **running),
+    ]
+    made = plan(claims, worker("a"), teams=[team("t", limit=2)])
+    assert (made.new, made.verdicts) == ({}, {"stopped": "limit"})
+
+
+def test_a_job_awaits_workers_until_the_last_one_has_joined():
+    claims = [claim("a", 2), claim("b", 2, created=1.0)]
+    since = track_awaiting(plan(claims), "ab", {}, at(0))
+    assert track_awaiting(plan(claims, worker("x")), "ab", since, at(5)) == {"a": at(0), "b": at(0)}
+    assert track_awaiting(plan(claims, worker("x")), "ab", {}, at(5)) == {"b": at(5)}
+    assert track_awaiting(plan(claims, worker("x"), worker("y")), "ab", since, at(5)) == {}
 
 
 def test_a_script_that_cannot_be_suspended_gets_workers_beside_the_idle_quota_of_others():
