@@ -28,6 +28,11 @@ LEFT_BEHIND = (
 FOLLOWED = "note: showing rank 0's output (all ranks: `muster logs {job}`); Ctrl-C detaches and the job keeps running"
 DETACHED = "note: `muster logs {job} --follow` shows the job's output"
 """Printed only for scripts, because following a program does not show its output."""
+REQUEST_ACCEPTED = "request accepted; it takes effect shortly (check with `muster status`)"
+RESUMES_AUTOMATICALLY = (
+    "the job is suspended by the scheduler, which `muster resume` cannot override; it resumes automatically when "
+    "capacity is available (check with `muster queue`, or move it up with `muster priority`)"
+)
 
 
 @command
@@ -159,15 +164,17 @@ def report_submission(client: Client, done: Any, as_json: bool, is_followed: boo
             raise typer.Exit(JOB_FAILED)
 
 
-def _send_request(act: Callable[[Client], Any], as_json: bool) -> None:
-    """Send a control request and print the job's status."""
+def _send_request(
+    act: Callable[[Client], Any], as_json: bool, describe: Callable[[Any], str] = lambda _: REQUEST_ACCEPTED
+) -> None:
+    """Send a control request, and print the job's status and what `describe` says happens next."""
     with connect() as client:
         outcome = act(client)
         if as_json:
             print(json.dumps(outcome))
         else:
             out.print(job_text(outcome), soft_wrap=True)
-            out.print("request accepted; it takes effect shortly (check with `muster status`)", soft_wrap=True)
+            out.print(describe(outcome), soft_wrap=True)
 
 
 @command
@@ -226,7 +233,11 @@ def pause(job: Job, as_json: AsJson = False) -> None:
 @command
 def resume(job: Job, as_json: AsJson = False) -> None:
     """Resume a paused job."""
-    _send_request(lambda client: client.wish(job, "resume"), as_json)
+    _send_request(lambda client: client.wish(job, "resume"), as_json, _describe_resume)
+
+
+def _describe_resume(status: Any) -> str:
+    return RESUMES_AUTOMATICALLY if status.get("is_suspended") else REQUEST_ACCEPTED
 
 
 @command

@@ -36,7 +36,7 @@ HEADERS = {
 """Column headers for API fields. --json keeps the field names."""
 REGROUP_PHASES = ("detect", "decide", "form", "copy", "start", "import", "build", "probe")
 """The phases during which training stalls, followed by the startup phases of a joining rank."""
-CAPACITY_CODES = frozenset({"needs", "missing", "held"})
+CAPACITY_CODES = frozenset({"needs", "missing", "held", "suspended_status"})
 """Message codes of a job that is waiting for capacity."""
 HEX = re.compile(r"[0-9a-f]{40,}")
 """Digests and Ray node ids, which tables abbreviate. --json prints them in full."""

@@ -21,6 +21,7 @@ from service.store.logs import Wanted, find_lines
 from service.store.metrics import Series, find_points
 from service.store.rows import columns_of, generation_from, layout_from, message_from, spec_in_layout
 from service.store.summary import Summary, summarize
+from service.store.suspensions import SUSPENSION, with_suspension
 from workers.spec.model import Layout
 
 Rows = list[dict[str, Any]]
@@ -255,6 +256,7 @@ def _load_generations(
 def _build_status(
     row: dict[str, Any], members: dict[str, int], generations: dict[str, list[Generation]]
 ) -> dict[str, Any]:
+    row = with_suspension(row)
     version, desired = row.pop("version"), row.pop("desired_version")
     summary = summarize_goodput(generations.get(row["id"], ()), row["changed"])
     parts = {"goodput": summary.goodput, "stalled_seconds": summary.stalled, "steps_redone": summary.steps_redone,
@@ -287,4 +289,4 @@ def _is_parked(generations: Sequence[Generation]) -> bool:
 
 def _columns() -> list[sa.ColumnElement[Any]]:
     looked = sa.select(sa.func.max(t.nodes.c.seen)).scalar_subquery().label("looked")
-    return [*[t.jobs.c[name] for name in JOB_COLUMNS], looked, TROUBLE_PARTS]
+    return [*[t.jobs.c[name] for name in JOB_COLUMNS], looked, TROUBLE_PARTS, *SUSPENSION]

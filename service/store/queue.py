@@ -12,6 +12,7 @@ from service.store import tables as t
 from service.store.engine import reading
 from service.store.requests import _refuse_ending, _update_desired_state, add_event
 from service.store.rows import layout_from
+from service.store.suspensions import SUSPENSION, with_suspension
 from service.store.write_queue import writing_in_turn
 from workers.messages.reason import Reason
 from workers.spec.model import JobFields, Layout, Priority, Ranks, Resources
@@ -20,6 +21,7 @@ IS_WAITING = (t.jobs.c.phase == Phase.WAITING.value) & ~t.jobs.c.desired_paused 
 PRIORITY = sa.func.coalesce(t.jobs.c.desired_priority, t.jobs.c.spec["priority"].as_string(), "normal")
 SHOWN = (
     *t.jobs.c["id", "name", "owner", "team", "is_suspended", "reason", "reason_parts"],
+    *SUSPENSION,
     *t.queue.c["held_by", "starts_at"],
     PRIORITY.label("priority"),
     sa.func.coalesce(t.jobs.c.queued_at, t.jobs.c.created).label("waiting_since"),
@@ -53,7 +55,9 @@ class QueueStore:
         with reading(self._engine) as connection:
             rows = connection.execute(QUEUE).all()
         return [
-            {column.name: getattr(row, column.name) for column in SHOWN} | _describe_size(row) | {"position": position}
+            with_suspension({column.name: getattr(row, column.name) for column in SHOWN})
+            | _describe_size(row)
+            | {"position": position}
             for position, row in enumerate(rows, 1)
         ]
 

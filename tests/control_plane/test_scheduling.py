@@ -10,11 +10,14 @@ from service.control.scheduling.job_length import classify_length
 from service.control.state.job import Job, StepTime
 from service.control.state.observation import Node
 from service.controller import scheduler
+from service.store.queries import Queries
+from service.store.queue import QueueStore
 from service.store.requests import RequestStore
 from service.store.usage import UsageStore
 from tests.builders import spec
 from tests.control_plane.shared_cluster import shared_cluster
 from tests.messages import has_code
+from workers.messages.reason import Reason, kinds_in
 from workers.storage.lineage import read_lineage
 
 pytestmark = pytest.mark.slow
@@ -70,6 +73,29 @@ def test_a_lowered_limit_shrinks_and_then_suspends_jobs():
         cluster.add_team("default", limits={"CPU": 2})
         cluster.reach(elastic=2, rigid=0)
         assert cluster.codes("rigid", "SUSPENDED") == ["suspended_for_limit"]
+
+
+def test_the_status_names_the_latest_cause_of_a_suspension_while_it_lasts():
+    def list_codes(row):
+        return kinds_in(Reason(row["reason"], row["reason_parts"]))
+
+    with shared_cluster(a=2) as cluster:
+        queries = Queries(cluster.engine, cluster.engine)
+        cluster.configure(min_runtime=0)
+        cluster.submit("job", 2)
+        cluster.reach(job=2)
+        cluster.add_team("default", limits={"CPU": 1})
+        cluster.reach(job=0)
+        assert has_code(queries.job("job")["reason"], "suspended_for_limit", team="default")
+        cluster.add_team("default")
+        cluster.reach(job=2)
+        assert "suspended_status" not in list_codes(queries.job("job"))
+        cluster.submit("urgent", 2, priority="urgent")
+        cluster.reach(job=0, urgent=2)
+        assert list_codes(queries.job("job")) >= {"suspended_for_priority", "needs", "held"}
+        assert list_codes(*QueueStore(cluster.engine).list_waiting()) >= {"suspended_for_priority", "needs"}
+        RequestStore(cluster.engine).pause("job", True, cluster.now)
+        assert "suspended_status" not in list_codes(queries.job("job"))
 
 
 def test_weights_divide_the_capacity_beyond_the_quotas():

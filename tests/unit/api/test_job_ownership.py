@@ -69,6 +69,18 @@ def test_suspended_jobs_are_listed_by_their_own_phase(monkeypatch):
     assert row.split()[:3] == ["j2", "n", "SUSPENDED"]
 
 
+@pytest.mark.parametrize("is_suspended", [True, False])
+def test_resume_promises_nothing_for_a_suspended_job(monkeypatch, is_suspended):
+    status = JOB | {"phase": "WAITING", "is_suspended": is_suspended}
+    monkeypatch.setattr("api.cli.jobs.connect", lambda: nullcontext(SimpleNamespace(wish=lambda *_: status)))
+    result = CliRunner().invoke(app, ["resume", "j1"])
+    assert result.exit_code == 0, result.output
+    assert ("resumes automatically" in result.output, "takes effect" in result.output) == (
+        is_suspended,
+        not is_suspended,
+    )
+
+
 def test_older_servers_get_no_new_parameters_and_need_no_new_fields():
     queries = []
     client = SimpleNamespace(_call=lambda *_, params: queries.append(params) or {"jobs": [JOB], "next": None})
