@@ -2,13 +2,15 @@
 
 Four ranks train `examples/topics_gpt` with one micro-batch each. They run in two network namespaces, and share the
 machine's cores. The target is 5% above the final held-out loss of fp32. The loss curve does not depend on the link, so
-the link is limited only for the first 40 steps. The time to the target is their mean duration multiplied by the steps
-needed, which are interpolated between evaluations. Bytes are the interfaces' counters, including TCP/IP headers.
+the link is limited only at the start. There the formats take six turns each, during which the others are stopped, so
+that a drift in the machine's speed affects all alike. The time to the target is the mean duration of the 30 timed steps
+multiplied by the steps needed, which are interpolated between evaluations. Bytes are the interfaces' counters,
+including TCP/IP headers.
 
 The loss goal of 1 bit is one-sided, because on this example 1 bit ends with a lower loss than fp32. It also reaches the
 target in fewer steps, which other models need not do: the step times show the effect of the link alone.
 
-The formats are timed minutes apart, so a drift in the speed of the machine changes their ratio.
+With half a core per rank, computation dominates the 1-bit step, so the speedup depends on the machine's speed.
 
 `--full` also compares bf16 with fp32 on `examples/digits`, averaged over 12 seeds. The benchmark needs root.
 """
@@ -16,12 +18,13 @@ The formats are timed minutes apart, so a drift in the speed of the machine chan
 import ctypes
 import json
 import math
+import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
@@ -31,6 +34,7 @@ from unittest.mock import patch
 
 import msgspec
 
+from benchmarks.pausing import signal_ranks
 from benchmarks.report import Report, create_parser
 from tests.fork_servers import SERVERS
 from tests.network import ip, slow_down, space_of, switched
@@ -44,7 +48,9 @@ from workers.wire.protocol import Layout, Work
 EXAMPLES = Path(__file__).parent.parent / "examples"
 FORMATS, NODES, RANKS = ("fp32", "bf16", "1bit"), ("a", "b"), 4
 MEGABITS, TOLERANCE = 100, 1.05
-WARMUP_STEPS, LIMITED_STEPS, EVALUATIONS = 3, 40, 16
+TURNS, TURN_STEPS, EVALUATIONS = 6, 5, 16
+LIMITED_STEPS = 50
+"""A bound on the steps of all turns, including the untimed ones. No evaluation runs before it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,26 +140,62 @@ def has_stopped(rank: LocalRank) -> bool:
     return rank.exit is not None or rank.report.failure is not None or rank.report.state == "parked"
 
 
-def measure_format(gradients: str, steps: int, addresses: Mapping[str, str]) -> Measurement:
-    """Train the GPT on two nodes."""
-    every, folder = max(steps // EVALUATIONS, min(steps, LIMITED_STEPS + 10)), EXAMPLES / "topics_gpt"
+def start_run(gradients: str, steps: int, scratch: Path, addresses: Mapping[str, str]) -> TwoNodeRun:
+    """Start the ranks of the GPT on two nodes."""
+    every, folder = max(steps // EVALUATIONS, LIMITED_STEPS), EXAMPLES / "topics_gpt"
     fields = read_spec(folder)[0] | {"steps": steps, "evaluate_every": every, "compress": {"gradients": gradients}}
-    with tempfile.TemporaryDirectory(prefix="muster-compress-") as scratch:
-        run = TwoNodeRun(fields, folder.resolve(), Path(scratch), addresses)
-        try:
-            run.wait_all(("ready",))
-            sent = count_sent_bytes()
-            with limit_link():
-                run.send_plan(1)
-                first, began = wait_for_step(run, WARMUP_STEPS)
-                last, ended = wait_for_step(run, min(LIMITED_STEPS, steps - 2))
-            if run.wait_all(("finished", "parked"), 1) != "finished":
-                raise ConnectionError(f"the ranks lost their connections with {gradients} gradients")
-            sent = count_sent_bytes() - sent
-        finally:
-            run.end()
+    return TwoNodeRun(fields, folder.resolve(), scratch, addresses)
+
+
+def take_turn(run: LocalRun) -> tuple[int, float]:
+    """Let a stopped run take a few steps, and return the number and total duration of those that are timed."""
+    interrupted = run.ranks[0].report.step + 1
+    signal_ranks(run, signal.SIGCONT)
+    # The link kept transmitting the interrupted step's data while the ranks were stopped.
+    first, began = wait_for_step(run, interrupted + 1)
+    last, ended = wait_for_step(run, first + TURN_STEPS)
+    signal_ranks(run, signal.SIGSTOP)
+    return last - first, ended - began
+
+
+def time_steps(runs: Sequence[LocalRun]) -> list[float]:
+    """Start the training, and return each run's mean step time over the limited link. The runs are left stopped."""
+    for run in runs:
+        run.wait_all(("ready",))
+    for run in runs:
+        run.send_plan(1)
+        wait_for_step(run, 1)
+        signal_ranks(run, signal.SIGSTOP)
+    with limit_link():
+        rounds = [[take_turn(run) for run in runs] for _ in range(TURNS)]
+    return [
+        sum(seconds for _, seconds in turns) / sum(steps for steps, _ in turns) for turns in zip(*rounds, strict=True)
+    ]
+
+
+def finish_run(run: LocalRun, step_seconds: float) -> Measurement:
+    """Train a stopped run to its end, and count its bytes."""
+    first, sent = run.ranks[0].report.step, count_sent_bytes()
+    signal_ranks(run, signal.SIGCONT)
+    if run.wait_all(("finished", "parked"), 1) != "finished":
+        raise ConnectionError("the ranks lost their connections")
+    step_bytes = (count_sent_bytes() - sent) / (run.ranks[0].report.step - first)
     losses = {record.step: record.value for rank in run.ranks for record in rank.records if record.name == "eval_loss"}
-    return Measurement(sent / steps, (ended - began) / (last - first), tuple(sorted(losses.items())))
+    return Measurement(step_bytes, step_seconds, tuple(sorted(losses.items())))
+
+
+def measure_formats(steps: int) -> dict[str, Measurement]:
+    """Train the GPT with each format."""
+    with (
+        switched(NODES) as addresses,
+        tempfile.TemporaryDirectory(prefix="muster-compress-") as scratch,
+        ExitStack() as stack,
+    ):
+        runs = list[LocalRun]()
+        for name in FORMATS:
+            runs.append(start_run(name, steps, Path(scratch, name), addresses))
+            stack.callback(runs[-1].end)
+        return dict(zip(FORMATS, map(finish_run, runs, time_steps(runs)), strict=True))
 
 
 def report_formats(report: Report, found: Mapping[str, Measurement]) -> None:
@@ -189,14 +231,13 @@ def main() -> int:
     """Measure each format."""
     parser = create_parser(__doc__)
     steps = read_spec(EXAMPLES / "topics_gpt")[0]["steps"]
-    parser.add_argument("--steps", type=int, default=steps, help="training steps, at least 10 (default: the example's)")
+    parser.add_argument("--steps", type=int, default=steps, help="training steps (default: the example's)")
     chosen = parser.parse_args()
-    if chosen.steps < 10:
-        parser.error(f"--steps is {chosen.steps}; use at least 10")
+    if chosen.steps < 2 * LIMITED_STEPS:
+        parser.error(f"--steps is {chosen.steps}; use at least {2 * LIMITED_STEPS}")
     columns = ("gradients", "kB per step", "step, ms", "held-out loss", "steps to target", "time to target, s")
     report = Report("compress", columns, figures={"steps": chosen.steps})
-    with switched(NODES) as addresses:
-        report_formats(report, {name: measure_format(name, chosen.steps, addresses) for name in FORMATS})
+    report_formats(report, measure_formats(chosen.steps))
     if chosen.full:
         exact, half = (fmean(train_digits(seed, name) for seed in range(12)) for name in ("fp32", "bf16"))
         report_loss(report, "bf16: held-out loss on digits within 1% of fp32", half / exact, 0.01)

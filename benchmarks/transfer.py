@@ -24,6 +24,7 @@ from pathlib import Path
 
 from benchmarks.finetuning.throughput import BATCH, CORES, MICRO_BATCH
 from benchmarks.finetuning.workload import PROGRAM, create_model_parser, prepare_workload
+from benchmarks.pausing import signal_ranks
 from benchmarks.report import Json, Report
 from benchmarks.service import MLP, environment_of
 from workers.local import LocalRun
@@ -60,16 +61,10 @@ class TimedRun(LocalRun):
         """Whether all steps are timed. A step is reported after the next one's backward pass, except for the last."""
         return self.ranks[0].report.step >= self._steps - 1
 
-    def signal_ranks(self, number: signal.Signals) -> None:
-        """Send a signal to all ranks."""
-        for rank in self.ranks:
-            if rank.exit is None:
-                os.kill(rank.process.pid, number)
-
     def take_turn(self) -> None:
         """Let the ranks run for one turn, and record when they report a step."""
         began = time.perf_counter()
-        self.signal_ranks(signal.SIGCONT)
+        signal_ranks(self, signal.SIGCONT)
         with self.changed:
             while (left := began + TURN_SECONDS - time.perf_counter()) > 0 and not self.is_measured:
                 self.changed.wait(left)
@@ -77,7 +72,7 @@ class TimedRun(LocalRun):
         if any(rank.exit is not None or rank.report.failure is not None for rank in self.ranks):
             self.finish()  # raises the failure
             return
-        self.signal_ranks(signal.SIGSTOP)
+        signal_ranks(self, signal.SIGSTOP)
         self._clock += time.perf_counter() - began
 
     def compute_step_seconds(self) -> float:
@@ -87,7 +82,7 @@ class TimedRun(LocalRun):
 
     def finish(self) -> RankReport:
         """Let the ranks run to the end, and return rank 0's report. Raises LocalFailed."""
-        self.signal_ranks(signal.SIGCONT)
+        signal_ranks(self, signal.SIGCONT)
         self.wait_all(("finished",), 1)
         return self.ranks[0].report
 
@@ -97,7 +92,7 @@ def alternate_runs(runs: Sequence[TimedRun]) -> None:
     for run in runs:
         run.wait_all(("ready",))
     for run in runs:
-        run.signal_ranks(signal.SIGSTOP)
+        signal_ranks(run, signal.SIGSTOP)
         run.send_plan(1)
     while unmeasured := [run for run in runs if not run.is_measured]:
         for run in unmeasured:
