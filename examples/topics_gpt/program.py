@@ -64,7 +64,7 @@ class Attention(nn.Cell):
     def construct(self, x):
         batch, width = x.shape[0], self.heads * self.size
         mixed = self.mix(x).reshape(batch, CONTEXT, 3, self.heads, self.size).transpose(2, 0, 3, 1, 4)
-        query, key, value = mixed[0], mixed[1], mixed[2]
+        query, key, value = ops.unstack(mixed)  # several times faster than indexing on CPU
         scores = ops.matmul(query, key.swapaxes(-1, -2)) * self.size**-0.5 + self.mask
         return self.out(ops.matmul(ops.softmax(scores, -1), value).transpose(0, 2, 1, 3).reshape(batch, CONTEXT, width))
 
