@@ -44,7 +44,9 @@ def _check_shadowing(entry: str) -> None:
         if "." in name or name == "__main__" or not (spec := PathFinder.find_spec(name, [entry])) or not spec.origin:
             continue
         loaded = Path(getattr(module, "__file__", None) or "")
-        if {"site-packages", "dist-packages"} & {*loaded.parts} and not loaded.is_relative_to(ROOT):
+        # An installed Muster lies in site-packages, and a checkout may contain its virtual environment.
+        parts = loaded.relative_to(ROOT).parts if loaded.is_relative_to(ROOT) else loaded.parts
+        if {"site-packages", "dist-packages"} & {*parts}:
             raise ProgramError(Reason.of("heard_shadowed_library", name=name))
 
 
