@@ -1,14 +1,19 @@
 """The operator's provider config: a Ray cluster config, of which Muster reads the node types and their bounds."""
 
+import json
 import re
+from importlib.metadata import distribution
 from pathlib import Path
 from typing import Annotated, Any
 
 import yaml
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from yaml.constructor import ConstructorError
 
 from service.control.state.workers import GROUP_LABEL, Provider, WorkerGroup
 from service.labels import NAME, SYNTAX, TYPE_KEYS, parse_labels
+from workers.jobfolder.jobfile import decode_text, describe_yaml_error
+from workers.jobfolder.names import did_you_mean
 
 MAX_WORKERS = 10_000
 RAY_IDLE_SECONDS = 10.0
@@ -20,8 +25,29 @@ COMMAND_FIELDS = (
 )  # fmt: skip
 """Ray's defaults for these download a nightly build, and run `ray start` with its telemetry."""
 UNSUPPORTED_PROVIDERS = ("local", "readonly", "spark", "fake_multinode", "fake_multinode_docker")
+RAY_SCHEMA = "ray/autoscaler/ray-schema.json"
+SCHEMA_TYPES = {"array": (list, "a list"), "object": (dict, "a mapping"), "string": (str, "a string")}
 
 Count = Annotated[int, Field(ge=0, le=MAX_WORKERS)]
+
+
+class _Loader(yaml.SafeLoader):
+    """Ray's YAML dialect, with anchors. A duplicate key is rejected, because it would silently drop a worker group."""
+
+    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
+        """See yaml.SafeLoader."""
+        node, seen = super().compose_mapping_node(anchor), set()
+        for key, _ in node.value:
+            if not isinstance(key, yaml.ScalarNode):
+                raise ConstructorError(None, None, "put a value that begins with {{ in quotes", key.start_mark)
+            if key.value in seen and key.value != "<<":
+                raise ConstructorError(None, None, f"{key.value!r} appears twice; keep one", key.start_mark)
+            seen.add(key.value)
+        return node
+
+
+# Providers take JSON, which has no dates.
+_Loader.add_constructor("tag:yaml.org,2002:timestamp", _Loader.construct_yaml_str)
 
 
 class _Section(BaseModel):
@@ -96,16 +122,48 @@ class ProviderConfig(_Section):
 def load_provider_config(path: Path) -> ProviderConfig:
     """Read a provider config. Raises ValueError if it is unreadable or invalid."""
     try:
-        config = ProviderConfig.model_validate(yaml.safe_load(path.read_text("utf-8")))
+        config = ProviderConfig.model_validate(_read_fields(path))
+        _check_ray_fields(config)
         _check_config(config)
     except ValidationError as error:
         first = error.errors()[0]
         field = ".".join(map(str, first["loc"])) or "the file"
         problem = "is required" if first["type"] == "missing" else f"is {first['input']!r:.80}: {first['msg']}"
         raise ValueError(f"--autoscaler {path}: {field} {problem}; see docs/guides/autoscaling.md") from error
-    except (OSError, ValueError, yaml.YAMLError) as error:
+    except (OSError, ValueError) as error:
         raise ValueError(f"--autoscaler {path}: {getattr(error, 'strerror', None) or error}") from error
     return config
+
+
+def _read_fields(path: Path) -> dict[str, Any]:
+    try:
+        text = decode_text(path.read_bytes())
+        fields = yaml.load(text, _Loader)  # noqa: S506 - a SafeLoader
+    except yaml.YAMLError as error:
+        raise ValueError(f"the file {describe_yaml_error(text, error)}") from error
+    except ValueError as error:
+        raise ValueError(f"the file {error}") from error
+    if not isinstance(fields, dict):
+        problem = "is empty" if fields is None else "is not a mapping"
+        raise ValueError(f"the file {problem}; it needs the fields provider and available_node_types")
+    return fields
+
+
+def _check_ray_fields(config: ProviderConfig) -> None:
+    """Check the fields that pass through against Ray's schema, since the autoscaler would exit at every start."""
+    schema = json.loads(Path(str(distribution("ray").locate_file(RAY_SCHEMA))).read_bytes())
+    (group_schema,) = schema["properties"]["available_node_types"]["patternProperties"].values()
+    sections: list[tuple[str, _Section, Any]] = [("", config, schema["properties"])]
+    for name, group in config.worker_types.items():
+        sections.append((f"available_node_types.{name}.", group, group_schema["properties"]))
+    for place, section, known in sections:
+        for name, value in (section.model_extra or {}).items():
+            if name not in known:
+                raise ValueError(f"{place}{name} is an unknown field; {did_you_mean(name, known)}correct or remove it")
+            rule = schema["definitions"].get(known[name].get("$ref", "").rpartition("/")[2], known[name])
+            kind, form = SCHEMA_TYPES.get(str(rule.get("type")), (object, ""))
+            if not isinstance(value, kind):  # the value is not shown: it may contain a credential
+                raise ValueError(f"{place}{name} must be {form}; see docs/guides/autoscaling.md")
 
 
 def _check_config(config: ProviderConfig) -> None:

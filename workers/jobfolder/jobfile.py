@@ -217,12 +217,12 @@ def _parse_document(text: str, texts: frozenset[str] | None) -> Any:
                 trouble = f"JSON (line {error.lineno}, column {error.colno}: {error.msg}), nor "
         return _check_serializable(yaml_text.load(text, texts))
     except yaml.YAMLError as error:
-        raise ValueError(_describe_yaml_error(text, error, trouble)) from error
+        raise ValueError(describe_yaml_error(text, error, trouble)) from error
     except RecursionError as error:
         raise ValueError("is nested too deeply; flatten it") from error
 
 
-def _describe_yaml_error(text: str, error: yaml.YAMLError, trouble: str) -> str:
+def describe_yaml_error(text: str, error: yaml.YAMLError, trouble: str = "") -> str:
     """Describe a YAML error with its position and likely remedy."""
     mark, problem = getattr(error, "problem_mark", None), getattr(error, "problem", None) or str(error)
     place = "" if mark is None else f"line {mark.line + 1}, column {mark.column + 1}: "
