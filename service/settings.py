@@ -170,9 +170,15 @@ def load_settings(home: Path) -> Settings:
     return Settings.model_validate(json.loads((home / "settings.json").read_text()))
 
 
+def read_credential(path: Path) -> str:
+    """Return a one-line file without whitespace or a byte-order mark. PowerShell's `>` writes UTF-16."""
+    data = path.read_bytes()
+    return data.decode(json.detect_encoding(data), "replace").strip()
+
+
 def read_token(home: Path, role: str) -> str:
     """Return a role's token. Raises ValueError if it is empty, which would disable authentication."""
-    token = (home / f"{role}.token").read_text().strip()
+    token = read_credential(home / f"{role}.token")
     if not token:
         raise ValueError(f"{home / role}.token is empty; delete it and run `muster up` to create a new one")
     return token

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from service.errors import Unsupported
-from service.settings import ROLES
+from service.settings import ROLES, read_credential
 
 RAY_TOKEN, JOIN_TOKEN, KEY, OIDC_SECRET = "ray.token", "join.token", "secrets.key", "oidc.secret"
 ROLE_TOKENS = tuple(f"{role}.token" for role in ROLES)
@@ -54,7 +54,7 @@ def is_token(text: str) -> bool:
 def read_optional(path: Path) -> str:
     """Return the content of a credential file, or an empty string if it does not exist."""
     try:
-        return path.read_text(errors="replace").strip()
+        return read_credential(path)
     except FileNotFoundError:
         return ""
 
@@ -74,5 +74,7 @@ def check_secrets(home: Path, parts: Collection[str]) -> None:
         if not re.fullmatch(pattern, value):
             state = "malformed" if value else "missing or empty"
             raise Unsupported(f"{path} is {state}; it must hold {form}, such as the output of `openssl rand -hex 32`")
+        if link.name == RAY_TOKEN and not link.read_bytes().startswith(value.encode()):  # Ray reads this file itself
+            raise Unsupported(f"{path} must begin with the token; save it as ASCII, without a byte-order mark")
         if seen.setdefault(value, path) != path:  # a node or a user would hold a more privileged credential
             raise Unsupported(f"{path} has the same content as {seen[value]}; generate a different value for each")

@@ -10,6 +10,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from service.errors import Unsupported
+from service.settings import read_credential
 
 KEY_FILE = "secrets.key"
 KEY_BYTES, NONCE_BYTES = 32, 12
@@ -37,7 +38,7 @@ class SecretKey:
 def load_key(home: Path) -> SecretKey | None:
     """Return the key, or None if its file is missing or malformed. Raises Unsupported if it cannot be read."""
     try:
-        material = bytes.fromhex((home / KEY_FILE).read_text())
+        material = bytes.fromhex(read_credential(home / KEY_FILE))
     except (FileNotFoundError, ValueError):
         return None
     except OSError as error:

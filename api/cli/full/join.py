@@ -28,7 +28,7 @@ from api.connection import Connection, MusterError, NotReachable, is_transient
 from service.install import lifetime
 from service.install.joining import NodeConfig, Release, check_storage, save_node_config
 from service.proxies import is_local_url
-from service.settings import Settings, load_settings
+from service.settings import Settings, load_settings, read_credential
 
 TOKEN_VARIABLE = "MUSTER_JOIN_TOKEN"  # noqa: S105 - a variable name
 RETRY_SECONDS = 2.0
@@ -131,7 +131,9 @@ def _read_token(token: str | None, file: Path | None, *, is_required: bool) -> s
     if token and file is not None:
         raise ValueError(f"pass either --token ({TOKEN_VARIABLE}) or --token-file ({TOKEN_VARIABLE}_FILE), not both")
     if file is not None and (is_required or file.exists()):
-        token = file.read_text(errors="replace")
+        token = read_credential(file)
+        if is_required and not token:
+            raise ValueError(f"{file} is empty; write the output of `muster join-token create NAME` to it")
     token = (token or "").strip()
     if not re.fullmatch(r"[!-~]*", token):
         raise ValueError("the join token must be one line of printable ASCII; copy it again")

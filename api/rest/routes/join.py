@@ -19,6 +19,7 @@ from api.rest.schemas import derive_model
 from api.sdk import join_tokens as responses
 from service.install.joining import NodeConfig, Release, find_release_mismatch, issue_config
 from service.install.secret_files import JOIN_TOKEN, is_token, read_optional
+from service.store.join_tokens import JOIN_TOKEN as TOKEN_PATTERN
 from workers.spec.coercion import Name, Timeout
 
 DEFAULT_LIFETIME, MAX_LIFETIME = timedelta(hours=24), timedelta(days=365)
@@ -95,6 +96,8 @@ def _authenticate_node(request: Request, back: Back) -> None:
     if is_token(standing) and hmac.compare_digest(standing.encode(), token.encode()):
         annotate_audit(request, user="join/file")
         return
+    if "msj_" in token and not TOKEN_PATTERN.fullmatch(token):
+        raise Problem(401, "the join token is truncated, or has extra characters such as quotes; copy it again")
     if (row := back.identity.join_tokens.find(token)) is None:
         raise Problem(401, f"this is not a join token of this cluster; {REMEDY}")
     annotate_audit(request, user=f"join/{row['id']}")

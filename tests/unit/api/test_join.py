@@ -127,6 +127,9 @@ def test_a_refused_node_keeps_nothing(bench, muster, started, tmp_path, monkeypa
 
     assert "join-token create" in refuse(MUSTER_JOIN_TOKEN=None)
     assert "join-token create" in refuse(MUSTER_JOIN_TOKEN="o" * 64)
+    assert "quotes" in refuse(MUSTER_JOIN_TOKEN=f'"{create_token(bench)["token"]}"')
+    (tmp_path / "token").touch()
+    assert "token is empty" in refuse(f"join {URL} --token-file {tmp_path}/token", MUSTER_JOIN_TOKEN=None)
     assert "secret" not in refuse("join msj_secret")
     assert "MUSTER_HOME" in refuse(MUSTER_HOME=str(tmp_path))
     with monkeypatch.context() as patch:
@@ -141,7 +144,8 @@ def test_a_refused_node_keeps_nothing(bench, muster, started, tmp_path, monkeypa
 
     assert len(bench.storage.list("join")) == 2
     bench.now += timedelta(hours=2)
-    muster(f"join http://127.0.0.1:1 --configure-only --token {create_token(bench)['token']}")
+    (tmp_path / "token").write_text(f"{create_token(bench)['token']}\r\n", "utf-16")
+    muster(f"join http://127.0.0.1:1 --configure-only --token-file {tmp_path}/token")
     assert (bench.storage.list("join"), started) == ([], [])
 
 
