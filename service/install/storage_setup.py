@@ -15,6 +15,7 @@ from workers.storage.config import CONFIG_FILE, S3Config, Timeouts, load_config,
 
 SERVICE_TIMEOUTS = Timeouts(response=10, retry=2)
 """For requests that a user is waiting for."""
+AWS_ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 
 log = structlog.get_logger()
 
@@ -42,6 +43,8 @@ def report_as_unsupported() -> Iterator[None]:
 
 def build_config(options: StorageOptions, environment: Mapping[str, str], stored: S3Config | None = None) -> S3Config:
     """Apply options and keys to the stored configuration. A new endpoint resets the CA and the addressing style."""
+    if stored is None and options.endpoint is None:
+        _refuse_implicit_endpoint(environment)
     fields: dict[str, Any] = {} if stored is None else stored.to_dict()
     fields["url"] = (options.url or "").rstrip("/")
     if options.endpoint is not None:
@@ -56,6 +59,15 @@ def build_config(options: StorageOptions, environment: Mapping[str, str], stored
     if options.instance_credentials or any(keys.values()):
         fields |= keys | {"instance_credentials": options.instance_credentials}
     return S3Config(**fields)
+
+
+def _refuse_implicit_endpoint(environment: Mapping[str, str]) -> None:
+    """Raise Unsupported if other S3 clients would use a server of the operator's, whereas Muster would use Amazon's."""
+    if name := next((name for name in AWS_ENDPOINT_VARIABLES if environment.get(name)), None):
+        raise Unsupported(
+            f"{name} is set, but Muster ignores it; pass the server's URL to --storage-endpoint, "
+            f"or unset {name} to use Amazon S3"
+        )
 
 
 def configure_storage(home: Path, options: StorageOptions, environment: Mapping[str, str]) -> None:

@@ -1,9 +1,17 @@
 """A host's access to the storage, and the variables with which it passes that access to its ranks."""
 
+import json
 import os
 from pathlib import Path
 
-from workers.storage.config import CONFIG_VARIABLE, INSTANCE_VARIABLES, is_s3, load_config
+from workers.storage.config import (
+    CONFIG_VARIABLE,
+    INSTANCE_VARIABLES,
+    NODE_PROXIES_VARIABLE,
+    is_s3,
+    load_config,
+    read_proxies,
+)
 from workers.storage.interface import Storage
 from workers.storage.retrying import locate_client, open_job_storage
 
@@ -22,4 +30,6 @@ def export_access(root: str) -> dict[str, str]:
         return {}
     config = load_config(Path(path))
     names = INSTANCE_VARIABLES if config is not None and config.instance_credentials else ()
-    return {CONFIG_VARIABLE: path} | {name: os.environ[name] for name in names if name in os.environ} | locate_client()
+    identity = {name: os.environ[name] for name in names if name in os.environ}
+    proxies = {} if config is None else read_proxies(config, os.environ)
+    return {CONFIG_VARIABLE: path, NODE_PROXIES_VARIABLE: json.dumps(proxies)} | identity | locate_client()

@@ -10,7 +10,7 @@ import re
 import ssl
 import tempfile
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -34,6 +34,12 @@ INSTANCE_VARIABLES = (
     "AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
 )  # fmt: skip
 """The variables with which ECS and EKS give a container its identity. Used only with instance credentials."""
+PROXY_VARIABLES = (
+    "http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY", "no_proxy", "NO_PROXY",
+)  # fmt: skip
+NODE_PROXIES_VARIABLE = "MUSTER_STORAGE_PROXIES"
+"""The node's proxy variables as JSON. A rank inherits none of them, and its job may set others."""
+LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 URL = re.compile(r"s3://[a-z0-9][a-z0-9._-]{1,61}[a-z0-9](/(?!\.\.?(/|$))[\w.=-]+)*", re.ASCII)
 REGION = re.compile(r"[\w-]+", re.ASCII)
 KEY = re.compile(r"[!-~]*")
@@ -89,6 +95,11 @@ class S3Config:
         """The prefix of all keys, without a trailing slash. May be empty."""
         return self.url.removeprefix(SCHEME).partition("/")[2]
 
+    @property
+    def is_loopback(self) -> bool:
+        """Whether the server is on this machine, where a proxy cannot reach it."""
+        return urlsplit(self.endpoint).hostname in LOOPBACK_HOSTS
+
     def to_dict(self) -> dict[str, Any]:
         """Return all fields, including the keys."""
         return asdict(self)
@@ -143,14 +154,36 @@ def read_keys(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: environment.get(variable, "").strip() for name, variable in KEY_VARIABLES.items()}
 
 
+def read_proxies(config: S3Config, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the proxy variables that apply to the store. They are the same in all processes of a node."""
+    if config.is_loopback:
+        return {}
+    if NODE_PROXIES_VARIABLE in environment:
+        return dict(json.loads(environment[NODE_PROXIES_VARIABLE]))
+    return {name: environment[name] for name in PROXY_VARIABLES if environment.get(name)}
+
+
 def load_config(path: Path) -> S3Config | None:
     """Read a configuration file. Return None if it does not exist."""
     try:
-        return S3Config(**json.loads(path.read_bytes()))
+        return _parse_config(json.loads(path.read_bytes()))
     except FileNotFoundError:
         return None
-    except (OSError, ValueError, TypeError) as error:
+    except (OSError, ValueError, StorageRefused) as error:
         raise StorageRefused(Reason.of("s3_config_unreadable", path=path, why=error)) from error
+
+
+def _parse_config(values: Any) -> S3Config:
+    """Check the types of an edited file, in which the string "false" would enable an option."""
+    if not isinstance(values, dict) or "url" not in values:
+        raise ValueError("it must be a JSON object with the field url")
+    types = {item.name: item.type for item in fields(S3Config)}
+    for name, value in values.items():
+        if name not in types:
+            raise ValueError(f"{name!r} is an unknown field")
+        if type(value) is not types[name]:
+            raise ValueError(f"{name} must be {'a string' if types[name] is str else 'true or false, without quotes'}")
+    return S3Config(**values)
 
 
 def save_config(path: Path, config: S3Config) -> None:

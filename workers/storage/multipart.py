@@ -78,6 +78,7 @@ def _build_client(config: S3Config, timeouts: Timeouts, verify: str | bool) -> A
         read_timeout=timeouts.response,
         retries={"mode": "standard", "total_max_attempts": MAX_ATTEMPTS},
         s3={"addressing_style": "virtual" if config.virtual_hosted else "path"},
+        proxies={} if config.is_loopback else None,
         defaults_mode="legacy",  # "auto" asks the metadata address for the region
         ignore_configured_endpoint_urls=True,
     )
