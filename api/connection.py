@@ -105,7 +105,7 @@ class Connection:
             yield
         except httpx.ConnectError as error:
             url = str(self._http.base_url)
-            if is_local_url(url):
+            if is_local_url(url) and "[SSL" not in str(error):  # after a TLS error, a server is running
                 raise NotReachable(f"Muster is not running at {url}; start it with `muster up`") from error
             raise NotReachable(f"cannot connect to {url}: {error}; check the URL and your network") from error
         except httpx.HTTPError as error:

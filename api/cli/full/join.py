@@ -110,7 +110,7 @@ def _run_node(settings: Settings, *, is_detached: bool) -> None:
 def _check_url(url: str) -> str:
     if not re.fullmatch(r"https?://[^\s/@?#]+(/[^\s?#]*)?", url):  # the value is not shown: it may be the token
         raise ValueError("URL must be the API's address, such as https://muster.example.org, without a user or query")
-    return url.rstrip("/")
+    return url.rstrip("/").removesuffix("/v1")
 
 
 def _load_node_settings() -> Settings:

@@ -145,7 +145,7 @@ def test_a_refused_node_keeps_nothing(bench, muster, started, tmp_path, monkeypa
     assert len(bench.storage.list("join")) == 2
     bench.now += timedelta(hours=2)
     (tmp_path / "token").write_text(f"{create_token(bench)['token']}\r\n", "utf-16")
-    muster(f"join http://127.0.0.1:1 --configure-only --token-file {tmp_path}/token")
+    muster(f"join http://127.0.0.1:1/v1/ --configure-only --token-file {tmp_path}/token")
     assert (bench.storage.list("join"), started) == ([], [])
 
 

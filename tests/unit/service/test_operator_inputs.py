@@ -3,12 +3,15 @@
 import ctypes
 import json
 import os
+import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
+from api.client import Client, NotReachable
 from service.autoscaling.config import load_provider_config
 from service.errors import Unsupported
 from service.install.secret_files import FILES, check_secrets, link_secrets, read_optional
@@ -42,8 +45,6 @@ def serve(status=200, body=EMPTY_LIST, host="127.0.0.1"):
     paths = []
 
     class Handler(BaseHTTPRequestHandler):
-        timeout = 0.1  # a TLS handshake may contain no line ending
-
         def do_GET(self):
             paths.append(self.path)
             self.send_response(status)
@@ -86,6 +87,22 @@ def list_objects(endpoint, **changes):
 def test_a_failed_request_names_its_likely_cause(status, body, changes, cause):
     with serve(status, body) as (url, _), pytest.raises(StorageError, match=cause):
         list_objects(url, **changes)
+
+
+@pytest.mark.slow
+def test_https_to_a_plain_http_server_is_reported_as_a_tls_error():
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
+
+        def refuse():
+            with server.accept()[0] as connection:
+                connection.recv(1 << 16)
+                connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+
+        server.settimeout(10)
+        pool.submit(refuse)
+        url = f"https://127.0.0.1:{server.getsockname()[1]}"
+        with Client(url, "token") as client, pytest.raises(NotReachable, match="SSL"):
+            client.nodes()
 
 
 @pytest.mark.slow
