@@ -156,7 +156,9 @@ def test_muster_and_the_autoscaler_see_the_same_worker_groups(kubernetes, tmp_pa
 @needs_root
 def test_an_upgrade_keeps_the_tokens_and_the_autoscaled_size(kubernetes):
     kubernetes.deploy("install", MINIMAL)
-    tokens = kubernetes.read_secret(TOKENS)
+    rotated = {"join.token": "j" * 64}
+    tokens = kubernetes.read_secret(TOKENS) | rotated
+    kubernetes.check("kubectl", "patch", "secret", TOKENS, f"--patch={json.dumps({'stringData': rotated})}")
     assert len(set(tokens.values())) == 6
     scaled = {"replicas": 5, "scaleStrategy": {"workersToDelete": ["cpu-1"]}}
     patch = [{"op": "add", "path": f"/spec/workerGroupSpecs/1/{key}", "value": value} for key, value in scaled.items()]
