@@ -6,7 +6,7 @@ therefore bitwise independent of the BLAS library's summation order, and of whic
 """
 
 import hashlib
-from functools import reduce
+from functools import lru_cache, reduce
 from typing import Any
 
 import numpy as np
@@ -33,6 +33,10 @@ MIN_VALUES = 4096
 """The size of the smallest quantized tensor. Smaller ones, such as most biases, are reduced in bfloat16."""
 MEAN = -1
 """The micro-batch index in the key of the mean gradient."""
+SHARED: Identities = np.zeros(1, np.uint64)
+"""The identity of the signs inside the rotation, which all blocks share."""
+CACHED_KEYS = 128
+"""Keys whose rotation is cached. A reducer cycles through the keys of all micro-batches for each chunk."""
 
 _HADAMARD_16: Floats = reduce(np.kron, [np.array([[1, 1], [1, -1]], np.float32)] * 4)
 _BYTE_SIGNS = 1 - 2 * np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1).astype(np.float32)
@@ -58,15 +62,14 @@ def to_blocks(values: NDArray[Any]) -> Floats:
 
 def encode_blocks(blocks: Floats, identities: Identities, key: Key) -> Codes:
     """Quantize blocks. A block with a non-finite value decodes to NaN."""
-    own_signs, common_signs = draw_signs(identities, key)
     codes = np.empty((len(blocks), CODE_WORDS), np.uint16)
     with np.errstate(invalid="ignore", under="ignore"):
         peaks = np.maximum(np.abs(blocks).max(axis=1), np.finfo(np.float32).tiny)
         integers = blocks / peaks[:, None]
         integers *= np.float32(PEAK)
         np.rint(integers, out=integers)
-        integers *= own_signs
-        rotated = _rotate(integers, common_signs)
+        integers *= draw_signs(identities, key)
+        rotated = _rotate(integers, key)
         codes[:, :-1] = np.packbits(rotated < 0, axis=1).view(np.uint16)
         # This scale gives the estimate the same inner product with the block as the block itself, so it is unbiased.
         squares = np.square(integers, out=integers).sum(axis=1, dtype=np.float64)
@@ -78,38 +81,44 @@ def encode_blocks(blocks: Floats, identities: Identities, key: Key) -> Codes:
 
 def decode_blocks(codes: Codes, identities: Identities, key: Key) -> Floats:
     """Return the blocks that `codes` estimate."""
-    own_signs, common_signs = draw_signs(identities, key)
     scales = np.empty(len(codes), np.float32)
     unpack_bf16(codes[:, -1], scales)
-    blocks = _rotate(_expand_signs(codes.view(np.uint8)[:, :-2]), common_signs)
-    blocks *= own_signs
+    blocks = _rotate(_expand_signs(codes.view(np.uint8)[:, :-2]), key)
+    blocks *= draw_signs(identities, key)
     with np.errstate(over="ignore", under="ignore"):
         blocks *= scales[:, None]
     blocks += np.float32(0)  # the sign of a zero may depend on the BLAS kernel
     return blocks
 
 
-def draw_signs(identities: Identities, key: Key) -> tuple[Floats, Floats]:
-    """Return the random signs of each block, and those within the rotation, which all blocks share."""
-    streams = np.append(identities, np.uint64(0)) ^ _hash("/".join(map(str, key)))
-    signs = _expand_signs(_mix(streams[:, None] + _SPLITMIX_STEPS).astype("<u8", copy=False).view(np.uint8))
-    return signs[:-1], signs[-1]
+def draw_signs(identities: Identities, key: Key) -> Floats:
+    """Return the random signs of each block."""
+    streams = identities ^ _hash_key(key)
+    return _expand_signs(_mix(streams[:, None] + _SPLITMIX_STEPS).astype("<u8", copy=False).view(np.uint8))
 
 
-def _rotate(blocks: Floats, signs: Floats) -> Floats:
+def _rotate(blocks: Floats, key: Key) -> Floats:
     """Multiply each row by the symmetric matrix H · diag(signs) · H, where H is the Hadamard matrix of order 256.
 
     With a single H, one large value would determine all signs and always hide the rest of its block.
+    H is the Kronecker square of the Hadamard matrix of order 16, so it transforms the columns and the rows of a 16 × 16
+    block separately. The two row transforms and the signs between them are one matmul per row.
     """
-    blocks = _transform(blocks)
-    blocks *= signs
-    return _transform(blocks)
+    squares = _HADAMARD_16 @ blocks.reshape(-1, 16, 16)
+    mixed = np.empty_like(squares)
+    np.matmul(squares.swapaxes(0, 1), _build_row_matrices(key), out=mixed.swapaxes(0, 1))
+    return np.matmul(_HADAMARD_16, mixed, out=squares).reshape(-1, BLOCK)
 
 
-def _transform(blocks: Floats) -> Floats:
-    """Multiply each row by H, which is the Kronecker square of the Hadamard matrix of order 16."""
-    squares = (blocks.reshape(-1, 16) @ _HADAMARD_16).reshape(-1, 16, 16)
-    return (_HADAMARD_16 @ squares).reshape(-1, BLOCK)
+@lru_cache(maxsize=CACHED_KEYS)
+def _build_row_matrices(key: Key) -> Floats:
+    """Return H · diag(signs) · H of order 16 for each row of the signs that all blocks share."""
+    return (_HADAMARD_16 * draw_signs(SHARED, key).reshape(16, 1, 16)) @ _HADAMARD_16
+
+
+@lru_cache(maxsize=CACHED_KEYS)
+def _hash_key(key: Key) -> np.uint64:
+    return _hash("/".join(map(str, key)))
 
 
 def _expand_signs(packed: NDArray[np.uint8]) -> Floats:

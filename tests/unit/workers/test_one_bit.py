@@ -13,7 +13,7 @@ from workers.collectives import one_bit_reduce
 from workers.collectives.reduce import create_all_reduce
 from workers.numerics.flat_buffer import aligned_zeros, lay_out, merged
 from workers.numerics.mesh import find_groups
-from workers.numerics.one_bit import MEAN, decode_blocks, draw_signs, encode_blocks, identify_blocks, to_blocks
+from workers.numerics.one_bit import MEAN, SHARED, decode_blocks, draw_signs, encode_blocks, identify_blocks, to_blocks
 from workers.numerics.reduction import combine_below, cover
 from workers.numerics.rounding import rounded
 from workers.wire.headers import Header, ShardRecord
@@ -42,7 +42,7 @@ def quantize(values, key=KEY, name="w"):
 
 def quantize_plainly(values):
     """Quantize one block at a time with an explicit matrix, in int64 and float64."""
-    own, common = draw_signs(identify_blocks("w", values.size), KEY)
+    own, (common,) = draw_signs(identify_blocks("w", values.size), KEY), draw_signs(SHARED, KEY)
     found = []
     for block, signs in zip(np.pad(values, (0, -values.size % 256)).reshape(-1, 256), own, strict=True):
         rotation = ((HADAMARD * common.astype(float)) @ HADAMARD * signs).astype(np.int64)
@@ -60,7 +60,7 @@ def test_quantizer_equals_the_reference(size):
 
 
 def test_rotation_is_exact_at_its_largest_sum():
-    own, common = draw_signs(identify_blocks("w", 256), KEY)
+    own, (common,) = draw_signs(identify_blocks("w", 256), KEY), draw_signs(SHARED, KEY)
     values = (np.where((HADAMARD[0] * common) @ HADAMARD < 0, -1, 1) * own[0]).astype(np.float32)
     values[::7] *= np.float32(0.9997)
     np.testing.assert_array_equal(quantize(values), quantize_plainly(values))
