@@ -86,7 +86,8 @@ def _predict_size(batch: Batch, ranks: int, known: Sequence[StepTime]) -> Size:
         on_one_node = batch.count_micro_batches(ranks) * _time_per_micro_batch(batch, local or remote)
     else:
         on_one_node = extrapolate_step_time(batch, local, ranks)
-    return Size(ranks, on_one_node, on_one_node if ranks == 1 else extrapolate_step_time(batch, remote, ranks))
+    is_same = ranks == 1 or remote is local  # without a measurement across nodes, one node has no known advantage
+    return Size(ranks, on_one_node, on_one_node if is_same else extrapolate_step_time(batch, remote, ranks))
 
 
 def _find_nearest(ranks: int, known: Sequence[StepTime]) -> StepTime | None:

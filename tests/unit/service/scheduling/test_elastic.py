@@ -27,6 +27,11 @@ def test_only_sizes_that_shorten_a_step_are_predicted():
     assert sizes == ((1, 6.0, 6.0), (2, 3.5, 5.0), (3, 2.5, 4.0), (6, 1.5, 3.0))
 
 
+def test_one_node_has_no_advantage_until_a_job_has_run_across_nodes():
+    sizes = predict_sizes(Batch(8, 4, 4, 0), 4, 8, 8, (StepTime(8, 1, 0.2, 0.025),))
+    assert sizes == ((4, 0.2, 0.2), (8, 0.2, 0.2))
+
+
 def test_measurement_noise_is_ignored():
     known = (LINEAR,)
     assert add_measurement(known, replace(LINEAR, step=8.5)) is known
