@@ -70,7 +70,7 @@ quick:
 one: setup ## run selected tests: make one T="tests/unit/service/test_regroup.py -k second"
 	$(BIN)/pytest -q $(T)
 
-system: # Debian packages for the test suite
+system: # Debian packages for the tests and benchmarks
 	@missing=$$(dpkg-query -W -f='$${Package} $${db:Status-Status}\n' $$(cat deploy/apt.txt) 2>&1 | grep -v ' installed$$' || true); \
 	if [ -n "$$missing" ]; then \
 	  if [ $$(id -u) = 0 ]; then apt-get update -q && DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends $$(cat deploy/apt.txt); \
@@ -105,7 +105,7 @@ endurance: system setup tools ## run the long tests that make test omits (hours 
 	PYTHONPATH=. $(BIN)/python -m tests.control_plane.simulation --schedules 2000
 
 BENCHMARKS ?= $(shell PYTHONPATH=. $(BIN)/python -m benchmarks.publish --list)
-bench: setup $(TOOLS)/bin/weed ## run the benchmarks on an idle machine and update docs/performance.md; fails at the end if any missed a goal
+bench: system setup $(TOOLS)/bin/weed ## run the benchmarks on an idle machine and update docs/performance.md; fails at the end if any missed a goal
 	@failed=; for name in $(BENCHMARKS); do \
 	  PYTHONPATH=. $(BIN)/python -m benchmarks.$$name --check --record || failed="$$failed $$name"; done; \
 	PYTHONPATH=. $(BIN)/python -m benchmarks.publish || failed="$$failed publish"; \
