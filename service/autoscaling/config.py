@@ -47,7 +47,7 @@ class _Loader(yaml.SafeLoader):
 
 
 # Providers take JSON, which has no dates.
-_Loader.add_constructor("tag:yaml.org,2002:timestamp", _Loader.construct_yaml_str)
+_Loader.add_constructor("tag:yaml.org,2002:timestamp", lambda _, node: node.value)
 
 
 class _Section(BaseModel):
