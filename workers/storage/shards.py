@@ -24,6 +24,8 @@ MIN_FROZEN_BYTES = 64 << 10
 """Smaller frozen weights are not worth a file of their own."""
 REVERIFY_SECONDS = 600.0
 """The interval at which a frozen weight's file is read back. Every save checks its size."""
+REMOTE_REVERIFY_SECONDS = 6 * 3600.0
+"""The same on an object store, where a check downloads the whole base model and delays the checkpoint."""
 
 
 def write_file(
@@ -98,9 +100,9 @@ class FrozenStore:
 
         Raises StorageError if the file is damaged; `store` then replaces it.
         """
-        key = piece["key"]
+        key, interval = piece["key"], REMOTE_REVERIFY_SECONDS if self._storage.is_remote else REVERIFY_SECONDS
         try:
-            if key not in self._verified_at or time.monotonic() - self._verified_at[key] >= REVERIFY_SECONDS:
+            if key not in self._verified_at or time.monotonic() - self._verified_at[key] >= interval:
                 verify_piece(self._storage, piece)
                 self._verified_at[key] = time.monotonic()
             if not self._storage.is_remote and key not in self._sha256:

@@ -104,7 +104,7 @@ def test_a_save_repairs_a_corrupt_frozen_object_for_all_checkpoints(store, monke
     flip_last_bit(store, *store.list("jobs/j/frozen"))
     assert find(store, "j", 1) is None
     if not is_restarted:
-        monkeypatch.setattr("workers.storage.shards.REVERIFY_SECONDS", 0)
+        monkeypatch.setattr("workers.storage.shards.REMOTE_REVERIFY_SECONDS", 0)
     begin(store.client, make_state(), 2, saver=None if is_restarted else saver, frozen=frozenset("a")).wait()
     assert all(find(store, "j", step) for step in (1, 2))
     assert_equal(load(store).tensors, make_state())
