@@ -52,8 +52,9 @@ def test_ranks_use_the_planned_memory_and_refuse_a_layout_that_needs_more(muster
 
 @pytest.mark.endurance
 def test_a_layout_that_fits_only_without_the_old_one_is_reached_by_a_restart(muster):
+    """Each layout needs 1,002 MB, and both 1,065 MB. Under so tight a limit, stage boundaries ignore timings."""
     client, params = muster.client, {"layers": 16, "width": 4096, "frozen": 15}
-    job = muster.submit(DENSE, params=params, resources={"memory": "1200MB"}, **RUNNING)
+    job = muster.submit(DENSE, params=params, resources={"memory": "1035MB"}, **RUNNING)
     try:
         wait_step(muster, job, 1)
         client.layout(job, stages=2, schedule="interleaved")
