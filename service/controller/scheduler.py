@@ -54,12 +54,14 @@ class Scheduler:
     def reload(self, now: datetime) -> None:
         """Periodically reload the teams and their past usage."""
         if self._config_timer.begin_if_due(now):
-            config = self._stores.teams.load_config()
-            if config != self.config:
-                self.config = config
-                self._cache.claims.clear()
+            self._reload_config()
         if self._usage_timer.begin_if_due(now):
             self.past = self._stores.usage.load_past_usage(now, self.config.half_life)
+
+    def _reload_config(self) -> None:
+        if (config := self._stores.teams.load_config()) != self.config:
+            self.config = config
+            self._cache.claims.clear()
 
     def update_offers(self, capacity: Capacity, unserved: Container[str] | None, now: datetime) -> set[str]:
         """Run a pass if any of its inputs changed, and return the jobs whose offer changed.
@@ -67,6 +69,8 @@ class Scheduler:
         `unserved` holds the waiting jobs that can expect no new workers. It is None without node autoscaling.
         """
         cache = self._cache
+        if not cache.known.keys() <= cache.claims.keys():
+            self._reload_config()  # a new job is subject to every change that preceded its submission
         claims = [self._get_claim(item, now) for item in cache.known.values()] + [*cache.unread.values()]
         if unserved is not None:
             claims = [self._mark_awaiting(claim, unserved) for claim in claims]

@@ -75,6 +75,17 @@ def test_a_lowered_limit_shrinks_and_then_suspends_jobs():
         assert cluster.codes("rigid", "SUSPENDED") == ["suspended_for_limit"]
 
 
+def test_a_limit_applies_to_a_job_that_is_submitted_right_after_it_is_set():
+    with shared_cluster(a=4) as cluster:
+        cluster.advance()
+        cluster.add_team("default", limits={"CPU": 1})
+        cluster.submit("large", 2)
+        cluster.advance(4, seconds=0.1)
+        assert cluster.count_launches() == 0
+        cluster.add_team("default")
+        cluster.reach(large=2)
+
+
 def test_the_status_names_the_latest_cause_of_a_suspension_while_it_lasts():
     def list_codes(row):
         return kinds_in(Reason(row["reason"], row["reason_parts"]))
