@@ -1,6 +1,6 @@
 """Bitwise reproducibility of MindSpore's operators and optimizers across core counts, calls and process history.
 
-Each setting runs in its own process. `--write` generates the [operator table](reference/operators.md).
+Each setting runs in its own process. `--write` or `--record` generates the [operator table](reference/operators.md).
 """
 
 import argparse
@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -37,7 +38,8 @@ compared bitwise over {CALLS} calls and across processes; for optimizers, the we
 | `threads: 1` | one core; two cores, after other training; simulated machines with 1 and 64 cores |
 | `threads: 3` | one core; two cores; a simulated machine with 64 cores |
 | partition | the operator alone, and next to a second instance in one graph, as in `ctx.Sum` |
-| unpinned | control without Muster's [thread pinning](../decisions/threads.md): one core; 64 simulated cores |
+| AVX2 | `threads: 1` with oneDNN limited to AVX2: one core; 64 simulated cores |
+| unpinned | control: as AVX2, but without Muster's [thread pinning](../decisions/threads.md) |
 """
 Found = dict[str, dict[str, str]]
 
@@ -50,6 +52,8 @@ class Setting:
     threads: int = 1
     is_simulated: bool = False
     flags: tuple[str, ...] = ()
+    is_avx2: bool = False
+    """Whether to limit oneDNN to AVX2. Its AVX-512 kernels do not depend on the core count at these sizes."""
 
 
 COLUMNS = {
@@ -60,7 +64,11 @@ COLUMNS = {
         Setting(64, is_simulated=True),
     ),
     "threads: 3": (Setting(1, 3), Setting(2, 3), Setting(64, 3, is_simulated=True)),
-    "unpinned": (Setting(1, flags=("--unpinned",)), Setting(64, is_simulated=True, flags=("--unpinned",))),
+    "AVX2": (Setting(1, is_avx2=True), Setting(64, is_simulated=True, is_avx2=True)),
+    "unpinned": (
+        Setting(1, flags=("--unpinned",), is_avx2=True),
+        Setting(64, is_simulated=True, flags=("--unpinned",), is_avx2=True),
+    ),
 }
 
 
@@ -149,7 +157,8 @@ def run_setting(setting: Setting, cases: Sequence[str] = ()) -> Found:
         prefix = simulate_cores(setting.cores, folder) if setting.is_simulated else confine_to_cores(setting.cores)
         options = ["--child", "found.json", "--threads", str(setting.threads), *setting.flags, *cases]
         command = [*prefix, sys.executable, "-m", "benchmarks.operators", *options]
-        subprocess.run(command, check=True, cwd=folder, env=os.environ | FIXED | {"GLOG_v": "4"})
+        limit = {"ONEDNN_MAX_CPU_ISA": "AVX2"} if setting.is_avx2 else {}
+        subprocess.run(command, check=True, cwd=folder, env=os.environ | FIXED | limit | {"GLOG_v": "4"})
         found: Found = json.loads((folder / "found.json").read_text())
         return found
 
@@ -175,13 +184,17 @@ def write_page(report: Report, path: Path) -> None:
 
 def build_report(cases: Sequence[str]) -> Report:
     """Run all settings, and compare them."""
-    runs = {column: [run_setting(setting, cases) for setting in settings] for column, settings in COLUMNS.items()}
-    report = Report("operators", ("case", "threads: 1", "threads: 3", "partition", "unpinned"))
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+        started = {
+            column: pool.map(partial(run_setting, cases=cases), settings) for column, settings in COLUMNS.items()
+        }
+        runs = {column: list(found) for column, found in started.items()}
+    report = Report("operators", ("case", "threads: 1", "threads: 3", "AVX2", "partition", "unpinned"))
     for case, first in runs["threads: 1"][0].items():
-        one, three, unpinned = (compare_runs(runs[column], case) for column in COLUMNS)
-        report.row(case, one, three, first.get("partition", "-"), unpinned)
-    failed = [row[0] for row in report.rows if set(row[1:4]) - {"equal", "-"} and row[0] not in WITHOUT_KERNEL]
-    sensitive = sum(row[4] == "differs" for row in report.rows)
+        one, three, avx2, unpinned = (compare_runs(runs[column], case) for column in COLUMNS)
+        report.row(case, one, three, avx2, first.get("partition", "-"), unpinned)
+    failed = [row[0] for row in report.rows if set(row[1:5]) - {"equal", "-"} and row[0] not in WITHOUT_KERNEL]
+    sensitive = sum(row[5] == "differs" for row in report.rows)
     report.figures = {"cases": len(report.rows), "failed": failed, "differ unpinned": sensitive}
     report.goal("no case with a CPU kernel differs or fails", ", ".join(failed) or "none", not failed)
     report.goal("cases that differ without thread pinning (control): at least 1", sensitive, sensitive > 0)
@@ -204,7 +217,7 @@ def main() -> int:
     if chosen.record and chosen.cases:
         parser.error("--record needs all cases; omit the case names")
     report = build_report(chosen.cases)
-    if chosen.write:
+    if chosen.write or chosen.record:
         write_page(report, ROOT / "docs" / "reference" / "operators.md")
     return report.end(chosen.check)
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from benchmarks.operators import Setting, build_report, compare_runs, run_setting
+from benchmarks.operators import Setting, compare_runs, run_setting
 from benchmarks.simulated_cores import confine_to_cores
 from service.settings import ROOT
 from tests.numerics.runs import GPT
@@ -44,8 +44,3 @@ def test_the_gpt_example_has_one_hash_on_one_core_and_on_two():
     command = [sys.executable, "-m", "api.cli", "local", str(GPT), *options]
     one, two = (json.loads(subprocess.check_output([*confine_to_cores(n), *command], cwd=ROOT)) for n in (1, 2))
     assert one["weights_sha256"] == two["weights_sha256"]
-
-
-@pytest.mark.endurance
-def test_the_whole_operator_table():
-    assert [goal for goal in build_report(()).goals if not goal[1]] == []
