@@ -84,6 +84,10 @@ class Process:
         self.forked.server.close()
 
 
+def list_stopped(ranks):
+    return [each for each in ranks if each.report.state == "stopped"]
+
+
 class Job:
     """One script shape with its storage. A checkpoint is saved after every second step."""
 
@@ -173,8 +177,9 @@ class Job:
                 self._stop(ranks, Plan(self.name, self.generation + 1, 1, members, "", None, is_closing=True), fault)
                 gate.rmdir()
             if fault != "kill":
-                eventually(ranks[0].has_exited, TIMEOUT_SECONDS)
-        self.report = ranks[0].report
+                # Like the controller, end the attempt once any rank has stopped: the others may be waiting for it.
+                eventually(lambda: ranks[0].has_exited() or list_stopped(ranks[1:]), TIMEOUT_SECONDS)
+        self.report = (list_stopped(ranks) or ranks)[0].report
         self.events = [record for record in ranks[0].records if record.kind in ("resume", "rerun")]
         assert self.report.state == {"": "finished", "kill": "training"}.get(fault, "stopped") or (
             fault == "pause" and self.report.state == "finished"
