@@ -13,7 +13,7 @@ from typing import Literal
 from service.control.provisioning.fleet import Bin, Fleet, Packing, count_ranks, subtract
 from service.control.scheduling.admission import add_usage, find_exceeded, order_running_first, select_guaranteed
 from service.control.scheduling.claims import Claim
-from service.control.scheduling.ordering import PastShares, has_passed, order_claims, select_new_heads
+from service.control.scheduling.ordering import PastShares, has_passed, order_claims, select_new_heads, yields_to
 from service.control.scheduling.placement import Needs, to_units
 from service.control.scheduling.utility import scaling_of
 from service.control.state.teams import SchedulerConfig
@@ -73,7 +73,7 @@ class Admission:
 
     def _is_backfill(self, running: Claim, head: Claim) -> bool:
         """Return whether the head of a queue can reclaim a running job's capacity."""
-        return self._config.policy == "elastic" and has_passed(running, head) and not (head.yields and running.is_short)
+        return self._config.policy == "elastic" and has_passed(running, head) and not yields_to(head, running)
 
     def _keep_minimum(self, claim: Claim) -> None:
         nodes = claim.staying[: claim.least]

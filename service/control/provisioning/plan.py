@@ -61,7 +61,7 @@ def _is_being_suspended(job: Job) -> bool:
 
 def plan_workers(
     claims: Sequence[Claim], capacity: Capacity, config: SchedulerConfig, provider: Provider, bounds: Bounds,
-    past: PastUsage | None = None,
+    past: PastUsage,
 ) -> Plan:  # fmt: skip
     """Pack the admitted, requested ranks onto as few workers as possible, within the bounds."""
     least, most = bounds.clamp(provider)
@@ -77,7 +77,7 @@ def plan_workers(
     addable = {group.name: group.max_workers - alive[group.name] for group in provider.groups}
     fleet = Fleet(sorted(bins, key=lambda item: not item.is_needed), templates, addable, most - alive.total())
     admission = Admission(fleet, _build_largest(nodes, templates, provider, most), config, binding.alternatives)
-    admission.run(binding.claims, _compute_shares(past or {}, estimate_largest_capacity(capacity, provider, bounds)))
+    admission.run(binding.claims, _compute_shares(past, estimate_largest_capacity(capacity, provider, bounds)))
     consolidate(fleet.bins)
     _fill_minimum(fleet, provider, least)
     workers = [item for item in fleet.bins if item.group]

@@ -68,6 +68,11 @@ def has_passed(other: Claim, claim: Claim) -> bool:
     return (other.ticket, other.created) > (claim.ticket, claim.created) and not is_ahead
 
 
+def yields_to(claim: Claim, other: Claim) -> bool:
+    """Return whether `claim` is a long job that lets `other` keep the capacity that it took by passing it."""
+    return claim.yields and other.is_short
+
+
 def get_place(claim: Claim) -> float:
     """Return the time by which a job with a ticket is ordered."""
     return claim.created if claim.was_suspended or claim.ticket is None else claim.ticket

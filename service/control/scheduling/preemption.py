@@ -22,7 +22,7 @@ from typing import Literal
 
 from service.control.scheduling.admission import add_usage, find_exceeded
 from service.control.scheduling.ledger import Account, Grant
-from service.control.scheduling.ordering import get_place, has_passed
+from service.control.scheduling.ordering import get_place, has_passed, yields_to
 from service.control.scheduling.placement import FreeCapacity
 
 Cause = Literal[
@@ -191,7 +191,7 @@ def _find_cause_within_team(request: Preemptor, other: Grant) -> Cause | None:
     is_yielding = theirs.yields and not other.guaranteed and (theirs.is_waiting or not claim.awaits_workers)
     if request.passes_long_jobs and is_yielding and claim.least <= theirs.least:
         return "suspended_for_short_job"
-    if not request.reclaims_backfill or (claim.yields and theirs.is_short):
+    if not request.reclaims_backfill or yields_to(claim, theirs):
         return None
     # A job that was assumed to be short, and proves to be long, returns the place that it took.
     if is_yielding and claim.was_suspended and claim.created < get_place(theirs):

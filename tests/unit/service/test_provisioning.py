@@ -29,10 +29,10 @@ def worker(name, group=SMALL, labels=(), **changes):
     )
 
 
-def plan(claims, *nodes, groups=(SMALL,), teams=(), least=None, most=None, past=None, policy="elastic"):
+def plan(claims, *nodes, groups=(SMALL,), teams=(), least=None, most=None, past=(), policy="elastic"):
     provider = Provider(groups, sum(group.max_workers for group in groups))
     return plan_workers(
-        claims, Capacity((HEAD, *nodes)), config(*teams, policy=policy), provider, Bounds(least, most), past
+        claims, Capacity((HEAD, *nodes)), config(*teams, policy=policy), provider, Bounds(least, most), dict(past)
     )
 
 
