@@ -17,11 +17,10 @@ SPLIT_BY_CORES = ["operator batch matmul, transposed", "operator Conv2d same"]
 CASES = [*SPLIT_BY_CORES, "operator product of denormals", "optimizer RMSProp"]
 
 
-def test_one_thread_on_64_cores_matches_plain_mindspore_on_a_one_core_machine(monkeypatch):
-    monkeypatch.setenv("ONEDNN_MAX_CPU_ISA", "AVX2")  # with AVX-512, the unpinned control does not differ either
-    plain = run_setting(Setting(1, is_simulated=True, flags=("--unpinned",)), SPLIT_BY_CORES)
-    control = run_setting(Setting(64, is_simulated=True, flags=("--unpinned",)), SPLIT_BY_CORES)
-    pinned = run_setting(Setting(64, is_simulated=True), SPLIT_BY_CORES)
+def test_one_thread_on_64_cores_matches_plain_mindspore_on_a_one_core_machine():
+    plain = run_setting(Setting(1, is_simulated=True, flags=("--unpinned",), is_avx2=True), SPLIT_BY_CORES)
+    control = run_setting(Setting(64, is_simulated=True, flags=("--unpinned",), is_avx2=True), SPLIT_BY_CORES)
+    pinned = run_setting(Setting(64, is_simulated=True, is_avx2=True), SPLIT_BY_CORES)
     assert [compare_runs([plain, pinned], case) for case in SPLIT_BY_CORES] == ["equal", "equal"]
     assert "differs" in [compare_runs([plain, control], case) for case in SPLIT_BY_CORES]
 
