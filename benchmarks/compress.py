@@ -49,8 +49,8 @@ EXAMPLES = Path(__file__).parent.parent / "examples"
 FORMATS, NODES, RANKS = ("fp32", "bf16", "1bit"), ("a", "b"), 4
 MEGABITS, TOLERANCE = 100, 1.05
 TURNS, TURN_STEPS, EVALUATIONS = 6, 5, 16
-LIMITED_STEPS = 50
-"""A bound on the steps of all turns, including the untimed ones. No evaluation runs before it."""
+LIMITED_STEPS = 2 + TURNS * (TURN_STEPS + 3)
+"""A bound on the steps of all turns, each with up to three untimed ones. No evaluation runs before it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +132,8 @@ def wait_for_step(run: LocalRun, step: int) -> tuple[int, float]:
     """Return the first committed step that is reported at or after `step`, and its time."""
     with run.changed:
         run.changed.wait_for(lambda: run.ranks[0].report.step >= step or any(map(has_stopped, run.ranks)))
+        if stopped := next(filter(has_stopped, run.ranks), None):
+            raise ConnectionError(f"a rank stopped before step {step}: {stopped.report.failure or stopped.exit}")
         return run.ranks[0].report.step, time.perf_counter()
 
 
