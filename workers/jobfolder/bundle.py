@@ -20,6 +20,7 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 from workers.errors import WorkerError
+from workers.jobfolder.python_syntax import parse_module
 from workers.jobfolder.shell_launcher import explain_launcher
 
 if TYPE_CHECKING:  # the light client has no storage
@@ -138,7 +139,7 @@ def _parse_module(contents: Mapping[str, bytes], name: str) -> ast.Module:
     if len(contents[name]) > MAX_SOURCE:
         raise BundleError(f"{name} has {len(contents[name])} bytes, at most {MAX_SOURCE}; keep data out of code")
     try:
-        return ast.parse(contents[name])
+        return parse_module(contents[name])
     except SyntaxError as error:
         raise BundleError(f"{name} line {error.lineno}: {error.msg}") from error
     except (ValueError, RecursionError, MemoryError) as error:  # a NUL byte, or nesting beyond the parser

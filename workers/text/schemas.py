@@ -1,6 +1,5 @@
 """Normalization of `messages`, ShareGPT, Alpaca and prompt/completion records to conversations."""
 
-import ast
 import json
 import re
 from contextlib import suppress
@@ -8,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from workers.errors import ProgramError
+from workers.jobfolder.python_syntax import parse_literal
 from workers.messages.reason import Reason
 from workers.text.readers.record import Record, is_missing
 
@@ -99,7 +99,7 @@ def parse_list(record: Record, field: str, value: Any) -> list[Any]:
 
 def _deserialize(value: Any) -> Any:
     """Parse a string as JSON, or as the Python literal that pandas writes to CSV. Return other values unchanged."""
-    for parse in (json.loads, ast.literal_eval) if isinstance(value, str) else ():
+    for parse in (json.loads, parse_literal) if isinstance(value, str) else ():
         with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
             return parse(value)
     return value

@@ -1,10 +1,13 @@
 """Content addressing, extraction and validation of code bundles."""
 
+import gc
 import io
 import os
 import random
 import stat
+import time
 import zipfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -238,3 +241,14 @@ def test_a_function_may_be_bound_in_any_way(source: str) -> None:
 def test_invalid_entry_module_is_refused_with_its_location(source: str, words: str) -> None:
     with pytest.raises(BundleError, match=words):
         bundle.check_program(archive(("p.py", source)), "p:build")
+
+
+def test_concurrent_submissions_are_checked_independently():
+    data = archive(("p.py", "build = [[[[[1]]]]]\n" * 300))
+    gc.callbacks.append(lambda *_: time.sleep(1e-4))  # lets another thread run while a syntax tree is being built
+    try:
+        with ThreadPoolExecutor(4) as pool:
+            checks = [pool.submit(bundle.check_program, data, "p:build") for _ in range(8)]
+    finally:
+        gc.callbacks.pop()
+    assert [check.exception() for check in checks] == [None] * 8
