@@ -80,15 +80,15 @@ class Records:
         Call this only after all of its hosts have exited. Raises StoragePending until the storage has responded.
         """
         job = snapshot.job
-        sweep = partial(_sweep_and_read_lineage, self._stores.storage, job.id)
+        sweep = partial(_sweep_and_read_lineage, self._stores.storage, job.id, job.generation)
         for entry in counting(self._stores.tasks.poll(job.id, "sweep", job.generation, sweep)):
             if isinstance(entry, Checkpoint):
                 published = Record("checkpoint", entry.generation, entry.step, "", float(entry.number))
                 store_embedded_records(self._stores, job, entry, now, published)
 
 
-def _sweep_and_read_lineage(storage: Storage, job: str) -> list[Entry]:
-    sweep_debris(storage, job)
+def _sweep_and_read_lineage(storage: Storage, job: str, generation: int) -> list[Entry]:
+    sweep_debris(storage, job, generation)
     return read_lineage(storage, job)
 
 

@@ -264,8 +264,11 @@ def retire(storage: Storage, job: str, number: int) -> None:
             storage.delete(name)
 
 
-def sweep_debris(storage: Storage, job: str) -> None:
-    """Remove the files that no published checkpoint uses. Call only after all of the job's hosts have exited."""
+def sweep_debris(storage: Storage, job: str, generation: int | None = None) -> None:
+    """Remove the files that no published checkpoint uses. Call only after all of the job's hosts have exited.
+
+    `generation` is the one that has exited, or None if the job has ended.
+    """
     storage.sweep_staging(folder(job))
     # Files are listed before the lineage is read, so that a delayed sweep spares a checkpoint published meanwhile.
     shards = storage.list(f"{folder(job)}/saves")
@@ -274,6 +277,8 @@ def sweep_debris(storage: Storage, job: str) -> None:
     entries = read_lineage(storage, job)
     if any(isinstance(entry, Broken) for entry in entries):
         return  # some pieces may belong to the broken entry, and a user may want to rescue them
+    if generation is not None and any(isinstance(entry, Seal) and entry.generation > generation for entry in entries):
+        return  # a newer controller has restarted the job, so unpublished files may belong to a save in progress
     owned = {save_folder(job, entry.step, entry.generation) for entry in entries if isinstance(entry, Checkpoint)}
     for name in shards:
         if name.rsplit("/", 1)[0] not in owned:

@@ -23,7 +23,7 @@ from workers.rank.host_channel import HostChannel
 from workers.script import start_checkpoint
 from workers.storage.checkpoint import Save, Saver, wait_for_pieces
 from workers.storage.folder import FolderStorage
-from workers.storage.lineage import read_lineage, sweep_debris
+from workers.storage.lineage import read_lineage, seal, sweep_debris
 from workers.storage.retrying import DELAYS, RetryingStorage, locate_client
 from workers.storage.verifying import find
 
@@ -140,6 +140,16 @@ def test_a_delayed_sweep_spares_a_checkpoint_that_is_published_meanwhile(store, 
     monkeypatch.setattr(store, "list", publish_first)
     sweep_debris(store, "j")
     assert_equal(load(store).tensors, make_state())
+
+
+@pytest.mark.parametrize(("exited", "is_spared"), [(0, True), (1, False)])
+def test_a_deposed_controllers_sweep_spares_a_later_generations_save(store, exited, is_spared):
+    seal(store, "j", 1, 0)
+    begin(store.client, make_state(), writer=(1, 2)).wait()
+    shards = store.list("jobs/j/saves")
+    sweep_debris(store, "j", exited)
+    assert shards
+    assert store.list("jobs/j/saves") == (shards if is_spared else [])
 
 
 def test_an_empty_shard_verifies(store):
