@@ -92,11 +92,11 @@ class Reconciler:
         self._drills.refresh(now)
         self._profiles.refresh(now)
         self._scheduler.reload(now)
-        due = self._update_offers(capacity, now)
-        # Host updates come first: a rank may have died, and reloading all jobs takes longer.
-        self._reconcile_all(woken, capacity, now)
-        due |= self._refresh() | self._queue.take_due(now) | self._update_offers(capacity, now)
-        due |= self._stores.tasks.take_finished()
+        # Host updates come first: a rank may have died, and reloading and scheduling all jobs takes longer.
+        early = self._scheduler.select_with_valid_offer(woken, capacity, now)
+        self._reconcile_all(early, capacity, now)
+        due = self._refresh() | self._queue.take_due(now) | self._update_offers(capacity, now)
+        due |= self._stores.tasks.take_finished() | (woken - early)
         explained, has_released = self._provisioner.resize(capacity, self._scheduler.config, self._scheduler.past, now)
         if has_released:  # no rank may start on these nodes
             self._nodes.invalidate()

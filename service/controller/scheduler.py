@@ -1,6 +1,6 @@
 """Runs scheduling passes for the reconciler, and publishes the queue."""
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 
@@ -62,6 +62,17 @@ class Scheduler:
         if (config := self._stores.teams.load_config()) != self.config:
             self.config = config
             self._cache.claims.clear()
+
+    def select_with_valid_offer(self, jobs: Collection[str], capacity: Capacity, now: datetime) -> set[str]:
+        """Return the jobs that can be reconciled without a new pass, because their claims have not changed.
+
+        The offers of a pass are compatible, so an offer stays valid while other jobs follow theirs.
+        """
+        if self._inputs is None or self._inputs[1:3] != (capacity, self.config):
+            return set()
+        known = self._cache.known
+        scheduled = (claim for claim in self._inputs[0] if claim.job in jobs and claim.job in known)
+        return {claim.job for claim in scheduled if claim == self._get_claim(known[claim.job], now)}
 
     def update_offers(self, capacity: Capacity, unserved: Container[str] | None, now: datetime) -> set[str]:
         """Run a pass if any of its inputs changed, and return the jobs whose offer changed.
