@@ -1,7 +1,8 @@
 """API latency and metric ingestion throughput with 10,000 jobs and 10 million metric points.
 
 The load generator `hey` (a Debian package) queries a real API process backed by SQLite, and with --full also by
-PostgreSQL. No ranks or controller run.
+PostgreSQL. No ranks or controller run. The load starts after the API's first hourly housekeeping run, which measures
+the storage of all 10,000 jobs and slows down requests for several seconds.
 """
 
 import json
@@ -33,6 +34,8 @@ from service.store.bulk import BulkStore
 from service.store.engine import migrate, open_engine, writing
 from service.store.lease import new_term
 from service.store.metrics import update_aggregates
+from service.store.storage_usage import StorageUsageStore
+from tests.eventually import eventually
 from tests.postgres import running
 from workers.wire.reports import Record
 
@@ -117,6 +120,14 @@ def serving(settings: Settings) -> Iterator[psutil.Process]:
         process.wait()
 
 
+def wait_for_housekeeping(settings: Settings) -> float:
+    """Return the seconds until the API has published the storage totals, which ends a housekeeping run."""
+    engine, began = open_engine(settings.database_url), time.perf_counter()
+    eventually(StorageUsageStore(engine).read_totals, 30)
+    engine.dispose()
+    return time.perf_counter() - began
+
+
 def _answers(client: Client) -> bool:
     try:
         return client.jobs(limit=1) is not None
@@ -157,6 +168,7 @@ def measure(settings: Settings, report: Report, name: str) -> None:
     token = (settings.home / "user.token").read_text()
     rate = ingest(settings)
     with serving(settings) as process, Client.of_home(settings.home) as client:
+        housekeeping = wait_for_housekeeping(settings)
         etag = client.job("j000000007")["etag"]
         poll = ["-c", "10", "-q", "20", "-H", f'If-None-Match: "{etag}"']
         before = sum(process.cpu_times()[:2])
@@ -173,6 +185,7 @@ def measure(settings: Settings, report: Report, name: str) -> None:
         name, polls.rate, 1000 * cpu, 1000 * polls.p99, 1000 / lists.rate, 1000 * median(charts), rate, submits.rate
     )
     report.figures[name] = {"polls": polls.statuses, "chart_p95": p95(charts), "submits": submits.statuses}
+    report.figures[name]["first housekeeping run, s"] = housekeeping
     report.goal(f"{name}: a poll costs at most 1 ms of the server's CPU", 1000 * cpu, cpu <= 0.001)
     report.goal(f"{name}: p99 at 200 polls/s at most 20 ms", 1000 * polls.p99, polls.p99 <= 0.02)
     report.goal(f"{name}: job list at most 50 ms", 1000 / lists.rate, lists.rate >= 20)
