@@ -15,7 +15,8 @@ import struct
 import tempfile
 import zipfile
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
@@ -113,7 +114,7 @@ def check_program(data: bytes, program: str) -> None:
     if name is None:
         there = ", ".join(sorted(contents)[:8])
         raise BundleError(f"the bundle has no module {module!r} ({stem}.py); its files: {there}")
-    names = _find_bound_names(_parse_module(contents, name))
+    names = _inspect_module(name, contents[name])
     if not names & {function, "*", "__getattr__"}:
         raise BundleError(f"{name} does not define {function!r}; define it, or name another function in `program`")
 
@@ -123,7 +124,7 @@ def check_script(data: bytes, words: Sequence[str]) -> None:
     contents = files(data)
     if words[0] == "-m":  # a module that is not here may be installed, or on PYTHONPATH
         if (name := f"{words[1].replace('.', '/')}.py") in contents:
-            _parse_module(contents, name)
+            _inspect_module(name, contents[name])
         return
     name = words[1] if words[0] == "bash" else words[0]
     if name not in contents:
@@ -131,15 +132,16 @@ def check_script(data: bytes, words: Sequence[str]) -> None:
         raise BundleError(f"the bundle has no file {name!r}; its scripts: {there or 'none'}")
     if words[0] == "bash":
         raise BundleError(explain_launcher(name, contents[name], words[2:]))
-    _parse_module(contents, name)
+    _inspect_module(name, contents[name])
 
 
-def _parse_module(contents: Mapping[str, bytes], name: str) -> ast.Module:
-    """Parse a bundled file. Raises BundleError if it is too large or not valid Python."""
-    if len(contents[name]) > MAX_SOURCE:
-        raise BundleError(f"{name} has {len(contents[name])} bytes, at most {MAX_SOURCE}; keep data out of code")
+@lru_cache(maxsize=8)  # a hyperparameter sweep submits the same code many times
+def _inspect_module(name: str, source: bytes) -> frozenset[str]:
+    """Return the names that a bundled file binds. Raises BundleError if it is too large or not valid Python."""
+    if len(source) > MAX_SOURCE:
+        raise BundleError(f"{name} has {len(source)} bytes, at most {MAX_SOURCE}; keep data out of code")
     try:
-        return parse_module(contents[name])
+        return frozenset(_find_bound_names(parse_module(source)))
     except SyntaxError as error:
         raise BundleError(f"{name} line {error.lineno}: {error.msg}") from error
     except (ValueError, RecursionError, MemoryError) as error:  # a NUL byte, or nesting beyond the parser

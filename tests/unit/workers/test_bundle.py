@@ -244,11 +244,11 @@ def test_invalid_entry_module_is_refused_with_its_location(source: str, words: s
 
 
 def test_concurrent_submissions_are_checked_independently():
-    data = archive(("p.py", "build = [[[[[1]]]]]\n" * 300))
+    bundles = [archive(("p.py", f"build = [[[[[{number}]]]]]\n" * 300)) for number in range(8)]
     gc.callbacks.append(lambda *_: time.sleep(1e-4))  # lets another thread run while a syntax tree is being built
     try:
         with ThreadPoolExecutor(4) as pool:
-            checks = [pool.submit(bundle.check_program, data, "p:build") for _ in range(8)]
+            checks = [pool.submit(bundle.check_program, data, "p:build") for data in bundles]
     finally:
         gc.callbacks.pop()
     assert [check.exception() for check in checks] == [None] * 8
