@@ -278,3 +278,22 @@ def test_a_job_that_is_shrunk_again_and_again_stops_growing_until_the_demand_cha
             assert cluster.trains("job") == 1
         cluster.submit("other")
         cluster.reach(job=2, other=1)
+
+
+def test_a_failure_is_handled_without_waiting_for_a_scheduling_pass(monkeypatch):
+    with shared_cluster(a=8) as cluster:
+        cluster.submit("failing", 2, 1)
+        cluster.reach(failing=2)
+        cluster.advance()
+        cluster.submit("other", 2)
+        cluster.turn()  # launches the other job, whose changed claim requires a new pass
+        cluster.world.kill_rank(min(cluster.world.of["failing"]))
+        phases = []
+
+        def record_phase(*arguments, **options):
+            phases.append(cluster.row("failing").phase)
+            return allocate(*arguments, **options)
+
+        monkeypatch.setattr(scheduler, "allocate", record_phase)
+        cluster.turn()
+        assert phases == ["REGROUPING"]
