@@ -338,7 +338,9 @@ class Job:
     @property
     def least(self) -> int:
         """The minimum number of ranks required to start."""
-        return self.desired_ranks if self.desired_ranks is not None else self.spec.least_ranks
+        if self.desired_ranks is None:
+            return self.spec.least_ranks
+        return min(self.desired_ranks, self.target)  # a pinned count need not fill the replicas of an automatic layout
 
     @property
     def is_autoscaled(self) -> bool:
