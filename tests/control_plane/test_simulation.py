@@ -2,10 +2,21 @@
 
 import pytest
 
-from tests.control_plane.simulation import run_many
+from tests.control_plane.simulation import anything, choosing, databases, run_many, run_schedule
 
 
 @pytest.mark.slow
 def test_schedules_with_crashes_keep_every_invariant() -> None:
     """Runs 15 schedules; `make endurance` runs 2,000."""
     assert run_many(first=0, count=15) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seed", "schedule"),
+    [(170, anything), (130, choosing)],
+    ids=["layout change and eviction share one offer", "pinned count that the automatic layout does not divide"],
+)
+def test_schedules_that_once_broke_an_invariant(seed, schedule):
+    with databases() as folder:
+        run_schedule(folder, seed, schedule)  # raises Broken

@@ -104,6 +104,14 @@ class Draft:
         self.job = replace(self.job, next_host=self.job.next_host + len(hosts))
         return hosts
 
+    def select_unused(self, offered: Sequence[str]) -> list[str]:
+        """Return the offered nodes, without those that hosts launched by this decision have taken."""
+        unused = list(offered)
+        for host in self.hosts:
+            if host.number >= self.snapshot.job.next_host:
+                unused.remove(host.node)
+        return unused
+
     def terminate(self, *numbers: int) -> None:
         """Mark hosts for termination. This is irreversible."""
         self.hosts = tuple(

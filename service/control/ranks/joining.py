@@ -128,7 +128,7 @@ def launch_joining_hosts(draft: Draft, offer: Offer) -> None:
     if settled is not None and draft.now < settled:
         draft.requeue_at(settled)
         return
-    nodes = offer.nodes[:-surplus]
+    nodes = draft.select_unused(offer.nodes)[:-surplus]
     if not nodes:
         report_missing_capacity(draft, -surplus, offer)
         return
