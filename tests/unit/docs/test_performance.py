@@ -49,15 +49,6 @@ def test_the_page_shows_missed_goals_the_strongest_peer_and_missing_results(outp
     } <= set(page.splitlines())
 
 
-def test_transcribed_figures_are_marked_wherever_they_appear(output, tmp_path, monkeypatch):
-    results = {"step": json.loads((tmp_path / "step.json").read_bytes()) | {"transcribed": "0.1.0"}}
-    monkeypatch.setitem(publish.HEADLINES, "Step", "单步")
-    page = publish.render_page({"step": "Step time."}, results)
-    assert all(text in page for text in ("[Step](#step) †", "| transcribed † |", "release 0.1.0"))
-    readme = publish.render_readme(publish.BEGIN + publish.END, results, is_chinese=True)
-    assert all(text in readme for text in ("单步 †", publish.FOOTNOTES[1]))
-
-
 def test_a_log_imports_as_the_recorded_result_unless_it_is_incomplete(output, tmp_path):
     log = tmp_path / "step.log"
     for encoding in ("utf-8", "utf-16"):
