@@ -20,6 +20,7 @@ from service.control.state.job import TERMINAL
 from service.control.state.observation import Node
 from service.control.state.teams import Team
 from service.errors import Conflict
+from service.store.cordons import CordonStore
 from service.store.requests import RequestStore
 from service.store.teams import TeamStore
 from tests.builders import spec
@@ -169,6 +170,8 @@ def sharing(run: Run) -> None:
     for job in run.jobs:
         with suppress(Conflict):
             wishes.cancel(job, run.now)
+    for cordon in CordonStore(run.engine).list_active():  # the random kills may have quarantined a node
+        CordonStore(run.engine).open(cordon.node, run.now)
     full = [submit("red", 3, 3), submit("green", 2, 2)]
     run.advance(30)
     assert run.trains(full[0]) >= 3 and run.trains(full[1]) >= 2, "quota has leaked"  # noqa: PT018
