@@ -1,6 +1,6 @@
 """Thread-safe parsing of Python source.
 
-In Python 3.11.5 to 3.11.7, concurrent calls of `ast.parse` can raise SystemError
+In some releases of Python 3.11, including 3.11.7, concurrent calls of `ast.parse` can raise SystemError
 (https://github.com/python/cpython/issues/106905). The lock also limits the memory use to that of one parse.
 """
 

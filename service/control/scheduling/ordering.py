@@ -69,7 +69,7 @@ def has_passed(other: Claim, claim: Claim) -> bool:
 
 
 def yields_to(claim: Claim, other: Claim) -> bool:
-    """Return whether `claim` is a long job that lets `other` keep the capacity that it took by passing it."""
+    """Return whether `claim` is long and `other` is short, so that `claim` cannot preempt it as backfill."""
     return claim.yields and other.is_short
 
 
