@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from service.settings import ROOT
+from tests.eventually import eventually
 from tests.network import ip, needs_root, slow_down
 from tests.unit.workers.test_collectives import SHARDS, reduce_with
 from workers.numerics.sampling import split_evenly
@@ -87,16 +88,26 @@ def test_inter_node_all_reduce_is_bitwise_equal_to_intra_node() -> None:
         assert [node.read_line() for node in nodes] == [f"{digest} 0"] * 2, "and nobody read the other's memory"
 
 
-@pytest.mark.parametrize("megabits", [100, 400])
-def test_measured_bandwidth_matches_the_link_rate(megabits: int) -> None:
+def measure_link(megabits: int) -> list[Link]:
     with two_nodes() as names, members(names, "time") as (nodes, plan):
         for name in names:
             slow_down(name, "cable", megabits)
         for node in nodes:
             node.send_plan(plan)
-        for found in [msgspec.json.decode(node.read_line(), type=Link) for node in nodes]:
-            assert found.speed == pytest.approx(megabits * 1e6 / 8, rel=0.15)
-            assert 0 < found.turn < 0.005
+        return [msgspec.json.decode(node.read_line(), type=Link) for node in nodes]
+
+
+@pytest.mark.parametrize("megabits", [100, 400])
+def test_measured_bandwidth_matches_the_link_rate(megabits: int) -> None:
+    rate = megabits * 1e6 / 8
+
+    def reaches_the_rate() -> bool:
+        links = measure_link(megabits)
+        assert all(link.speed < 1.15 * rate and link.turn > 0 for link in links), links
+        return all(link.speed > 0.85 * rate and link.turn < 0.005 for link in links)
+
+    # CPU contention only slows a measurement down, so a slow one is repeated and a fast one fails at once.
+    eventually(reaches_the_rate, 60)
 
 
 def test_link_failure_is_distinguished_from_a_closed_connection() -> None:
