@@ -136,7 +136,8 @@ def launch_joining_hosts(draft: Draft, offer: Offer) -> None:
     layout = draft.job.spec.layout
     taken = [(host.node, (host.next_seat or 0) if host.next_layout == layout else host.seat)
              for host in draft.hosts if host.number in there]  # fmt: skip
-    draft.launch(newest_plan.number, assign_seats(nodes, taken, draft.job.spec.layout.ranks))
+    evicted = [host.seat for host in draft.hosts if host.number in asked and host.number in newest_plan.hosts]
+    draft.launch(newest_plan.number, assign_seats(nodes, taken, layout.ranks, evicted))
     draft.emit("JOINING", Reason.of("joining", ranks=in_ranks(len(nodes)), others=len(staying)))
 
 

@@ -5,17 +5,18 @@ other ranks are available. If no replacement can start, or the job is stopped or
 seconds, all ranks save a checkpoint and release their hosts.
 """
 
-from collections.abc import Sequence
-from datetime import timedelta
+from collections.abc import Iterable, Sequence
+from datetime import datetime, timedelta
 
 from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.stopping import end_stopped_generation, find_stop_reason
+from service.control.ranks.degraded_replica import get_available_seats
 from service.control.ranks.joining import joining_hosts
 from service.control.scheduling.claims import Offer
 from service.control.state.job import Generation, Host
 from service.control.state.membership import get_last_report, get_rank_report
 from service.control.state.observation import Notice, Reporting, Starting
-from service.control.state.replicas import has_full_state
+from service.control.state.replicas import group_replicas, has_full_state
 from workers.messages.reason import Reason, in_ranks
 
 RECLAIMED = "reclaimed"
@@ -87,17 +88,26 @@ def reason_to_close(
     if (late := _check_eviction_deadline(draft, asked, len(staying), least)) is not None:
         return late
     coming = joining_hosts(draft)
-    if draft.live.parked_at is not None and draft.next is None and len(staying) + len(coming) < least:
-        limit = timedelta(seconds=draft.job.spec.limits.park_for)
-        if draft.now >= draft.live.parked_at + limit:
-            return Reason.of(
-                "parked_long", count=len(staying), least=in_ranks(least), seconds=f"{limit.total_seconds():g}"
-            )
-        draft.requeue_at(draft.live.parked_at + limit)
-        return None
+    if draft.live.parked_at is not None and draft.next is None and _count_usable(draft, {*staying, *coming}) < least:
+        return _check_parking_timeout(draft, draft.live.parked_at, staying, least)
     if coming:
         return None
     return None if offer.nodes or draft.job.is_in_backoff(draft.now) else _no_successor(draft, staying, asked, least)
+
+
+def _count_usable(draft: Draft, numbers: Iterable[int]) -> int:
+    """Return how many of these hosts form full replicas."""
+    return len(group_replicas(numbers, get_available_seats(draft), draft.job.spec.layout.ranks))
+
+
+def _check_parking_timeout(draft: Draft, since: datetime, staying: Sequence[int], least: int) -> Reason | None:
+    """Return a reason to checkpoint now if the job has been parked for `limits.park_for`."""
+    limit = timedelta(seconds=draft.job.spec.limits.park_for)
+    if draft.now < since + limit:
+        draft.requeue_at(since + limit)
+        return None
+    count = len(staying) if len(staying) < least else _count_usable(draft, staying)
+    return Reason.of("parked_long", count=count, least=in_ranks(least), seconds=f"{limit.total_seconds():g}")
 
 
 def _no_successor(draft: Draft, staying: Sequence[int], asked: Sequence[int], least: int) -> Reason | None:

@@ -24,18 +24,21 @@ def group_replicas(numbers: Iterable[int], seats: Mapping[int, int], ranks: int)
     return tuple(number for replica in zip(*by_seat, strict=False) for number in replica)
 
 
-def assign_seats(nodes: Sequence[str], taken: Collection[Place], ranks: int) -> tuple[Place, ...]:
+def assign_seats(
+    nodes: Sequence[str], taken: Collection[Place], ranks: int, evicted: Sequence[int] = ()
+) -> tuple[Place, ...]:
     """Assign a seat to one new host per entry of `nodes`, given the existing placements.
 
-    Each host gets the least occupied seat. Ties favor a seat that its node does not hold yet, so that a node failure
-    loses as few sole copies as possible. Hosts on one node are consecutive, so that they form one replica.
+    Each host gets the least occupied seat. Ties favor a seat without an evicted host (`evicted` lists their seats),
+    which can train until it is replaced, and then one that its node does not hold yet, so that a node failure loses as
+    few sole copies as possible. Hosts on one node are consecutive, so that they form one replica.
     """
     if ranks == 1:
         return tuple((node, 0) for node in nodes)
     held, there = set(taken), Counter(seat for _, seat in taken)
     choices, counts, assigned = Counter(node for node, _ in held), Counter(nodes), []
     for node in sorted(nodes, key=lambda node: (-choices[node], -counts[node], node)):
-        seat = min(range(ranks), key=lambda seat: (there[seat], (node, seat) in held, seat))
+        seat = min(range(ranks), key=lambda seat: (there[seat], evicted.count(seat), (node, seat) in held, seat))
         there[seat] += 1
         held.add((node, seat))
         assigned.append((node, seat))

@@ -247,3 +247,31 @@ def test_partial_replica_rank_counts_are_refused_with_valid_ones(ranks: int, nea
     changes = {"layout": {"tensor": 2}, "shards": 8, "ranks": {"initial": ranks, "max": 8}}
     with pytest.raises(ValidationError, match=message):
         JobSpec.model_validate(spec().model_dump() | changes)
+
+
+def parked_without_replicas(seats: Sequence[int]):
+    """A parked job that needs two full replicas, with one host per seat; any further ranks are lost."""
+    ranks = {"initial": 6, "min": 4, "max": 6}
+    state = replace(running(), next_host=7, spec=spec(**PAIRS | {"ranks": ranks, "shards": 6}))
+    hosts = tuple(Host(number, 1, "a", seat=seat) for number, seat in enumerate(seats, 1))
+    lost = Lost((5,), "closed its connection")
+    seen = {host.number: report(host.number, "parked", lost=lost) for host in hosts}
+    current = replace(live(hosts=(1, 2, 3, 4, 5, 6)), parked_at=at(0))
+    return replace(state, phase=Phase.REGROUPING), current, hosts, seen
+
+
+def test_parking_times_out_if_enough_ranks_remain_but_too_few_full_replicas() -> None:
+    parked = parked_without_replicas((0, 1, 0, 0))
+    waiting = turn(*parked, seconds=599)
+    assert (waiting.next, waiting.requeue_time) == (None, at(600))
+    closing = turn(*parked, seconds=600).next
+    assert closing is not None
+    assert (closing.hosts, closing.is_closing) == ((1, 2), True)
+    assert closing.why == Reason.of("parked_long", count=2, least="4 ranks", seconds=600)
+
+
+def test_lost_rank_is_replaced_before_an_evicted_one() -> None:
+    state, current, hosts, seen = parked_without_replicas((0, 1, 0))
+    evicted = replace(hosts[2], leaves=Reason.of("operator_asks"))
+    decision = turn(state, current, (*hosts[:2], evicted), seen, room=1, seconds=5)
+    assert [(host.number, host.seat) for host in decision.hosts[3:]] == [(7, 1)]
