@@ -149,7 +149,8 @@ def sharing(run: Run) -> None:
 
     def submit(team: str, least: int, initial: int, **changes: object) -> str:
         ranks, never = {"initial": initial, "min": least, "max": 4}, {"every_steps": 0, "every_seconds": 0}
-        made = spec(ranks=ranks, steps=1_000_000, checkpoint=never, scaling={"patience": 2}, **changes)
+        timeouts = {"scaling": {"patience": 2}, "limits": {"park_for": 60}}  # over before the allocation is checked
+        made = spec(ranks=ranks, steps=1_000_000, checkpoint=never, **timeouts, **changes)
         run.jobs.append(job := f"j{len(run.jobs)}")
         return wishes.submit(job, made, run.now, team=team)
 
