@@ -77,7 +77,9 @@ def _evaluate_scaling(draft: Draft, offer: Offer, have: int) -> None:
             _set_target(draft, ScalingTarget(have, "room lost", Reason.of("room_lost", ranks=in_ranks(have))))
         return
     since = draft.live.live_at or draft.now
-    measured, is_old = measure_timings(draft), has_stabilized(draft, since)
+    measured = measure_timings(draft)
+    # The step time of a shorter generation is not remembered, so the job would scale up again and again.
+    is_old = has_stabilized(draft, since) and draft.reached - (draft.live.from_step or 0) >= MIN_STEPS_MEASURED
     if is_old and measured and have > job.own and (aim := propose_scale_down(job, have, measured)) is not None:
         _set_target(draft, aim)
         return

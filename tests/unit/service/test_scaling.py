@@ -105,11 +105,19 @@ def test_measurements_override_predictions() -> None:
 
 def test_scale_up_without_gain_is_reverted() -> None:
     before = GenerationSpeed(2, 100, 40.0, 0.0, 8.0)
-    grown = turn(running(aim=4), NONE, 61, hosts=4, lived=(before,))
+    grown = turn(running(aim=4, step=20), NONE, 61, hosts=4, lived=(before,))
     assert grown.job.target == 2
     assert event_texts(grown) == [Reason.of("no_faster", ranks="2 ranks", now=0.4, have=4, then=0.4, before=2)]
-    faster = turn(running(aim=4), NONE, 61, hosts=4, lived=(before,), pace={"step_seconds": 0.2, "shard_seconds": 0.1})
-    assert faster.job.target == 4
+    pace = {"step_seconds": 0.2, "shard_seconds": 0.1}
+    assert turn(running(aim=4, step=20), NONE, 61, hosts=4, lived=(before,), pace=pace).job.target == 4
+
+
+def test_scale_up_is_reverted_only_once_its_step_time_will_be_remembered() -> None:
+    before = GenerationSpeed(2, 100, 40.0, 0.0, 8.0)
+    assert turn(running(aim=4, step=19), NONE, 61, hosts=4, lived=(before,)).job.target == 4
+    useless = GenerationSpeed(4, 20, 8.0, 0.0, 8.0)
+    back = turn(running(step=20, room_since=at(0)), Offer(("a", "a"), ""), 61, lived=(before, useless))
+    assert back.job.target == 3, "four ranks are predicted to be fastest, but were measured to be slow"
 
 
 def test_measured_stall_is_the_cost_of_a_change() -> None:
