@@ -229,6 +229,7 @@ class World:
         givers = [host for host in there if host.order.work.host in {member.host for member in plan.givers}]
         ahead = max(givers, key=lambda host: host.rank.applied)
         step, samples = ahead.rank.applied, ahead.rank.samples
+        self._stop_leaving_ranks(plan)
         for host in there:
             if plan.member(host.order.work.host) is None:
                 host.update_report(state="stopped", generation=plan.generation)
@@ -293,13 +294,17 @@ class World:
                 state="training", generation=plan.generation, lived=plan.generation, step=step, applied=step,
                 entered=step, lost=None, steps_total=host.order.work.steps, samples=ahead.rank.samples,
             )  # fmt: skip
-        for name, other in self.hosts.items():
-            if name.job == plan.job and name.number in plan.leaving and other.is_well:
-                other.update_report(state="stopped", generation=plan.generation)
+        self._stop_leaving_ranks(plan)
         if plan.is_closing:
             self._save(plan, group)
             for host in group:
                 host.update_report(state="stopped")
+
+    def _stop_leaving_ranks(self, plan: Plan) -> None:
+        """Stop the ranks that the plan excludes. They leave a generation at the same step as its other members."""
+        for name, host in self.hosts.items():
+            if name.job == plan.job and name.number in plan.leaving and host.is_well:
+                host.update_report(state="stopped", generation=plan.generation)
 
     def _restore(self, plan: Plan, group: list[FakeHost]) -> None:
         assert plan.restore is not None, "its plan names a checkpoint"
