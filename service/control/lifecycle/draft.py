@@ -160,6 +160,11 @@ class Draft:
                  and here.report.rank.generation == self.live.number]  # fmt: skip
         return max(steps, default=self.job.replaying_from)
 
+    @property
+    def generation_steps(self) -> int:
+        """The number of steps that this generation has committed."""
+        return self.reached - (self.live.from_step or 0)
+
     def reports(self) -> list[RankReport] | None:
         """Return the rank reports of the generation's hosts in rank order, or None when one has not reported."""
         collected = []

@@ -81,7 +81,7 @@ def _measure_step(draft: Draft) -> float | None:
 
     Generations after the first wait for the stabilization window, so that noise does not cause flapping.
     """
-    began, steps = draft.live.live_at, draft.reached - (draft.live.from_step or 0)
+    began, steps = draft.live.live_at, draft.generation_steps
     if began is None or steps < MIN_STEPS_MEASURED:
         return None
     if any(item.steps for item in draft.snapshot.lived) and not has_stabilized(draft, began):

@@ -79,7 +79,7 @@ def _evaluate_scaling(draft: Draft, offer: Offer, have: int) -> None:
     since = draft.live.live_at or draft.now
     measured = measure_timings(draft)
     # The step time of a shorter generation is not remembered, so the job would scale up again and again.
-    is_old = has_stabilized(draft, since) and draft.reached - (draft.live.from_step or 0) >= MIN_STEPS_MEASURED
+    is_old = has_stabilized(draft, since) and draft.generation_steps >= MIN_STEPS_MEASURED
     if is_old and measured and have > job.own and (aim := propose_scale_down(job, have, measured)) is not None:
         _set_target(draft, aim)
         return
