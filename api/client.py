@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 import httpx
 
 from service.settings import load_settings, read_token
-from workers.jobfolder.data_files import name_files, open_sources, parse_data_field, split_folder
-from workers.jobfolder.jobfile import changed, of_script, read_spec, with_field
-from workers.jobfolder.packing import Selection, select_files
+from workers.common.jobfolder.data_files import name_files, open_sources, parse_data_field, split_folder
+from workers.common.jobfolder.jobfile import changed, of_script, read_spec, with_field
+from workers.common.jobfolder.packing import Selection, select_files
 
 from .connection import LONG_POLL_SECONDS, MusterError, NotReachable, is_transient, quote_segment
 from .model_folder import fill_folder

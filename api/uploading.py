@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-from workers.jobfolder.data_files import DataSource, open_sources, parse_data_field
+from workers.common.jobfolder.data_files import DataSource, open_sources, parse_data_field
 
 from .connection import Connection, MusterError, NotReachable, is_transient
 

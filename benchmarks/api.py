@@ -42,7 +42,7 @@ from service.store.metrics import update_aggregates
 from service.store.storage_usage import StorageUsageStore
 from tests.eventually import eventually
 from tests.postgres import running
-from workers.wire.reports import Record
+from workers.common.wire.reports import Record
 
 SECTIONS = ("load", "limits")
 JOBS, POINTS = 10_000, 10_000_000

@@ -21,8 +21,8 @@ import numpy as np
 
 from benchmarks.checkpoint_s3 import add_s3_results
 from benchmarks.report import Report, create_parser, median, p95
-from workers.storage.backends import open_storage
-from workers.storage.checkpoint import Save, Saver
+from workers.common.storage.backends import open_storage
+from workers.common.storage.checkpoint import Save, Saver
 
 SIZES_MB = (50, 500)
 S3_SIZE_MB = 2048

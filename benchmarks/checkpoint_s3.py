@@ -19,12 +19,12 @@ import obstore
 
 from benchmarks.report import Report, median
 from tests.s3_server import FaultProxy, S3Server, run_seaweedfs
-from workers.storage.backends import open_storage
-from workers.storage.checkpoint import Save, Saver
-from workers.storage.config import S3Config
-from workers.storage.loading import load_newest
-from workers.storage.s3 import CONCURRENT_RANGES, PART_BYTES, RANGE_BYTES
-from workers.storage.s3_client import build_client
+from workers.common.storage.backends import open_storage
+from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.config import S3Config
+from workers.common.storage.loading import load_newest
+from workers.common.storage.s3 import CONCURRENT_RANGES, PART_BYTES, RANGE_BYTES
+from workers.common.storage.s3_client import build_client
 
 WRITERS, READERS = 2, 3
 """The number of ranks that save and restore, and of those that restore in another layout."""

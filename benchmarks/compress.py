@@ -38,12 +38,12 @@ from benchmarks.pausing import signal_ranks
 from benchmarks.report import Report, create_parser
 from tests.fork_servers import SERVERS
 from tests.network import ip, slow_down, space_of, switched
+from workers.common.jobfolder.jobfile import read_spec
+from workers.common.local_spec import work_of
+from workers.common.wire.forks import Kind
+from workers.common.wire.protocol import Layout, Work
 from workers.host.process import RankProcess
-from workers.jobfolder.jobfile import read_spec
 from workers.local import LocalRank, LocalRun, run_local
-from workers.local_spec import work_of
-from workers.wire.forks import Kind
-from workers.wire.protocol import Layout, Work
 
 EXAMPLES = Path(__file__).parent.parent / "examples"
 FORMATS, NODES, RANKS = ("fp32", "bf16", "1bit"), ("a", "b"), 4

@@ -14,11 +14,11 @@ from pathlib import Path
 
 from benchmarks.report import Json, Report, create_parser, median
 from service.settings import ROOT
+from workers.common.local_spec import LocalFailed, ranks_of, read_spec
+from workers.common.messages.reason import kinds_in
+from workers.common.wire.reports import RankReport
 from workers.host.forking import ForkServers
 from workers.local import run_local, told
-from workers.local_spec import LocalFailed, ranks_of, read_spec
-from workers.messages.reason import kinds_in
-from workers.wire.reports import RankReport
 
 EXAMPLES, PROGRAMS = ROOT / "examples", ROOT / "benchmarks" / "programs"
 SERVERS = ForkServers(ROOT / ".artefacts" / "forks", timedelta(seconds=60))

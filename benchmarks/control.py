@@ -32,7 +32,7 @@ from service.store.lease import new_term
 from service.store.requests import RequestStore
 from tests.builders import spec
 from tests.fakes.world import FakeCluster, World
-from workers.storage.folder import FolderStorage
+from workers.common.storage.folder import FolderStorage
 
 JOBS, KILLS = 1000, 100
 NODES = 64

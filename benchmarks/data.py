@@ -25,11 +25,11 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 from benchmarks.report import Json, Report, create_parser, median
 from service.settings import ROOT
+from workers.common.wire.reports import RankReport
 from workers.data.cache import FOLDER_VARIABLE
 from workers.host.forking import ForkServers
 from workers.local import LocalResult, run_local
 from workers.memory.system import read_counters
-from workers.wire.reports import RankReport
 
 CODE = ROOT / "benchmarks" / "programs" / "data"
 WORDS = [f"word{number}" for number in range(1000, 5000)]

@@ -10,12 +10,12 @@ from pathlib import Path
 
 from benchmarks.report import Report, options
 from service.settings import ROOT
-from workers.errors import WorkerError
+from workers.common.errors import WorkerError
+from workers.common.local_spec import LocalFailed, read_spec
+from workers.common.mindspore_versions import TESTED
 from workers.host.forking import ForkServers
 from workers.host.interpreters import interpreter
 from workers.local import run_local
-from workers.local_spec import LocalFailed, read_spec
-from workers.mindspore_versions import TESTED
 
 DIGITS = ROOT / "examples" / "digits"
 IDENTICAL = ("2.9.0", "2.10.0")

@@ -10,9 +10,9 @@ from typing import Any
 from workers.collectives.links import listen
 from workers.collectives.memory import SharedMemory
 from workers.collectives.rendezvous import form_group
+from workers.common.wire.protocol import Member, Plan, Restore
 from workers.numerics.grid import needs_grid
 from workers.numerics.sampling import split_evenly
-from workers.wire.protocol import Member, Plan, Restore
 
 Body = Callable[..., Any]
 HERE = "127.0.0.1"

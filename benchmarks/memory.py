@@ -15,10 +15,10 @@ from typing import Any
 
 from benchmarks.report import Report, options
 from service.settings import ROOT
+from workers.common.wire.forks import GROUP_FILE
 from workers.host.forking import ForkServers
 from workers.local import run_local
 from workers.memory.system import read_counters
-from workers.wire.forks import GROUP_FILE
 
 CODE = ROOT / "benchmarks" / "programs" / "wide"
 BLOCKS = 8

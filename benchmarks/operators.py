@@ -22,7 +22,7 @@ from typing import Any
 from benchmarks.report import Report, create_parser, machine
 from benchmarks.simulated_cores import confine_to_cores, simulate_cores
 from service.settings import ROOT
-from workers.host.environment import FIXED
+from workers.common.wire.forks import FIXED
 
 CALLS = 20
 """MindSpore's auto-tuning tries another split of a kernel every five calls."""

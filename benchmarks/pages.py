@@ -8,8 +8,8 @@ from pathlib import Path
 
 from benchmarks.service import Service
 from service.settings import load_settings
+from workers.common.wire.activity import read_activity
 from workers.host.process import folder_of
-from workers.wire.activity import read_activity
 
 EVERY = 0.0005
 """Polling interval, in seconds."""

@@ -23,11 +23,11 @@ from msgspec.structs import replace
 from benchmarks.report import Report, options
 from service.planning.layouts import choices
 from service.settings import ROOT
+from workers.common.local_spec import read_spec
+from workers.common.profiler_process import measure
+from workers.common.wire.costs import Survey
 from workers.host.forking import ForkServers
 from workers.local import run_local
-from workers.local_spec import read_spec
-from workers.profiling.process import measure
-from workers.wire.costs import Survey
 
 GPT = ROOT / "examples" / "topics_gpt"
 CHANGES = ("shards=8", "evaluate_every=0", "checkpoint=null")

@@ -21,9 +21,9 @@ ROUNDS, TURN_SECONDS, RECORDED = 20, 1.0, 5
 
 def step_of(code: Path) -> Callable[[], object]:
     """Build a program and return a function that runs one micro-batch and applies its gradients."""
-    from workers.local_spec import checked, work_of
-    from workers.profiling.contention import shard_of
+    from workers.common.local_spec import checked, work_of
     from workers.rank.preparation import prepare
+    from workers.rank.profiling.contention import shard_of
 
     spec = {"program": "program:build", "shards": 2, "shard_batch": 32, "steps": 10}
     step = prepare(work_of(checked(spec, 1), code, 0, str(Path.cwd()))).step

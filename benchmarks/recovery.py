@@ -21,8 +21,8 @@ from pathlib import Path
 from benchmarks.report import Report, median, options, p95
 from benchmarks.service import DIGITS, Json, Service, running
 from service.settings import ROOT, load_settings
+from workers.common.wire.activity import Activity, read_activity
 from workers.host.process import folder_of
-from workers.wire.activity import Activity, read_activity
 
 PARTS = ("detect and decide", "rendezvous", "state transfer", "first step")
 AIMED = (Activity.SEND, Activity.GATHER, Activity.APPLY)

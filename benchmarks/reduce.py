@@ -21,11 +21,11 @@ from workers.collectives import tree
 from workers.collectives.buckets import BucketedReduce
 from workers.collectives.exchange import HostGroup
 from workers.collectives.reduce import create_all_reduce
+from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.protocol import Plan
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import cover
-from workers.wire.headers import Header, ShardRecord
-from workers.wire.protocol import Plan
 
 SIZES = {"4 KB": 4 << 10, "1 MB": 1 << 20, "16 MB": 16 << 20, "64 MB": 64 << 20}
 BYTES = ",".join(str(size) for size in SIZES.values())

@@ -24,8 +24,8 @@ from benchmarks.service import DIGITS, GPT, MLP, Json, Service, running
 from workers.collectives.buffers import as_bytes
 from workers.collectives.exchange import HostGroup
 from workers.collectives.group import Outgoing
-from workers.local_spec import read_spec
-from workers.wire.protocol import Plan
+from workers.common.local_spec import read_spec
+from workers.common.wire.protocol import Plan
 
 PATH = (2, 4, 2, 1)
 ONE: Json = {}

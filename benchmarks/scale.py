@@ -16,11 +16,11 @@ from benchmarks.group import run_group
 from benchmarks.report import Report, median, options
 from workers.collectives.exchange import HostGroup
 from workers.collectives.reduce import Reduce, create_all_reduce
-from workers.errors import PeerLost
+from workers.common.errors import PeerLost
+from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.protocol import Plan
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
-from workers.wire.headers import Header, ShardRecord
-from workers.wire.protocol import Plan
 
 GOALS = {8: 0.001, 256: 0.002}
 """Maximum CPU seconds per rank for one step's header exchange, by rank count."""

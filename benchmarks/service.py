@@ -17,8 +17,8 @@ from api.client import Client
 from service.install.commands import SERVICE
 from service.settings import ROOT, service_mark
 from tests.service_fixture import processes_of
+from workers.common.local_spec import read_spec
 from workers.host.process import marked
-from workers.local_spec import read_spec
 
 MLP = ROOT / "benchmarks" / "programs" / "mlp"
 DIGITS, GPT = ROOT / "examples" / "digits", ROOT / "examples" / "topics_gpt"

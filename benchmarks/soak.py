@@ -18,8 +18,8 @@ from service.control.health.drill import FAULTS
 from tests.machines import HEAD, Machines, machines
 from tests.numerics.runs import SPREAD
 from tests.service_fixture import is_below, rank_trees, shared_memory
+from workers.common.local_spec import read_spec
 from workers.local import run_local
-from workers.local_spec import read_spec
 
 MINUTES, FULL = 5.0, 30.0
 STEP = 0.25

@@ -24,8 +24,8 @@ from benchmarks.peers.torch_run import python, run_torch
 from benchmarks.report import Report, median, options, p95
 from benchmarks.service import DIGITS, MLP, Service, environment_of, running
 from workers.collectives.exchange import HostGroup
+from workers.common.wire.protocol import Plan
 from workers.numerics.mesh import find_groups
-from workers.wire.protocol import Plan
 
 SCRIPT = str(Path(__file__).parent / "peers" / "msrun_step.py")
 DDP = str(Path(__file__).parent / "peers" / "ddp_step.py")
@@ -40,10 +40,10 @@ def bare_steps(group: HostGroup, plan: Plan, code: str, batch: int, steps: int, 
     `road` is the host-device transfer mode; `copied` simulates device memory (workers/compute/device/transfer.py).
     """
     from workers.collectives.reduce import create_all_reduce  # mindspore's import must not run in the parent
+    from workers.common.wire.activity import ActivityPage
+    from workers.common.wire.headers import Header
+    from workers.common.wire.protocol import Cadence, Work
     from workers.rank.preparation import prepare
-    from workers.wire.activity import ActivityPage
-    from workers.wire.headers import Header
-    from workers.wire.protocol import Cadence, Work
 
     os.environ.update({"GLOG_v": "3", "MUSTER_ROAD": road} | environment_of(Path(code)))  # before oneDNN loads
     place, shards = find_groups(plan, group.rank), plan.members[-1].end

@@ -21,8 +21,8 @@ from benchmarks.report import Report, options
 from benchmarks.service import DIGITS, GPT, Json, Service, running
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
+from workers.common.local_spec import read_spec
 from workers.local import run_local
-from workers.local_spec import read_spec
 
 MAX_RANKS, IN_LAYOUTS = 4, 8
 CPUS = 6

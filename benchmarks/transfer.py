@@ -27,9 +27,9 @@ from benchmarks.finetuning.workload import PROGRAM, create_model_parser, prepare
 from benchmarks.pausing import signal_ranks
 from benchmarks.report import Json, Report
 from benchmarks.service import MLP, environment_of
+from workers.common.wire.reports import RankReport
 from workers.local import LocalRun
-from workers.pretrained.files import index_weights
-from workers.wire.reports import RankReport
+from workers.weights.pretrained.files import index_weights
 
 MAX_SLOWDOWN, MAX_TRAFFIC = 1.1, 2.1
 MODES = ("", "copied")

@@ -6,8 +6,8 @@ from typing import Any
 
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase
 from service.control.state.observation import Capacity, Node, Reporting
-from workers.spec.model import JobSpec
-from workers.wire.reports import Exit, Failure, HostReport, RankReport, Restored
+from workers.common.spec.model import JobSpec
+from workers.common.wire.reports import Exit, Failure, HostReport, RankReport, Restored
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 DIGEST = "0" * 64

@@ -23,9 +23,9 @@ from api.rest import body_limits
 from api.rest.request_limits import MAX_JSON_BYTES
 from api.rest.routes.login import MAX_FORM_BYTES
 from api.rest.routes.submit import MAX_YAML_NODES
-from workers.jobfolder import bundle
-from workers.spec.validation import MAX_LABELS
-from workers.storage.uploads import MAX_CHUNK_BYTES
+from workers.common.jobfolder import bundle
+from workers.common.spec.validation import MAX_LABELS
+from workers.common.storage.uploads import MAX_CHUNK_BYTES
 
 Json = dict[str, Any]
 COUNT = body_limits.MAX_FIELD_VALUES - 100

@@ -3,7 +3,7 @@
 import re
 from string import Formatter
 
-from workers.messages.reason import MESSAGES
+from workers.common.messages.reason import MESSAGES
 
 
 def pattern(code, /, **arguments):

@@ -22,9 +22,9 @@ from email.message import Message
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from workers.errors import StorageError
-from workers.storage.config import S3Config, Timeouts
-from workers.storage.multipart import connect
+from workers.common.errors import StorageError
+from workers.common.storage.config import S3Config, Timeouts
+from workers.common.storage.multipart import connect
 
 WEED = Path(__file__).resolve().parents[1] / ".tools" / "bin" / "weed"
 LOOPBACK, BUCKET = "127.0.0.1", "muster"

@@ -9,7 +9,7 @@ from unittest.mock import patch
 from urllib.parse import urlsplit
 
 from tests.s3_server import BUCKET, FaultProxy, Request, Response, build_error
-from workers.storage.config import NODE_PROXIES_VARIABLE, PROXY_VARIABLES
+from workers.common.storage.config import NODE_PROXIES_VARIABLE, PROXY_VARIABLES
 
 HOST = "store.invalid"
 """A reserved name. Clients reach it through the mock, which is their HTTP proxy, and therefore never resolve it."""

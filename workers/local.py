@@ -23,17 +23,8 @@ from typing import Any
 
 import msgspec
 
-from workers.conformance.evidence import read_verdicts
-from workers.data.cache import FOLDER_VARIABLE, find_cache_root
-from workers.errors import ForkFailed, WorkerError
-from workers.host.environment import environment
-from workers.host.forking import ForkServers
-from workers.host.interpreters import check_imports, interpreter
-from workers.host.output import Output
-from workers.host.packages.cache import depends_on_code
-from workers.host.process import RankProcess, spawn, sweep
-from workers.host.redactor import Redactor
-from workers.local_spec import (
+from workers.common.errors import ForkFailed, WorkerError
+from workers.common.local_spec import (
     LocalFailed,
     LocalRefused,
     assign_device,
@@ -44,18 +35,27 @@ from workers.local_spec import (
     validate,
     work_of,
 )
+from workers.common.spec.model import JobFields
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import Checkpoint, read_lineage, retire
+from workers.common.storage.verifying import find, find_best_step
+from workers.common.wire.frames import read_frame, send_frame, unpack
+from workers.common.wire.protocol import Layout, Member, MemoryBudget, Plan, Restore, encode
+from workers.common.wire.reports import Exit, Failure, RankReport, Record, Result, Verdict
+from workers.conformance.evidence import read_verdicts
+from workers.data.cache import FOLDER_VARIABLE, find_cache_root
+from workers.host.environment import environment
+from workers.host.forking import ForkServers
+from workers.host.interpreters import check_imports, interpreter
+from workers.host.output import Output
+from workers.host.packages.cache import depends_on_code
+from workers.host.process import RankProcess, spawn, sweep
+from workers.host.redactor import Redactor
 from workers.numerics.grid import needs_grid
 from workers.numerics.sampling import split_evenly
-from workers.spec.model import JobFields
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import Checkpoint, read_lineage, retire
-from workers.storage.verifying import find, find_best_step
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.huggingface.metadata import load_metadata
 from workers.weights.reading import read_weights, write_files
-from workers.wire.frames import read_frame, send_frame, unpack
-from workers.wire.protocol import Layout, Member, MemoryBudget, Plan, Restore, encode
-from workers.wire.reports import Exit, Failure, RankReport, Record, Result, Verdict
 
 TERM = 1
 EXPORT_FOLDER = "muster-export"

@@ -16,13 +16,13 @@ import numpy as np
 
 # Relative imports resolve in editors both in a checkout and in the installed package.
 from .asset import Asset
-from .errors import ProgramError
-from .messages.reason import Reason
+from .common.errors import ProgramError
+from .common.messages.reason import Reason
 from .numerics.lr_schedule import check_warmup, compute_learning_rates
 from .weights.huggingface.declaration import HuggingFace
 
 if TYPE_CHECKING:
-    from .pretrained.hub import ModelSource, PretrainedModel
+    from .weights.pretrained.hub import ModelSource, PretrainedModel
 
 BufferKind = Literal["mean", "sum", "max"]
 Files = str | Path | Sequence[str | Path]

@@ -8,7 +8,7 @@ import typer
 
 from api.cli.shell import command, out
 from service.settings import ROOT
-from workers.jobfolder.names import did_you_mean
+from workers.common.jobfolder.names import did_you_mean
 
 EXAMPLES = {path.parent.name: path.parent for path in sorted((ROOT / "examples").glob("*/job.yaml"))}
 

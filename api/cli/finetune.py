@@ -15,7 +15,7 @@ from api.cli.scheduling import MaxRuntime, Priority, Team
 from api.cli.shell import AsJson, Changes, command, connect, err, out
 from api.cli.upload_bar import upload_bar
 from api.client import locate_model
-from workers.jobfolder.jobfile import decode_text
+from workers.common.jobfolder.jobfile import decode_text
 
 Json = dict[str, Any]
 MODEL, DATA, TRAINING, PARALLELISM = "Model", "Data", "Training", "Parallelism"

@@ -16,9 +16,9 @@ from api.cli.scheduling import MaxRuntime, Priority, Team, select_scheduling_fie
 from api.cli.shell import JOB_FAILED, AsJson, Changes, Job, command, connect, err, out
 from api.cli.upload_bar import upload_bar
 from api.client import Client, changed, read_spec
-from workers.jobfolder.aliases import LAYOUT_ALIASES, LAYOUT_FIELDS, resolve_aliases
-from workers.jobfolder.jobfile import find_unbundled_paths, spec_from_command
-from workers.jobfolder.names import did_you_mean
+from workers.common.jobfolder.aliases import LAYOUT_ALIASES, LAYOUT_FIELDS, resolve_aliases
+from workers.common.jobfolder.jobfile import find_unbundled_paths, spec_from_command
+from workers.common.jobfolder.names import did_you_mean
 
 Follow = Annotated[bool, typer.Option("--follow", "-f", help="show progress until the job ends; Ctrl-C detaches")]
 LEFT_BEHIND = (

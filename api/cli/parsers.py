@@ -6,7 +6,7 @@ from typing import Any
 
 import typer
 
-from workers.spec.quantities import to_seconds
+from workers.common.spec.quantities import to_seconds
 
 
 def parse_option(read: Callable[[str], Any], option: str, value: str) -> Any:

@@ -12,7 +12,7 @@ from api.cli.installation import require_full_installation
 from api.cli.parsers import parse_option
 from api.cli.plan_table import show_plan
 from api.cli.shell import AsJson, command, connect
-from workers.spec.quantities import parse_memory_limit
+from workers.common.spec.quantities import parse_memory_limit
 
 JOB = re.compile(r"[a-z0-9]{10}")
 DEVICE_OPTIONS = "batch", "network", "length", "flash", "recompute", "search", "approximate", "transport", "host"

@@ -11,8 +11,8 @@ from rich.table import Table
 from rich.text import Text
 
 from api.responses import TERMINAL_PHASES
-from workers.messages.reason import Reason, error_code
-from workers.spec.errors import format_errors
+from workers.common.messages.reason import Reason, error_code
+from workers.common.spec.errors import format_errors
 
 Json = Any
 """An API response, or a table row derived from one."""

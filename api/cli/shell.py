@@ -26,8 +26,8 @@ from api.credentials import HOME, find_credentials
 from api.responses import TERMINAL_PHASES, Phase
 from service.errors import ServiceError
 from service.settings import Settings, load_settings
-from workers.jobfolder.bundle import BundleError
-from workers.jobfolder.jobfile import MAX_NAME_CHARACTERS
+from workers.common.jobfolder.bundle import BundleError
+from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS
 
 app = typer.Typer(no_args_is_help=True, help="Muster: elastic training for MindSpore on Ray.")
 node_app = typer.Typer(no_args_is_help=True, help="Drain, cordon or uncordon a node.")

@@ -12,8 +12,8 @@ from api.client import Client, Job, Result
 from api.doctor.errors import CheckFailed
 from api.responses import TERMINAL_PHASES
 from service.settings import ROOT
+from workers.common.wire.devices import DeviceKind
 from workers.tools.workload import reference
-from workers.wire.devices import DeviceKind
 
 Json = dict[str, Any]
 WORKLOAD = ROOT / "workers" / "tools" / "workload"

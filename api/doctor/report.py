@@ -3,7 +3,7 @@
 import re
 from dataclasses import dataclass, field
 
-from workers.redaction import HUB_TOKEN, MASK, redact_urls
+from workers.common.redaction import HUB_TOKEN, MASK, redact_urls
 
 STATES = {True: "ok", False: "BAD", None: "-"}
 """Labels of check results. None means that the check was skipped."""

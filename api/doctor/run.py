@@ -23,7 +23,7 @@ from api.doctor.processes import PrivateService, run_module
 from api.doctor.report import Report, Result
 from service.clock import utc_now
 from service.settings import ROOT, Settings
-from workers.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated
+from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated
 
 CHECKS = ("operators", *training.CHECKS)
 TOOL_TIMEOUT_SECONDS = 3600.0

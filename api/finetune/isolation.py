@@ -14,9 +14,9 @@ import psutil
 
 from api.finetune.report import Message, Refusal, Report
 from service.settings import ROOT
-from workers.messages.reason import Reason
-from workers.pretrained.hub_access import HubAccess
-from workers.spec.model import JobFields
+from workers.common.messages.reason import Reason
+from workers.common.spec.model import JobFields
+from workers.common.wire.hub_access import HubAccess
 
 MAX_RECORDS = 1000
 TIMEOUT_SECONDS = 30

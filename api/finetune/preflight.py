@@ -9,17 +9,17 @@ from typing import Any
 
 from api.finetune.report import Message, Refusal, Report, Span
 from api.finetune.request import load_validators
-from workers.errors import WorkerError
-from workers.messages.reason import Reason
+from workers.common.errors import WorkerError
+from workers.common.messages.reason import Reason
+from workers.common.spec.model import JobFields
+from workers.common.wire.hub_access import HubAccess
 from workers.numerics.lr_schedule import check_warmup
 from workers.numerics.sampling import Sampling
-from workers.pretrained.files import index_weights
-from workers.pretrained.hub import ModelSource, PretrainedModel
-from workers.pretrained.hub_access import HubAccess
-from workers.pretrained.tying import check_tied_head
-from workers.spec.model import JobFields
 from workers.text.dataset import Preview, TextOptions, preview
 from workers.text.templates import is_template_file
+from workers.weights.pretrained.files import index_weights
+from workers.weights.pretrained.hub import ModelSource, PretrainedModel
+from workers.weights.pretrained.tying import check_tied_head
 
 
 def run_preflight(spec: JobFields, files: Mapping[str, Path], hub: HubAccess, max_records: int) -> Report:

@@ -4,7 +4,7 @@ from typing import Any, Self
 
 from pydantic import BaseModel
 
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 
 class Message(BaseModel):

@@ -12,11 +12,11 @@ from typing import Annotated, Any
 from pydantic import Field, field_validator
 
 from service.settings import ROOT
-from workers.jobfolder.aliases import resolve_aliases
-from workers.jobfolder.jobfile import changed, read_spec
-from workers.messages.reason import Reason
-from workers.spec.coercion import MAX_NAME_BYTES, Count, Name, PositiveInt, Shards, Timeout
-from workers.spec.model import Priority, Section
+from workers.common.jobfolder.aliases import resolve_aliases
+from workers.common.jobfolder.jobfile import changed, read_spec
+from workers.common.messages.reason import Reason
+from workers.common.spec.coercion import MAX_NAME_BYTES, Count, Name, PositiveInt, Shards, Timeout
+from workers.common.spec.model import Priority, Section
 
 Json = dict[str, Any]
 PROGRAM = ROOT / "examples" / "finetune"

@@ -1,7 +1,7 @@
 """The options that a resumed fine-tuning job must keep, because the checkpoint's weights or data position fix them."""
 
 from api.finetune.request import Json, load_validators
-from workers.jobfolder import bundle
+from workers.common.jobfolder import bundle
 
 FIXED = ("model", "revision", "lora", "lora_targets", "frozen_layers", "parts", "data", "validation")
 PROGRAM_FILES = ("program.py", "settings.py", "decoder.py")

@@ -14,14 +14,14 @@ from api.rest.backend import Backend
 from api.rest.hints import check_script_devices, find_device_conflicts
 from api.rest.problems import Problem
 from api.rest.secret_checks import check_secrets
-from workers.errors import ProgramError
-from workers.jobfolder import bundle
+from workers.common.errors import ProgramError
+from workers.common.jobfolder import bundle
+from workers.common.spec.errors import field_error, limit_errors
+from workers.common.spec.model import StartFrom
+from workers.common.spec.validation import Draft, check_labels, check_resources
+from workers.common.storage.lineage import Checkpoint
+from workers.common.storage.verifying import find
 from workers.numerics.sampling import Sampling
-from workers.spec.errors import field_error, limit_errors
-from workers.spec.model import StartFrom
-from workers.spec.validation import Draft, check_labels, check_resources
-from workers.storage.lineage import Checkpoint
-from workers.storage.verifying import find
 
 Json = dict[str, Any]
 

@@ -6,9 +6,9 @@ from typing import Any
 from api.amounts import format_amount, format_resource
 from api.rest.backend import Backend
 from service.control.state.teams import Team
-from workers.spec.errors import field_error
-from workers.spec.model import PRIORITIES, UNIT, JobFields, Priority
-from workers.spec.validation import Draft
+from workers.common.spec.errors import field_error
+from workers.common.spec.model import PRIORITIES, UNIT, JobFields, Priority
+from workers.common.spec.validation import Draft
 
 Json = dict[str, Any]
 

@@ -26,11 +26,11 @@ from service.store.teams import TeamStore
 from service.store.usage import UsageStore
 from service.store.webhook_outbox import Outbox
 from service.store.webhooks import WebhookStore
-from workers.pretrained.hub_access import HubAccess
-from workers.storage.folder import FolderStorage
-from workers.storage.interface import Storage
-from workers.storage.object_uploads import ObjectUploads
-from workers.storage.uploads import FolderUploads, UploadStore
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.interface import Storage
+from workers.common.storage.object_uploads import ObjectUploads
+from workers.common.storage.uploads import FolderUploads, UploadStore
+from workers.common.wire.hub_access import HubAccess
 
 
 @dataclass(frozen=True, slots=True)

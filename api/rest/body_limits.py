@@ -13,9 +13,9 @@ from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from workers.spec.coercion import MAX_NESTING, list_levels
-from workers.spec.errors import Json, field_error, format_errors
-from workers.spec.validation import MAX_LABELS
+from workers.common.spec.coercion import MAX_NESTING, list_levels
+from workers.common.spec.errors import Json, field_error, format_errors
+from workers.common.spec.validation import MAX_LABELS
 
 BODY_METHODS = ("POST", "PUT", "PATCH")
 MAX_VALUES, MAX_DIGITS = 100_000, 1000

@@ -4,11 +4,11 @@ from typing import Any
 
 from api.rest.backend import Backend
 from api.rest.problems import Problem
-from workers.errors import CorruptFile
-from workers.storage.index import is_indexed
-from workers.storage.interface import Storage
-from workers.storage.lineage import Broken, Checkpoint, counting, key, read_lineage
-from workers.storage.verifying import find_best_step, reporting_damage, verify_piece, verify_size
+from workers.common.errors import CorruptFile
+from workers.common.storage.index import is_indexed
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import Broken, Checkpoint, counting, key, read_lineage
+from workers.common.storage.verifying import find_best_step, reporting_damage, verify_piece, verify_size
 
 REMEDY = (
     "restore the job's files from a copy of the storage, choose another step with --checkpoint, "

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 from pydantic import ValidationError
 
-from workers.messages.reason import Reason
-from workers.spec.model import JobFields, JobSpec, Layout, check_replica_multiple
+from workers.common.messages.reason import Reason
+from workers.common.spec.model import JobFields, JobSpec, Layout, check_replica_multiple
 
 
 def check_script_devices(spec: JobFields, ranks: int) -> str | None:

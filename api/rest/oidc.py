@@ -11,7 +11,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 from api.trust import explain_tls_error, find_tls_error, parse_certificates, trust_ca
 from service.proxies import DIRECT, is_local_url
 from service.store.tokens import TeamRole
-from workers.spec.coercion import Name
+from workers.common.spec.coercion import Name
 
 TIMEOUT_SECONDS = 10
 DEFAULT_SCOPE = "openid profile email"

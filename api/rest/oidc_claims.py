@@ -6,7 +6,7 @@ from contextlib import suppress
 from api.rest.oidc import Claims, OidcConfig, SignInRejected
 from api.rest.user_names import check_unreserved
 from service.store.tokens import TeamRole
-from workers.spec.coercion import normalize_name
+from workers.common.spec.coercion import normalize_name
 
 GOOGLE = "https://accounts.google.com"
 

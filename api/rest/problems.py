@@ -12,11 +12,11 @@ from starlette.exceptions import HTTPException
 
 from api.rest.body_limits import BodyLimitMiddleware, BodyRefused
 from service.errors import Conflict, NotFound, ServiceError, StoreUnavailable
-from workers.errors import StorageError
-from workers.jobfolder.aliases import AliasError
-from workers.jobfolder.bundle import BundleError
-from workers.spec.errors import MAX_ERRORS, field_error, format_errors, limit_errors, shorten, to_json_scalar
-from workers.spec.validation import convert_error
+from workers.common.errors import StorageError
+from workers.common.jobfolder.aliases import AliasError
+from workers.common.jobfolder.bundle import BundleError
+from workers.common.spec.errors import MAX_ERRORS, field_error, format_errors, limit_errors, shorten, to_json_scalar
+from workers.common.spec.validation import convert_error
 
 log = structlog.get_logger()
 MEDIA = "application/problem+json"

@@ -5,8 +5,8 @@ from fastapi.routing import APIRoute
 
 from api.rest.body_limits import BODY_METHODS, read_media_type
 from api.rest.problems import validation_problem
-from workers.jobfolder.names import did_you_mean
-from workers.spec.errors import field_error
+from workers.common.jobfolder.names import did_you_mean
+from workers.common.spec.errors import field_error
 
 MAX_JSON_BYTES = 4 << 20
 """Maximum size of a JSON body. A spec's params and labels account for at most 2 MiB."""

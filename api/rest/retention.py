@@ -8,8 +8,8 @@ from api.rest.backend import Backend
 from service.control.lifecycle.retention import EndedJob, Limits, RetentionClock, Verdict, decide_retention
 from service.errors import Conflict, NotFound
 from service.store.retention import Rules
-from workers.storage.lineage import retire, sweep_debris
-from workers.storage.verifying import find_intermediate
+from workers.common.storage.lineage import retire, sweep_debris
+from workers.common.storage.verifying import find_intermediate
 
 log = structlog.get_logger()
 

@@ -1,4 +1,4 @@
-"""Request and response models of the REST API. The job spec is defined in workers.spec.model."""
+"""Request and response models of the REST API. The job spec is defined in workers.common.spec.model."""
 
 from datetime import datetime
 from typing import Annotated, Any, Literal, get_args, get_origin, is_typeddict
@@ -18,8 +18,8 @@ from pydantic import (
 from api import responses
 from service.control.health.drill import Fault
 from service.control.profile import MAX_STEPS
-from workers.spec.coercion import check_storable
-from workers.spec.model import JobSpec
+from workers.common.spec.coercion import check_storable
+from workers.common.spec.model import JobSpec
 
 
 def derive_model(response: type) -> Any:

@@ -3,11 +3,11 @@
 from typing import Any
 
 from api.rest.backend import Backend
-from workers.jobfolder.names import did_you_mean
-from workers.messages.reason import Reason
-from workers.spec.errors import field_error
-from workers.spec.secret_names import check_clashes
-from workers.spec.validation import Draft
+from workers.common.jobfolder.names import did_you_mean
+from workers.common.messages.reason import Reason
+from workers.common.spec.errors import field_error
+from workers.common.spec.secret_names import check_clashes
+from workers.common.spec.validation import Draft
 
 
 def check_secrets(draft: Draft, team: str, back: Backend) -> list[dict[str, Any]]:

@@ -18,9 +18,9 @@ from service.clock import utc_now
 from service.install.storage_setup import SERVICE_TIMEOUTS, verify_at_startup
 from service.settings import Settings, read_token
 from service.store.engine import open_databases
-from workers.errors import StorageRefused
-from workers.pretrained.hub_access import read_hub_access
-from workers.storage.backends import open_home_storage
+from workers.common.errors import StorageRefused
+from workers.common.storage.backends import open_home_storage
+from workers.common.wire.hub_access import read_hub_access
 
 ID_LETTERS = "abcdefghjkmnpqrstuvwxyz23456789"
 

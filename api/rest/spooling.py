@@ -20,7 +20,7 @@ from starlette.types import Receive, Scope, Send
 from api.connection import ABORT_MARKER
 from api.rest.problems import Problem, problem_response
 from service.errors import NotFound
-from workers.storage.interface import Chunk
+from workers.common.storage.interface import Chunk
 
 GRACE_SECONDS = 5.0
 """How long the response is delayed, so that a quick failure has a status code and a small file has a length."""

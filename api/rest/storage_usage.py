@@ -12,9 +12,9 @@ from api.rest.backend import Backend
 from api.rest.purging import locate_tensorboard
 from api.sdk.cleanup import JobStorage, StorageUsage, TeamStorage
 from service.store.storage_usage import Sizes, StoredJob
-from workers.jobfolder import bundle
-from workers.storage.lineage import checkpoint_folders, folder
-from workers.storage.uploads import data_key
+from workers.common.jobfolder import bundle
+from workers.common.storage.lineage import checkpoint_folders, folder
+from workers.common.storage.uploads import data_key
 
 CATEGORIES = ("checkpoints", "files", "bundles", "data", "logs")
 SETTLING_TIME = timedelta(minutes=1)

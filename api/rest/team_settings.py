@@ -13,11 +13,11 @@ from api.amounts import STANDARD_RESOURCES, format_amount, format_resource
 from api.rest.problems import validation_problem
 from service.control.state.observation import Capacity
 from service.control.state.teams import Amounts, Team
-from workers.jobfolder.jobfile import MAX_NAME_CHARACTERS
-from workers.spec.coercion import MAX_NAME_BYTES
-from workers.spec.errors import field_error, to_json_scalar
-from workers.spec.model import UNIT, Priority
-from workers.spec.quantities import MIN_MEMORY_BYTES, to_bytes, to_float
+from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS
+from workers.common.spec.coercion import MAX_NAME_BYTES
+from workers.common.spec.errors import field_error, to_json_scalar
+from workers.common.spec.model import UNIT, Priority
+from workers.common.spec.quantities import MIN_MEMORY_BYTES, to_bytes, to_float
 
 Json = dict[str, Any]
 MAX_RESOURCES, MAX_RESOURCE_CHARACTERS = 64, 128

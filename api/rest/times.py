@@ -3,8 +3,8 @@
 from datetime import UTC, datetime, timedelta
 
 from api.rest.problems import validation_problem
-from workers.jobfolder.aliases import parse_duration
-from workers.spec.errors import field_error
+from workers.common.jobfolder.aliases import parse_duration
+from workers.common.spec.errors import field_error
 
 
 def parse_time(field: str, text: str, now: datetime, formats: str) -> datetime:

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator
 
-from workers.spec.coercion import Name
+from workers.common.spec.coercion import Name
 
 RESERVED_NAMES = frozenset({"reader", "user", "operator", "retention", ".", ".."})
 """The shared tokens, the user of automatic deletions in the audit log, and names that a URL path cannot contain."""

@@ -10,7 +10,7 @@ from benchmarks.peers.torch_run import run_torch
 from benchmarks.report import Report
 from benchmarks.service import Service
 from service.settings import ROOT
-from workers.local_spec import read_spec
+from workers.common.local_spec import read_spec
 
 EXAMPLES = {"bert": ("BERT-base", "transformers"), "resnet": ("ResNet-50", "timm")}
 TOLERANCE = 1e-3

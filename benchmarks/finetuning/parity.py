@@ -12,7 +12,7 @@ from benchmarks.finetuning.single_rank import measure_job
 from benchmarks.finetuning.workload import PROGRAM, SEED, Workload, call_reference
 from benchmarks.report import Json, Report
 from benchmarks.service import Service
-from workers.local_spec import validate, work_of
+from workers.common.local_spec import validate, work_of
 
 STEPS, TOLERANCE, MAX_MEMORY_RATIO = 20, 1e-3, 1.2
 SPEC = {"program": "program:build", "execution": "blocks", "seed": SEED, "steps": STEPS, "shards": 2, "shard_batch": 1}

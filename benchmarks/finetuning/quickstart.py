@@ -8,8 +8,8 @@ from itertools import pairwise
 from benchmarks.finetuning.workload import PROGRAM, TIMEOUT, Workload, call_reference
 from benchmarks.report import Report
 from benchmarks.service import Service, run_cli
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import counting, read_lineage
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import counting, read_lineage
 
 MAX_SECONDS, MAX_CHECKPOINT_MB = 600, 10
 CHANGES = {"checkpoint": {"every_steps": 5, "keep": 100}}

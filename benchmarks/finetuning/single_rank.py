@@ -16,7 +16,7 @@ from benchmarks.finetuning.workload import TIMEOUT, Batch, Workload
 from benchmarks.report import Json, Report, median
 from benchmarks.service import Service, running
 from tests.service_fixture import processes_of
-from workers.pretrained.files import index_weights
+from workers.weights.pretrained.files import index_weights
 
 BATCH, STEPS, CHECKPOINT_STEP = Batch(2, 128), 10, 6
 LOSS_TOLERANCE, MAX_EXPORT_MB = 1e-4, 200

@@ -14,8 +14,8 @@ from service.control.scheduling.preparation import Problem
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase, Snapshot, StepTime
 from service.control.state.observation import Capacity, Node
 from service.control.state.teams import SchedulerConfig, Team
-from workers.messages.reason import NOTHING
-from workers.spec.model import JobSpec
+from workers.common.messages.reason import NOTHING
+from workers.common.spec.model import JobSpec
 
 JOBS, NODES, TEAMS = 2000, 512, 20
 NOW = datetime(2026, 1, 1, tzinfo=UTC)

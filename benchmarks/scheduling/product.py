@@ -12,8 +12,8 @@ from service.control.scheduling.speedup import add_measurement
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase, Snapshot, StepTime
 from service.control.state.observation import Capacity, Node
 from service.control.state.teams import Policy, SchedulerConfig
-from workers.messages.reason import NOTHING
-from workers.spec.model import JobSpec
+from workers.common.messages.reason import NOTHING
+from workers.common.spec.model import JobSpec
 
 CAPACITY = Capacity(tuple(Node(name, name, {"CPU": DEVICES_PER_NODE}) for name in NODE_NAMES))
 MAX_PASSES = 10

@@ -16,6 +16,9 @@ from mindspore import Tensor, nn, ops
 from mindspore.graph._parse.resources import convert_object_map
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.headers import ShardRecord
+from workers.common.wire.protocol import Layout, Precision
 from workers.compute.engine.step import Step
 from workers.compute.graph.construction import create_graph_executor
 from workers.compute.graph.partition import WHOLE
@@ -32,9 +35,6 @@ from workers.numerics.state import State
 from workers.program import Context, Program
 from workers.rank.preparation import Prepared
 from workers.rank.preparation.graph import probe_graphs
-from workers.wire.activity import ActivityPage
-from workers.wire.headers import ShardRecord
-from workers.wire.protocol import Layout, Precision
 
 SEED, SAMPLES, BATCH, STEPS = 1, 16, 4, 3
 ORIGINAL_SUBSTITUTIONS = dict(convert_object_map)

@@ -5,7 +5,7 @@ from typing import Any, TypeVar
 
 from benchmarks.support.trial import Make, TrialResult, attempt, train_reference
 from benchmarks.support.verdict import Verdict
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
 
 Result = TypeVar("Result")
 FRAMES = ("- ", "Exception thrown from dataset pipeline")

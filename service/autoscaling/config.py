@@ -12,8 +12,8 @@ from yaml.constructor import ConstructorError
 
 from service.control.state.workers import GROUP_LABEL, Provider, WorkerGroup
 from service.labels import NAME, SYNTAX, TYPE_KEYS, parse_labels
-from workers.jobfolder.jobfile import decode_text, describe_yaml_error
-from workers.jobfolder.names import did_you_mean
+from workers.common.jobfolder.jobfile import decode_text, describe_yaml_error
+from workers.common.jobfolder.names import did_you_mean
 
 MAX_WORKERS = 10_000
 RAY_IDLE_SECONDS = 10.0

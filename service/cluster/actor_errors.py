@@ -2,7 +2,7 @@
 
 import re
 
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 FIELD = re.compile(r"(class_name|actor_id|pid|name|namespace|ip): ")
 """Prefixes of lines that only identify the actor."""

@@ -11,8 +11,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from service.cluster.actors import poll_devices
 from service.control.state.observation import Node
-from workers.wire.devices import VISIBLE_VARIABLES, DeviceStatus
-from workers.wire.protocol import decode
+from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceStatus
+from workers.common.wire.protocol import decode
 
 POLL_SECONDS = 10.0
 STALE_SECONDS = 60.0

@@ -10,10 +10,10 @@ from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from service.errors import ClusterUnavailable
+from workers.common.storage.backends import open_storage
+from workers.common.wire.devices import VISIBLE_VARIABLES
+from workers.common.wire.findings import Finding
 from workers.host.devices import DEVICE_FILES, count
-from workers.storage.backends import open_storage
-from workers.wire.devices import VISIBLE_VARIABLES
-from workers.wire.findings import Finding
 
 INSPECTION_TIMEOUT_SECONDS = 30.0
 MAX_CLOCK_SKEW_SECONDS = 2.0

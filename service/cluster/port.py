@@ -13,9 +13,9 @@ from typing import Protocol
 from service.cluster.names import HostName
 from service.control.state.observation import Capacity, HostSeen
 from service.control.state.workers import AutoscalerSeen, WorkerRequest
-from workers.spec.model import Resources
-from workers.wire.protocol import Command, Work
-from workers.wire.reports import Batch
+from workers.common.spec.model import Resources
+from workers.common.wire.protocol import Command, Work
+from workers.common.wire.reports import Batch
 
 
 @dataclass(frozen=True, slots=True)

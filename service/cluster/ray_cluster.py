@@ -37,10 +37,10 @@ from service.cluster.worker_requests import WorkerRequests
 from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, Starting
 from service.control.state.workers import AutoscalerSeen, WorkerRequest
 from service.errors import ClusterUnavailable
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Command, decode, encode
+from workers.common.wire.reports import Batch, HostReport, Refused
 from workers.host.process import folder_of, mark_of
-from workers.messages.reason import Reason
-from workers.wire.protocol import Command, decode, encode
-from workers.wire.reports import Batch, HostReport, Refused
 
 REPORT_WAIT_SECONDS = 0.5
 """Long-poll duration of a report call. If nothing changes, the response carries only the training progress."""

@@ -9,7 +9,7 @@ import ray
 from service.cluster.labels import decode_labels
 from service.cluster.names import NAMESPACE, HostName, parse
 from service.control.state.observation import Node, Notice
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 
 def list_nodes() -> tuple[tuple[Node, ...], dict[str, str]]:

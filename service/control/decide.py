@@ -53,9 +53,9 @@ from service.control.state.membership import (
 )
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from service.control.state.replicas import assign_seats
-from workers.messages.reason import Reason, in_ranks, is_repeat, kind_of
+from workers.common.messages.reason import Reason, in_ranks, is_repeat, kind_of
+from workers.common.wire.reports import RankReport
 from workers.numerics.grid import needs_grid
-from workers.wire.reports import RankReport
 
 
 def decide(snapshot: Snapshot, offer: Offer, seen: Seen, now: datetime, secret: Callable[[], str]) -> Decision:

@@ -11,8 +11,8 @@ from service.control.state.job import Generation, Host, HostState, Job, Phase, S
 from service.control.state.membership import get_host_report
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from service.control.state.replicas import group_replicas, needs_handover
-from workers.spec.work import build_work
-from workers.wire.protocol import (
+from workers.common.spec.work import build_work
+from workers.common.wire.protocol import (
     THREAD_POOL,
     Command,
     Layout,
@@ -23,7 +23,7 @@ from workers.wire.protocol import (
     SaveCommand,
     Work,
 )
-from workers.wire.reports import HostReport
+from workers.common.wire.reports import HostReport
 
 MAX_EARLIER_HOSTS = 64
 """Maximum number of earlier hosts whose orphaned processes a new host cleans up."""

@@ -6,8 +6,8 @@ from datetime import datetime
 from service.control.state.job import Phase, Snapshot
 from service.control.state.membership import get_host_report
 from service.control.state.observation import Seen
-from workers.messages.reason import NOTHING, Reason
-from workers.wire.protocol import ProfileCommand
+from workers.common.messages.reason import NOTHING, Reason
+from workers.common.wire.protocol import ProfileCommand
 
 MAX_STEPS = 100
 

@@ -20,7 +20,7 @@ from service.control.regroup.planning import plan_generation
 from service.control.scheduling.claims import Offer
 from service.control.state.membership import get_last_report
 from service.control.state.observation import Reporting
-from workers.messages.reason import Reason, in_ranks, is_repeat
+from workers.common.messages.reason import Reason, in_ranks, is_repeat
 
 
 def reconcile_script(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:

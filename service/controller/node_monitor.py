@@ -17,7 +17,7 @@ from service.control.health.nodes import (
 )
 from service.control.state.observation import Capacity, Reporting, Seen
 from service.store.cordons import CordonStore
-from workers.wire.reports import Health
+from workers.common.wire.reports import Health
 
 READ_INTERVAL = timedelta(seconds=0.5)
 HEALTH_CHECK_INTERVAL = timedelta(seconds=10)

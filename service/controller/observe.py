@@ -9,8 +9,8 @@ from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, SealSeen, Seen, Unknown
 from service.controller.storage_tasks import StoragePending
 from service.controller.stores import Stores
-from workers.errors import StorageError
-from workers.storage.lineage import Json, read_result
+from workers.common.errors import StorageError
+from workers.common.storage.lineage import Json, read_result
 
 RESULT_LIFETIME = timedelta(seconds=5)
 """How long a read from an object store is reused while the job's hosts do not change."""

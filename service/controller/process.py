@@ -22,10 +22,10 @@ from service.install.storage_setup import verify_at_startup
 from service.settings import Settings
 from service.store.engine import open_databases
 from service.store.lease import ClockLease, FileLease, Lease, new_term
-from workers.errors import StorageRefused
-from workers.storage.backends import open_home_storage
-from workers.storage.config import find_root
-from workers.storage.threads import DaemonExecutor
+from workers.common.errors import StorageRefused
+from workers.common.storage.backends import open_home_storage
+from workers.common.storage.config import find_root
+from workers.common.storage.threads import DaemonExecutor
 
 Result = TypeVar("Result")
 REQUEST_POLL_INTERVAL = timedelta(seconds=0.1)

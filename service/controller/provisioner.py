@@ -26,7 +26,7 @@ from service.control.state.teams import SchedulerConfig
 from service.control.state.workers import Bounds, Provider, WorkerRequest, WorkerStatus
 from service.controller.cache import Cache
 from service.controller.stores import Stores
-from workers.messages.reason import NOTHING, Reason
+from workers.common.messages.reason import NOTHING, Reason
 
 PLAN_INTERVAL = timedelta(seconds=1)
 

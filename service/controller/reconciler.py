@@ -36,8 +36,8 @@ from service.controller.storage_tasks import StoragePending
 from service.controller.stores import Stores
 from service.controller.work_queue import WorkQueue
 from service.errors import Fenced, LeaseLost, StoreUnavailable
-from workers.messages.reason import Reason
-from workers.storage.lineage import seal
+from workers.common.messages.reason import Reason
+from workers.common.storage.lineage import seal
 
 PROGRESS_INTERVAL = timedelta(seconds=0.5)
 """Resync interval of a running job, for storing its progress."""

@@ -17,9 +17,9 @@ from service.cluster.port import Cluster
 from service.control.state.job import Job, Snapshot
 from service.control.state.observation import Reporting, Seen
 from service.controller.stores import Stores
-from workers.storage.interface import Storage
-from workers.storage.lineage import Checkpoint, Entry, counting, read_lineage, sweep_debris
-from workers.wire.reports import Record
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import Checkpoint, Entry, counting, read_lineage, sweep_debris
+from workers.common.wire.reports import Record
 
 RECORDS_INTERVAL = timedelta(seconds=1)
 """Collection interval per host."""

@@ -15,11 +15,11 @@ from service.control.state.job import Event, Snapshot
 from service.controller.records import store_embedded_records
 from service.controller.stores import Stores
 from service.errors import LeaseLost, StoreUnavailable
-from workers.errors import StorageUnavailable
-from workers.messages.reason import Reason
-from workers.storage.interface import Storage
-from workers.storage.lineage import Checkpoint, read_lineage, retire
-from workers.storage.verifying import why_broken
+from workers.common.errors import StorageUnavailable
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import Checkpoint, read_lineage, retire
+from workers.common.storage.verifying import why_broken
 
 log = structlog.get_logger()
 

@@ -18,9 +18,9 @@ from service.store.retention import RetentionStore
 from service.store.secrets import SecretStore
 from service.store.teams import TeamStore
 from service.store.usage import UsageStore
-from workers.errors import StorageError
-from workers.storage.interface import Storage
-from workers.storage.threads import DaemonExecutor
+from workers.common.errors import StorageError
+from workers.common.storage.interface import Storage
+from workers.common.storage.threads import DaemonExecutor
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from typing import Literal
 from service.install.home import own_address
 from service.proxies import bypass_proxies
 from service.settings import LOOPBACK, ROOT, SCRATCH_VARIABLE, Settings, service_mark
-from workers.storage.config import CONFIG_FILE, CONFIG_VARIABLE
+from workers.common.storage.config import CONFIG_FILE, CONFIG_VARIABLE
 
 SERVICE = "MUSTER_SERVICE"
 """Environment variable that tags an installation's processes. Ranks carry their host's tag instead."""

@@ -22,10 +22,10 @@ from service.store.identity import IdentityStore, describe_open_oidc
 from service.store.lease import clock
 from service.store.queries import Queries
 from service.store.references import ReferenceStore
-from workers.errors import StorageError
-from workers.storage.backends import open_home_storage
-from workers.storage.config import find_root
-from workers.wire.findings import Finding, write_finding
+from workers.common.errors import StorageError
+from workers.common.storage.backends import open_home_storage
+from workers.common.storage.config import find_root
+from workers.common.wire.findings import Finding, write_finding
 
 MIN_FREE_DISK_BYTES = 5 << 30
 MAX_HEARTBEAT_AGE_SECONDS = 10.0

@@ -8,9 +8,9 @@ import socket
 from pathlib import Path
 
 from service.errors import Unsupported
-from service.install.mounts import require_local_filesystem
 from service.install.secret_files import is_mounted
 from service.settings import LOOPBACK, ROLES, Settings, write_private
+from service.store.mounts import require_local_filesystem
 
 
 def prepare(settings: Settings) -> Settings:

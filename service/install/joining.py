@@ -18,10 +18,10 @@ from service.install.home import create_home
 from service.install.secret_files import RAY_TOKEN
 from service.install.storage_setup import SERVICE_TIMEOUTS
 from service.settings import Settings, load_settings, read_token, write_private
-from workers.errors import StorageError
-from workers.storage.backends import open_storage
-from workers.storage.config import CONFIG_FILE, S3Config, find_root, load_config, save_config
-from workers.storage.interface import Storage
+from workers.common.errors import StorageError
+from workers.common.storage.backends import open_storage
+from workers.common.storage.config import CONFIG_FILE, S3Config, find_root, load_config, save_config
+from workers.common.storage.interface import Storage
 
 PROBES = "join"
 """The storage prefix of probe objects."""

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from service.settings import ROOT, Settings
-from workers.storage.config import CONFIG_FILE, KEY_VARIABLES
+from workers.common.storage.config import CONFIG_FILE, KEY_VARIABLES
 
 HEARTBEAT_TIMEOUT_SECONDS = 30.0
 """Longer than a controller failover."""

@@ -17,11 +17,11 @@ from service.store.references import JobFiles, References, ReferenceStore
 from service.store.secret_key import KEY_FILE, load_key
 from service.store.secrets import label_secret
 from service.webhooks.encryption import decrypt_endpoint
-from workers.jobfolder import bundle
-from workers.spec.model import DIGEST
-from workers.storage.folder import FolderStorage
-from workers.storage.interface import Storage
-from workers.storage.lineage import (
+from workers.common.jobfolder import bundle
+from workers.common.spec.model import DIGEST
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import (
     Broken,
     Checkpoint,
     checkpoint_folders,
@@ -30,8 +30,8 @@ from workers.storage.lineage import (
     read_lineage,
     retired_key,
 )
-from workers.storage.threads import map_ahead
-from workers.storage.uploads import data_key
+from workers.common.storage.threads import map_ahead
+from workers.common.storage.uploads import data_key
 
 CONCURRENT_JOBS = 16
 MAX_NAMES = 10

@@ -30,10 +30,10 @@ from service.store.engine import open_engine
 from service.store.grants import salvage_grants
 from service.store.references import ReferenceStore
 from service.store.withdrawals import CarryOver, carry_over
-from workers.errors import StorageError
-from workers.storage.backends import open_home_storage
-from workers.storage.config import CONFIG_FILE, find_root
-from workers.storage.lineage import abandon, folder
+from workers.common.errors import StorageError
+from workers.common.storage.backends import open_home_storage
+from workers.common.storage.config import CONFIG_FILE, find_root
+from workers.common.storage.lineage import abandon, folder
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,15 +15,15 @@ from service.install.storage_setup import SERVICE_TIMEOUTS, report_as_unsupporte
 from service.settings import Settings, service_mark
 from service.store.engine import open_databases
 from service.store.storage_usage import Sizes, StorageUsageStore, StoredJob
+from workers.common.spec.model import DIGEST
+from workers.common.storage.backends import open_storage
+from workers.common.storage.config import CONFIG_FILE, S3Config, load_config
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.interface import Storage
+from workers.common.storage.probes import PROBE_PREFIX, select_condition
+from workers.common.storage.threads import map_ahead
+from workers.common.storage.uploads import data_key
 from workers.script.outputs import copy_workspace, is_workspace_file
-from workers.spec.model import DIGEST
-from workers.storage.backends import open_storage
-from workers.storage.config import CONFIG_FILE, S3Config, load_config
-from workers.storage.folder import FolderStorage
-from workers.storage.interface import Storage
-from workers.storage.probes import PROBE_PREFIX, select_condition
-from workers.storage.threads import map_ahead
-from workers.storage.uploads import data_key
 
 MARKER = "migration"
 CONCURRENT_OBJECTS = 4

@@ -10,11 +10,11 @@ from typing import Any
 import structlog
 
 from service.errors import Unsupported
-from workers.errors import StorageError, StorageUnavailable
-from workers.messages.reason import Reason
-from workers.storage.backends import open_home_storage, open_storage
-from workers.storage.config import CONFIG_FILE, S3Config, Timeouts, load_config, read_keys, save_config
-from workers.storage.probes import select_condition, verify_storage
+from workers.common.errors import StorageError, StorageUnavailable
+from workers.common.messages.reason import Reason
+from workers.common.storage.backends import open_home_storage, open_storage
+from workers.common.storage.config import CONFIG_FILE, S3Config, Timeouts, load_config, read_keys, save_config
+from workers.common.storage.probes import select_condition, verify_storage
 
 SERVICE_TIMEOUTS = Timeouts(response=10, retry=2)
 """For requests that a user is waiting for."""

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Any
 
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 MAX_ALL_REDUCE_SHARE = 1 / 6
 """All-reduce threshold as a fraction of a step: a compute-to-communication ratio of 5:1."""

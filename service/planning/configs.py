@@ -19,7 +19,7 @@ from service.planning.families import (
     Family,
 )
 from service.planning.transformer import Transformer
-from workers.jobfolder.names import did_you_mean
+from workers.common.jobfolder.names import did_you_mean
 
 Config = Mapping[str, Any]
 Aliases = Mapping[str, tuple[str, ...]]

@@ -16,7 +16,9 @@ from service.planning.cores import Slowed
 from service.planning.needs import Needs
 from service.planning.pipeline import StageCost, pipeline_seconds
 from service.planning.topology import Topology, build_topology
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
+from workers.common.wire.costs import CellCost, Cost, Survey
+from workers.common.wire.protocol import Layout
 from workers.memory.costs import tabulate_costs
 from workers.memory.estimate import BlockProfile, estimate_ranks
 from workers.memory.fitting import fit_stages
@@ -25,8 +27,6 @@ from workers.numerics.placement import choose_stages
 from workers.numerics.sampling import split_by_cost, split_evenly
 from workers.numerics.schedules import Schedule, count_virtual_stages
 from workers.numerics.stage_partition import StageRanges, partition_stages
-from workers.wire.costs import CellCost, Cost, Survey
-from workers.wire.protocol import Layout
 
 SCHEDULES: Final[tuple[Schedule, ...]] = ("1f1b", "interleaved")
 """GPipe is omitted: it is never faster, and needs more memory."""

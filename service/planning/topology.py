@@ -5,9 +5,9 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from workers.common.wire.costs import Link, Survey
 from workers.numerics.one_bit import COMPRESSION_RATIO
 from workers.numerics.sampling import split_evenly
-from workers.wire.costs import Link, Survey
 
 INTRA_NODE_LATENCY = 1e-4
 """Fixed latency of an intra-node all-reduce, in seconds."""

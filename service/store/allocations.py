@@ -9,7 +9,7 @@ from sqlalchemy import Connection
 from service.control.scheduling.holders import Holder
 from service.control.state.job import OVER, HostState
 from service.store import tables as t
-from workers.spec.model import Layout, Resources
+from workers.common.spec.model import Layout, Resources
 
 
 def holders(connection: Connection) -> list[Holder]:

@@ -13,7 +13,7 @@ from service.store.lease import check_term
 from service.store.rows import columns_of, message_from
 from service.store.tables.scheduling import autoscaling
 from service.store.write_queue import writing_in_turn
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 BOUNDS = sa.select(autoscaling.c.min_workers, autoscaling.c.max_workers)
 

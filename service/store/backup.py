@@ -25,8 +25,8 @@ from service.store.engine import VERSION_TABLES, Schema, is_newer, open_engine, 
 from service.store.lease import clock
 from service.store.postgres_dump import load_dump, write_dump
 from service.store.tables import lease, metadata
-from workers.storage.config import CONFIG_FILE, load_config
-from workers.storage.folder import sync_path
+from workers.common.storage.config import CONFIG_FILE, load_config
+from workers.common.storage.folder import sync_path
 
 FILES: dict[Schema, str] = {"truth": MAIN, "bulk": METRICS}
 BASELINE: dict[Schema, str] = {"truth": "0028", "bulk": "0003"}

@@ -20,8 +20,8 @@ from service.store.engine import insert_many, reading, writing
 from service.store.lease import check_term
 from service.store.logs import put_lines
 from service.store.metrics import update_aggregates
-from workers.messages.reason import Reason
-from workers.wire.reports import Record
+from workers.common.messages.reason import Reason
+from workers.common.wire.reports import Record
 
 INFINITE_FROM = 1e300
 """Values of at least this magnitude are stored as infinite, since their sums would overflow."""

@@ -12,7 +12,7 @@ from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.lease import check_term
 from service.store.rows import columns_of, message_from
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 LOSS_WINDOW = timedelta(hours=1)
 """A rank that was lost longer ago is no evidence against its node."""

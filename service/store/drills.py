@@ -14,7 +14,7 @@ from service.store.engine import reading, writing
 from service.store.lease import check_term
 from service.store.requests import add_event
 from service.store.rows import generation_from
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 IS_ACTIVE = t.drills.c.ended.is_(None) & t.drills.c.job.in_(sa.select(t.jobs.c.id).where(t.jobs.c.phase.not_in(OVER)))
 

@@ -23,7 +23,7 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import OperationalError
 
 from service.errors import StoreUnavailable
-from service.install.mounts import require_local_filesystem
+from service.store.mounts import require_local_filesystem
 
 Durability = Literal["FULL", "NORMAL", "OFF"]
 Schema = Literal["truth", "bulk"]

@@ -17,8 +17,8 @@ from sqlalchemy.exc import IntegrityError
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.tables.cleanup import unused_inputs
-from workers.errors import StorageUnavailable
-from workers.messages.reason import Reason
+from workers.common.errors import StorageUnavailable
+from workers.common.messages.reason import Reason
 
 LEASE_DURATION = timedelta(minutes=30)
 """How long an unconfirmed deletion blocks its input. A store may still execute a request that has timed out."""

@@ -33,8 +33,8 @@ from service.store.rows import (
 )
 from service.store.usage import record_host_usage
 from service.store.webhook_outbox import enqueue_job_end
-from workers.messages.reason import parts_of
-from workers.spec.model import FAILURES, Resources
+from workers.common.messages.reason import parts_of
+from workers.common.spec.model import FAILURES, Resources
 
 PLANNED = GenerationState.PLANNED
 Usage = Mapping[str, tuple[float, int]]

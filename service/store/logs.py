@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection
 
 from service.store.bulk_tables import lines
-from workers.wire.reports import Record
+from workers.common.wire.reports import Record
 
 Rows = list[dict[str, Any]]
 

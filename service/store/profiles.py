@@ -1,6 +1,6 @@
 """Persistence of profiling requests.
 
-The API creates a request, and the controller completes it. The traces are in storage (workers/storage/profiles.py).
+The API creates a request, and the controller completes it. The traces are in storage (storage/profiles.py).
 """
 
 from datetime import datetime
@@ -16,7 +16,7 @@ from service.store.engine import reading, writing
 from service.store.lease import check_term
 from service.store.requests import add_event
 from service.store.rows import columns_of, message_from
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 
 class ProfileStore:

@@ -22,8 +22,8 @@ from service.store.metrics import Series, find_points, split_non_finite
 from service.store.rows import STORED_DEFAULTS, columns_of, generation_from, layout_from, message_from, spec_in_layout
 from service.store.summary import Summary, summarize
 from service.store.suspensions import SUSPENSION, with_suspension
-from workers.messages.reason import Reason
-from workers.spec.model import Layout
+from workers.common.messages.reason import Reason
+from workers.common.spec.model import Layout
 
 Rows = list[dict[str, Any]]
 JOB_COLUMNS = (

@@ -14,8 +14,8 @@ from service.store.requests import _refuse_ending, _update_desired_state, add_ev
 from service.store.rows import layout_from
 from service.store.suspensions import SUSPENSION, with_suspension
 from service.store.write_queue import writing_in_turn
-from workers.messages.reason import Reason
-from workers.spec.model import JobFields, Layout, Priority, Ranks, Resources
+from workers.common.messages.reason import Reason
+from workers.common.spec.model import JobFields, Layout, Priority, Ranks, Resources
 
 IS_WAITING = (t.jobs.c.phase == Phase.WAITING.value) & ~t.jobs.c.desired_paused & (t.jobs.c.desired_run == "run")
 PRIORITY = sa.func.coalesce(t.jobs.c.desired_priority, t.jobs.c.spec["priority"].as_string(), "normal")

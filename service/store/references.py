@@ -18,8 +18,8 @@ from service.store.rows import columns_of
 from service.store.tables.cleanup import job_storage, tombstones
 from service.store.tables.secrets import team_secrets
 from service.store.tables.webhooks import webhooks
-from workers.messages.reason import Reason
-from workers.storage.lineage import Checkpoint
+from workers.common.messages.reason import Reason
+from workers.common.storage.lineage import Checkpoint
 
 RESTORED = "RESTORED"
 """The outcome of a generation that a restore has ended or skipped."""

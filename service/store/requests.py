@@ -21,8 +21,8 @@ from service.store.engine import reading
 from service.store.identity import SHARED_OPERATOR, SHARED_USER
 from service.store.rows import columns_of
 from service.store.write_queue import writing_in_turn
-from workers.messages.reason import Reason, in_ranks
-from workers.spec.model import JobSpec, Layout
+from workers.common.messages.reason import Reason, in_ranks
+from workers.common.spec.model import JobSpec, Layout
 
 USED_LINK_RETENTION = timedelta(hours=1)
 """How long used links are remembered: longer than any link is valid."""

@@ -9,8 +9,8 @@ from functools import lru_cache
 from typing import Any
 
 from service.control.state.job import Generation, GenerationState, Host, HostState, Job, Phase, StepTime
-from workers.messages.reason import Reason, parts_of
-from workers.spec.model import JobSpec, Layout
+from workers.common.messages.reason import Reason, parts_of
+from workers.common.spec.model import JobSpec, Layout
 
 Row = dict[str, Any]
 NOT_CONTROLLER_FIELDS = ("id", "spec", "created", "owner", "team", "whole")

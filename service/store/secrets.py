@@ -15,7 +15,7 @@ from service.store.engine import reading, writing
 from service.store.secret_key import SecretKey, ensure_key, load_key
 from service.store.tables.secrets import team_secrets
 from service.store.teams import TEAM_NAMES, require_team
-from workers.wire.protocol import Work
+from workers.common.wire.protocol import Work
 
 MAX_TEAM_SECRETS = 200
 

@@ -7,7 +7,7 @@ import sqlalchemy as sa
 from service.control.lifecycle.ending import SUSPENDED
 from service.store import tables as t
 from service.store.rows import columns_of, message_from
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 LAST_EVENT = (
     sa.select(t.events.c.id)

@@ -14,7 +14,7 @@ from service.store.bulk_tables import points
 from service.store.engine import reading, writing
 from service.store.metrics import Series, find_points, last_step
 from service.store.requests import add_event
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from service.store import tables as t
 from service.store.engine import reading
 from service.store.tables.accounting import usage_records as records
 from service.store.tables.accounting import usage_totals as totals
-from workers.spec.model import Resources
+from workers.common.spec.model import Resources
 
 Account = tuple[str, str, str]
 """Team, owner and resource."""

@@ -20,7 +20,7 @@ from service.store.requests import add_event
 from service.store.rows import columns_of
 from service.store.tables import generations, jobs
 from service.store.tables.webhooks import deliveries, webhooks
-from workers.messages.reason import Reason, parts_of
+from workers.common.messages.reason import Reason, parts_of
 
 Json = dict[str, Any]
 State = Literal["pending", "delivered", "failed"]

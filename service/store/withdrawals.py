@@ -32,7 +32,7 @@ from service.store.grants import (
 from service.store.inputs import hold_inputs
 from service.store.requests import add_event
 from service.store.tables.identity import audit
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 RESTORE_USER, RESTORE_ACTION, RESTORE_TARGET = "restore", "restore backup", "backup with audit entries until "
 UNCOMPARED = "; later withdrawals are unknown"

@@ -4,7 +4,7 @@ import re
 from datetime import datetime, timedelta
 from typing import Any
 
-from workers.messages.reason import MESSAGES, Reason, parts_of
+from workers.common.messages.reason import MESSAGES, Reason, parts_of
 
 Json = dict[str, Any]
 

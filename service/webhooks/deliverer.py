@@ -23,7 +23,7 @@ from service.webhooks.formats import build_request
 from service.webhooks.responses import Verdict, classify_response
 from service.webhooks.sender import TIMEOUT_SECONDS, send_request
 from service.webhooks.urls import is_allowed
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 POLL_SECONDS = 1.0
 FIRST_DELAY, MAX_DELAY = timedelta(seconds=5), timedelta(hours=6)

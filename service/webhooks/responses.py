@@ -13,8 +13,8 @@ from httpx import codes
 from service.webhooks.chat_text import flatten_text
 from service.webhooks.formats import STANDARD, detect_format
 from service.webhooks.sender import Response
-from workers.messages.reason import Reason
-from workers.redaction import MASK, redact_urls
+from workers.common.messages.reason import Reason
+from workers.common.redaction import MASK, redact_urls
 
 FEISHU_RATE_LIMIT = 11232
 TRANSIENT_CODES = frozenset({-1, FEISHU_RATE_LIMIT, 130101, 410100, 45009})

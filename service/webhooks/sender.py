@@ -11,7 +11,7 @@ from functools import cache
 import httpx
 
 from service.proxies import is_local_url
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 TIMEOUT_SECONDS = 15.0
 MAX_BODY_BYTES = 16 << 10

@@ -14,9 +14,9 @@ import numpy as np
 
 from service.settings import ROOT
 from tests.eventually import eventually
+from workers.common.local_spec import read_spec
 from workers.host.forking import ForkServers
 from workers.local import LocalRun
-from workers.local_spec import read_spec
 
 TINY, STEPS = ROOT / "tests" / "programs" / "tiny", 8
 PARAMS = {"width": 8192, "learning_rate": 0.001}

@@ -10,9 +10,9 @@ from service.cluster.port import Cluster, LaunchRequest
 from service.control.state.observation import Dead, HostSeen, Reporting
 from service.control.state.workers import GROUP_LABEL, Provider, WorkerGroup, WorkerRequest
 from tests.eventually import eventually
-from workers.spec.model import Resources
-from workers.wire.protocol import Cadence, Member, Plan, Restore, Work
-from workers.wire.reports import HostReport
+from workers.common.spec.model import Resources
+from workers.common.wire.protocol import Cadence, Member, Plan, Restore, Work
+from workers.common.wire.reports import HostReport
 
 LIMIT = 180.0
 PROVIDER = Provider(

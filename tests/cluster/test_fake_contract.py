@@ -10,7 +10,7 @@ from service.cluster.port import Cluster
 from tests.cluster import contract
 from tests.fakes.autoscaler import FakeAutoscaler
 from tests.fakes.world import FakeCluster, World
-from workers.storage.folder import FolderStorage
+from workers.common.storage.folder import FolderStorage
 
 
 class FakeStage(contract.Stage):

@@ -17,9 +17,9 @@ from service.install.home import free_port
 from service.settings import ROOT
 from tests.cluster import contract
 from tests.service_fixture import TINY, host_of
+from workers.common.jobfolder import bundle, packing
+from workers.common.storage.backends import open_storage
 from workers.host.process import sweep
-from workers.jobfolder import bundle, packing
-from workers.storage.backends import open_storage
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 HEALTH = {"initial_delay_ms": 0, "period_ms": 500, "timeout_ms": 500, "failure_threshold": 3}

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
+from workers.common.local_spec import LocalFailed, read_spec
+from workers.common.storage.folder import FolderStorage
 from workers.conformance.evidence import list_recordings
 from workers.local import run_local
-from workers.local_spec import LocalFailed, read_spec
-from workers.storage.folder import FolderStorage
 
 PROGRAM, ARCHIVE = ROOT / "tests" / "programs" / "faults", Path(__file__).with_name("faults.tar.gz")
 WHOLE, PIPELINE = {"shards": 1, "shard_batch": 8}, {"layout": {"stages": 2}}

@@ -7,11 +7,12 @@ from pathlib import Path
 
 import msgspec
 
+from workers.common.local_spec import validate, work_of
+from workers.common.storage.folder import FolderStorage
+from workers.common.wire.forks import FIXED
+from workers.common.wire.reports import Verdict
 from workers.conformance.evidence import Request, list_recordings
-from workers.host.environment import FIXED, QUIET
-from workers.local_spec import validate, work_of
-from workers.storage.folder import FolderStorage
-from workers.wire.reports import Verdict
+from workers.host.environment import QUIET
 
 
 def make_request(spec, code, storage, method="pynative"):

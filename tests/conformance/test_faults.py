@@ -6,7 +6,7 @@ import pytest
 
 from tests.conformance.faults import ARCHIVE, CASES, PROGRAM, make_spec
 from tests.conformance.replay import make_request, replay
-from workers.messages.reason import walk
+from workers.common.messages.reason import walk
 
 pytestmark = [pytest.mark.mindspore]
 EXPECTED = {

@@ -15,11 +15,11 @@ from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.messages import pattern
 from tests.numerics.runs import train
+from workers.common.local_spec import LocalFailed, read_spec, validate, work_of
+from workers.common.messages.reason import kinds_in
+from workers.common.wire.protocol import Layout
 from workers.conformance.checker import EXAMPLES, VERIFIED, find_exemption
 from workers.local import LocalRun
-from workers.local_spec import LocalFailed, read_spec, validate, work_of
-from workers.messages.reason import kinds_in
-from workers.wire.protocol import Layout
 
 pytestmark = [pytest.mark.mindspore]
 NOISY, TWO_FACED, FAULTS = (ROOT / "tests" / "programs" / name for name in ("noisy", "two_faced", "faults"))

@@ -7,12 +7,12 @@ import pytest
 from service.settings import ROOT
 from tests.conformance.faults import record
 from tests.conformance.replay import make_request, replay
+from workers.common.local_spec import read_spec
+from workers.common.messages.reason import kinds_in
+from workers.common.storage.folder import FolderStorage
+from workers.common.wire.forks import FIXED
 from workers.conformance import process
 from workers.conformance.evidence import read_recording
-from workers.host.environment import FIXED
-from workers.local_spec import read_spec
-from workers.messages.reason import kinds_in
-from workers.storage.folder import FolderStorage
 
 pytestmark = [pytest.mark.mindspore]
 CODE = ROOT / "tests" / "programs" / "two_faced"

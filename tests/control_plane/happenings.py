@@ -10,7 +10,7 @@ from service.store.profiles import ProfileStore
 from service.store.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.run import Run
-from workers.spec.model import Layout
+from workers.common.spec.model import Layout
 
 
 def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa: C901 - one small act after another

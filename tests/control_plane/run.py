@@ -33,9 +33,9 @@ from service.store.requests import RequestStore
 from service.telemetry import log_to_stderr
 from tests.builders import NOW
 from tests.fakes.world import FakeCluster, World
-from workers.messages import reason
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import Checkpoint, read_lineage
+from workers.common.messages import reason
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import Checkpoint, read_lineage
 
 SETTLE = 300
 MESSAGES = ((t.jobs, "reason"), (t.events, "text"), (t.generations, "why"), (t.generations, "cause"),

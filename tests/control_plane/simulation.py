@@ -27,7 +27,7 @@ from tests.builders import spec
 from tests.control_plane.happenings import happenings
 from tests.control_plane.run import SETTLE, Broken, Run
 from tests.databases import put_files
-from workers.spec.model import Layout
+from workers.common.spec.model import Layout
 
 MAX_TURNS = 20
 

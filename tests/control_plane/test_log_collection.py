@@ -13,8 +13,8 @@ from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
 from tests.control_plane.test_unresponsive_node import SLOW, go_on
+from workers.common.wire.reports import Record
 from workers.host import outbox
-from workers.wire.reports import Record
 
 
 @pytest.mark.slow

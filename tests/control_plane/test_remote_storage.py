@@ -20,9 +20,9 @@ from tests.databases import put_files
 from tests.eventually import eventually
 from tests.fakes.world import FakeHost
 from tests.s3_server import FaultProxy, run_moto
-from workers.errors import StorageUnavailable
-from workers.storage.backends import open_storage
-from workers.storage.lineage import Checkpoint, read_lineage
+from workers.common.errors import StorageUnavailable
+from workers.common.storage.backends import open_storage
+from workers.common.storage.lineage import Checkpoint, read_lineage
 
 
 class LateExecutor(Executor):

@@ -14,7 +14,7 @@ from service.store.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
-from workers.storage.lineage import Checkpoint, counting, read_lineage
+from workers.common.storage.lineage import Checkpoint, counting, read_lineage
 
 
 def advance_until(run, phase):

@@ -17,8 +17,8 @@ from service.store.usage import UsageStore
 from tests.builders import spec
 from tests.control_plane.shared_cluster import shared_cluster
 from tests.messages import has_code
-from workers.messages.reason import Reason, kinds_in
-from workers.storage.lineage import read_lineage
+from workers.common.messages.reason import Reason, kinds_in
+from workers.common.storage.lineage import read_lineage
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ from service.store.requests import RequestStore
 from tests.builders import spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 SLOW = {"ranks": {"initial": 1, "max": 1}, "steps": 1_000_000, "limits": {"lost_node": 30}}
 

@@ -15,10 +15,10 @@ from service.settings import load_settings
 from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.service_fixture import Muster
+from workers.common.local_spec import read_spec
+from workers.common.wire.activity import Activity, read_activity
 from workers.host.process import folder_of
 from workers.local import run_local
-from workers.local_spec import read_spec
-from workers.wire.activity import Activity, read_activity
 
 Json = dict[str, Any]
 ONE: Json = {"initial": 1, "min": 1, "max": 1}

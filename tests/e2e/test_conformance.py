@@ -8,7 +8,7 @@ from service.settings import ROOT
 from tests.eventually import eventually
 from tests.s3_server import run_moto
 from tests.service_fixture import Muster, cli
-from workers.messages.reason import walk
+from workers.common.messages.reason import walk
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 CODE = ROOT / "tests" / "programs" / "two_faced"

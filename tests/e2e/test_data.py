@@ -9,8 +9,8 @@ from service.settings import ROOT
 from tests.e2e.jobs import kill_in, undisturbed
 from tests.numerics.runs import train
 from tests.service_fixture import cli
-from workers.jobfolder.bundle import MAX_BYTES
-from workers.wire.activity import Activity
+from workers.common.jobfolder.bundle import MAX_BYTES
+from workers.common.wire.activity import Activity
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 LOADER = ROOT / "tests" / "programs" / "loader"

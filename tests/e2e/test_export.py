@@ -6,8 +6,8 @@ import pytest
 
 from api.client import of_script
 from service.settings import ROOT
+from workers.common.storage.tensors import unpack
 from workers.numerics.state import sha256_of
-from workers.storage.tensors import unpack
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 SCRIPT = ROOT / "tests" / "programs" / "scripts" / "distillation" / "train.py"

@@ -12,8 +12,8 @@ from service.control.state.job import Phase
 from tests.e2e.served import chromium, enter, served
 from tests.e2e.test_page import assert_accessible
 from tests.tiny_chat_model import ANSWER, write_chats, write_model
-from workers.wire.progress import Progress
-from workers.wire.reports import RankReport
+from workers.common.wire.progress import Progress
+from workers.common.wire.reports import RankReport
 
 pytestmark = pytest.mark.browser
 TIMEOUT_MS = 40_000

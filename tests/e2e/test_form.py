@@ -21,8 +21,8 @@ from service.store.jobs import RankRow
 from tests.e2e.served import chromium, enter, served
 from tests.unit.api.bench import Bench
 from tests.unit.api.test_uploads import install, read_tree
-from workers.jobfolder import bundle, packing
-from workers.messages.reason import Reason
+from workers.common.jobfolder import bundle, packing
+from workers.common.messages.reason import Reason
 
 pytestmark = [pytest.mark.browser]
 Json = dict[str, Any]

@@ -13,8 +13,8 @@ from tests.e2e.jobs import Json, held, lived, spin, undisturbed, wait_ranks, wai
 from tests.eventually import eventually
 from tests.messages import has_code, pattern
 from tests.service_fixture import TINY, Muster, host_of
+from workers.common.wire.activity import Activity, read_activity
 from workers.host.process import folder_of
-from workers.wire.activity import Activity, read_activity
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 TWO: Json = {"initial": 2, "min": 1, "max": 2}

@@ -17,11 +17,11 @@ from tests.e2e.served import chromium, enter, served
 from tests.unit.api.test_model_export import create_job
 from tests.unit.api.test_non_finite_metrics import store_metrics
 from tests.unit.api.test_profiles import end, running
+from workers.common.storage.profiles import put_part
+from workers.common.wire.activity import Activity
+from workers.common.wire.reports import Record
 from workers.rank.trace import Mark, StepSpan, clock_events
-from workers.storage.profiles import put_part
 from workers.weights.huggingface.declaration import HuggingFace
-from workers.wire.activity import Activity
-from workers.wire.reports import Record
 
 pytestmark = [pytest.mark.browser]
 

@@ -8,8 +8,8 @@ from service.clock import utc_now
 from service.control.state.observation import Node
 from tests.e2e.served import chromium, enter, served
 from tests.fakes.device_tools import ASCEND_910B
+from workers.common.wire.devices import DeviceStatus
 from workers.host.telemetry import parse_npu_smi
-from workers.wire.devices import DeviceStatus
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 TEXTS = {

@@ -13,9 +13,9 @@ from tests.eventually import eventually
 from tests.messages import has_code
 from tests.s3_server import FaultProxy, run_seaweedfs
 from tests.service_fixture import TINY, Muster, cli
-from workers.storage.backends import open_storage
-from workers.storage.lineage import Checkpoint, read_lineage
-from workers.storage.verifying import why_broken
+from workers.common.storage.backends import open_storage
+from workers.common.storage.lineage import Checkpoint, read_lineage
+from workers.common.storage.verifying import why_broken
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]
 OUTAGE_SECONDS = 120

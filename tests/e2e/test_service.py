@@ -18,11 +18,11 @@ from tests.e2e.jobs import AT_MOST_TWO, ONE, held, kill_in, lived, undisturbed, 
 from tests.eventually import eventually
 from tests.messages import has_code, pattern
 from tests.service_fixture import TINY, Muster, cli, host_of, is_below, listening, rank_trees
+from workers.common.messages.reason import Reason
+from workers.common.wire.activity import Activity, read_activity
 from workers.host.process import folder_of, marked
-from workers.messages.reason import Reason
 from workers.numerics.audit import expected_ledger
 from workers.numerics.sampling import Sampling
-from workers.wire.activity import Activity, read_activity
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 Json = dict[str, Any]

@@ -9,8 +9,8 @@ from tests.e2e.jobs import ONE, undisturbed, wait_step
 from tests.eventually import eventually
 from tests.s3_server import ACCESS_KEY, SECRET_KEY, run_moto
 from tests.service_fixture import TINY, Muster, cli
-from workers.storage.backends import open_home_storage
-from workers.storage.lineage import Checkpoint, read_lineage
+from workers.common.storage.backends import open_home_storage
+from workers.common.storage.lineage import Checkpoint, read_lineage
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]
 

@@ -17,15 +17,35 @@ from service.cluster.port import LaunchRequest
 from service.control.state.observation import Capacity, Dead, HostSeen, Node, Reporting, Starting
 from service.control.state.workers import AutoscalerSeen, WorkerRequest
 from service.errors import ClusterUnavailable
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import Checkpoint, counting, publish, read_lineage, result_key
+from workers.common.wire.costs import CellCost, Cost, Link, Survey
+from workers.common.wire.protocol import (
+    Command,
+    Layout,
+    Measure,
+    Plan,
+    Prepare,
+    ProfileCommand,
+    SaveCommand,
+    count_active_ranks,
+)
+from workers.common.wire.reports import (
+    Batch,
+    Exit,
+    Failure,
+    HostReport,
+    Lost,
+    RankReport,
+    Record,
+    Restored,
+    Result,
+    Standby,
+)
 from workers.host.outbox import Outbox
-from workers.messages.reason import Reason
-from workers.numerics.mesh import count_active_ranks, list_dp_replicas
+from workers.numerics.mesh import list_dp_replicas
 from workers.rank.reporting import is_reporter
-from workers.storage.interface import Storage
-from workers.storage.lineage import Checkpoint, counting, publish, read_lineage, result_key
-from workers.wire.costs import CellCost, Cost, Link, Survey
-from workers.wire.protocol import Command, Layout, Measure, Plan, Prepare, ProfileCommand, SaveCommand
-from workers.wire.reports import Batch, Exit, Failure, HostReport, Lost, RankReport, Record, Restored, Result, Standby
 
 KILLED = Exit(None, 9, False, "")
 WHOLE = Cost((CellCost(1.0, 4 << 20, 1 << 10),) * 4, 12.0, 0.4, 48 << 20, 4 << 20)

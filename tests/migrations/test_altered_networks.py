@@ -7,10 +7,10 @@ from tests.fork_servers import SERVERS
 from tests.messages import pattern
 from tests.migrations.releases import extract_release, run_cli
 from tests.numerics.runs import train
+from workers.common.local_spec import LocalFailed, read_spec
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import seal
 from workers.local import LocalRun
-from workers.local_spec import LocalFailed, read_spec
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import seal
 
 pytestmark = [pytest.mark.release, pytest.mark.mindspore]
 CODE = ROOT / "tests" / "programs" / "patterns"

@@ -16,9 +16,9 @@ from workers.collectives.memory import SharedMemory
 from workers.collectives.rendezvous import form_group
 from workers.collectives.timing import time_link
 from workers.collectives.tree import TreeReduce
-from workers.errors import PeerLost
-from workers.wire.headers import Header, ShardRecord
-from workers.wire.protocol import Plan
+from workers.common.errors import PeerLost
+from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.protocol import Plan
 
 
 def main() -> None:

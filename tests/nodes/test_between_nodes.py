@@ -16,9 +16,9 @@ from service.settings import ROOT
 from tests.eventually import eventually
 from tests.network import ip, needs_root, slow_down
 from tests.unit.workers.test_collectives import SHARDS, reduce_with
+from workers.common.wire.costs import Link
+from workers.common.wire.protocol import Member, Plan, Restore
 from workers.numerics.sampling import split_evenly
-from workers.wire.costs import Link
-from workers.wire.protocol import Member, Plan, Restore
 
 pytestmark = [pytest.mark.slow, needs_root]
 ADDRESSES = ("10.87.13.1", "10.87.13.2")

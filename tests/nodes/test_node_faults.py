@@ -21,11 +21,11 @@ from tests.messages import has_code, pattern
 from tests.network import ip, needs_root, slow_down, space_of
 from tests.numerics.runs import SPREAD
 from tests.service_fixture import TINY, Muster
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import Checkpoint, read_lineage, survey_key
+from workers.common.wire.activity import read_activity
+from workers.common.wire.costs import Link, Survey
 from workers.host.process import folder_of
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import Checkpoint, read_lineage, survey_key
-from workers.wire.activity import read_activity
-from workers.wire.costs import Link, Survey
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.endurance, needs_root]
 LONG: dict[str, Any] = {"epochs": None, "steps": 1000}

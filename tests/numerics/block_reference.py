@@ -15,10 +15,10 @@ import mindspore as ms
 import numpy as np
 from mindspore import Tensor, nn
 
-from workers.errors import ProgramError
-from workers.local_spec import checked, read_spec, work_of
+from workers.common.errors import ProgramError
+from workers.common.local_spec import checked, read_spec, work_of
+from workers.common.wire.activity import ActivityPage
 from workers.rank.preparation import prepare
-from workers.wire.activity import ActivityPage
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
 

@@ -11,17 +11,17 @@ from mindspore import Parameter, ParameterTuple, Tensor, nn, ops
 from mindspore.nn.utils import no_init_parameters
 
 from tests.numerics.optimizer_check import DEFAULTS, STEPS, load_program, make_gradient, make_plain, pynative_mode
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason, kinds_in
+from workers.common.wire.protocol import Layout
 from workers.compute.optimizers import search
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.optimizers.eager.memory import bind, unbind
 from workers.compute.optimizers.eager.probe import probe_optimizer
 from workers.compute.optimizers.eager.sharder import OptimizerSharder
 from workers.compute.optimizers.unsharded import UnshardedNetwork
-from workers.errors import ProgramError
-from workers.messages.reason import Reason, kinds_in
 from workers.numerics.mesh import Mesh
 from workers.program import Program
-from workers.wire.protocol import Layout
 
 Base, FACTORIES = load_program()["Base"], load_program()["FACTORIES"]
 

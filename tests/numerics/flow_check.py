@@ -11,11 +11,11 @@ from pathlib import Path
 import numpy as np
 from mindspore import Parameter, Tensor, mint, ops
 
+from workers.common.local_spec import checked, read_spec, work_of
 from workers.compute.blocks import autograd
 from workers.compute.blocks.boundaries import find_boundaries
 from workers.compute.blocks.dataflow import FlowTracker
 from workers.compute.checks.operator_cases import cases
-from workers.local_spec import checked, read_spec, work_of
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.placement import place_parameters
 from workers.rank.preparation.blocks import BlockPartitioner

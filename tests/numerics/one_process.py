@@ -14,16 +14,16 @@ from typing import Any
 
 import numpy as np
 
+from workers.common.errors import ProgramError
+from workers.common.local_spec import checked, read_spec, work_of
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.protocol import Precision, Work
 from workers.compute.engine.evaluation import evaluate
-from workers.errors import ProgramError
-from workers.local_spec import checked, read_spec, work_of
 from workers.numerics.flat_buffer import merge
 from workers.numerics.metrics import aggregate_metrics
 from workers.numerics.reduction import combine
 from workers.numerics.sampling import split_evenly
 from workers.rank.preparation import Prepared, prepare
-from workers.wire.activity import ActivityPage
-from workers.wire.protocol import Precision, Work
 
 HALF = " in fp16"
 

@@ -16,18 +16,18 @@ from mindspore import Parameter, Tensor, nn
 from benchmarks.support.optimizers import OPTIMIZERS, SCHEDULES
 from service.settings import ROOT
 from tests.numerics import one_process
+from workers.common.errors import ProgramError
+from workers.common.local_spec import checked, read_spec, work_of
+from workers.common.messages.reason import Reason, kinds_in
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.protocol import Layout
 from workers.compute.device.runtime import choose_device
 from workers.compute.loading.building import load
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
-from workers.errors import ProgramError
-from workers.local_spec import checked, read_spec, work_of
-from workers.messages.reason import Reason, kinds_in
 from workers.numerics.optimizer_state import map_stored_tensors
-from workers.profiling.cost_profile import survey
 from workers.rank.preparation import prepare
-from workers.wire.activity import ActivityPage
-from workers.wire.protocol import Layout
+from workers.rank.profiling.cost_profile import survey
 
 FOLDER = ROOT / "tests" / "programs" / "optimizers"
 DEFAULTS = {"network": "plain", "trains": ""}

@@ -9,11 +9,11 @@ import sys
 from pathlib import Path
 
 from tests.numerics.one_process import replace_case, step
-from workers.errors import ProgramError
-from workers.local_spec import checked, read_spec, work_of
-from workers.messages.reason import Reason, kind_of
+from workers.common.errors import ProgramError
+from workers.common.local_spec import checked, read_spec, work_of
+from workers.common.messages.reason import Reason, kind_of
+from workers.common.wire.activity import ActivityPage
 from workers.rank.preparation import prepare
-from workers.wire.activity import ActivityPage
 
 
 def compare_runs(work, page):

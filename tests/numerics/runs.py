@@ -5,8 +5,8 @@ from typing import Any
 
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
+from workers.common.local_spec import read_spec
 from workers.local import LocalResult, run_local
-from workers.local_spec import read_spec
 
 DIGITS, GPT = ROOT / "examples" / "digits", ROOT / "examples" / "topics_gpt"
 WRAPPED, SPREAD = ROOT / "tests" / "programs" / "wrapped", ROOT / "tests" / "programs" / "spread"

@@ -22,16 +22,16 @@ import numpy as np
 from tests.unit.workers.test_collectives import members, together
 from workers.collectives.group import Outgoing
 from workers.collectives.tensor_parallel import TensorParallelGroup
-from workers.errors import ProgramError
-from workers.local_spec import checked, read_spec, work_of
+from workers.common.errors import ProgramError
+from workers.common.local_spec import checked, read_spec, work_of
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.protocol import Layout
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.mesh import Mesh, find_groups
 from workers.numerics.placement import choose_stages, list_cuts
 from workers.rank.preparation import prepare
 from workers.rank.preparation.blocks import BlockPartitioner
 from workers.rank.preparation.loading import assemble
-from workers.wire.activity import ActivityPage
-from workers.wire.protocol import Layout
 
 CODE = Path(__file__).parents[1] / "programs" / "patterns"
 

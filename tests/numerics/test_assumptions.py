@@ -10,7 +10,8 @@ import pytest
 from service.settings import ROOT
 from tests.messages import pattern
 from tests.numerics.runs import train
-from workers.host.environment import FIXED, QUIET
+from workers.common.wire.forks import FIXED
+from workers.host.environment import QUIET
 from workers.local import LocalFailed
 
 pytestmark = pytest.mark.mindspore

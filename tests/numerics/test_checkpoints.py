@@ -9,12 +9,12 @@ from service.settings import ROOT
 from tests.fork_servers import SERVERS
 from tests.messages import has_code
 from tests.numerics.runs import train
+from workers.common.local_spec import read_spec
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.index import locate_tensors
+from workers.common.storage.lineage import read_lineage, seal
+from workers.common.storage.verifying import find
 from workers.local import LocalRun
-from workers.local_spec import read_spec
-from workers.storage.folder import FolderStorage
-from workers.storage.index import locate_tensors
-from workers.storage.lineage import read_lineage, seal
-from workers.storage.verifying import find
 
 pytestmark = [pytest.mark.mindspore]
 PROGRAM = ROOT / "tests" / "programs" / "slow_saves"
@@ -71,7 +71,7 @@ def test_ranks_replace_a_save_that_failed_after_the_fence(tmp_path):
 def test_mindspore_loads_every_dtype_from_a_chunked_ckpt_file(tmp_path):
     code = """
 import sys, mindspore as ms, numpy as np
-from workers.storage.index import DTYPES, TensorSpec
+from workers.common.storage.index import DTYPES, TensorSpec
 from workers.weights.formats import LazyTensor, encode_ckpt
 ms.Tensor([1], ms.bfloat16).asnumpy()
 arrays = {name: np.arange(393, dtype="f4").reshape(3, 131).astype(name) for name in DTYPES if name != "complex64"}

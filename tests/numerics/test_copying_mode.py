@@ -6,8 +6,8 @@ from service.settings import ROOT
 from tests.fork_servers import SERVERS
 from tests.numerics.runs import SPREAD, train
 from tests.numerics.test_resharding import REPLICATED, STAGES, TENSOR, ZERO, change_layout, wait_steps
+from workers.common.local_spec import read_spec
 from workers.local import LocalRun
-from workers.local_spec import read_spec
 
 pytestmark = pytest.mark.mindspore
 DENSE, TIED, ARCHITECTURES = (ROOT / "tests" / "programs" / name for name in ("dense", "resharded", "architectures"))

@@ -11,7 +11,7 @@ import pytest
 
 from service.settings import ROOT
 from tests.numerics.runs import SPREAD
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 pytestmark = [pytest.mark.mindspore]
 

@@ -7,9 +7,9 @@ import pytest
 
 from service.planning.layouts import choices
 from service.settings import ROOT
-from workers.local_spec import checked, read_spec, work_of
-from workers.profiling.process import measure
-from workers.wire.protocol import encode
+from workers.common.local_spec import checked, read_spec, work_of
+from workers.common.profiler_process import measure
+from workers.common.wire.protocol import encode
 
 pytestmark = [pytest.mark.mindspore]
 

@@ -10,15 +10,15 @@ from service.settings import ROOT
 from tests.fork_servers import SERVERS
 from tests.messages import pattern
 from tests.numerics.runs import train
+from workers.common.errors import ProgramError
+from workers.common.local_spec import LocalFailed, read_spec
+from workers.common.storage.lineage import survey_key
+from workers.common.wire.devices import SIMULATION_VARIABLE
+from workers.common.wire.protocol import THREAD_POOL
 from workers.compute.device import cuda, downloads, host_cpu, interface
 from workers.compute.device.npu import compiler_fault
 from workers.compute.device.runtime import get_device
-from workers.errors import ProgramError
 from workers.local import run_local
-from workers.local_spec import LocalFailed, read_spec
-from workers.storage.lineage import survey_key
-from workers.wire.devices import SIMULATION_VARIABLE
-from workers.wire.protocol import THREAD_POOL
 
 pytestmark = pytest.mark.mindspore
 TINY = ROOT / "tests" / "programs" / "tiny"

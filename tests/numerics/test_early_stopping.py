@@ -13,15 +13,15 @@ from tests.messages import pattern
 from tests.numerics.runs import train
 from tests.numerics.test_resharding import list_members
 from tests.numerics.test_training_metrics import MONITORED, SAMPLING, collect_metrics, compute_reference, endurance
+from workers.common.local_spec import LocalFailed, read_spec
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import read_lineage, seal
+from workers.common.storage.verifying import find
+from workers.common.wire.frames import send_frame
+from workers.common.wire.protocol import Layout, Plan, Restore, encode
 from workers.local import LocalRun
-from workers.local_spec import LocalFailed, read_spec
 from workers.numerics.audit import expected_ledger
 from workers.numerics.state import sha256_of
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import read_lineage, seal
-from workers.storage.verifying import find
-from workers.wire.frames import send_frame
-from workers.wire.protocol import Layout, Plan, Restore, encode
 
 pytestmark = [pytest.mark.mindspore]
 STOPPING = {"early_stopping": {"patience": 3}}

@@ -11,14 +11,14 @@ from service.settings import ROOT
 from tests.fork_servers import SERVERS
 from tests.messages import has_code
 from tests.numerics.runs import train
+from workers.common.local_spec import LocalFailed, read_spec
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.tensors import unpack
+from workers.common.storage.verifying import find
+from workers.common.wire.protocol import Layout
 from workers.local import LocalRun
-from workers.local_spec import LocalFailed, read_spec
 from workers.numerics.state import sha256_of
-from workers.storage.folder import FolderStorage
-from workers.storage.tensors import unpack
-from workers.storage.verifying import find
 from workers.weights.reading import read_weights
-from workers.wire.protocol import Layout
 
 pytestmark = [pytest.mark.mindspore]
 PROGRAM = ROOT / "tests" / "programs" / "exported"

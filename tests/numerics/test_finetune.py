@@ -13,7 +13,7 @@ from service.settings import ROOT
 from tests.messages import has_code, pattern
 from tests.numerics.runs import train
 from tests.numerics.test_export import export, open_checkpoint, slow
-from workers.local_spec import LocalFailed
+from workers.common.local_spec import LocalFailed
 from workers.text.dataset import TextOptions, load_dataset
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.reading import write_files

@@ -18,7 +18,7 @@ from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.messages import pattern
 from tests.service_fixture import has_ended
-from workers.errors import ForkFailed
+from workers.common.errors import ForkFailed
 from workers.host import forking
 from workers.host.environment import MARK, environment
 from workers.host.forking import ForkServers

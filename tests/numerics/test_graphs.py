@@ -6,7 +6,7 @@ import pytest
 
 from tests.builders import write
 from tests.numerics.runs import SPREAD
-from workers.local_spec import LocalFailed, read_spec
+from workers.common.local_spec import LocalFailed, read_spec
 from workers.tools.dump_graphs import dump_graphs
 
 pytestmark = [pytest.mark.mindspore]

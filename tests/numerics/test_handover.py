@@ -8,10 +8,10 @@ import pytest
 from tests.fork_servers import SERVERS
 from tests.numerics.runs import SPREAD
 from tests.numerics.test_regroup import SPEC, crew, like
-from workers.jobfolder.jobfile import read_spec
+from workers.common.jobfolder.jobfile import read_spec
+from workers.common.wire.protocol import Layout
+from workers.common.wire.reports import Result
 from workers.local import run_local
-from workers.wire.protocol import Layout
-from workers.wire.reports import Result
 
 pytestmark = [pytest.mark.mindspore]
 

@@ -11,12 +11,12 @@ from mindspore.common.initializer import initializer
 from safetensors.numpy import save_file
 
 from tests.messages import has_code, pattern
+from workers.common.errors import ProgramError
 from workers.compute.loading.deferral import is_deferred
 from workers.compute.loading.initialization import InitialWeights, defer_initialization
 from workers.compute.loading.pretrained import describe_unused_tensors
-from workers.errors import ProgramError
-from workers.pretrained.binding import bind_weight
 from workers.program import Program
+from workers.weights.pretrained.binding import bind_weight
 
 pytestmark = pytest.mark.mindspore
 

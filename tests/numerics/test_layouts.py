@@ -11,10 +11,10 @@ from tests.messages import pattern
 from tests.numerics import layout_page
 from tests.numerics.runs import WRAPPED
 from tests.numerics.test_regroup import SPEC, crew, like
-from workers.jobfolder.jobfile import read_spec
+from workers.common.jobfolder.jobfile import read_spec
+from workers.common.local_spec import LocalFailed
+from workers.common.wire.reports import Result
 from workers.local import LocalResult, run_local
-from workers.local_spec import LocalFailed
-from workers.wire.reports import Result
 
 pytestmark = [pytest.mark.mindspore]
 SHORT = {"epochs": None, "steps": 10}

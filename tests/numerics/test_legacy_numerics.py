@@ -8,10 +8,10 @@ import pytest
 from service.settings import ROOT
 from tests.numerics.runs import train
 from workers import local
-from workers.local_spec import work_of
-from workers.messages.reason import kind_of
-from workers.storage.backends import open_storage
-from workers.storage.loading import load_newest
+from workers.common.local_spec import work_of
+from workers.common.messages.reason import kind_of
+from workers.common.storage.backends import open_storage
+from workers.common.storage.loading import load_newest
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.endurance]
 

@@ -7,12 +7,12 @@ import pytest
 from service.settings import ROOT
 from tests.fork_servers import SERVERS
 from tests.messages import has_code
+from workers.common.local_spec import read_spec
+from workers.common.storage.backends import open_storage
+from workers.common.storage.loading import load_newest
+from workers.common.storage.tensors import unpack
 from workers.local import run_local, train
-from workers.local_spec import read_spec
 from workers.numerics.state import sha256_of
-from workers.storage.backends import open_storage
-from workers.storage.loading import load_newest
-from workers.storage.tensors import unpack
 
 pytestmark = [pytest.mark.mindspore]
 TINY = ROOT / "tests" / "programs" / "tiny"

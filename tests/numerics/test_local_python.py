@@ -9,9 +9,9 @@ import pytest
 from service.settings import ROOT
 from tests.package_index import build_wheel
 from tests.service_fixture import TINY
+from workers.common.local_spec import LocalRefused
 from workers.host.interpreters import interpreter
 from workers.local import train
-from workers.local_spec import LocalRefused
 
 pytestmark = pytest.mark.mindspore
 
@@ -46,7 +46,7 @@ def test_worker_entry_points_import_in_a_minimal_environment(tmp_path):
     (tmp_path / "requirements.txt").write_text("--no-index\n")
     python = interpreter("requirements.txt", tmp_path, tmp_path)
     subprocess.run(
-        [python, "-c", "import workers.profiling.cost_profile, workers.rank.session, workers.script.rank"],
+        [python, "-c", "import workers.rank.profiling.cost_profile, workers.rank.session, workers.script.rank"],
         cwd=ROOT,
         check=True,
     )

@@ -8,12 +8,12 @@ from tests.fork_servers import SERVERS
 from tests.migrations.releases import extract_release
 from tests.numerics.test_checkpoints import corrupt
 from workers import local
-from workers.host.environment import FIXED
-from workers.local_spec import read_spec
-from workers.storage.folder import FolderStorage
-from workers.storage.index import is_indexed
-from workers.storage.lineage import seal
-from workers.storage.verifying import find
+from workers.common.local_spec import read_spec
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.index import is_indexed
+from workers.common.storage.lineage import seal
+from workers.common.storage.verifying import find
+from workers.common.wire.forks import FIXED
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.endurance]
 PROGRAM = ROOT / "tests" / "programs" / "exported"

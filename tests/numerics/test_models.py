@@ -13,14 +13,14 @@ from service.settings import ROOT
 from tests.fork_servers import SERVERS
 from tests.messages import pattern
 from tests.numerics.runs import DIGITS, GPT, train, train_wrapped
+from workers.common.errors import ProgramError
+from workers.common.local_spec import read_spec
+from workers.common.storage.backends import open_storage
+from workers.common.storage.loading import load_newest
 from workers.data.digests import data_digest
 from workers.data.feed import Feed
-from workers.errors import ProgramError
 from workers.local import run_local
-from workers.local_spec import read_spec
 from workers.program import Program
-from workers.storage.backends import open_storage
-from workers.storage.loading import load_newest
 
 TINY = ROOT / "tests" / "programs" / "tiny"
 pytestmark = [pytest.mark.mindspore, pytest.mark.slow]

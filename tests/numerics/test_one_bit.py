@@ -8,8 +8,8 @@ from service.settings import ROOT
 from tests.fork_servers import SERVERS
 from tests.numerics.test_redundancy import Doubled
 from tests.numerics.test_regroup import SPEC, crew, like
+from workers.common.wire.protocol import Layout
 from workers.local import LocalRun, run_local
-from workers.wire.protocol import Layout
 
 pytestmark = [pytest.mark.mindspore]
 endurance = pytest.mark.endurance

@@ -11,7 +11,7 @@ import pytest
 from service.planning.layouts import choices
 from service.settings import ROOT
 from tests.numerics.runs import train
-from workers.messages.reason import kinds_in
+from workers.common.messages.reason import kinds_in
 
 pytestmark = [pytest.mark.mindspore]
 FOLDER = ROOT / "tests" / "programs" / "optimizers"

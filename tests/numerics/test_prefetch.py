@@ -13,13 +13,13 @@ import pytest
 from tests.eventually import eventually
 from tests.messages import pattern
 from tests.numerics.test_samples import IMAGES, X, _as_in_a_rank, feed  # noqa: F401
+from workers.common.errors import ProgramError
+from workers.common.wire.protocol import MemoryBudget
 from workers.compute.loading.prefetching import create_safeguards
 from workers.data import seeding
 from workers.data.prefetch import loader, policy
-from workers.errors import ProgramError
 from workers.numerics.sampling import Sampling
 from workers.program import Context, Program
-from workers.wire.protocol import MemoryBudget
 
 pytestmark = pytest.mark.mindspore
 RANK = os.getpid()

@@ -9,13 +9,13 @@ import pytest
 from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.numerics.runs import DIGITS, SPREAD, train
+from workers.common.local_spec import read_spec
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.profiles import parts_of, timeline
+from workers.common.wire.frames import send_frame
+from workers.common.wire.protocol import ProfileCommand, encode
+from workers.common.wire.reports import Result
 from workers.local import TERM, LocalRun
-from workers.local_spec import read_spec
-from workers.storage.folder import FolderStorage
-from workers.storage.profiles import parts_of, timeline
-from workers.wire.frames import send_frame
-from workers.wire.protocol import ProfileCommand, encode
-from workers.wire.reports import Result
 
 pytestmark = [pytest.mark.mindspore]
 Json = dict[str, Any]

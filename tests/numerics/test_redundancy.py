@@ -10,10 +10,9 @@ from tests.fork_servers import SERVERS
 from tests.numerics.runs import SPREAD
 from tests.numerics.test_handover import fields
 from tests.numerics.test_regroup import SPEC, crew, like
+from workers.common.wire.protocol import Member, count_active_ranks
+from workers.common.wire.reports import Result
 from workers.local import LocalRun, run_local
-from workers.numerics.mesh import count_active_ranks
-from workers.wire.protocol import Member
-from workers.wire.reports import Result
 
 pytestmark = [pytest.mark.mindspore]
 

@@ -17,13 +17,13 @@ from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.messages import has_code
 from tests.numerics.runs import WRAPPED
+from workers.common.local_spec import read_spec
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import Checkpoint, counting, read_lineage
+from workers.common.wire.activity import Activity, read_activity
+from workers.common.wire.protocol import Layout
+from workers.common.wire.reports import Result
 from workers.local import LocalRun, run_local
-from workers.local_spec import read_spec
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import Checkpoint, counting, read_lineage
-from workers.wire.activity import Activity, read_activity
-from workers.wire.protocol import Layout
-from workers.wire.reports import Result
 
 pytestmark = [pytest.mark.mindspore]
 TINY = ROOT / "tests" / "programs" / "tiny"

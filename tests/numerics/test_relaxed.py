@@ -10,10 +10,10 @@ from tests.eventually import eventually
 from tests.fork_servers import SERVERS
 from tests.numerics.test_regroup import crew
 from tests.numerics.test_resharding import REPLICATED, STAGES, TENSOR, ZERO, change_layout, wait_steps
+from workers.common.local_spec import read_spec
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import seal
 from workers.local import LocalRun, run_local
-from workers.local_spec import read_spec
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import seal
 
 pytestmark = [pytest.mark.mindspore]
 MIXED = ROOT / "tests" / "programs" / "mixed"

@@ -8,11 +8,11 @@ import pytest
 
 from tests.e2e.test_resharding import PROGRAM
 from tests.fork_servers import SERVERS
+from workers.common.local_spec import read_spec
+from workers.common.wire.frames import send_frame
+from workers.common.wire.protocol import Layout, Member, Plan, encode
 from workers.local import LocalRun
-from workers.local_spec import read_spec
 from workers.numerics.sampling import split_evenly
-from workers.wire.frames import send_frame
-from workers.wire.protocol import Layout, Member, Plan, encode
 
 pytestmark = [pytest.mark.mindspore, pytest.mark.endurance]
 HIDDEN = 40_000

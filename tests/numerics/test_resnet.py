@@ -10,9 +10,9 @@ import pytest
 from service.planning.layouts import choices
 from service.planning.needs import Needs
 from service.settings import ROOT
-from workers.local_spec import checked, read_spec, work_of
-from workers.wire.costs import Survey
-from workers.wire.protocol import encode
+from workers.common.local_spec import checked, read_spec, work_of
+from workers.common.wire.costs import Survey
+from workers.common.wire.protocol import encode
 
 pytestmark = [pytest.mark.mindspore]
 PROGRAM = """
@@ -37,7 +37,7 @@ def needs(folder: Path, side: int, images: int) -> Needs:
     (folder / "program.py").write_text(PROGRAM)
     (folder / "job.yaml").write_text(JOB % (images, side, images))
     work = work_of(checked(read_spec(folder, ()), 1), folder, 0, str(folder))
-    words = [sys.executable, "-m", "workers.profiling.cost_profile", "--of-work"]
+    words = [sys.executable, "-m", "workers.rank.profiling.cost_profile", "--of-work"]
     ended = subprocess.run(words, cwd=ROOT, input=encode(work), capture_output=True, check=False, timeout=600)
     assert ended.returncode == 0, ended.stdout
     (only,) = choices(msgspec.json.decode(ended.stdout, type=Survey), 1)

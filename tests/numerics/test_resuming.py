@@ -8,11 +8,11 @@ from service.settings import ROOT
 from tests.messages import has_code, pattern
 from tests.numerics.runs import train
 from tests.numerics.test_export import slow
+from workers.common.local_spec import LocalFailed
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import branch, seal
+from workers.common.storage.verifying import find
 from workers.local import LocalRun
-from workers.local_spec import LocalFailed
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import branch, seal
-from workers.storage.verifying import find
 
 pytestmark = pytest.mark.mindspore
 PROGRAM = ROOT / "tests" / "programs" / "hyperparameters"

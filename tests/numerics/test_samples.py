@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 
 from tests.messages import pattern
+from workers.common.errors import ProgramError
 from workers.compute.loading.building import with_samples
 from workers.data.feed import Feed
 from workers.data.seeding import install_seeding
-from workers.errors import ProgramError
 from workers.program import Program
 
 pytestmark = pytest.mark.mindspore

@@ -7,8 +7,8 @@ import pytest
 from service.settings import ROOT
 from tests.messages import has_code, pattern
 from tests.numerics.runs import train
+from workers.common.local_spec import LocalFailed
 from workers.local import LocalResult
-from workers.local_spec import LocalFailed
 
 pytestmark = [pytest.mark.mindspore]
 FOREIGN = ROOT / "tests" / "programs" / "foreign"

@@ -10,7 +10,7 @@ from service.settings import ROOT
 from tests.messages import pattern
 from tests.numerics.runs import train
 from tests.programs.monitored.regression import TOKENS, TRAIN, VALIDATION, WEIGHTS
-from workers.local_spec import LocalFailed
+from workers.common.local_spec import LocalFailed
 from workers.numerics.sampling import Sampling
 
 pytestmark = [pytest.mark.mindspore]

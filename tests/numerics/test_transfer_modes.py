@@ -11,11 +11,11 @@ from mindspore import Parameter, Tensor, nn, ops
 
 from tests.fork_servers import SERVERS
 from tests.numerics.test_regroup import SPEC, TINY, crew, like, undisturbed
+from workers.common.wire.reports import Result
 from workers.compute.device.arrays import LINK, make_tensor, read_tensor, set_copying
 from workers.compute.device.transfer import CopyTransfer, Transfer, ZeroCopyTransfer, create_transfer
 from workers.local import LocalRun, run_local
 from workers.numerics.state import State
-from workers.wire.reports import Result
 
 pytestmark = pytest.mark.mindspore
 

@@ -7,8 +7,8 @@ from mindspore import Tensor, nn, ops
 from mindspore.common.initializer import Normal
 
 from tests.messages import pattern
+from workers.common.errors import ProgramError
 from workers.compute.tensor_parallel.vocabulary import VocabCrossEntropy, VocabEmbedding, create_tables
-from workers.errors import ProgramError
 
 pytestmark = pytest.mark.mindspore
 IDS = np.array([[0, 2, 3, 3], [6, 7, 10, 0]])

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from tests.regroup.membership import Membership, is_closed, is_whole, put
 from tests.regroup.search import Wrong
-from workers.errors import DivergenceError
+from workers.common.errors import DivergenceError
+from workers.common.wire.headers import Header
 from workers.rank.regroup import Continue, LeaveFor, after_step, committed, find_partial_step, start_of
-from workers.wire.headers import Header
 
 SEATS = (0, 1, 0, 1)
 """Which half of the network each of the first hosts holds."""

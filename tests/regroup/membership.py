@@ -6,8 +6,8 @@ It needs a world with `ranks`, `plans`, `in_flight` and `notes`, and is independ
 from functools import cache
 from typing import Any, TypeVar
 
+from workers.common.wire.protocol import Member, Plan
 from workers.rank.regroup import aborts_generation
-from workers.wire.protocol import Member, Plan
 
 World = TypeVar("World", bound=Any)
 Membership = tuple[tuple[int, ...], tuple[int, ...]]

@@ -22,8 +22,8 @@ from tests.regroup.membership import (
     with_plan,
 )
 from tests.regroup.search import Wrong, run, search
+from workers.common.wire.headers import Header
 from workers.rank.regroup import Continue, LeaveFor, after_step, committed, start_of
-from workers.wire.headers import Header
 
 RANKS = 3
 NEWCOMER = 3

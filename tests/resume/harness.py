@@ -15,13 +15,13 @@ from datetime import timedelta
 from pathlib import Path
 
 from tests.eventually import eventually
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import files_folder, seal
+from workers.common.wire.forks import GROUP_FILE, Fork, Kind
+from workers.common.wire.frames import read_frame, send_frame
+from workers.common.wire.protocol import Cadence, Member, Plan, Restore, Work, decode, encode
+from workers.common.wire.reports import RankReport, Record
 from workers.host.forking import ForkServers, fork
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import files_folder, seal
-from workers.wire.forks import GROUP_FILE, Fork, Kind
-from workers.wire.frames import read_frame, send_frame
-from workers.wire.protocol import Cadence, Member, Plan, Restore, Work, decode, encode
-from workers.wire.reports import RankReport, Record
 
 ROOT = Path(__file__).parents[2]
 SHAPES = ROOT / "tests/programs/scripts/shapes"

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from tests.resume.harness import ROOT, Job, fork_servers
+from workers.common.storage.lineage import branch, read_lineage
+from workers.common.storage.loading import load_newest
+from workers.common.storage.verifying import find
 from workers.numerics.state import sha256_of
-from workers.storage.lineage import branch, read_lineage
-from workers.storage.loading import load_newest
-from workers.storage.verifying import find
 
 pytestmark = pytest.mark.mindspore
 

@@ -10,9 +10,9 @@ import pytest
 
 from tests.eventually import eventually
 from tests.resume.harness import TIMEOUT_SECONDS, Job, fork_servers
-from workers.messages.reason import kind_of
+from workers.common.messages.reason import kind_of
+from workers.common.wire.protocol import Member, Plan
 from workers.script.rank_environment import build_rank_variables
-from workers.wire.protocol import Member, Plan
 
 pytestmark = pytest.mark.mindspore
 

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from service.settings import ROOT
-from workers.storage.folder import FolderStorage
+from workers.common.storage.folder import FolderStorage
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import drop_unused_theta, load_metadata, resolve_metadata
 

@@ -21,9 +21,9 @@ import msgspec
 from workers.collectives.grid_reduce import GridReduce, slice_layout
 from workers.collectives.group import Group
 from workers.collectives.tree import Totals, TreeReduce
+from workers.common.wire.headers import Header
 from workers.numerics.flat_buffer import FlatLayout, Floats, average
 from workers.numerics.reduction import Subtree
-from workers.wire.headers import Header
 
 BUCKET = 1 << 21
 """Floats per bucket. A bucket may hold many slots, or part of one."""

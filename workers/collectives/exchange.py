@@ -18,9 +18,9 @@ from workers.collectives.background import CommunicationThread
 from workers.collectives.group import Outgoing, Received
 from workers.collectives.links import SILENCE_SECONDS, AbortSignal, is_silent
 from workers.collectives.memory import LOAN, PeerMemory, SharedMemory
-from workers.errors import PeerLost, StepAborted, WireError
-from workers.messages.reason import Reason
-from workers.wire.protocol import Plan
+from workers.common.errors import PeerLost, StepAborted, WireError
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Plan
 
 MIN_SHARED_BYTES = 1 << 15
 """Minimum payload for shared memory. Smaller payloads are cheaper to send over the socket."""

@@ -15,12 +15,12 @@ from msgspec import Raw
 from workers.collectives.buffers import GradientCodec, copy_received
 from workers.collectives.group import Group, Outgoing, Received
 from workers.collectives.tree import CHUNK, Totals, TreeReduce, sum_subtree, totals_of
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import decode, encode
 from workers.numerics.flat_buffer import FlatLayout, Floats, Section, slices
 from workers.numerics.grid import distances, grid_of
 from workers.numerics.mesh import RankGroups
 from workers.numerics.reduction import Subtree, cover
-from workers.wire.headers import Header
-from workers.wire.protocol import decode, encode
 
 Buffers = Mapping[int, Sequence[memoryview]]
 """Send or receive buffers, by peer."""

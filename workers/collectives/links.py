@@ -12,8 +12,8 @@ from collections.abc import Generator
 from dataclasses import dataclass
 
 from workers.collectives.memory import LOCATOR, SharedMemory
-from workers.errors import WireError
-from workers.wire.protocol import Plan
+from workers.common.errors import WireError
+from workers.common.wire.protocol import Plan
 
 NONCE_BYTES = 16
 DIGEST_BYTES = 32

@@ -22,7 +22,7 @@ from pathlib import Path
 
 import numpy as np
 
-from workers.errors import WireError
+from workers.common.errors import WireError
 from workers.numerics.flat_buffer import Floats
 
 PAGE = 4096

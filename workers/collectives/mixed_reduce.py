@@ -14,12 +14,12 @@ from workers.collectives.buffers import GradientCodec, copy_received
 from workers.collectives.grid_reduce import SharedBuffers
 from workers.collectives.group import Group, Outgoing, Received
 from workers.collectives.tree import Totals, TreeReduce, sum_subtree, totals_of
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import Plan, decode, encode
 from workers.numerics.flat_buffer import FlatLayout, Floats, Slot, average
 from workers.numerics.mesh import list_dp_replicas
 from workers.numerics.reduction import Subtree, cover
 from workers.numerics.routes import Route, plan_routes
-from workers.wire.headers import Header
-from workers.wire.protocol import Plan, decode, encode
 
 
 class MixedReduce:

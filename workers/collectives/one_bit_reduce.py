@@ -19,6 +19,8 @@ from workers.collectives.grid_reduce import GridReduce
 from workers.collectives.group import Group, Outgoing
 from workers.collectives.mixed_reduce import MixedReduce, agree_on_routes
 from workers.collectives.tree import Totals, TreeReduce
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import Plan
 from workers.numerics import one_bit
 from workers.numerics.flat_buffer import FlatLayout, Floats, Slot, lay_out
 from workers.numerics.grid import grid_of
@@ -26,8 +28,6 @@ from workers.numerics.mesh import RankGroups
 from workers.numerics.one_bit import BLOCK, CODE_WORDS, MEAN, Codes
 from workers.numerics.one_bit_routes import CodeRoutes, Round, Transfer, route_flat, route_grid, route_tensors
 from workers.numerics.reduction import Subtree
-from workers.wire.headers import Header
-from workers.wire.protocol import Plan
 
 CHUNK_BLOCKS = 128
 """Blocks processed at a time, chosen to keep temporaries in the L2 cache."""

@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 
 from workers.collectives.buffers import as_bytes, copy_received
 from workers.collectives.group import Group, Outgoing
+from workers.common.wire.activity import Activity, ActivityPage
+from workers.common.wire.protocol import decode, encode
 from workers.numerics.flat_buffer import Floats, aligned_bytes, aligned_zeros
-from workers.wire.activity import Activity, ActivityPage
-from workers.wire.protocol import decode, encode
 
 Array = NDArray[Any]
 

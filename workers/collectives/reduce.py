@@ -9,11 +9,11 @@ from workers.collectives.group import Group
 from workers.collectives.mixed_reduce import MixedReduce
 from workers.collectives.one_bit_reduce import OneBitReduce
 from workers.collectives.tree import Totals, TreeReduce
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import Plan
 from workers.numerics.flat_buffer import LINE, FlatLayout, Floats
 from workers.numerics.mesh import RankGroups
 from workers.numerics.reduction import Subtree
-from workers.wire.headers import Header
-from workers.wire.protocol import Plan
 
 
 class Reduce(Protocol):

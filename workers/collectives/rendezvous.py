@@ -24,10 +24,10 @@ from workers.collectives.links import (
     run_server_handshake,
 )
 from workers.collectives.memory import NO_LOCATOR, map_peer_memory
-from workers.errors import PeerLost, StepAborted, WireError
-from workers.messages.reason import Reason
+from workers.common.errors import PeerLost, StepAborted, WireError
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Plan
 from workers.numerics.grid import peers_of
-from workers.wire.protocol import Plan
 
 CONNECT_TIMEOUT_SECONDS = 5.0
 """A peer that does not accept a connection within this time is unreachable."""

@@ -17,12 +17,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from workers.collectives.group import Group, Outgoing
-from workers.errors import WireError
-from workers.messages.reason import Reason
+from workers.common.errors import WireError
+from workers.common.messages.reason import Reason
+from workers.common.wire.activity import Activity, ActivityPage
 from workers.numerics.flat_buffer import LINE, Floats, aligned_zeros
 from workers.numerics.reduction import Subtree, combine, cover
 from workers.numerics.sampling import split_by_cost, split_evenly
-from workers.wire.activity import Activity, ActivityPage
 
 Array = NDArray[Any]
 

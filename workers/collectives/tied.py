@@ -13,10 +13,10 @@ import numpy as np
 
 from workers.collectives.buffers import as_bytes, copy_received
 from workers.collectives.group import Group, Outgoing
-from workers.errors import WireError
+from workers.common.errors import WireError
+from workers.common.wire.protocol import decode, encode
 from workers.numerics.flat_buffer import Floats, Slot
 from workers.numerics.mesh import RankGroups
-from workers.wire.protocol import decode, encode
 
 CHUNK = 1 << 19
 """Floats per message, which bounds the receive buffer."""

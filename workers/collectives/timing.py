@@ -10,9 +10,9 @@ from workers.collectives.exchange import HostGroup
 from workers.collectives.group import Outgoing
 from workers.collectives.links import Listener
 from workers.collectives.rendezvous import form_group
-from workers.errors import PeerLost
-from workers.wire.costs import Link
-from workers.wire.protocol import Layout, Plan
+from workers.common.errors import PeerLost
+from workers.common.wire.costs import Link
+from workers.common.wire.protocol import Layout, Plan
 
 RENDEZVOUS_TIMEOUT = timedelta(seconds=30)
 """Rendezvous timeout. Both sides receive the request at the same time."""

@@ -13,11 +13,11 @@ import numpy as np
 
 from workers.collectives.buffers import GradientCodec, copy_received
 from workers.collectives.group import Group, Outgoing, Received
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import decode, encode
 from workers.numerics.flat_buffer import FlatLayout, Floats, Kind, average, merged, slices
 from workers.numerics.metrics import collect_records
 from workers.numerics.reduction import Subtree, combine_below, cover, tree_sum
-from workers.wire.headers import Header
-from workers.wire.protocol import decode, encode
 
 CHUNK = 1 << 16
 """Floats summed at a time, chosen to keep partial sums in the L2 cache."""

@@ -15,17 +15,17 @@ from pathlib import Path
 
 import msgspec
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
+from workers.common.wire.protocol import CONFORMANCE_VARIABLE, Layout, Work
+from workers.common.wire.reports import Verdict
 from workers.compute.engine.step import Step
 from workers.conformance import evidence
 from workers.conformance.evidence import name_layout, skip
 from workers.conformance.process import check_recording, measure_spare_memory
 from workers.conformance.recorder import Inventory, Recorder
 from workers.data.digests import code_digest
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
-from workers.storage.interface import Storage
-from workers.wire.protocol import CONFORMANCE_VARIABLE, Layout, Work
-from workers.wire.reports import Verdict
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 VERIFIED = ("finetune", "bert", "resnet")

@@ -13,12 +13,12 @@ import msgspec
 import numpy as np
 import xxhash
 
-from workers.messages.reason import Json, Reason
+from workers.common.messages.reason import Json, Reason
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import folder
+from workers.common.wire.protocol import Layout, Work
+from workers.common.wire.reports import Verdict
 from workers.numerics.state import Array
-from workers.storage.interface import Storage
-from workers.storage.lineage import folder
-from workers.wire.protocol import Layout, Work
-from workers.wire.reports import Verdict
 
 SKETCH_SIZE = 251
 """A prime, so that the rows of a matrix do not align with it. A smaller tensor is recorded exactly."""

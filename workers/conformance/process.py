@@ -14,12 +14,12 @@ from pathlib import Path
 import msgspec
 import psutil
 
+from workers.common.messages.reason import Reason, kinds_in
+from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS, SIMULATION_VARIABLE
+from workers.common.wire.protocol import Work, encode
+from workers.common.wire.reports import Verdict
 from workers.conformance.evidence import Evidence, Request, get_layout, make_verdict, skip
 from workers.memory.system import read_available_memory, read_counters, read_node_memory
-from workers.messages.reason import Reason, kinds_in
-from workers.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS, SIMULATION_VARIABLE
-from workers.wire.protocol import Work, encode
-from workers.wire.reports import Verdict
 
 VERDICT_FILE = "verdict.json"
 RESERVE = 0.1

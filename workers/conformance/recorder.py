@@ -11,6 +11,8 @@ from weakref import WeakValueDictionary
 import numpy as np
 from mindspore import Parameter, nn
 
+from workers.common.messages.reason import Reason
+from workers.common.wire.activity import Activity
 from workers.compute.device.arrays import Value, is_floating, read_tensor, to_host
 from workers.compute.engine.executor import BackwardResult, MicroBatch
 from workers.compute.engine.step import Step
@@ -21,10 +23,8 @@ from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.conformance import evidence
 from workers.conformance.evidence import Draws, Evidence, Output, Pass, Piece, Segment, Sketch, StepRecord, sketch
 from workers.conformance.generators import MASK, advance_key, digest_global_generators
-from workers.messages.reason import Reason
 from workers.numerics.state import Array
 from workers.program import Program
-from workers.wire.activity import Activity
 
 STEPS, MICRO_BATCHES = 8, 2
 """The first steps of a layout are recorded, and of each the first micro-batches."""

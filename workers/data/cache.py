@@ -22,10 +22,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workers.errors import ProgramError, StorageError
-from workers.messages.reason import Reason
-from workers.storage.interface import CHUNK_BYTES
-from workers.wire.progress import STARTUP
+from workers.common.errors import ProgramError, StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import CHUNK_BYTES
+from workers.common.wire.progress import STARTUP
 
 FOLDER_VARIABLE, LIMIT_VARIABLE = "MUSTER_DATA_CACHE", "MUSTER_DATA_CACHE_GIB"
 DEFAULT_LIMIT_GIB = 100

@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy as np
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.data.collate import narrow_to_int32
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import xxhash
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.data.dataset import Columns
 from workers.data.feed import Feed
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 
 SEEDED_ITEMS = 64
 MAX_HASHED_BYTES = 1 << 30

@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.data.collate import get_argument_names, order_columns, stack
 from workers.data.dataset import Columns, as_indexable
 from workers.data.seeding import GENERATOR_MONITOR, seed_sample
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import aligned_bytes
 from workers.numerics.sampling import Ids
 from workers.program import Program

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import numpy as np
 
+from workers.common.errors import StorageError
 from workers.data.cache import Cache, make_key
 from workers.data.ragged import map_array
-from workers.errors import StorageError
 from workers.numerics.sampling import Ids, Sampling, create_shuffler, permutation
 
 MIN_MAPPED_SAMPLES = 1 << 17

@@ -12,10 +12,10 @@ import numpy as np
 from mindspore.dataset.engine import datasets as nodes
 from numpy.typing import NDArray
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.data.order import map_permutation
 from workers.data.sources import open_source
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 
 Row = dict[str, Any]
 Ids = NDArray[np.int64]

@@ -13,9 +13,9 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from workers.common.wire.progress import STARTUP
 from workers.data.cache import Cache, cached_folder
 from workers.data.ragged import BUFFER_BYTES, RaggedArray, RaggedWriter
-from workers.wire.progress import STARTUP
 
 FORMAT = 1
 OPTIONS = {

@@ -19,9 +19,9 @@ from mindspore.dataset import config
 from mindspore.dataset.engine import datasets as nodes
 from numpy.typing import NDArray
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.data.sequential import SequentialSource
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 
 Row = dict[str, Any]
 Ids = NDArray[np.int64]

@@ -18,13 +18,13 @@ from itertools import count
 from pathlib import Path
 from typing import IO
 
+from workers.common.errors import ProgramError, StorageError
+from workers.common.jobfolder.bundle import BundleError, check_name
+from workers.common.messages.reason import Reason
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.interface import CHUNK_BYTES, Storage
+from workers.common.storage.uploads import data_key
 from workers.data.cache import Cache, OnBytes, locked, make_key
-from workers.errors import ProgramError, StorageError
-from workers.jobfolder.bundle import BundleError, check_name
-from workers.messages.reason import Reason
-from workers.storage.folder import FolderStorage
-from workers.storage.interface import CHUNK_BYTES, Storage
-from workers.storage.uploads import data_key
 
 Manifest = dict[str, list[int]]
 """The size and modification time of each file, by relative name."""

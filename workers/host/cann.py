@@ -11,7 +11,7 @@ import socket
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-from workers.wire.devices import DEVICE_VARIABLE, read_cann_version
+from workers.common.wire.devices import DEVICE_VARIABLE, read_cann_version
 
 log = logging.getLogger(__name__)
 

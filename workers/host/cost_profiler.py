@@ -1,6 +1,6 @@
 """Background cost profiling and link measurement on a host while its rank trains.
 
-Cell costs come from a subprocess (workers/profiling/cost_profile.py). Results are cached in the job's storage, so each
+Cell costs come from a subprocess (rank/profiling/cost_profile.py). Results are cached in the job's storage, so each
 job is profiled once. A rank with an accelerator stores them itself when it starts.
 """
 
@@ -12,13 +12,13 @@ import msgspec
 
 from workers.collectives.links import Listener, listen
 from workers.collectives.timing import time_link
-from workers.errors import WorkerError
+from workers.common.errors import WorkerError
+from workers.common.messages.reason import Reason
+from workers.common.profiler_process import measure
+from workers.common.storage.lineage import survey_key
+from workers.common.wire.costs import Survey
+from workers.common.wire.protocol import Measure, Plan, Work, encode
 from workers.host.storage_access import open_host_storage
-from workers.messages.reason import Reason
-from workers.profiling.process import measure
-from workers.storage.lineage import survey_key
-from workers.wire.costs import Survey
-from workers.wire.protocol import Measure, Plan, Work, encode
 
 LaunchContext = tuple[Work, Mapping[str, str], str]
 """The work with a local code path, and the environment and interpreter to run it with."""

@@ -5,12 +5,12 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from workers.common.wire.progress import MIN_INTERVAL_SECONDS, Progress
+from workers.common.wire.protocol import Work
+from workers.common.wire.reports import RankReport
 from workers.data.cache import FOLDER_VARIABLE, Cache
 from workers.data.uploaded import install_data
 from workers.host.storage_access import open_host_storage
-from workers.wire.progress import MIN_INTERVAL_SECONDS, Progress
-from workers.wire.protocol import Work
-from workers.wire.reports import RankReport
 
 
 def locate_cache(scratch: Path) -> Path:

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import psutil
 
-from workers.errors import UnfitNode
-from workers.messages.reason import Reason
-from workers.wire.devices import VISIBLE_VARIABLES, DeviceKind
+from workers.common.errors import UnfitNode
+from workers.common.messages.reason import Reason
+from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind
 
 POLL_SECONDS = 0.5
 NPUS = "davinci[0-9]*"

@@ -3,9 +3,7 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from workers.data.cache import FOLDER_VARIABLE, LIMIT_VARIABLE
-from workers.pretrained.hub_access import HubAccess
-from workers.wire.devices import (
+from workers.common.wire.devices import (
     DEVICE_VARIABLE,
     NO_ACCELERATORS,
     SIMULATION_VARIABLE,
@@ -13,8 +11,10 @@ from workers.wire.devices import (
     DeviceKind,
     is_simulated,
 )
-from workers.wire.forks import JOB_PYTHONPATH
-from workers.wire.protocol import CONFORMANCE_VARIABLE
+from workers.common.wire.forks import FIXED, JOB_PYTHONPATH
+from workers.common.wire.hub_access import HubAccess
+from workers.common.wire.protocol import CONFORMANCE_VARIABLE
+from workers.data.cache import FOLDER_VARIABLE, LIMIT_VARIABLE
 
 MARK = "MUSTER_HOST"
 """The marker variable that identifies all processes of one host."""
@@ -37,11 +37,6 @@ ACCELERATOR_SETTINGS = (
 """Inherited only by ranks with an accelerator. A preloaded library could replace the arithmetic of a CPU rank."""
 QUIET = {"GLOG_v": "3"}
 """Defaults that a spec may change: MindSpore logs errors only."""
-FIXED = {
-    "PYTHONPATH": str(Path(__file__).resolve().parents[2]), "PYTHONUNBUFFERED": "1", "PYTHONHASHSEED": "0",
-    "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1",
-}  # fmt: skip
-"""Variables that reproducibility and Muster's imports depend on. A spec can only extend PYTHONPATH."""
 
 
 LATE = (MARK, *VISIBLE_VARIABLES.values(), "MUSTER_ROAD", FOLDER_VARIABLE, LIMIT_VARIABLE, CONFORMANCE_VARIABLE)

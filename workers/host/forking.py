@@ -20,12 +20,12 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
 
-from workers.errors import ForkFailed
+from workers.common.errors import ForkFailed
+from workers.common.messages.reason import Reason
+from workers.common.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS
+from workers.common.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET, Fork, Kind
+from workers.common.wire.protocol import encode
 from workers.host.environment import LATE
-from workers.messages.reason import Reason
-from workers.wire.devices import DEVICE_VARIABLE, NO_ACCELERATORS
-from workers.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET, Fork, Kind
-from workers.wire.protocol import encode
 
 LOCK, LOG = "lock", "log"
 """Files in a fork server's directory. Only the lock holder may start the server."""

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import msgspec
 
+from workers.common.wire.activity import Activity, read_activity
+from workers.common.wire.reports import RankReport, Stuck
 from workers.host.hang_rules import ProcessSample, SampleHistory, add_sample, detect_hang
 from workers.host.process import RankProcess
-from workers.wire.activity import Activity, read_activity
-from workers.wire.reports import RankReport, Stuck
 
 TICKS_PER_SECOND = 100
 """The clock ticks of /proc, the same on every Linux."""

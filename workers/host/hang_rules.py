@@ -5,8 +5,8 @@ A rank that is waiting for its peers is not at fault. Its wait is evidence again
 
 from dataclasses import dataclass
 
-from workers.wire.activity import Activity
-from workers.wire.reports import Stuck
+from workers.common.wire.activity import Activity
+from workers.common.wire.reports import Stuck
 
 STOPPED_SECONDS = 1.0
 """Minimum time in the stopped state, since a shell may suspend a process briefly."""

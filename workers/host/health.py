@@ -13,10 +13,10 @@ from typing import Any
 
 import numpy as np
 
-from workers.errors import StorageError
-from workers.messages.reason import Reason
-from workers.storage.interface import Storage
-from workers.wire.reports import Health
+from workers.common.errors import StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
+from workers.common.wire.reports import Health
 
 Array = np.ndarray[Any, Any]
 MATRIX_ROWS = 128

@@ -9,14 +9,14 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from workers.common.messages.reason import Reason
+from workers.common.storage.lineage import folder
+from workers.common.wire.protocol import Work
 from workers.host.environment import environment
 from workers.host.packages.cache import ensure_environment
 from workers.host.packages.errors import UnfitPython
 from workers.host.packages.installer import NEEDED, NUMPY
 from workers.host.storage_access import open_host_storage
-from workers.messages.reason import Reason
-from workers.storage.lineage import folder
-from workers.wire.protocol import Work
 
 MIN_PYTHON = 3, 11
 PROBE = (

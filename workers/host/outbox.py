@@ -7,7 +7,7 @@ import threading
 from collections import deque
 from itertools import islice
 
-from workers.wire.reports import Batch, Record
+from workers.common.wire.reports import Batch, Record
 
 MAX_BATCH_RECORDS, MAX_BATCH_CHARACTERS = 5000, 2_000_000
 """Batch limits, chosen so that any batch fits in one frame."""

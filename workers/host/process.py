@@ -17,13 +17,13 @@ from pathlib import Path
 
 import psutil
 
+from workers.common.wire.forks import GROUP_FILE, Fork
+from workers.common.wire.reports import Exit
 from workers.host.cann import CACHE_VARIABLE, prepare_kernel_cache
 from workers.host.environment import LATE, MARK
 from workers.host.forking import Forked, ForkServers, fork
 from workers.host.output import Output
 from workers.host.redactor import Redactor
-from workers.wire.forks import GROUP_FILE, Fork
-from workers.wire.reports import Exit
 
 NEWCOMER_NICENESS = 10
 """The niceness of a joining rank while it starts."""

@@ -16,8 +16,30 @@ from pathlib import Path
 
 import msgspec
 
+from workers.common.errors import ForkFailed, ProgramError, StorageError, UnfitNode, WorkerError
+from workers.common.jobfolder.bundle import unpack
+from workers.common.messages.reason import Reason
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import files_folder
+from workers.common.storage.retrying import DELAYS
+from workers.common.wire.costs import Survey
+from workers.common.wire.devices import VISIBLE_VARIABLES, describe_faults
+from workers.common.wire.forks import PROGRAM, SCRIPT
+from workers.common.wire.frames import send_frame
+from workers.common.wire.hub_access import read_hub_access
+from workers.common.wire.protocol import (
+    Measure,
+    Plan,
+    Prepare,
+    ProfileCommand,
+    SaveCommand,
+    Work,
+    decode,
+    decode_command,
+    encode,
+)
+from workers.common.wire.reports import Failure, HostReport, RankReport, Refused, Standby
 from workers.data.cache import FOLDER_VARIABLE
-from workers.errors import ForkFailed, ProgramError, StorageError, UnfitNode, WorkerError
 from workers.host.cost_profiler import CostProfiler
 from workers.host.data_setup import install_uploads, locate_cache
 from workers.host.devices import wait_free
@@ -34,28 +56,6 @@ from workers.host.startup_clock import StartupClock
 from workers.host.storage_access import export_access, open_host_storage
 from workers.host.supervised_rank import SupervisedRank
 from workers.host.telemetry import read_devices
-from workers.jobfolder.bundle import unpack
-from workers.messages.reason import Reason
-from workers.pretrained.hub_access import read_hub_access
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import files_folder
-from workers.storage.retrying import DELAYS
-from workers.wire.costs import Survey
-from workers.wire.devices import VISIBLE_VARIABLES, describe_faults
-from workers.wire.forks import PROGRAM, SCRIPT
-from workers.wire.frames import send_frame
-from workers.wire.protocol import (
-    Measure,
-    Plan,
-    Prepare,
-    ProfileCommand,
-    SaveCommand,
-    Work,
-    decode,
-    decode_command,
-    encode,
-)
-from workers.wire.reports import Failure, HostReport, RankReport, Refused, Standby
 
 
 def clear(mark: str, folder: Path) -> bool:

@@ -9,9 +9,9 @@ from urllib.parse import quote, unquote
 
 from msgspec.structs import replace
 
-from workers.messages.reason import Json, Reason, map_arguments, parts_of
-from workers.redaction import MASK, USER_INFO
-from workers.wire.reports import RankReport, Record
+from workers.common.messages.reason import Json, Reason, map_arguments, parts_of
+from workers.common.redaction import MASK, USER_INFO
+from workers.common.wire.reports import RankReport, Record
 
 MIN_MASKED_BYTES = 4
 """Masking shorter strings would garble the logs."""

@@ -1,8 +1,8 @@
 """Timing of a rank's startup progress, from which the controller derives the startup deadline."""
 
+from workers.common.wire.activity import Activity
+from workers.common.wire.reports import RankReport
 from workers.host.hang_rules import BUSY_SHARES, MIN_CPU_SECONDS
-from workers.wire.activity import Activity
-from workers.wire.reports import RankReport
 
 
 class StartupClock:

@@ -4,7 +4,7 @@ import json
 import os
 from pathlib import Path
 
-from workers.storage.config import (
+from workers.common.storage.config import (
     CONFIG_VARIABLE,
     INSTANCE_VARIABLES,
     NODE_PROXIES_VARIABLE,
@@ -12,8 +12,8 @@ from workers.storage.config import (
     load_config,
     read_proxies,
 )
-from workers.storage.interface import Storage
-from workers.storage.retrying import locate_client, open_job_storage
+from workers.common.storage.interface import Storage
+from workers.common.storage.retrying import locate_client, open_job_storage
 
 OUTAGE_TIMEOUT_SECONDS = 180.0
 """How long a host waits for an object store. It then fails, because its node may be the cause."""

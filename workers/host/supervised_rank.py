@@ -10,6 +10,10 @@ from collections.abc import Callable
 
 import msgspec
 
+from workers.common.wire.activity import read_activity
+from workers.common.wire.frames import read_frame, unpack
+from workers.common.wire.protocol import Work
+from workers.common.wire.reports import Exit, RankReport, Record, Stuck, Usage
 from workers.host.cann import CompilerWatcher
 from workers.host.hang_evidence import IN_STEPS, HangWatcher, sample_process
 from workers.host.outbox import Outbox
@@ -18,10 +22,6 @@ from workers.host.process import RankProcess
 from workers.host.redactor import Redactor
 from workers.host.startup_clock import StartupClock
 from workers.host.usage import Meter
-from workers.wire.activity import read_activity
-from workers.wire.frames import read_frame, unpack
-from workers.wire.protocol import Work
-from workers.wire.reports import Exit, RankReport, Record, Stuck, Usage
 
 RANK_POLL_SECONDS = 0.5
 """Polling interval for the rank's process and output."""

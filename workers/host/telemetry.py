@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from workers.wire.devices import VISIBLE_VARIABLES, DeviceHealth, DeviceKind, DeviceStatus, read_cann_version
+from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceHealth, DeviceKind, DeviceStatus, read_cann_version
 
 TOOL_TIMEOUT_SECONDS = 10.0
 MAX_DETAIL_CHARACTERS = 200

@@ -4,7 +4,7 @@ import time
 
 import psutil
 
-from workers.wire.reports import Usage
+from workers.common.wire.reports import Usage
 
 MEASURE_SECONDS = 5.0
 """Sampling interval. Reading a large process's memory usage takes milliseconds."""

@@ -3,12 +3,12 @@
 from collections.abc import Callable
 from dataclasses import replace
 
+from workers.common.messages.reason import Reason, in_ranks
+from workers.common.wire.devices import DeviceKind
+from workers.common.wire.protocol import Layout, MemoryBudget
 from workers.memory.estimate import BlockProfile, estimate_ranks, estimate_resharding
 from workers.memory.fitting import fit_stages, list_fitting_layouts
-from workers.messages.reason import Reason, in_ranks
 from workers.numerics.mesh import Mesh
-from workers.wire.devices import DeviceKind
-from workers.wire.protocol import Layout, MemoryBudget
 
 SUGGESTION_MARGIN = 0.98
 """A suggested layout must also pass with the next job's slightly different measurements."""

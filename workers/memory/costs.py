@@ -3,10 +3,10 @@
 Each call of a block becomes one entry.
 """
 
+from workers.common.wire.costs import CellCost, Cost
+from workers.common.wire.protocol import Layout
 from workers.memory.estimate import BlockProfile, get_remote_share, list_partitions
 from workers.numerics.mesh import Mesh
-from workers.wire.costs import CellCost, Cost
-from workers.wire.protocol import Layout
 
 
 def tabulate_costs(profile: BlockProfile, tensor: int, update: float, crowd: tuple[tuple[float, float], ...]) -> Cost:

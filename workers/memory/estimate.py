@@ -12,16 +12,16 @@ import msgspec
 
 from workers.collectives.footprint import estimate_gradient_memory
 from workers.collectives.tensor_parallel import assign_partitions
+from workers.common.storage.checkpoint import assign
+from workers.common.storage.interface import CHUNK_BYTES
+from workers.common.storage.staging import STAGING_BYTES
+from workers.common.wire.protocol import Layout
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import Call, Partition, Trace
 from workers.numerics.reduction import count_partial_sums
 from workers.numerics.sampling import split_evenly
 from workers.numerics.schedules import Forward, Schedule, count_virtual_stages, schedule_passes
 from workers.numerics.stage_partition import StageRanges
-from workers.storage.checkpoint import assign
-from workers.storage.interface import CHUNK_BYTES
-from workers.storage.staging import STAGING_BYTES
-from workers.wire.protocol import Layout
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,13 +5,13 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import accumulate, combinations, pairwise, product
 
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
+from workers.common.wire.protocol import Layout
 from workers.memory.estimate import BlockProfile, estimate_rank, estimate_ranks
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import Trace, choose_stages, list_cuts
 from workers.numerics.sampling import split_evenly
 from workers.numerics.stage_partition import StageRanges
-from workers.wire.protocol import Layout
 
 HEADROOM = 0.9
 """The fraction of the limit that the search aims for, because estimates may be off by 10%."""

@@ -5,11 +5,11 @@ from collections.abc import Collection, Mapping
 
 import msgspec
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Monitor
+from workers.common.wire.reports import Best
 from workers.numerics.metrics import EVALUATION_PREFIX
-from workers.wire.protocol import Monitor
-from workers.wire.reports import Best
 
 
 class MonitorState(msgspec.Struct, frozen=True):

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from math import isqrt
 
+from workers.common.wire.protocol import Plan
 from workers.numerics.mesh import find_groups
 from workers.numerics.sampling import split_evenly
-from workers.wire.protocol import Plan
 
 MAX_MESH = 32
 """Maximum size of a fully connected generation. Larger ones use a grid, which needs more rounds."""

@@ -7,8 +7,8 @@ its replica.
 
 from dataclasses import dataclass
 
+from workers.common.wire.protocol import Layout, Plan
 from workers.numerics.schedules import count_virtual_stages
-from workers.wire.protocol import Layout, Plan
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,14 +72,6 @@ class RankGroups:
     """The corresponding rank in the next stage."""
     reports_loss: bool
     """Whether this rank reports the losses and metrics of its data-parallel replica."""
-
-
-def count_active_ranks(ranks: int, each: int, redundancy: int) -> int:
-    """Return the number of leading ranks that compute micro-batches, with `each` ranks per replica.
-
-    With `redundancy`, half of the replicas are hot standbys that only apply updates, so all state is held twice.
-    """
-    return ranks - redundancy * (ranks // each // 2) * each
 
 
 def find_groups(plan: Plan, rank: int) -> RankGroups:

@@ -5,11 +5,11 @@ Sums use float64 and the fixed tree order, so metrics do not depend on the numbe
 
 import math
 
-from workers.errors import LossNotFinite, PeerLost
-from workers.messages.reason import Reason
+from workers.common.errors import LossNotFinite, PeerLost
+from workers.common.messages.reason import Reason
+from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.protocol import Plan
 from workers.numerics.reduction import tree_sum
-from workers.wire.headers import Header, ShardRecord
-from workers.wire.protocol import Plan
 
 EVALUATION_PREFIX = "eval_"
 SAMPLING_INTERVAL = 50

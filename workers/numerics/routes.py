@@ -7,8 +7,8 @@ the result to the other holders. All ranks compute the same routes.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from workers.errors import DivergenceError
-from workers.messages.reason import Reason
+from workers.common.errors import DivergenceError
+from workers.common.messages.reason import Reason
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,8 +11,8 @@ from itertools import pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 
 Ids = NDArray[np.int64]
 MAX_STEPS = (1 << 31) - 1

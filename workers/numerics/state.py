@@ -13,8 +13,8 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from workers.errors import DivergenceError
-from workers.messages.reason import Reason
+from workers.common.errors import DivergenceError
+from workers.common.messages.reason import Reason
 
 Array = NDArray[Any]
 EMPTY = b"\0" * 32

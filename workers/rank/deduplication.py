@@ -7,8 +7,8 @@ announces none and skips none, so a mixed generation may write duplicates but ne
 import zlib
 from collections.abc import Iterable, Sequence
 
-from workers.wire.headers import Header
-from workers.wire.protocol import Layout, decode, encode
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import Layout, decode, encode
 
 
 def announce_keys(keys: Iterable[str], layout: Layout, rank: int) -> bytes:

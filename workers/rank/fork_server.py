@@ -19,10 +19,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
+from workers.common.wire.devices import NO_ACCELERATORS
+from workers.common.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET, Fork, Kind
+from workers.common.wire.protocol import decode
 from workers.lazy_imports import deferring_scipy
-from workers.wire.devices import NO_ACCELERATORS
-from workers.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET, Fork, Kind
-from workers.wire.protocol import decode
 
 PR_SET_PTRACER = 0x59616D61
 IDLE_POLL_SECONDS = 5.0

@@ -15,11 +15,11 @@ import xxhash
 
 from workers.collectives.buffers import as_bytes, copy_received
 from workers.collectives.group import Group, Outgoing
-from workers.errors import DivergenceError
-from workers.messages.reason import Reason
+from workers.common.errors import DivergenceError
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Member, Plan, decode, encode
 from workers.numerics.state import Array, State
 from workers.rank.state_sync import StateExtras
-from workers.wire.protocol import Member, Plan, decode, encode
 
 
 class Inventory(msgspec.Struct, frozen=True, array_like=True):

@@ -13,11 +13,11 @@ from typing import Any
 
 import msgspec
 
-from workers.errors import WireError
-from workers.messages.reason import Reason
-from workers.storage.retrying import is_vague
-from workers.wire.frames import read_frame, send_frame
-from workers.wire.protocol import (
+from workers.common.errors import WireError
+from workers.common.messages.reason import Reason
+from workers.common.storage.retrying import is_vague
+from workers.common.wire.frames import read_frame, send_frame
+from workers.common.wire.protocol import (
     Command,
     Measure,
     Plan,
@@ -29,7 +29,7 @@ from workers.wire.protocol import (
     decode_command,
     encode,
 )
-from workers.wire.reports import RankReport, Record
+from workers.common.wire.reports import RankReport, Record
 
 MAX_RECORDS_PER_FRAME = 5000
 """A backlog, as after a long host stall, is split into frames of this many records."""
@@ -130,7 +130,7 @@ class HostChannel:
         self.flush()
 
     def report_storage_delay(self, why: str, request: object) -> None:
-        """Report that a storage request is being retried, or "" for its end. See workers/storage/retrying.py."""
+        """Report that a storage request is being retried, or "" for its end. See workers/common/storage/retrying.py."""
         code = "checkpoints_delayed" if self._report.lived else "storage_awaited"
         self.report_storage_error(why and Reason.of(code, why=why), request)
 

@@ -11,7 +11,7 @@ import signal
 import threading
 from collections.abc import Callable
 
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 _before = threading.local()
 """Each thread's signal mask before a fork."""

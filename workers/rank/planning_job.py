@@ -8,12 +8,12 @@ import msgspec
 
 from workers.collectives.links import Listener
 from workers.collectives.timing import pair_of, time_link
-from workers.profiling.cost_profile import survey
+from workers.common.storage.lineage import put_result, survey_key
+from workers.common.storage.retrying import open_job_storage
+from workers.common.wire.protocol import Work
+from workers.common.wire.reports import Result
 from workers.rank.host_channel import HostChannel
-from workers.storage.lineage import put_result, survey_key
-from workers.storage.retrying import open_job_storage
-from workers.wire.protocol import Work
-from workers.wire.reports import Result
+from workers.rank.profiling.cost_profile import survey
 
 
 def measure(work: Work, channel: HostChannel, listener: Listener) -> None:

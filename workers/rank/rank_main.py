@@ -17,16 +17,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from workers.error_text import summarize
-from workers.errors import PartitionReleased, PeerLost, ProgramError, StepAborted, StorageError, WorkerError
-from workers.messages.reason import Reason
+from workers.common.error_text import summarize
+from workers.common.errors import PartitionReleased, PeerLost, ProgramError, StepAborted, StorageError, WorkerError
+from workers.common.messages.reason import Reason
+from workers.common.storage.retrying import DELAYS, open_job_storage
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.progress import STARTUP
+from workers.common.wire.protocol import Plan, Work
+from workers.common.wire.reports import Failure, Lost
 from workers.rank.host_channel import HostChannel
 from workers.rank.notice import on_notice
-from workers.storage.retrying import DELAYS, open_job_storage
-from workers.wire.activity import ActivityPage
-from workers.wire.progress import STARTUP
-from workers.wire.protocol import Plan, Work
-from workers.wire.reports import Failure, Lost
 
 if TYPE_CHECKING:
     from workers.collectives.links import Listener

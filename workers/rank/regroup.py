@@ -7,11 +7,11 @@ headers of the next one, they derive which ranks hold the latest state and which
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from workers.errors import DivergenceError
-from workers.messages.reason import Reason
-from workers.wire.headers import Header
-from workers.wire.protocol import Plan
-from workers.wire.reports import Result
+from workers.common.errors import DivergenceError
+from workers.common.messages.reason import Reason
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import Plan
+from workers.common.wire.reports import Result
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,13 +19,13 @@ import xxhash
 from workers.collectives.buffers import as_bytes, copy_received
 from workers.collectives.group import Group, Outgoing
 from workers.collectives.reduce import Reduce
-from workers.errors import DivergenceError, ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import DivergenceError, ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import Plan, decode, encode
 from workers.numerics.grid import peers_of
 from workers.numerics.state import Array, State
 from workers.rank.regroup import Start, plan_copy_rounds
-from workers.wire.headers import Header
-from workers.wire.protocol import Plan, decode, encode
 
 CHUNK_BYTES = 8 << 20
 """Maximum bytes per exchange, which bounds the staging memory. A multiple of every element size."""

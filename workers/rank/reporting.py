@@ -6,13 +6,13 @@ state also gets the buffer, so that a failure does not lose them.
 
 from collections.abc import Iterable
 
+from workers.common.wire.headers import Header
+from workers.common.wire.reports import Record
 from workers.numerics.sampling import Sampling
 from workers.rank.host_channel import HostChannel
 from workers.rank.regroup import committed
 from workers.rank.saving import SaveScheduler
 from workers.rank.step_times import StepTimes
-from workers.wire.headers import Header
-from workers.wire.reports import Record
 
 METRIC_KINDS = "metric", "reading"
 MAX_REPORTERS = 16

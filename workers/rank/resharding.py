@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Generic, Protocol, TypeVar
 
-from workers.errors import PartitionReleased
-from workers.messages.reason import Reason
+from workers.common.errors import PartitionReleased
+from workers.common.messages.reason import Reason
 from workers.numerics.mesh import Mesh
 
 Partition = TypeVar("Partition")

@@ -11,20 +11,20 @@ from typing import Never
 
 import msgspec
 
-from workers.errors import DivergenceError, StorageError
-from workers.messages.reason import Reason
+from workers.common.errors import DivergenceError, StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage.index import TensorSpec, read_specs
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import Checkpoint
+from workers.common.storage.loading import Loaded, load_newest
+from workers.common.wire.protocol import Plan
+from workers.common.wire.reports import Restored
 from workers.numerics.numeric_class import REPEATED_CELL
 from workers.numerics.optimizer_state import map_stored_tensors
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
 from workers.rank.resuming import describe_sampling_change
-from workers.storage.index import TensorSpec, read_specs
-from workers.storage.interface import Storage
-from workers.storage.lineage import Checkpoint
-from workers.storage.loading import Loaded, load_newest
 from workers.weights.index import Origins
-from workers.wire.protocol import Plan
-from workers.wire.reports import Restored
 
 PLATFORM_KEYS = "mindspore", "numpy", "device", "instructions", "numpy_dispatch", "cores", "cann"
 """The entries of a numeric class that depend on the machine rather than the program."""

@@ -10,12 +10,12 @@ from dataclasses import asdict
 import numpy as np
 import xxhash
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.storage.lineage import Json
 from workers.numerics.optimizer_state import HYPERPARAMETER
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
-from workers.storage.lineage import Json
 
 MAX_NAMED = 3
 

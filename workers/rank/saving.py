@@ -11,18 +11,18 @@ from dataclasses import asdict, dataclass
 import msgspec
 
 from workers.collectives.group import Group
+from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import Json
+from workers.common.wire.activity import Activity, ActivityPage
+from workers.common.wire.protocol import Cadence, Plan, Work
+from workers.common.wire.reports import Record
 from workers.numerics.mesh import find_groups
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
 from workers.rank.host_channel import HostChannel
 from workers.rank.resuming import digest_settings
-from workers.storage.checkpoint import Save, Saver
-from workers.storage.interface import Storage
-from workers.storage.lineage import Json
 from workers.weights.index import Origins
-from workers.wire.activity import Activity, ActivityPage
-from workers.wire.protocol import Cadence, Plan, Work
-from workers.wire.reports import Record
 
 Poll = Callable[[], None]
 """Polled during a wait. Raises to abort it, for example when a peer is lost."""

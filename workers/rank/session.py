@@ -12,9 +12,14 @@ import msgspec
 from workers.collectives.group import Group
 from workers.collectives.links import AbortSignal, Listener
 from workers.collectives.rendezvous import form_group
-from workers.error_text import summarize
-from workers.errors import RestartRequired, StepAborted, StorageError
-from workers.messages.reason import Reason
+from workers.common.error_text import summarize
+from workers.common.errors import RestartRequired, StepAborted, StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import put_result
+from workers.common.wire.activity import Activity, ActivityPage
+from workers.common.wire.protocol import Plan, Prepare, Work
+from workers.common.wire.reports import Failure, RankReport, Result, Standby
 from workers.numerics.mesh import Mesh, find_mesh
 from workers.numerics.state import State
 from workers.rank.handover import plan_transfer
@@ -23,11 +28,6 @@ from workers.rank.preparation import Prepared
 from workers.rank.regroup import Finished, Left, Stopped, aborts_generation
 from workers.rank.resharding import Partitions
 from workers.rank.trainer import Trainer
-from workers.storage.interface import Storage
-from workers.storage.lineage import put_result
-from workers.wire.activity import Activity, ActivityPage
-from workers.wire.protocol import Plan, Prepare, Work
-from workers.wire.reports import Failure, RankReport, Result, Standby
 
 RENDEZVOUS_TIMEOUT = timedelta(minutes=30)
 """Rendezvous timeout. It is long because a joining rank waits for the current step. A newer plan aborts the wait."""

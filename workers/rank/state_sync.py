@@ -12,8 +12,11 @@ import msgspec
 from workers.collectives.buffers import as_bytes, copy_received
 from workers.collectives.group import Group, Outgoing
 from workers.collectives.reduce import Reduce
-from workers.errors import DivergenceError
-from workers.messages.reason import Reason
+from workers.common.errors import DivergenceError
+from workers.common.messages.reason import Reason
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import Plan, decode, encode
+from workers.common.wire.reports import Record
 from workers.numerics.early_stopping import MonitorState
 from workers.numerics.flat_buffer import slices
 from workers.numerics.grid import peers_of
@@ -21,9 +24,6 @@ from workers.numerics.mesh import find_groups
 from workers.numerics.state import Array, State
 from workers.rank.regroup import plan_copy_rounds, start_of
 from workers.rank.undo_log import rollback_on_error
-from workers.wire.headers import Header
-from workers.wire.protocol import Plan, decode, encode
-from workers.wire.reports import Record
 
 
 class StateExtras(msgspec.Struct, frozen=True, array_like=True):

@@ -7,9 +7,9 @@ generation's headers show whether any rank applied the step. If so, all complete
 import msgspec
 
 from workers.collectives.reduce import Reduce
+from workers.common.wire.headers import Header, ShardRecord
 from workers.compute.engine.step import UpdateStats
 from workers.rank.regroup import find_partial_step
-from workers.wire.headers import Header, ShardRecord
 
 
 class StepCommit:

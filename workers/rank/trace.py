@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from workers.common.wire.activity import Activity
 from workers.compute.device.profiler import Operator
-from workers.wire.activity import Activity
 
 Json = dict[str, Any]
 

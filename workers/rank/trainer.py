@@ -12,11 +12,18 @@ import msgspec
 from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce, create_all_reduce
 from workers.collectives.tree import TreeReduce
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import is_at_branch, number_of
+from workers.common.storage.verifying import find_best_step
+from workers.common.wire.activity import Activity, ActivityPage
+from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.protocol import Monitor, Plan, Work
+from workers.common.wire.reports import Record, Restored, Result
 from workers.compute.device.transfer import CopyTransfer
 from workers.compute.engine.evaluation import evaluate
 from workers.compute.engine.step import Step, UpdateStats
 from workers.conformance.checker import Checker
-from workers.messages.reason import Reason
 from workers.numerics.early_stopping import MonitorState, observe, should_stop
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.mesh import RankGroups, find_groups
@@ -34,7 +41,6 @@ from workers.rank.deduplication import announce_keys, find_duplicates
 from workers.rank.handover import Transfer, transfer_state
 from workers.rank.host_channel import HostChannel
 from workers.rank.preparation import Prepared
-from workers.rank.profiling import Profiling
 from workers.rank.regroup import (
     Continue,
     Finished,
@@ -53,15 +59,9 @@ from workers.rank.resuming import apply_settings, digest_tensors
 from workers.rank.saving import Checkpointing, TensorRoles
 from workers.rank.state_sync import StateExtras, synchronize_state
 from workers.rank.step_commit import StepCommit
+from workers.rank.step_profiler import Profiling
 from workers.rank.step_times import StepWatch
 from workers.rank.weights_hash import weights_sha256
-from workers.storage.interface import Storage
-from workers.storage.lineage import is_at_branch, number_of
-from workers.storage.verifying import find_best_step
-from workers.wire.activity import Activity, ActivityPage
-from workers.wire.headers import Header, ShardRecord
-from workers.wire.protocol import Monitor, Plan, Work
-from workers.wire.reports import Record, Restored, Result
 
 
 class Trainer:

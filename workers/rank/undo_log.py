@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from workers.collectives.buffers import as_bytes
+from workers.common.storage.staging import STAGING_BYTES
 from workers.numerics.state import Array
-from workers.storage.staging import STAGING_BYTES
 
 log = logging.getLogger(__name__)
 

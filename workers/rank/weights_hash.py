@@ -15,10 +15,10 @@ import numpy as np
 from workers.collectives.buffers import as_bytes, copy_received
 from workers.collectives.group import Group, Outgoing
 from workers.collectives.reduce import Reduce
+from workers.common.storage.interface import CHUNK_BYTES, Chunk
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import decode, encode
 from workers.numerics.state import State, encode_hash_prefix
-from workers.storage.interface import CHUNK_BYTES, Chunk
-from workers.wire.headers import Header
-from workers.wire.protocol import decode, encode
 
 Named = tuple[str, str, tuple[int, ...]]
 """A weight's name, type and shape."""

@@ -11,18 +11,18 @@ from typing import TypeVar
 
 import msgspec
 
-from workers.errors import StorageError
-from workers.messages.compact import expand
+from workers.common.errors import StorageError
+from workers.common.messages.compact import expand
+from workers.common.storage.checkpoint import describe_failed_save
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import folder
+from workers.common.storage.loading import Loaded
+from workers.common.storage.retrying import RETRY_SECONDS
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.protocol import Plan, Work
+from workers.common.wire.reports import Record, Restored
 from workers.rank.host_channel import HostChannel
 from workers.rank.saving import MAX_CARRIED_RECORDS
-from workers.storage.checkpoint import describe_failed_save
-from workers.storage.interface import Storage
-from workers.storage.lineage import folder
-from workers.storage.loading import Loaded
-from workers.storage.retrying import RETRY_SECONDS
-from workers.wire.activity import ActivityPage
-from workers.wire.protocol import Plan, Work
-from workers.wire.reports import Record, Restored
 
 Result = TypeVar("Result")
 MAX_TIMES = 20

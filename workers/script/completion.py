@@ -9,15 +9,15 @@ import time
 
 import msgspec
 
-from workers.errors import StorageError
-from workers.messages.reason import Reason
+from workers.common.errors import StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import put_result, result_key
+from workers.common.storage.retrying import poll_intervals
+from workers.common.storage.workspace import CONFLICTS, RESUME, Index, StoredWorkspace
+from workers.common.wire.reports import Result
 from workers.script.attempt import Attempt
 from workers.script.snapshots import resume_folder
-from workers.storage.interface import Storage
-from workers.storage.lineage import put_result, result_key
-from workers.storage.retrying import poll_intervals
-from workers.storage.workspace import CONFLICTS, RESUME, Index, StoredWorkspace
-from workers.wire.reports import Result
 
 POLL_SECONDS = 0.1
 MAX_CONFLICTS_SHOWN = 5

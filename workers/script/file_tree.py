@@ -1,4 +1,4 @@
-"""Conversion between local files and the entries of a stored workspace (workers/storage/workspace.py)."""
+"""Conversion between local files and the entries of a stored workspace (workers/common/storage/workspace.py)."""
 
 import os
 import shutil
@@ -10,8 +10,8 @@ from typing import IO, NamedTuple
 
 import xxhash
 
-from workers.storage.interface import CHUNK_BYTES, Chunk
-from workers.storage.workspace import Entry
+from workers.common.storage.interface import CHUNK_BYTES, Chunk
+from workers.common.storage.workspace import Entry
 
 
 class Stamp(NamedTuple):

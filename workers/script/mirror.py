@@ -16,15 +16,15 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 
+from workers.common.errors import StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.interface import Chunk
+from workers.common.storage.threads import map_ahead
+from workers.common.storage.workspace import FILES, RESUME, Entry, Index, StoredWorkspace
+from workers.common.wire.progress import STARTUP
 from workers.data.cache import locked
-from workers.errors import StorageError
-from workers.messages.reason import Reason
 from workers.script.file_tree import Stamp, create_path, describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
-from workers.storage.folder import FolderStorage
-from workers.storage.interface import Chunk
-from workers.storage.threads import map_ahead
-from workers.storage.workspace import FILES, RESUME, Entry, Index, StoredWorkspace
-from workers.wire.progress import STARTUP
 
 MAX_PASSES = 5
 """A file that never stops changing, such as a log, ends the staging after this many scans."""

@@ -10,13 +10,13 @@ from collections import deque
 from dataclasses import asdict
 from typing import Any
 
-from workers.errors import StorageError
+from workers.common.errors import StorageError
+from workers.common.storage.lineage import folder
 from workers.host.output import shown
 from workers.rank.rank_main import DiskFullTolerantStream
 from workers.script.attempt import Attempt
 from workers.script.log_parsing import Counter, Epochs
 from workers.script.progress_bars import BAR, ProgressReader
-from workers.storage.lineage import folder
 
 MAX_LINES_KEPT = 30
 MAX_UNENDED_CHARACTERS = 2000

@@ -7,13 +7,13 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from workers.common.jobfolder import bundle
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.interface import Chunk, Storage
+from workers.common.storage.lineage import files_folder, folder, workspace_folder
+from workers.common.storage.workspace import CONFLICTS, FILES, RESUME, Entry, Index, StoredWorkspace
 from workers.data.uploaded import list_unchanged_data
-from workers.jobfolder import bundle
 from workers.script.file_tree import describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
-from workers.storage.folder import FolderStorage
-from workers.storage.interface import Chunk, Storage
-from workers.storage.lineage import files_folder, folder, workspace_folder
-from workers.storage.workspace import CONFLICTS, FILES, RESUME, Entry, Index, StoredWorkspace
 
 WORKSPACE_FILE = re.compile(r"jobs/[^/]+/(files/.+|\.files-.+|resume/[^/]+)", re.DOTALL)
 OutputFile = tuple[str, Entry, Iterable[Chunk]]

@@ -9,8 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
-from workers.messages.reason import Reason
-from workers.wire.devices import DeviceKind
+from workers.common.messages.reason import Reason
+from workers.common.wire.devices import DeviceKind
 
 ASCEND_910A = "ascend910"
 """MindSpore's name for the first-generation chips: 910A, 910ProA, 910ProB, 910PremiumA and 910B without a digit."""

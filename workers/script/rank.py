@@ -14,14 +14,19 @@ import traceback
 from pathlib import Path
 from typing import NoReturn
 
+from workers.common.errors import ProgramError, StorageError, WorkerError
+from workers.common.messages.reason import Reason
+from workers.common.storage.retrying import DELAYS, open_job_storage
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.progress import STARTUP
+from workers.common.wire.protocol import Plan, Work
+from workers.common.wire.reports import Failure
 from workers.compute.device.runtime import describe_mindspore
 from workers.compute.script.cells import Cells, gather, joined
 from workers.compute.script.device import bind_device
 from workers.compute.script.errors import RendezvousFailed
 from workers.compute.script.model import watch
 from workers.compute.script.rendezvous import intercept_init
-from workers.errors import ProgramError, StorageError, WorkerError
-from workers.messages.reason import Reason
 from workers.rank import rank_main
 from workers.rank.host_channel import HostChannel
 from workers.script import hooks, running
@@ -36,11 +41,6 @@ from workers.script.start_checkpoint import load_start
 from workers.script.training import Stopped, Training
 from workers.script.workspace import open_workspace
 from workers.snapshot.secret_references import SECRET_REFERENCES
-from workers.storage.retrying import DELAYS, open_job_storage
-from workers.wire.activity import ActivityPage
-from workers.wire.progress import STARTUP
-from workers.wire.protocol import Plan, Work
-from workers.wire.reports import Failure
 
 FAILURE_UPLOAD_SECONDS = 30.0
 """How long the report of a script's failure waits for the upload of its files."""

@@ -5,10 +5,10 @@ from collections.abc import Mapping
 
 import psutil
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
-from workers.wire.devices import NO_ACCELERATORS, DeviceKind
-from workers.wire.protocol import Plan
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.devices import NO_ACCELERATORS, DeviceKind
+from workers.common.wire.protocol import Plan
 
 RENDEZVOUS_TIMEOUT_SECONDS = 600
 """The default of msrun's `--cluster_time_out`."""

@@ -7,20 +7,20 @@ from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
+from workers.common.error_text import summarize
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.storage.retrying import poll_intervals
+from workers.common.wire.devices import VISIBLE_VARIABLES
 from workers.compute.script.device import read_chip_family
 from workers.compute.script.errors import RendezvousFailed
 from workers.compute.script.rendezvous import join_through_store, supports_store
-from workers.error_text import summarize
-from workers.errors import ProgramError
 from workers.host.devices import list_device_files
-from workers.messages.reason import Reason
 from workers.script.attempt import Attempt
 from workers.script.placement import RankPlacement, find_placement_problem
 from workers.script.rank_environment import build_scheduler_environment
 from workers.script.scheduler import Scheduler
 from workers.script.snapshots import resume_folder
-from workers.storage.retrying import poll_intervals
-from workers.wire.devices import VISIBLE_VARIABLES
 
 RENDEZVOUS_VARIABLE = "MUSTER_RENDEZVOUS"
 """If it is "scheduler", a CPU job joins through MindSpore's scheduler, as jobs on accelerators do."""

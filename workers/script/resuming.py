@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import msgspec
 import numpy as np
 
-from workers.errors import StorageError
-from workers.messages.compact import compact
-from workers.messages.reason import Reason
+from workers.common.errors import StorageError
+from workers.common.messages.compact import compact
+from workers.common.messages.reason import Reason
 from workers.numerics.epochs import Place, convert_place
 from workers.numerics.state import Array
 from workers.script.agreement import Gather, agree_on_reason, are_equal

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType, TracebackType
 
+from workers.common.messages.reason import Reason
 from workers.compute.loading.user_modules import ROOT, apply_python_path, prioritize_user_modules
-from workers.messages.reason import Reason
 
 CHECKPOINTS = "MUSTER_CHECKPOINT_DIR"
 """Names a directory for the script's own checkpoints, which persists across attempts."""

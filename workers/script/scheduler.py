@@ -14,9 +14,9 @@ from concurrent.futures import Future
 
 import psutil
 
+from workers.common.messages.reason import Reason
 from workers.compute.loading.user_modules import ROOT
 from workers.compute.script.errors import RendezvousFailed
-from workers.messages.reason import Reason
 
 ENTRY = ROOT / "workers/compute/script/scheduler_main.py"
 POLL_SECONDS = 0.05

@@ -11,12 +11,12 @@ import msgspec
 import numpy as np
 import xxhash
 
+from workers.common.storage.lineage import folder
+from workers.common.storage.tensors import pack, unpack
 from workers.numerics.epochs import Place
 from workers.numerics.state import Array
 from workers.script.attempt import Attempt
 from workers.snapshot.files import Version
-from workers.storage.lineage import folder
-from workers.storage.tensors import pack, unpack
 
 KEY = "resume/snapshot"
 """The name of a snapshot among a rank's tensors."""

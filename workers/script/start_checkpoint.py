@@ -10,13 +10,13 @@ from functools import partial
 
 import numpy as np
 
+from workers.common.storage.index import read_specs
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import Checkpoint
+from workers.common.storage.loading import Loaded, load_newest
+from workers.common.storage.retrying import poll_intervals
 from workers.numerics.state import Array
 from workers.script.snapshots import resume_folder
-from workers.storage.index import read_specs
-from workers.storage.interface import Storage
-from workers.storage.lineage import Checkpoint
-from workers.storage.loading import Loaded, load_newest
-from workers.storage.retrying import poll_intervals
 
 RANK_PREFIX = re.compile(r"rank-(\d+)/")
 POLL_SECONDS = 0.05

@@ -11,9 +11,13 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import numpy as np
 
-from workers.errors import ProgramError
-from workers.messages.compact import compact
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.compact import compact
+from workers.common.messages.reason import Reason
+from workers.common.storage.checkpoint import Save, Saver, assign
+from workers.common.storage.lineage import Checkpoint, read_lineage
+from workers.common.storage.retrying import poll_intervals
+from workers.common.wire.activity import Activity
 from workers.numerics.epochs import Place
 from workers.numerics.state import Array, sha256_of
 from workers.rank.saving import SaveRequest
@@ -23,10 +27,6 @@ from workers.script.resuming import Resumer
 from workers.script.snapshots import write_completed
 from workers.snapshot.calls import Call, Resumption
 from workers.snapshot.files import FileTracker
-from workers.storage.checkpoint import Save, Saver, assign
-from workers.storage.lineage import Checkpoint, read_lineage
-from workers.storage.retrying import poll_intervals
-from workers.wire.activity import Activity
 
 if TYPE_CHECKING:  # the module loads MindSpore
     from workers.compute.script.cells import Cells

@@ -4,14 +4,14 @@ import threading
 import time
 from pathlib import Path
 
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.workspace import StoredWorkspace
 from workers.script.attempt import Attempt
 from workers.script.mirror import Mirror
 from workers.script.rank_environment import list_nodes
 from workers.script.snapshots import resume_folder
 from workers.snapshot.files import FileTracker
-from workers.storage.folder import FolderStorage
-from workers.storage.workspace import StoredWorkspace
 
 DEFAULT_UPLOAD_SECONDS = 60.0
 """The upload interval of a job without time-based checkpoints."""

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from itertools import accumulate, compress
 from os.path import commonprefix
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.text.sandbox import GENERATION_END, GENERATION_START, Sandbox
 from workers.text.schemas import Conversation, Message, Span
 

@@ -11,10 +11,11 @@ import msgspec
 import numpy as np
 import xxhash
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.progress import STARTUP
 from workers.data.cache import cached_folder, digest_files
 from workers.data.ragged import RaggedArray, RaggedWriter
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.text.documents import IGNORE_INDEX, DocumentEncoder, Summary
 from workers.text.documents import TextOptions as TextOptions
 from workers.text.packing import pack_documents, select_training, select_validation, split_distinct
@@ -22,7 +23,6 @@ from workers.text.readers.files import detect_format
 from workers.text.schemas import FIELDS
 from workers.text.templates import is_template_file, read_source
 from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read_eos_ids, unmask
-from workers.wire.progress import STARTUP
 
 CACHE_VERSION = 4
 """Increment when the same input would give different cache files."""

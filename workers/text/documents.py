@@ -14,8 +14,9 @@ from typing import Any
 
 import numpy as np
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.progress import STARTUP
 from workers.text.chat import ChatRenderer, list_omitted_reasoning
 from workers.text.loss_flags import collect_unused_fields
 from workers.text.readers.decoding import read_chunks
@@ -31,7 +32,6 @@ from workers.text.schemas import (
 )
 from workers.text.templates import select_template
 from workers.text.tokenizer import Tokenizer, Tokens, unmask
-from workers.wire.progress import STARTUP
 
 IGNORE_INDEX = -100
 MAX_IGNORED_FIELDS, MAX_NAME_CHARACTERS = 20, 60

@@ -3,8 +3,8 @@
 import importlib
 from typing import Any
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 
 
 def import_library(name: str) -> Any:

@@ -6,9 +6,9 @@ import re
 from contextlib import suppress
 from typing import Any
 
-from workers.errors import ProgramError
-from workers.jobfolder.python_syntax import parse_literal
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.jobfolder.python_syntax import parse_literal
+from workers.common.messages.reason import Reason
 from workers.text.loss_flags import read_flags
 from workers.text.readers.record import Record, find_field
 

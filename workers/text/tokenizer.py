@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.text.libraries import import_library
 from workers.text.readers.files import reading
 from workers.text.templates import find_template_files, load_templates, read_source

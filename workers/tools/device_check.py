@@ -18,15 +18,15 @@ from typing import Any, NoReturn, cast
 
 import msgspec
 
-from workers.errors import WorkerError
+from workers.common.errors import WorkerError
+from workers.common.local_spec import assign_device
+from workers.common.mindspore_versions import describe_untested
+from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind, DeviceStatus, read_cann_version
 from workers.host.cann import prepare_kernel_cache
 from workers.host.devices import find_users, list_device_files, list_visible
 from workers.host.environment import environment
 from workers.host.interpreters import interpreter
 from workers.host.telemetry import read_devices, resolve_device_ids
-from workers.local_spec import assign_device
-from workers.mindspore_versions import describe_untested
-from workers.wire.devices import VISIBLE_VARIABLES, DeviceKind, DeviceStatus, read_cann_version
 
 MAX_IDLE_GPU_BYTES = 1 << 30
 """Monitoring tools keep a GPU's device file open, so a GPU counts as busy by its allocated memory."""

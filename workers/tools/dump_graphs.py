@@ -5,8 +5,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from workers.common.local_spec import LocalFailed, ranks_of
 from workers.local import LocalRun, own_line
-from workers.local_spec import LocalFailed, ranks_of
 
 PASSES = {"MS_DEV_DUMP_IR_PASSES": "type_inference,validate,end_mindrt"}
 """The compiler passes to dump: the parsed, optimized and executable graphs."""

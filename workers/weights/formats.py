@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
-from workers.storage.index import TensorSpec, build_header
-from workers.storage.interface import Chunk
+from workers.common.storage.index import TensorSpec, build_header
+from workers.common.storage.interface import Chunk
 
 VARINT, LENGTH_DELIMITED = 0, 2
 """Protobuf wire types."""

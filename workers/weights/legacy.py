@@ -4,8 +4,8 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from itertools import accumulate
 
-from workers.errors import ExportError
-from workers.messages.reason import Reason
+from workers.common.errors import ExportError
+from workers.common.messages.reason import Reason
 from workers.numerics.slices import SliceInfo
 from workers.weights.index import Origin, Origins, WeightIndex
 

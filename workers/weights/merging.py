@@ -7,10 +7,10 @@ from math import prod
 import numpy as np
 import xxhash
 
-from workers.errors import ExportError
-from workers.messages.reason import Reason
-from workers.storage.index import StoredTensor, TensorReader, TensorSpec
-from workers.storage.interface import CHUNK_BYTES, Chunk, Storage
+from workers.common.errors import ExportError
+from workers.common.messages.reason import Reason
+from workers.common.storage.index import StoredTensor, TensorReader, TensorSpec
+from workers.common.storage.interface import CHUNK_BYTES, Chunk, Storage
 from workers.weights.formats import LazyTensor
 
 

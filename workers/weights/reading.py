@@ -8,12 +8,12 @@ from pathlib import Path
 
 import msgspec
 
-from workers.errors import ExportError, StorageError
-from workers.messages.reason import Reason
+from workers.common.errors import ExportError, StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage.index import StoredTensor, locate_tensors
+from workers.common.storage.interface import Chunk, Storage
+from workers.common.storage.lineage import Checkpoint, Json
 from workers.numerics.state import encode_hash_prefix
-from workers.storage.index import StoredTensor, locate_tensors
-from workers.storage.interface import Chunk, Storage
-from workers.storage.lineage import Checkpoint, Json
 from workers.weights.formats import LazyTensor, encode_ckpt, encode_safetensors
 from workers.weights.index import Origin, Origins, WeightIndex
 from workers.weights.legacy import infer_program_index, infer_script_index

@@ -47,8 +47,8 @@ from service.install.home import check_database, create_home, is_free, prepare
 from service.install.secret_files import check_secrets, link_secrets
 from service.install.storage_setup import StorageOptions, build_config, configure_storage, report_as_unsupported
 from service.settings import Settings, load_settings
-from workers.jobfolder.names import did_you_mean
-from workers.storage.config import CONFIG_FILE, load_config
+from workers.common.jobfolder.names import did_you_mean
+from workers.common.storage.config import CONFIG_FILE, load_config
 
 MAX_ANSWER_SECONDS = 3.0
 """Timeout for the job listing in `down`, because the API may be hung."""

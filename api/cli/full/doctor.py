@@ -15,7 +15,7 @@ from api.cli.shell import JOB_FAILED, command, err, load_home_settings, out, sho
 from api.doctor.report import STATES, Report, Result
 from service.clock import utc_now
 from service.install.commands import service_environment
-from workers.jobfolder.names import did_you_mean
+from workers.common.jobfolder.names import did_you_mean
 
 
 @command
@@ -58,7 +58,7 @@ def _diagnose_installation() -> bool:
 def _test_device(device: str, python: str, operators: Sequence[str], checks: Sequence[str], path: Path) -> bool:
     """Run the acceptance test. The report is rewritten after each check, so that it survives a crash of the machine."""
     from api.doctor.run import CHECKS, Request, run_acceptance  # deferred to keep CLI startup fast
-    from workers.wire.devices import DeviceKind
+    from workers.common.wire.devices import DeviceKind
 
     _check_choices("--device", [device], get_args(DeviceKind))
     _check_choices("--check", checks, CHECKS)

@@ -13,7 +13,7 @@ import typer
 from api.cli.render import result_text, sanitize
 from api.cli.shell import JOB_FAILED, AsJson, Changes, command, err, out, read_hub_variables
 from service.clock import utc_now
-from workers.local_spec import LocalFailed, LocalRefused
+from workers.common.local_spec import LocalFailed, LocalRefused
 
 
 @command

@@ -11,10 +11,10 @@ import msgspec
 from api.cli.parsers import parse_option
 from service.planning.layouts import choices, listed
 from service.settings import ROOT
-from workers.jobfolder.aliases import LAYOUT_ALIASES
-from workers.profiling.process import measure
-from workers.spec.coercion import normalize_speeds
-from workers.wire.costs import Survey
+from workers.common.jobfolder.aliases import LAYOUT_ALIASES
+from workers.common.profiler_process import measure
+from workers.common.spec.coercion import normalize_speeds
+from workers.common.wire.costs import Survey
 
 
 def plan_on_cpus(

@@ -17,8 +17,8 @@ from service.planning.host_path import HostPath
 from service.planning.plan import REACHED, SEARCHES, USABLE_MEMORY_SHARE, Plan, plans
 from service.planning.spread import RECOMPUTE
 from service.planning.transformer import Transformer
-from workers.jobfolder import yaml_text
-from workers.jobfolder.jobfile import decode_text, with_field
+from workers.common.jobfolder import yaml_text
+from workers.common.jobfolder.jobfile import decode_text, with_field
 
 Json = dict[str, Any]
 GBIT = 1e9 / 8

@@ -8,10 +8,10 @@ from pydantic import ValidationError
 from api.cli.shell import read_hub_variables
 from api.finetune.preflight import run_preflight
 from api.finetune.request import FinetuneRequest, Json, build_spec
-from workers.jobfolder.data_files import name_files
-from workers.pretrained.hub_access import read_hub_access
-from workers.spec.errors import format_errors
-from workers.spec.validation import PLACEHOLDERS, Draft, convert_error
+from workers.common.jobfolder.data_files import name_files
+from workers.common.spec.errors import format_errors
+from workers.common.spec.validation import PLACEHOLDERS, Draft, convert_error
+from workers.common.wire.hub_access import read_hub_access
 
 DRY_RUN_RECORDS = 20_000
 

@@ -16,7 +16,7 @@ from api.sdk import autoscaling as sdk
 from service.autoscaling.config import Count
 from service.control.state.workers import Bounds, Provider, WorkerStatus
 from service.errors import Conflict
-from workers.spec.errors import field_error
+from workers.common.spec.errors import field_error
 
 router = APIRouter()
 DISABLED = WorkerStatus(Provider((), 0, 0.0), {})

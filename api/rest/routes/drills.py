@@ -16,9 +16,9 @@ from api.rest.schemas import DrillList, DrillView, DrillWish
 from service.control.health.drill import NODE_FAULTS, Drill, FaultOutcome, has_passed, outcomes
 from service.control.state.job import TERMINAL, Generation, Phase
 from service.errors import Conflict
+from workers.common.storage.lineage import Checkpoint, counting, read_lineage
 from workers.numerics.audit import expected_ledger
 from workers.numerics.sampling import Sampling
-from workers.storage.lineage import Checkpoint, counting, read_lineage
 
 Json = dict[str, Any]
 router = APIRouter()

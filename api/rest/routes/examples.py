@@ -9,9 +9,9 @@ from api.rest.problems import Problem
 from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, Submitting, store_bundle, submit_draft
 from api.rest.schemas import Submitted
 from service.settings import ROOT
-from workers.jobfolder import packing
-from workers.jobfolder.jobfile import parse_job_file
-from workers.spec.validation import Draft
+from workers.common.jobfolder import packing
+from workers.common.jobfolder.jobfile import parse_job_file
+from workers.common.spec.validation import Draft
 
 EXAMPLES = ROOT / "examples"
 

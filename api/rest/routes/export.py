@@ -26,9 +26,9 @@ from api.rest.schemas import Rows
 from api.rest.spooling import Spool, start_download
 from service.store.logs import Wanted
 from service.store.metrics import Series
-from workers.errors import CorruptFile, ExportError, StorageError
+from workers.common.errors import CorruptFile, ExportError, StorageError
+from workers.common.storage.interface import Chunk
 from workers.script.outputs import OutputFile, find_lost_output, list_output_files
-from workers.storage.interface import Chunk
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.huggingface.metadata import ModelFormat, load_metadata
 from workers.weights.reading import Weights, read_weights

@@ -13,12 +13,12 @@ from api.rest.backend import Back, Backend
 from api.rest.problems import Problem
 from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, Submitting, store_bundle, submit_draft
 from api.rest.schemas import Submitted
-from workers.jobfolder import packing
-from workers.jobfolder.aliases import AliasError
-from workers.messages.reason import Reason, kinds_in
-from workers.spec.errors import CROSS_FIELD, field_error
-from workers.spec.model import JobSpec
-from workers.spec.validation import Draft
+from workers.common.jobfolder import packing
+from workers.common.jobfolder.aliases import AliasError
+from workers.common.messages.reason import Reason, kinds_in
+from workers.common.spec.errors import CROSS_FIELD, field_error
+from workers.common.spec.model import JobSpec
+from workers.common.spec.validation import Draft
 
 NODE_DEPENDENT = frozenset({"hub_no_folder", "hub_offline", "hub_unavailable", "hub_gated"})
 """Errors that the API's machine can have although the training nodes do not."""

@@ -9,7 +9,7 @@ from api.rest.schemas import Rows
 from service.planning.advice import advice as advise
 from service.store.logs import Wanted
 from service.store.metrics import Series, split_non_finite
-from workers.spec.coercion import MAX_NUMBER
+from workers.common.spec.coercion import MAX_NUMBER
 
 router = APIRouter()
 After = Annotated[int, Query(ge=0, lt=1 << 53, description="return rows after this id")]

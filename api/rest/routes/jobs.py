@@ -21,11 +21,11 @@ from api.rest.problems import Problem, validation_problem
 from api.rest.schemas import JobList, JobView, Scale, Status
 from service.control.state.job import Phase
 from service.store.listing import Listing, Sort
-from workers.messages.legacy import LEGACY_TEMPLATES
-from workers.messages.reason import MESSAGES
-from workers.spec.errors import field_error, format_errors
-from workers.spec.model import JobSpec, Layout
-from workers.spec.validation import convert_error
+from workers.common.messages.legacy import LEGACY_TEMPLATES
+from workers.common.messages.reason import MESSAGES
+from workers.common.spec.errors import field_error, format_errors
+from workers.common.spec.model import JobSpec, Layout
+from workers.common.spec.validation import convert_error
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=6)
 JOB_POLL_SECONDS = 0.05

@@ -20,7 +20,7 @@ from api.sdk import join_tokens as responses
 from service.install.joining import NodeConfig, Release, find_release_mismatch, issue_config
 from service.install.secret_files import JOIN_TOKEN, is_token, read_optional
 from service.store.join_tokens import JOIN_TOKEN as TOKEN_PATTERN
-from workers.spec.coercion import Name, Timeout
+from workers.common.spec.coercion import Name, Timeout
 
 DEFAULT_LIFETIME, MAX_LIFETIME = timedelta(hours=24), timedelta(days=365)
 REMEDY = "an operator creates one with `muster join-token create NAME`"

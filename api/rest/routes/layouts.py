@@ -13,11 +13,11 @@ from api.rest.problems import Problem, validation_problem
 from api.rest.schemas import Rows
 from service.control.scheduling.placement import FreeCapacity, needs_of, pack_ranks
 from service.planning.layouts import choices, listed
-from workers.spec.coercion import parse_memory_limit
-from workers.spec.errors import field_error
-from workers.spec.model import Resources
-from workers.storage.lineage import survey_key
-from workers.wire.costs import Survey
+from workers.common.spec.coercion import parse_memory_limit
+from workers.common.spec.errors import field_error
+from workers.common.spec.model import Resources
+from workers.common.storage.lineage import survey_key
+from workers.common.wire.costs import Survey
 
 router = APIRouter()
 MAX_RANKS = 1024

@@ -26,7 +26,7 @@ from api.rest.routes.login import Destination, enter_from_other_site, render_log
 from service.install.secret_files import OIDC_SECRET, is_mounted, read_optional
 from service.settings import write_private
 from service.store.identity import is_oidc_open
-from workers.spec.errors import field_error
+from workers.common.spec.errors import field_error
 
 log = structlog.get_logger()
 FLOW_LIFETIME = timedelta(minutes=10)

@@ -10,7 +10,7 @@ from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.schemas import ProfileList, ProfileView, ProfileWish
 from service.control.profile import Profile
-from workers.storage.profiles import parts_of, timeline
+from workers.common.storage.profiles import parts_of, timeline
 
 router = APIRouter()
 JSON = "application/json"

@@ -19,7 +19,7 @@ from api.rest.problems import describe_response
 from api.rest.routes.teams import describe_teams
 from service.control.state.job import Phase
 from service.store.summary import Summary
-from workers.wire.devices import DeviceHealth
+from workers.common.wire.devices import DeviceHealth
 
 router = APIRouter()
 DESCRIBED = describe_response("application/openmetrics-text", "Metrics in OpenMetrics format")

@@ -11,7 +11,7 @@ from api.rest.backend import Back
 from api.rest.problems import validation_problem
 from api.rest.schemas import JobView, derive_model
 from api.sdk import queue as sdk
-from workers.spec.model import Priority
+from workers.common.spec.model import Priority
 
 router = APIRouter()
 

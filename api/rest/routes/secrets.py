@@ -13,8 +13,8 @@ from api.rest.problems import Problem, validation_problem
 from api.rest.schemas import derive_model
 from api.sdk.secrets import MAX_SECRET_BYTES, Secret
 from service.store.secrets import NotSecretOwner
-from workers.spec.errors import field_error
-from workers.spec.secret_names import find_name_problem
+from workers.common.spec.errors import field_error
+from workers.common.spec.secret_names import find_name_problem
 
 router = APIRouter()
 SecretView = derive_model(Secret)

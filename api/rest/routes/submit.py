@@ -25,14 +25,14 @@ from service.control.scheduling.placement import count_fitting_ranks, needs_of
 from service.control.state.observation import Capacity
 from service.control.state.workers import Bounds, Provider
 from service.errors import StoreUnavailable
-from workers.jobfolder import bundle
-from workers.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
-from workers.jobfolder.jobfile import parse_job_file
-from workers.spec.coercion import MAX_NESTING, MIN_MEMORY_BYTES, check_storable, find_param_warnings, list_levels
-from workers.spec.errors import MAX_ERRORS
-from workers.spec.model import DIGEST, JobSpec
-from workers.spec.validation import Draft, SentSpec
-from workers.storage.lineage import Checkpoint, abandon, branch
+from workers.common.jobfolder import bundle
+from workers.common.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
+from workers.common.jobfolder.jobfile import parse_job_file
+from workers.common.spec.coercion import MAX_NESTING, MIN_MEMORY_BYTES, check_storable, find_param_warnings, list_levels
+from workers.common.spec.errors import MAX_ERRORS
+from workers.common.spec.model import DIGEST, JobSpec
+from workers.common.spec.validation import Draft, SentSpec
+from workers.common.storage.lineage import Checkpoint, abandon, branch
 
 router = APIRouter()
 IdempotencyKey = Annotated[str | None, Header(min_length=1, max_length=255)]

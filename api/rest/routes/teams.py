@@ -15,8 +15,8 @@ from api.sdk import teams as sdk
 from service.control.provisioning.templates import estimate_largest_capacity
 from service.control.state.teams import Policy, Team
 from service.errors import Conflict, NotFound
-from workers.spec.coercion import Seconds
-from workers.spec.quantities import to_seconds
+from workers.common.spec.coercion import Seconds
+from workers.common.spec.quantities import to_seconds
 
 router = APIRouter()
 operators = [Depends(operators_only)]

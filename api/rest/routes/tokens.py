@@ -14,8 +14,8 @@ from api.rest.problems import Problem, validation_problem
 from api.rest.schemas import derive_model
 from api.rest.user_names import UserName
 from api.sdk import users as responses
-from workers.spec.coercion import Name, Timeout
-from workers.spec.errors import field_error
+from workers.common.spec.coercion import Name, Timeout
+from workers.common.spec.errors import field_error
 
 DEFAULT_LIFETIME, MAX_LIFETIME = timedelta(days=90), timedelta(days=3650)
 

@@ -12,8 +12,8 @@ from api.rest.audit import skip_audit
 from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.request_limits import BINARY_ROUTES
-from workers.storage.limits import MAX_UPLOAD_BYTES
-from workers.storage.uploads import MAX_CHUNK_BYTES, UploadRejected
+from workers.common.storage.limits import MAX_UPLOAD_BYTES
+from workers.common.storage.uploads import MAX_CHUNK_BYTES, UploadRejected
 
 router = APIRouter()
 Digest = Annotated[str, Path(pattern="^[0-9a-f]{64}$")]

@@ -16,7 +16,7 @@ from api.rest.times import parse_time
 from api.sdk import usage as sdk
 from service.control.state.teams import Amounts
 from service.store.usage import GROUP_COLUMNS, Grouping
-from workers.spec.errors import field_error
+from workers.common.spec.errors import field_error
 
 router = APIRouter()
 EPOCH = datetime.fromtimestamp(0, UTC)

@@ -16,8 +16,8 @@ from api.sdk import users as responses
 from service.control.state.teams import DEFAULT_TEAM
 from service.store.identity import SHARED_USER
 from service.store.tokens import TeamRole
-from workers.spec.coercion import Name
-from workers.spec.errors import field_error
+from workers.common.spec.coercion import Name
+from workers.common.spec.errors import field_error
 
 router = APIRouter()
 OPERATORS = [Depends(operators_only)]

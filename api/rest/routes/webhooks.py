@@ -18,7 +18,7 @@ from service.store.webhooks import Webhook
 from service.webhooks.encryption import Endpoint, decrypt_endpoint, encrypt_endpoint
 from service.webhooks.formats import STANDARD, choose_secret, detect_format
 from service.webhooks.urls import is_allowed, normalize_prefix, parse_url
-from workers.spec.errors import field_error
+from workers.common.spec.errors import field_error
 
 T = TypeVar("T")
 Text = TypeVar("Text", bound=str | None)

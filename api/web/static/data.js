@@ -1,4 +1,4 @@
-// Selection of the files that are uploaded separately from the code bundle. See workers/jobfolder/data_files.py.
+// Selection of the files that are uploaded separately from the code bundle. See workers/common/jobfolder/data_files.py.
 
 import { isMapping } from "./exact.js";
 import { isTooLarge, largest } from "./packing.js";

@@ -1,4 +1,4 @@
-// File selection and size limits for code bundles. Mirrors workers/jobfolder/packing.py.
+// File selection and size limits for code bundles. Mirrors workers/common/jobfolder/packing.py.
 
 import { fill, words } from "./i18n.js";
 import { isIgnored, compileRules } from "./ignore.js";

@@ -8,7 +8,7 @@ from typing import Literal, get_args
 
 from service.control.state.job import Generation, GenerationState, Host, Phase, Snapshot
 from service.control.state.replicas import has_full_state
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 Fault = Literal["kill", "stop", "drain", "node", "partition", "controller"]
 FAULTS: tuple[Fault, ...] = get_args(Fault)

@@ -11,9 +11,9 @@ from typing import assert_never
 from service.control.health.hang import describe_hang, find_hung_ranks
 from service.control.state.job import Generation, PastFailure, Snapshot
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
-from workers.messages.reason import Reason, identify, walk
-from workers.spec.model import Backoff, JobSpec
-from workers.wire.reports import Exit, RankReport
+from workers.common.messages.reason import Reason, identify, walk
+from workers.common.spec.model import Backoff, JobSpec
+from workers.common.wire.reports import Exit, RankReport
 
 DONE = ("finished", "stopped")
 REPORTED_KINDS = {"user": "USER", "step": "STEP", "storage": "STORAGE", "rendezvous": "RENDEZVOUS"}

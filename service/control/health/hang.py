@@ -8,8 +8,8 @@ from collections.abc import Container, Iterable, Sequence
 
 from service.control.state.job import Generation
 from service.control.state.observation import Reporting, Seen, Starting
-from workers.messages.reason import NOTHING, Reason
-from workers.wire.reports import Stuck
+from workers.common.messages.reason import NOTHING, Reason
+from workers.common.wire.reports import Stuck
 
 HANG_CODES = {"stopped": "hangs_stopped", "idle": "hangs_idle", "busy": "hangs_busy", "silent": "hangs_silent"}
 

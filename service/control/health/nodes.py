@@ -13,9 +13,9 @@ from typing import Final, Literal
 
 from service.control.state.observation import Node, Notice
 from service.control.state.workers import Provider
-from workers.messages.reason import Reason
-from workers.wire.devices import describe_faults
-from workers.wire.reports import Health
+from workers.common.messages.reason import Reason
+from workers.common.wire.devices import describe_faults
+from workers.common.wire.reports import Health
 
 CORDON: Final = "cordon"
 DRAIN: Final = "drain"

@@ -9,9 +9,9 @@ from service.control.health.failure import Cause
 from service.control.state.job import MOVES, Event, Generation, GenerationState, Host, HostState, Job, Phase, Snapshot
 from service.control.state.observation import Dead, Notice, Reporting, Seen, Starting, Unknown
 from service.errors import InvalidTransition
-from workers.messages.reason import Reason, is_repeat, kinds_in
-from workers.spec.model import Layout
-from workers.wire.reports import RankReport
+from workers.common.messages.reason import Reason, is_repeat, kinds_in
+from workers.common.spec.model import Layout
+from workers.common.wire.reports import RankReport
 
 FREE_CAPACITY_CODE = "free"
 """Code of the message that lists free capacity."""

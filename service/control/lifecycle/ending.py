@@ -18,8 +18,8 @@ from service.control.health.nodes import UNREACHABLE
 from service.control.lifecycle.draft import Draft
 from service.control.state.job import GenerationState, Host, HostState, Phase
 from service.control.state.observation import Dead, Reporting
-from workers.messages.reason import Reason, in_ranks
-from workers.spec.model import Layout
+from workers.common.messages.reason import Reason, in_ranks
+from workers.common.spec.model import Layout
 
 MAX_WAIT_FOR_CAUSE = timedelta(seconds=1)
 MAX_EVIDENCE_CHARACTERS = 8000

@@ -7,8 +7,8 @@ from itertools import pairwise
 
 from service.control.lifecycle.ending import PAUSED, SUSPENDED
 from service.control.state.job import Generation, GenerationSpeed
-from workers.messages.reason import kinds_in
-from workers.spec.model import FAILURES
+from workers.common.messages.reason import kinds_in
+from workers.common.spec.model import FAILURES
 
 STALL = ("detect", "decide", "form", "copy")
 """The regroup phases during which training stalls, in order, as measured by the surviving ranks."""

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from typing import Literal
 
 from service.control.state.job import Phase
-from workers.wire.protocol import LOG_MIB_PER_HOUR, PROFILE_EVENTS
+from workers.common.wire.protocol import LOG_MIB_PER_HOUR, PROFILE_EVENTS
 
 KEEP_LABEL = "keep"
 MAX_INTERVAL = timedelta(hours=3)

@@ -6,8 +6,8 @@ from datetime import datetime, timedelta
 from service.control.lifecycle.draft import Draft
 from service.control.state.job import Job
 from service.control.state.observation import Starting
-from workers.messages.reason import Reason, in_ranks, kind_of
-from workers.wire.reports import RankReport
+from workers.common.messages.reason import Reason, in_ranks, kind_of
+from workers.common.wire.reports import RankReport
 
 DETAILED = "starting_progress", "starting_delayed"
 """The codes of the status messages that describe one rank."""

@@ -10,7 +10,7 @@ from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.ending import PAUSED, SUSPENDED, drain, paused_at
 from service.control.scheduling.claims import Offer
 from service.control.state.job import Job, Json, Phase
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 TIMEOUT = "TIMEOUT"
 """Outcome and failure kind of a job that has reached its `max_runtime`."""

@@ -11,7 +11,7 @@ from service.control.scheduling.claims import Offer
 from service.control.scheduling.speedup import add_measurement
 from service.control.state.job import StepTime
 from service.control.state.observation import Notice
-from workers.messages.reason import Reason, in_ranks
+from workers.common.messages.reason import Reason, in_ranks
 
 
 def follow_offer(draft: Draft, offer: Offer) -> None:

@@ -15,9 +15,9 @@ from service.control.policies.measuring import find_unmeasured_link, get_cost_pr
 from service.control.ranks.standby import hosts_with_standby
 from service.control.state.job import Job
 from service.planning.layouts import Choice, choices
-from workers.messages.reason import Reason, in_ranks
-from workers.spec.model import Layout
-from workers.wire.costs import Survey
+from workers.common.messages.reason import Reason, in_ranks
+from workers.common.spec.model import Layout
+from workers.common.wire.costs import Survey
 
 USABLE_MEMORY_SHARE = 0.9
 """Fraction of a node's memory available to ranks. The rest is reserved for other processes."""

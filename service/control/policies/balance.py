@@ -10,9 +10,9 @@ from service.control.lifecycle.draft import Draft
 from service.control.policies.gate import Proposal, has_stabilized, is_accepted, schedule_reevaluation
 from service.control.ranks.standby import hosts_with_standby
 from service.control.state.membership import get_rank_report
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
+from workers.common.spec.model import JobSpec
 from workers.numerics.sampling import split_by_cost, split_evenly
-from workers.spec.model import JobSpec
 
 
 def assign_by_speed(draft: Draft, wanted: Sequence[int]) -> tuple[int, ...]:

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from service.control.state.job import Generation, Host, Snapshot
 from service.control.state.membership import get_host_report
 from service.control.state.observation import Seen
-from workers.wire.costs import Survey
-from workers.wire.protocol import Measure, Member, Plan
-from workers.wire.reports import HostReport
+from workers.common.wire.costs import Survey
+from workers.common.wire.protocol import Measure, Member, Plan
+from workers.common.wire.reports import HostReport
 
 
 def plan_measurements(snapshot: Snapshot, generation: Generation, seen: Seen, term: int) -> dict[int, Measure]:

@@ -10,7 +10,7 @@ from service.control.policies.gate import Proposal, can_reshard, has_stabilized,
 from service.control.ranks.standby import hosts_with_standby
 from service.control.state.job import Job
 from service.control.state.membership import get_rank_report
-from workers.spec.model import Layout
+from workers.common.spec.model import Layout
 
 MIN_DIFFERENCE = 0.25
 """Minimum relative deviation of a rank's speed from its layout. Partitions are rarely finer than this."""

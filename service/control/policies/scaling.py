@@ -23,7 +23,7 @@ from service.control.scheduling.claims import Offer
 from service.control.scheduling.speedup import Batch, estimate_startup, extrapolate_step_time
 from service.control.state.job import Job, StepTime
 from service.control.state.membership import get_rank_report
-from workers.messages.reason import Reason, in_ranks
+from workers.common.messages.reason import Reason, in_ranks
 
 
 @dataclass(frozen=True, slots=True)

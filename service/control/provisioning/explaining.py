@@ -11,7 +11,7 @@ from service.control.scheduling.placement import Needs, to_units
 from service.control.scheduling.shortage import SMALL_CLUSTER_CODES, format_units
 from service.control.state.teams import SchedulerConfig, Team
 from service.control.state.workers import AutoscalerSeen
-from workers.messages.reason import NOTHING, Reason, kinds_in
+from workers.common.messages.reason import NOTHING, Reason, kinds_in
 
 
 class Explanation(NamedTuple):

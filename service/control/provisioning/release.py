@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from service.control.provisioning.plan import Plan
 from service.control.state.observation import Node
 from service.control.state.workers import Provider, WorkerCounts, WorkerRequest
-from workers.messages.reason import Reason, kind_of
+from workers.common.messages.reason import Reason, kind_of
 
 UnneededSince = Mapping[tuple[str, frozenset[str]], datetime]
 """When each worker became unneeded. The key includes its jobs, so that a new job restarts the timeout."""

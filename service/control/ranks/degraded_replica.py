@@ -22,8 +22,8 @@ from service.control.scheduling.claims import Offer
 from service.control.scheduling.degraded_layout import find_degraded_layout
 from service.control.state.devices import supports_standby
 from service.control.state.job import Generation, Host, HostState, Phase
-from workers.messages.reason import Reason, in_ranks
-from workers.spec.model import Layout
+from workers.common.messages.reason import Reason, in_ranks
+from workers.common.spec.model import Layout
 
 Seats = dict[int, tuple[Layout, int]]
 """Layout and seat of the standby rank to prepare, by host."""

@@ -12,8 +12,8 @@ from service.control.state.job import Generation
 from service.control.state.membership import get_failure_reason
 from service.control.state.observation import Reporting
 from service.control.state.replicas import needs_handover
-from workers.messages.reason import Reason
-from workers.wire.reports import RankReport
+from workers.common.messages.reason import Reason
+from workers.common.wire.reports import RankReport
 
 
 def is_handover(draft: Draft) -> bool:

@@ -21,7 +21,7 @@ from service.control.state.membership import (
     get_rank_report,
 )
 from service.control.state.replicas import assign_seats
-from workers.messages.reason import Reason, in_ranks, kind_of
+from workers.common.messages.reason import Reason, in_ranks, kind_of
 
 MISSING = "missing"
 """Message code of a running job that waits for capacity for more ranks."""

@@ -17,7 +17,7 @@ from service.control.state.job import Generation, Host
 from service.control.state.membership import get_last_report, get_rank_report
 from service.control.state.observation import Notice, Reporting, Starting
 from service.control.state.replicas import group_replicas, has_full_state
-from workers.messages.reason import Reason, in_ranks
+from workers.common.messages.reason import Reason, in_ranks
 
 RECLAIMED = "reclaimed"
 """Message code of an eviction by which the scheduler shrinks or moves a job. It is a rescale, not a fault."""

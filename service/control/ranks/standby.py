@@ -10,9 +10,9 @@ from service.control.lifecycle.draft import Draft
 from service.control.state.job import Generation, Host, HostState
 from service.control.state.membership import get_exit_reason, get_failure_reason
 from service.control.state.observation import Reporting
-from workers.messages.reason import Reason
-from workers.spec.model import Layout
-from workers.wire.reports import RankReport, Standby
+from workers.common.messages.reason import Reason
+from workers.common.spec.model import Layout
+from workers.common.wire.reports import RankReport, Standby
 
 
 def standby_of(draft: Draft, host: Host) -> Standby | None:

@@ -8,7 +8,7 @@ from service.control.ranks.degraded_replica import promote_standbys
 from service.control.regroup.layout_change import enter_layout
 from service.control.state.job import Generation, GenerationState, Phase
 from service.control.state.membership import find_trained_ranks, get_rank_report
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 
 def promote_next_generation(draft: Draft) -> None:

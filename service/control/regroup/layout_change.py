@@ -30,9 +30,9 @@ from service.control.state.job import Generation, GenerationState, Host, HostSta
 from service.control.state.membership import find_numeric_mismatch, forms_grid
 from service.control.state.observation import Reporting
 from service.control.state.replicas import assign_seats, group_replicas
-from workers.messages.reason import Reason, in_ranks, kind_of
-from workers.spec.model import Layout
-from workers.wire.reports import RankReport
+from workers.common.messages.reason import Reason, in_ranks, kind_of
+from workers.common.spec.model import Layout
+from workers.common.wire.reports import RankReport
 
 PENDING_CHANGE_CODES = ("layout_prepared", "layout_waits")
 """Message codes of a running job with a pending layout change."""

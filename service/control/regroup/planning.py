@@ -12,8 +12,8 @@ from service.control.ranks.standby import get_ready_standby
 from service.control.state.job import Generation, GenerationState, Phase
 from service.control.state.membership import forms_grid, get_rank_report
 from service.control.state.replicas import Bounds, select_replicas
-from workers.messages.reason import Reason, in_ranks, kind_of
-from workers.spec.model import Layout
+from workers.common.messages.reason import Reason, in_ranks, kind_of
+from workers.common.spec.model import Layout
 
 
 def plan_generation(

@@ -28,7 +28,7 @@ from service.control.state.job import Generation, Phase
 from service.control.state.membership import collect_peer_losses, get_rank_report, largest_connected
 from service.control.state.observation import HostSeen, Reporting, Starting
 from service.control.state.replicas import group_replicas, has_full_state
-from workers.messages.reason import Reason, in_ranks
+from workers.common.messages.reason import Reason, in_ranks
 
 MAX_SILENCE = timedelta(seconds=0.3)
 """Grace period for a host to report on a rank that its peers have lost, before the rank is excluded."""

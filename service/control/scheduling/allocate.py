@@ -24,7 +24,7 @@ from service.control.scheduling.preparation import Problem
 from service.control.scheduling.shortage import Shortages
 from service.control.state.observation import Capacity
 from service.control.state.teams import SchedulerConfig
-from workers.messages.reason import NOTHING, Reason, in_ranks
+from workers.common.messages.reason import NOTHING, Reason, in_ranks
 
 
 @dataclass(frozen=True, slots=True)

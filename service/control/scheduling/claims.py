@@ -13,8 +13,8 @@ from service.control.scheduling.speedup import Batch, Size, estimate_startup, pr
 from service.control.state.devices import get_job_device
 from service.control.state.job import TRAINS, Host, HostState, Job, Phase, Snapshot
 from service.control.state.teams import DEFAULT_TEAM, SchedulerConfig
-from workers.messages.reason import NOTHING, Reason
-from workers.spec.model import PRIORITIES, JobSpec, Resources
+from workers.common.messages.reason import NOTHING, Reason
+from workers.common.spec.model import PRIORITIES, JobSpec, Resources
 
 ASSUMED_STARTUP_SECONDS = 30.0
 """Startup time of a joining rank, until the job has measured one."""

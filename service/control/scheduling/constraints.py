@@ -14,8 +14,8 @@ from dataclasses import dataclass, replace
 from service.control.scheduling.claims import Claim, Constraint
 from service.control.scheduling.placement import VIRTUAL_PREFIX
 from service.control.state.observation import Capacity, Node
+from workers.common.spec.model import UNIT
 from workers.script.placement import RANKS_PER_910A_NODE
-from workers.spec.model import UNIT
 
 ASCEND_910A = re.compile(r"910(A|B|Pro[AB]|PremiumA)$")
 """Names in `npu-smi`, where a plain Ascend910 is a chip of the A3 generation."""

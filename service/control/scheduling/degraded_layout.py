@@ -4,7 +4,7 @@
 """
 
 from service.control.state.job import Job
-from workers.spec.model import Layout
+from workers.common.spec.model import Layout
 
 
 def shrink_layout(layout: Layout, ranks: int) -> Layout:

@@ -26,7 +26,7 @@ from service.control.scheduling.placement import Needs
 from service.control.scheduling.preemption import EPSILON, Preemptor, Victims, select_victims
 from service.control.scheduling.requests import Request, request_fifo, request_minimums, request_survivors
 from service.control.state.teams import Policy
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 Queues = Mapping[str, Sequence[Grant]]
 """Each team's jobs, by descending priority and then in queue order."""

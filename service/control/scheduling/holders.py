@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from service.control.scheduling.shortage import SMALL_CLUSTER_CODES
 from service.control.state.teams import DEFAULT_TEAM
-from workers.messages.reason import Reason, in_ranks, kind_of, kinds_in
+from workers.common.messages.reason import Reason, in_ranks, kind_of, kinds_in
 
 MAX_JOBS_NAMED = 3
 """Maximum number of jobs named, in descending order of rank count."""

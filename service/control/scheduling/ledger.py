@@ -14,7 +14,7 @@ from service.control.scheduling.admission import Units, add_usage
 from service.control.scheduling.claims import Claim
 from service.control.scheduling.placement import VIRTUAL_PREFIX, FreeCapacity, Needs
 from service.control.scheduling.utility import Scaling, scaling_of
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 Hold = Literal["capacity", "fragmentation", "limit", "cluster", "reservation", "release", "backoff"]
 """What keeps a job waiting."""

@@ -1,7 +1,7 @@
 """The memory budget sent to a new rank for its admission check: the spec's limit and the rank count on its node."""
 
 from service.control.state.job import HostState, Snapshot
-from workers.wire.protocol import MemoryBudget
+from workers.common.wire.protocol import MemoryBudget
 
 
 def get_memory_budget(snapshot: Snapshot, number: int) -> MemoryBudget:

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from service.control.state.observation import Capacity
-from workers.spec.model import UNIT, Resources
+from workers.common.spec.model import UNIT, Resources
 
 Needs = tuple[tuple[str, int], ...]
 """The resources of one rank by name, in Ray's fixed-point units, so that fractional CPUs add up exactly."""

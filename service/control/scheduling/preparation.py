@@ -10,7 +10,7 @@ from service.control.scheduling.ordering import PastUsage, compute_past_shares, 
 from service.control.scheduling.placement import FreeCapacity, to_units
 from service.control.state.observation import Capacity
 from service.control.state.teams import SchedulerConfig
-from workers.spec.model import UNIT
+from workers.common.spec.model import UNIT
 
 
 class Problem:

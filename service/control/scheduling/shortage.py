@@ -7,8 +7,8 @@ import numpy as np
 from service.control.scheduling.ledger import Grant, Hold, Ledger
 from service.control.scheduling.placement import VIRTUAL_PREFIX, FreeCapacity, Needs
 from service.control.state.observation import Capacity
-from workers.messages.reason import Reason
-from workers.spec.model import UNIT
+from workers.common.messages.reason import Reason
+from workers.common.spec.model import UNIT
 
 GIB = 1 << 30
 MAX_NODES_LISTED = 5

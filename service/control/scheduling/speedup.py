@@ -13,8 +13,8 @@ from statistics import median
 from typing import NamedTuple
 
 from service.control.state.job import GenerationSpeed, StepTime
-from workers.numerics.mesh import count_active_ranks
-from workers.spec.model import JobSpec
+from workers.common.spec.model import JobSpec
+from workers.common.wire.protocol import count_active_ranks
 
 MAX_MEASUREMENTS = 32
 MIN_CHANGE = 0.1

@@ -1,9 +1,9 @@
 """The device on which a job computes, and what its hosts must support for it."""
 
 from service.control.state.job import Job
-from workers.messages.reason import Reason
-from workers.wire.devices import DeviceKind
-from workers.wire.reports import HostReport
+from workers.common.messages.reason import Reason
+from workers.common.wire.devices import DeviceKind
+from workers.common.wire.reports import HostReport
 
 
 def get_job_device(job: Job) -> DeviceKind:

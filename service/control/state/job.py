@@ -11,9 +11,9 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 from service.control.state.teams import DEFAULT_TEAM
-from workers.messages.reason import NOTHING, Reason
+from workers.common.messages.reason import NOTHING, Reason
+from workers.common.spec.model import Backoff, JobSpec, Layout, Priority, Ranks
 from workers.numerics.sampling import split_evenly
-from workers.spec.model import Backoff, JobSpec, Layout, Priority, Ranks
 
 Json = dict[str, Any]
 SUBMITTED = Reason.of("submitted")

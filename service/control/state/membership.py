@@ -11,11 +11,11 @@ from itertools import combinations
 from service.control.state.devices import find_missing_device_support
 from service.control.state.job import Generation, Job, Json
 from service.control.state.observation import Dead, HostSeen, Reporting, Seen
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import THREAD_POOL
+from workers.common.wire.reports import Exit, HostReport, RankReport
 from workers.numerics.grid import needs_grid
 from workers.numerics.numeric_class import drop_hardware
-from workers.wire.protocol import THREAD_POOL
-from workers.wire.reports import Exit, HostReport, RankReport
 
 TRAINS = ("training", "evaluating", "saving", "stopped", "finished")
 RULES = "rules"

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from workers.messages.reason import NOTHING, Reason
-from workers.wire.devices import DeviceStatus
-from workers.wire.reports import HostReport
+from workers.common.messages.reason import NOTHING, Reason
+from workers.common.wire.devices import DeviceStatus
+from workers.common.wire.reports import HostReport
 
 
 @dataclass(frozen=True, slots=True)

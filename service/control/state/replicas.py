@@ -9,7 +9,7 @@ from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from service.control.state.job import Generation, Host, Job
-from workers.spec.model import Layout
+from workers.common.spec.model import Layout
 
 Place = tuple[str, int]
 """A host's node and seat."""

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from workers.spec.model import Priority
+from workers.common.spec.model import Priority
 
 DEFAULT_TEAM = "default"
 """The team that always exists. It owns the jobs of the shared user and operator tokens."""

@@ -5,7 +5,7 @@ import time
 import numpy as np
 from mindspore import nn, ops
 
-from workers.wire.progress import STARTUP
+from workers.common.wire.progress import STARTUP
 
 
 class Layer(nn.Cell):

@@ -5,10 +5,10 @@ import signal
 import time
 from pathlib import Path
 
-from workers.errors import StepAborted
+from workers.common.errors import StepAborted
 from workers.rank import trainer
 from workers.rank.trainer import Trainer
-from workers.storage import checkpoint
+from workers.common.storage import checkpoint
 
 POINTS = {
     "apply": (Trainer, "_apply"),

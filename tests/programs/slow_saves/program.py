@@ -6,9 +6,9 @@ import time
 import numpy as np
 from mindspore import nn
 
-from workers.errors import StorageError
-from workers.storage import staging
-from workers.storage.folder import FolderStorage
+from workers.common.errors import StorageError
+from workers.common.storage import staging
+from workers.common.storage.folder import FolderStorage
 
 
 def slow_down_saves(failing):

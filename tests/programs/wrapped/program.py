@@ -43,8 +43,8 @@ def train_something_else():
 
 def abort_at(points):
     """Make the rank drop each of the (phase, step) points once, as an abort at that point does."""
-    from workers.errors import StepAborted
-    from workers.wire.activity import ActivityPage
+    from workers.common.errors import StepAborted
+    from workers.common.wire.activity import ActivityPage
 
     left = [tuple(point) for point in points]
     enter = ActivityPage.enter
@@ -60,9 +60,9 @@ def abort_at(points):
 
 def stick(rank, step):
     """Make one rank write its piece of a step's checkpoint for ever, as on a disk that is stuck."""
-    import workers.storage.checkpoint
+    import workers.common.storage.checkpoint
 
-    write = workers.storage.checkpoint.write_piece
+    write = workers.common.storage.checkpoint.write_piece
 
     def stuck(storage, save, *rest):
         if save.step == step:
@@ -70,7 +70,7 @@ def stick(rank, step):
         return write(storage, save, *rest)
 
     if os.path.basename(os.getcwd()) == rank:
-        workers.storage.checkpoint.write_piece = stuck
+        workers.common.storage.checkpoint.write_piece = stuck
 
 
 def shift_dropout():
@@ -88,7 +88,7 @@ def shift_dropout():
 def share_no_weights(step):
     """Make the rank drop a step after it has updated its share of the weights, before it has the others'."""
     import workers.compute.engine.step
-    from workers.errors import StepAborted
+    from workers.common.errors import StepAborted
 
     share, calls = workers.compute.engine.step.all_gather_weights, []
 

@@ -17,10 +17,10 @@ from service.store.engine import writing
 from service.store.lease import new_term
 from tests.builders import NOW, write
 from tests.databases import Databases
-from workers.jobfolder import bundle, packing
+from workers.common.jobfolder import bundle, packing
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import publish
 from workers.numerics.sampling import Sampling
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import publish
 
 Json = dict[str, Any]
 SPEC: Json = {"name": "job", "program": "program:build", "shards": 4, "shard_batch": 8, "steps": 12,

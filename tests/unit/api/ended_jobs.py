@@ -12,10 +12,10 @@ from service.store.engine import reading, writing
 from service.store.logs import put_lines
 from service.store.tables.cleanup import housekeeping
 from tests.unit.api.bench import SPEC
-from workers.jobfolder.bundle import digest_of
+from workers.common.jobfolder.bundle import digest_of
+from workers.common.storage.lineage import publish, save_folder
+from workers.common.wire.reports import Record
 from workers.numerics.sampling import Sampling
-from workers.storage.lineage import publish, save_folder
-from workers.wire.reports import Record
 
 SHARD = b"s" * 1000
 

@@ -18,10 +18,10 @@ from tests.builders import NOW, host, live
 from tests.fakes.world import SURVEY
 from tests.unit.api.access_policy import ALLOWED, CALLERS, POLICIES, POLICY_OF
 from tests.unit.api.bench import SPEC, Bench
-from workers.jobfolder import bundle
-from workers.storage.lineage import publish, survey_key
-from workers.storage.profiles import put_part
-from workers.storage.tensors import pack
+from workers.common.jobfolder import bundle
+from workers.common.storage.lineage import publish, survey_key
+from workers.common.storage.profiles import put_part
+from workers.common.storage.tensors import pack
 
 pytestmark = pytest.mark.slow
 NAME = "confidential"

@@ -7,8 +7,8 @@ from typer.testing import CliRunner
 
 from api.cli.__main__ import app
 from api.client import Client
-from workers.jobfolder.aliases import parse_duration
-from workers.local_spec import LocalRefused, checked, read_spec
+from workers.common.jobfolder.aliases import parse_duration
+from workers.common.local_spec import LocalRefused, checked, read_spec
 
 BASE = {"name": "job", "program": "program:build", "steps": 12}
 NO_BATCH = {"shards": None, "shard_batch": None}

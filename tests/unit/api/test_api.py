@@ -18,7 +18,7 @@ from service.store.jobs import JobStore, RankRow
 from service.store.lease import new_term
 from tests.builders import NOW, at
 from tests.unit.api.bench import SPEC, Bench, Json
-from workers.jobfolder import bundle
+from workers.common.jobfolder import bundle
 
 
 def test_a_job_is_submitted_shown_and_listed(bench: Bench) -> None:

@@ -14,7 +14,7 @@ from tests.builders import NOW
 from tests.unit.api.bench import Bench
 from tests.unit.api.test_response_types import misfits
 from tests.unit.api.test_teams import sdk, wrong_fields
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 pytestmark = pytest.mark.slow
 GROUPS = WorkerGroup("cpu", {"CPU": 2}, {"zone": "a"}, 1, 4), WorkerGroup("npu", {"CPU": 8, "NPU": 2}, max_workers=2)

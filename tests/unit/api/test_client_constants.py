@@ -19,8 +19,8 @@ from service.planning.devices import devices
 from service.planning.plan import SEARCHES
 from service.planning.spread import RECOMPUTE
 from service.settings import ROOT
-from workers.jobfolder.aliases import LAYOUT_FIELDS
-from workers.spec.model import PRIORITIES, Layout
+from workers.common.jobfolder.aliases import LAYOUT_FIELDS
+from workers.common.spec.model import PRIORITIES, Layout
 
 FULL, LIGHT = (tomllib.loads((ROOT / name).read_text()) for name in ("pyproject.toml", "client/pyproject.toml"))
 

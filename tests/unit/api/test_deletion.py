@@ -19,14 +19,14 @@ from service.store.tracking import TrackStore
 from tests.migrations.kept import RELEASES, bring
 from tests.unit.api.bench import SPEC, Bench
 from tests.unit.api.ended_jobs import SHARD, end, execute, let_pass, list_ids, save, select, submit, sweep_after
-from workers.errors import StorageError
-from workers.jobfolder import bundle
-from workers.messages.reason import Reason
-from workers.storage import folder
-from workers.storage.lineage import abandon, branch
-from workers.storage.uploads import data_key
-from workers.storage.verifying import find
-from workers.wire.reports import Record
+from workers.common.errors import StorageError
+from workers.common.jobfolder import bundle
+from workers.common.messages.reason import Reason
+from workers.common.storage import folder
+from workers.common.storage.lineage import abandon, branch
+from workers.common.storage.uploads import data_key
+from workers.common.storage.verifying import find
+from workers.common.wire.reports import Record
 
 OUTLIVE_THEIR_JOB = {"tombstones", "usage_records", "webhook_deliveries"}
 DATA = b"rows" * 100

@@ -10,9 +10,9 @@ from api.cli.__main__ import app
 from api.doctor.errors import CheckFailed
 from api.doctor.report import Report, Result
 from api.doctor.training import TOLERANCES, compare_losses, compare_results
+from workers.common.wire.devices import DeviceStatus
 from workers.tools.device_check import find_obstacles
 from workers.tools.workload import reference
-from workers.wire.devices import DeviceStatus
 
 
 @pytest.mark.parametrize("found", [[1.0], [1.0, 2.1], [math.nan, 2.0], [1.0, math.inf]])

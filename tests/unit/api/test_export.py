@@ -13,11 +13,11 @@ from service.store.bulk_tables import points
 from service.store.engine import writing
 from tests.messages import has_code
 from tests.unit.api.ended_jobs import write_lines
-from workers.storage.checkpoint import Save, Saver
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import branch
-from workers.storage.tensors import unpack
-from workers.storage.verifying import find
+from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import branch
+from workers.common.storage.tensors import unpack
+from workers.common.storage.verifying import find
 
 WHOLE = np.arange(15, dtype=np.float16).reshape(3, 5)
 

@@ -18,8 +18,8 @@ from api.finetune.request import PROGRAM, FinetuneRequest, build_spec, read_defa
 from tests.messages import has_code, pattern
 from tests.mock_hub import replace_hub_variables, serve_hub
 from tests.tiny_chat_model import ANSWER, create_weights, write_chats, write_model
-from workers.errors import ProgramError
-from workers.jobfolder import packing
+from workers.common.errors import ProgramError
+from workers.common.jobfolder import packing
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import resolve_metadata
 

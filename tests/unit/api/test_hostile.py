@@ -14,7 +14,7 @@ from api.cli.render import log_line
 from service.install.home import prepare
 from service.settings import Settings, read_token
 from tests.unit.api.bench import Bench
-from workers.jobfolder import bundle
+from workers.common.jobfolder import bundle
 
 UNFOLDING = "a: &a [x, x]\n" + "".join(f"b{n}: &b{n} [*a, *a]\n" for n in range(9))
 DEEP: Any = []

@@ -12,7 +12,7 @@ from service.control.decide import Decision
 from service.control.state.job import Event
 from tests.builders import at, live
 from tests.unit.api.test_profiles import running
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 
 def update(bench, job, generation=None, events=(), **changes):

@@ -5,11 +5,11 @@ import subprocess
 
 import pytest
 
-from workers.jobfolder.command import parse_command
-from workers.jobfolder.jobfile import spec_from_command
-from workers.jobfolder.shell_launcher import explain_launcher
-from workers.spec.model import JobSpec
-from workers.spec.validation import Draft
+from workers.common.jobfolder.command import parse_command
+from workers.common.jobfolder.jobfile import spec_from_command
+from workers.common.jobfolder.shell_launcher import explain_launcher
+from workers.common.spec.model import JobSpec
+from workers.common.spec.validation import Draft
 
 BASE = {"name": "s", "bundle": "0" * 64}
 

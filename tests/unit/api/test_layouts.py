@@ -6,8 +6,8 @@ import pytest
 from service.control.state.observation import Node
 from tests.fakes.world import SURVEY
 from tests.unit.api.bench import Bench
-from workers.storage.lineage import survey_key
-from workers.wire.costs import Link
+from workers.common.storage.lineage import survey_key
+from workers.common.wire.costs import Link
 
 
 def test_layouts_are_listed_once_the_program_is_measured(bench: Bench) -> None:

@@ -14,7 +14,7 @@ import pytest
 from service.control.state.job import Phase
 from tests.builders import at
 from tests.unit.api.bench import Bench, Json
-from workers.wire.reports import Record
+from workers.common.wire.reports import Record
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ from typer.testing import CliRunner
 
 import api.cli.__main__  # noqa: F401 - its commands belong to the app
 from api.cli.shell import app
+from workers.common.local_spec import LocalFailed
+from workers.common.wire.reports import RankReport, Result
 from workers.local import LocalResult
-from workers.local_spec import LocalFailed
-from workers.wire.reports import RankReport, Result
 
 JOB = "name: x\nprogram: program:build\nshard_batch: 4\nsteps: 3\n"
 LEFT = Result(3, 12, {"eval_accuracy": 0.97}, "ab" * 32, "", 1)

@@ -9,7 +9,7 @@ import pytest
 from playwright.sync_api import Page, Route, sync_playwright
 
 from service.settings import ROOT
-from workers.messages.reason import MESSAGES, Reason, in_ranks, parts_of
+from workers.common.messages.reason import MESSAGES, Reason, in_ranks, parts_of
 
 pytestmark = pytest.mark.browser
 HTML = """<!doctype html><html lang="zh"><script type="module">

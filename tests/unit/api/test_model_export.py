@@ -14,10 +14,10 @@ import api.cli.__main__  # noqa: F401 - registers the commands
 from api.cli.shell import app
 from api.client import Client, MusterError
 from tests.messages import has_code, pattern
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
+from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.index import TensorSpec
 from workers.numerics.state import sha256_of
-from workers.storage.checkpoint import Save, Saver
-from workers.storage.index import TensorSpec
 from workers.weights.formats import LazyTensor
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.lora import check_shapes, extract_adapter, merge_adapter

@@ -12,7 +12,7 @@ from api.cli.render import job_row, metric_row
 from api.client import Client
 from service.control.lifecycle.draft import Decision
 from tests.builders import NOW
-from workers.wire.reports import Record
+from workers.common.wire.reports import Record
 
 SERIES = {"down": "1.0 2.0 -inf", "gap": "1.0 2.0 nan", "loss": "1.0 inf 3.0", "up": "inf inf inf"}
 

@@ -3,7 +3,7 @@
 import pytest
 
 from service.store.requests import RequestStore
-from workers.spec.model import JobSpec
+from workers.common.spec.model import JobSpec
 
 SCRIPT = {"script": "program.py", "program": None, "shard_batch": None, "steps": None, "shards": None}
 

@@ -31,12 +31,12 @@ from tests.unit.api.bench import SPEC
 from tests.unit.api.ended_jobs import let_pass, select
 from tests.unit.api.test_deletion import delete, end, submit, sweep_after
 from tests.unit.api.test_uploads import CONTENT, DIGEST, install, put
-from workers.errors import StorageUnavailable
-from workers.jobfolder import bundle
-from workers.storage.backends import open_home_storage, open_storage
-from workers.storage.config import CONFIG_FILE, Timeouts, find_root, load_config, save_config
-from workers.storage.s3 import S3Storage
-from workers.storage.uploads import data_key
+from workers.common.errors import StorageUnavailable
+from workers.common.jobfolder import bundle
+from workers.common.storage.backends import open_home_storage, open_storage
+from workers.common.storage.config import CONFIG_FILE, Timeouts, find_root, load_config, save_config
+from workers.common.storage.s3 import S3Storage
+from workers.common.storage.uploads import data_key
 
 pytestmark = pytest.mark.slow
 

@@ -3,7 +3,7 @@
 from service.control.state.observation import Node
 from service.store.jobs import JobStore
 from service.store.lease import new_term
-from workers.jobfolder.jobfile import parse_job_file
+from workers.common.jobfolder.jobfile import parse_job_file
 
 
 def test_label_values_keep_their_spelling():

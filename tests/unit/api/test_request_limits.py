@@ -18,11 +18,11 @@ from service.store.requests import RequestStore
 from tests import large_requests
 from tests.large_requests import Selection, is_bounded, list_cases, list_routes, send_case
 from tests.unit.api.bench import SPEC
-from workers.jobfolder import bundle
-from workers.jobfolder.isolation import call_isolated
-from workers.spec import validation
-from workers.spec.errors import MAX_ERRORS
-from workers.spec.model import JobSpec
+from workers.common.jobfolder import bundle
+from workers.common.jobfolder.isolation import call_isolated
+from workers.common.spec import validation
+from workers.common.spec.errors import MAX_ERRORS
+from workers.common.spec.model import JobSpec
 
 
 def list_routes_with_a_body(app):

@@ -23,8 +23,8 @@ from service.store.jobs import RankRow
 from tests.builders import NOW, at, failed, host, live
 from tests.fakes.world import SURVEY
 from tests.unit.api.bench import SPEC, Bench
-from workers.storage.lineage import survey_key
-from workers.wire.reports import Best, Record, Result, Verdict
+from workers.common.storage.lineage import survey_key
+from workers.common.wire.reports import Best, Record, Result, Verdict
 
 RECORDS = [
     Record("metric", 1, 1, "loss", 0.5), Record("epoch", 1, 1, "a digest", 0.0), Record("checkpoint", 1, 1, "", 1.0),

@@ -30,11 +30,11 @@ from service.webhooks.encryption import Endpoint, encrypt_endpoint
 from tests.s3_server import SECRET_KEY, run_moto, run_seaweedfs
 from tests.unit.api.bench import Bench
 from tests.unit.api.ended_jobs import end, execute, list_ids, save, select, submit, sweep_after
-from workers.jobfolder import bundle
-from workers.storage.backends import open_storage
-from workers.storage.config import CONFIG_FILE, load_config, save_config
-from workers.storage.lineage import abandon, retire, save_folder
-from workers.storage.uploads import data_key
+from workers.common.jobfolder import bundle
+from workers.common.storage.backends import open_storage
+from workers.common.storage.config import CONFIG_FILE, load_config, save_config
+from workers.common.storage.lineage import abandon, retire, save_folder
+from workers.common.storage.uploads import data_key
 
 pytestmark = pytest.mark.slow
 DAY, DIGEST = timedelta(days=1), "d" * 64

@@ -22,8 +22,8 @@ from service.store.audit import AuditFilter
 from tests.builders import NOW
 from tests.unit.api.bench import Bench
 from tests.unit.api.ended_jobs import SHARD, end, execute, let_pass, list_ids, save, submit, sweep_after, write_lines
-from workers.storage.lineage import read_lineage, save_folder
-from workers.storage.verifying import find
+from workers.common.storage.lineage import read_lineage, save_folder
+from workers.common.storage.verifying import find
 
 DAY, YEAR = timedelta(days=1), timedelta(days=365)
 JOB = EndedJob("j", "job", "default", Phase.FAILED, NOW, is_prunable=True)

@@ -26,8 +26,8 @@ from api.client import Client, NotReachable
 from service.control.scheduling.holders import Holder, held_by
 from service.settings import ROOT, load_settings
 from tests.unit.api.still import JOB, client_of_a_still_job
-from workers.local_spec import LocalFailed
-from workers.messages.reason import Reason, parts_of
+from workers.common.local_spec import LocalFailed
+from workers.common.messages.reason import Reason, parts_of
 
 
 def test_the_version_is_that_of_the_project() -> None:

@@ -8,9 +8,9 @@ import pytest
 from api.client import Client
 from tests.builders import write
 from tests.unit.api.bench import SPEC, Bench
-from workers.jobfolder import bundle
-from workers.storage.lineage import publish
-from workers.storage.tensors import pack, unpack
+from workers.common.jobfolder import bundle
+from workers.common.storage.lineage import publish
+from workers.common.storage.tensors import pack, unpack
 
 
 def test_suspicious_spec_is_accepted_with_a_warning(bench: Bench) -> None:
@@ -82,7 +82,7 @@ def test_latest_weights_can_be_downloaded_alone(bench: Bench) -> None:
 
 
 def test_sdk_reports_excluded_files(bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.jobfolder.packing.MAX_BYTES", 100)
+    monkeypatch.setattr("workers.common.jobfolder.packing.MAX_BYTES", 100)
     code = write(tmp_path / "big", program="def build(ctx):\n    return 1\n")
     (code / "model.ckpt").write_bytes(b"0" * 200)
     (code / ".gitignore").write_text("*.ckpt\n")

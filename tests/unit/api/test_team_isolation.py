@@ -11,7 +11,7 @@ from service.store import tables
 from service.store.allocations import merge_hidden_jobs
 from service.store.engine import writing
 from service.store.queries import Queries
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 
 def fields(answer):

@@ -33,7 +33,7 @@ from tests.builders import NOW, at
 from tests.unit.api.bench import Bench
 from tests.unit.api.test_response_types import misfits
 from tests.unit.service.test_usage import Ledger, add_job
-from workers.wire.devices import DeviceStatus
+from workers.common.wire.devices import DeviceStatus
 
 HOUR, GIB = 3600, 1 << 30
 slow = pytest.mark.slow

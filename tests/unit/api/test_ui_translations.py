@@ -14,8 +14,8 @@ from service.control.state.observation import Node
 from tests.builders import write
 from tests.unit.api.bench import Bench
 from tests.unit.api.test_profiles import running
-from workers.jobfolder import packing
-from workers.spec.model import JobSpec
+from workers.common.jobfolder import packing
+from workers.common.spec.model import JobSpec
 
 HIDDEN = {"bundle", "pace_ms"}
 

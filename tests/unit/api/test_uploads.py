@@ -13,11 +13,11 @@ from api.client import Client, MusterError, NotReachable, changed
 from service.clock import utc_now
 from tests.messages import pattern
 from tests.unit.api.bench import SPEC
+from workers.common.errors import ProgramError, StorageError
+from workers.common.jobfolder import bundle, packing
+from workers.common.storage.limits import MAX_UPLOAD_BYTES
 from workers.data.cache import Cache
 from workers.data.uploaded import install_data
-from workers.errors import ProgramError, StorageError
-from workers.jobfolder import bundle, packing
-from workers.storage.limits import MAX_UPLOAD_BYTES
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:You should not use the 'timeout'")]
 CONTENT = bytes(range(250)) * 20
@@ -72,7 +72,7 @@ def test_upload_resumes_and_survives_a_lost_response(bench, client, tmp_path, mo
 def test_oversized_folder_arrives_whole(bench, client, tmp_path, monkeypatch):
     monkeypatch.setattr(packing, "MAX_BYTES", 300)
     monkeypatch.setattr(packing, "MAX_FILES", 3)
-    monkeypatch.setattr("workers.jobfolder.data_files.MIN_SINGLE_BYTES", 1000)
+    monkeypatch.setattr("workers.common.jobfolder.data_files.MIN_SINGLE_BYTES", 1000)
     code = tmp_path / "code"
     sizes = {
         "images/large": 2000,

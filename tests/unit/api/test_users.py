@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from service.store import tables
 from service.store.engine import reading, writing
 from tests.unit.api.bench import Bench
-from workers.jobfolder.bundle import digest_of
+from workers.common.jobfolder.bundle import digest_of
 
 pytestmark = pytest.mark.slow
 

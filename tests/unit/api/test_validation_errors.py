@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from api.cli.render import format_api_error
 from tests.unit.api.bench import SPEC, Bench, Json
-from workers.spec.model import JobSpec, Section
-from workers.spec.validation import Draft
+from workers.common.spec.model import JobSpec, Section
+from workers.common.spec.validation import Draft
 
 
 def problems(bench: Bench, **changes: Any) -> list[tuple[str, str]]:

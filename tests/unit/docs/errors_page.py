@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from workers.messages.reason import CATALOGS, MESSAGES
+from workers.common.messages.reason import CATALOGS, MESSAGES
 
 ERRORS_HEAD = """# Troubleshooting
 

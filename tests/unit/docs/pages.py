@@ -12,7 +12,7 @@ from service.control.health.failure import MEMORY_BACKOFF
 from service.settings import ROOT
 from tests.unit.docs.errors_page import errors_page
 from tests.unit.docs.sdk_page import sdk_page
-from workers.spec.model import BUDGETS, Backoff, JobSpec
+from workers.common.spec.model import BUDGETS, Backoff, JobSpec
 
 Json = dict[str, Any]
 SPEC_HEAD = """# Job spec

@@ -10,7 +10,7 @@ from api import VERSION
 from service.settings import ROOT
 from tests.unit.docs.errors_page import ERRORS_HEAD, render_in_context
 from tests.unit.docs.pages import PAGES
-from workers.messages.reason import MESSAGES, Reason
+from workers.common.messages.reason import MESSAGES, Reason
 from workers.program import Context, Program
 
 DOCS = ROOT / "docs"
@@ -63,7 +63,7 @@ def test_the_index_links_every_user_page():
 
 def test_the_architecture_names_every_package_and_design_decision():
     text = (DOCS / "architecture.md").read_text("utf-8")
-    roots = ("api", "service", "workers", "service/control", "workers/compute")
+    roots = ("api", "service", "workers", "service/control", "workers/common", "workers/compute")
     names = [f"{file.parent.name}/" for root in roots for file in (ROOT / root).glob("*/__init__.py")]
     names += [f"(decisions/{page.name})" for page in (DOCS / "decisions").glob("*.md")]
     assert [name for name in names if name not in text] == []

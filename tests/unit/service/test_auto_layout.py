@@ -15,12 +15,12 @@ from service.store.rows import spec_in_layout
 from tests.builders import at, host, live, report, spec
 from tests.fakes.world import LINK, SURVEY
 from tests.unit.service.test_regroup import again, running, turn
-from workers.messages.reason import Reason
-from workers.spec.model import JobSpec, Layout
-from workers.wire import protocol
-from workers.wire.costs import Survey
-from workers.wire.protocol import Measure, Plan
-from workers.wire.reports import Exit, Failure, RankReport, Standby
+from workers.common.messages.reason import Reason
+from workers.common.spec.model import JobSpec, Layout
+from workers.common.wire import protocol
+from workers.common.wire.costs import Survey
+from workers.common.wire.protocol import Measure, Plan
+from workers.common.wire.reports import Exit, Failure, RankReport, Standby
 
 FOUR: dict[str, Any] = {"layout": "auto", "shards": 6, "steps": 1000, "ranks": {"initial": 4, "max": 4}}
 

@@ -16,8 +16,8 @@ from service.control.state.observation import Dead, HostSeen, SealSeen, Seen, St
 from tests.builders import at, capacity, failed, generation, host, job, killed, live, report, spec
 from tests.messages import has_code, pattern
 from tests.unit.service.scheduling.builders import claim, fifo_claim, offers_for
-from workers.messages.reason import Reason
-from workers.wire.reports import Lost, Restored
+from workers.common.messages.reason import Reason
+from workers.common.wire.reports import Lost, Restored
 
 ROOM = Offer(("a", "b", "a", "b"), "{cpu 1}; free: node-a cpu 2, node-b cpu 2")
 NO_ROOM = Offer((), "{cpu 1}; free: node-a cpu 0, node-b cpu 0")

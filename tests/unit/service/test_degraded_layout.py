@@ -15,7 +15,7 @@ from tests.builders import at, failed, job, spec
 from tests.messages import has_code
 from tests.unit.service.scheduling.builders import fifo_claim
 from tests.unit.service.test_layout_change import new
-from workers.spec.model import Layout
+from workers.common.spec.model import Layout
 
 BOTH: dict[str, Any] = {"tensor": 2, "stages": 2}
 

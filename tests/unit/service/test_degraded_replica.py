@@ -17,9 +17,9 @@ from service.control.state.replicas import locate_partition
 from tests.builders import at, job, killed, live, report, spec
 from tests.messages import has_code
 from tests.unit.service.test_layout_change import of_new
-from workers.spec.model import Layout, Resources
-from workers.wire import protocol
-from workers.wire.reports import Failure, RankReport, Standby
+from workers.common.spec.model import Layout, Resources
+from workers.common.wire import protocol
+from workers.common.wire.reports import Failure, RankReport, Standby
 
 PAIR = Layout(tensor=2, min=1)
 ALONE = Layout(min=1)

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from service.control.state.observation import Node
-from workers.wire.devices import DeviceStatus
+from workers.common.wire.devices import DeviceStatus
 
 pytestmark = pytest.mark.slow  # importing Ray
 STATUS = DeviceStatus("gpu", 0, health="ok")

@@ -9,9 +9,9 @@ from service.control.state.devices import find_missing_device_support
 from service.control.state.job import Generation, Host, HostState, Job, Phase, Snapshot
 from service.control.state.observation import Dead, HostSeen, Seen, Starting
 from tests.builders import generation, host, job, live, report, spec
-from workers.messages.reason import Reason
-from workers.wire.protocol import Plan, Restore, SaveCommand
-from workers.wire.reports import HostReport, RankReport
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Plan, Restore, SaveCommand
+from workers.common.wire.reports import HostReport, RankReport
 
 
 def effects(state: Job, current: Generation, hosts: tuple[Host, ...], seen: dict[int, HostSeen]) -> list[object]:

@@ -12,7 +12,7 @@ from service.store.lease import new_term
 from service.store.requests import RequestStore
 from tests.builders import NOW, host, job, live, report, spec
 from tests.databases import Databases
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 
 def test_a_reworded_status_emits_no_event():

@@ -7,7 +7,7 @@ import pytest
 from service.control.lifecycle.goodput import GoodputSummary, measure_throughput, summarize_goodput
 from service.control.state.job import Generation, GenerationState
 from tests.builders import at, generation, live
-from workers.messages.reason import Reason, in_ranks
+from workers.common.messages.reason import Reason, in_ranks
 
 
 def ended(number: int, first: float, last: float, **changes: Any) -> Generation:

@@ -11,8 +11,8 @@ from service.control.state.job import PastFailure
 from service.control.state.observation import HostSeen, Reporting, Seen, Starting
 from tests.builders import generation, killed, live, report
 from tests.messages import has_code
-from workers.messages.reason import Reason
-from workers.wire.reports import Stuck
+from workers.common.messages.reason import Reason
+from workers.common.wire.reports import Stuck
 
 GROUP = live(hosts=(1, 2, 3))
 

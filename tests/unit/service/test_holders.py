@@ -24,8 +24,8 @@ from service.store.requests import RequestStore
 from service.store.tables import jobs
 from tests.builders import NOW, generation, host, report, spec
 from tests.databases import Databases
-from workers.messages.reason import Reason
-from workers.wire.reports import Usage
+from workers.common.messages.reason import Reason
+from workers.common.wire.reports import Usage
 
 NEEDS = Reason.of("needs", ranks=1, room="{cpu 1}")
 

@@ -14,8 +14,8 @@ from service.cluster.names import HostName
 from service.control.state.observation import Dead, Node, Reporting
 from tests.builders import report
 from tests.eventually import eventually
-from workers.messages.reason import Reason
-from workers.wire.protocol import SaveCommand, encode
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import SaveCommand, encode
 
 DIED = """The actor died unexpectedly before finishing this task.
 \tclass_name: RankHostActor

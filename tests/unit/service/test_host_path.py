@@ -14,8 +14,8 @@ from service.planning.plan import REACHED, plans
 from service.planning.spread import Cut, Spread, count_parameters
 from service.planning.topology import Topology
 from service.planning.transformer import Transformer
+from workers.common.wire.costs import Link
 from workers.numerics.one_bit import COMPRESSION_RATIO
-from workers.wire.costs import Link
 
 GB = 1e9
 HOST = HostPath(pcie=20 * GB, copy=8 * GB, reduce=4 * GB, network=2 * GB)

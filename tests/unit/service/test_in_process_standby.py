@@ -9,7 +9,7 @@ from service.control.state.job import Snapshot
 from service.control.state.observation import Seen
 from tests.builders import live
 from tests.unit.service.test_degraded_replica import PAIR, beside, hosts, mixed, running, trains
-from workers.wire.protocol import Prepare
+from workers.common.wire.protocol import Prepare
 
 
 def test_the_standby_of_a_member_can_be_cancelled():

@@ -15,11 +15,11 @@ from service.store.rows import spec_in_layout
 from tests.builders import at, host, job, killed, live, report, spec
 from tests.messages import has_code
 from tests.unit.service.test_regroup import again, parked, running, states, trains, turn
-from workers.messages.reason import Reason
-from workers.spec import model as spec_model
-from workers.spec.model import JobSpec
-from workers.wire.protocol import Layout, Plan, Prepare
-from workers.wire.reports import Failure, RankReport, Standby
+from workers.common.messages.reason import Reason
+from workers.common.spec import model as spec_model
+from workers.common.spec.model import JobSpec
+from workers.common.wire.protocol import Layout, Plan, Prepare
+from workers.common.wire.reports import Failure, RankReport, Standby
 
 PAIR = spec_model.Layout(tensor=2)
 HALVES = Layout(tensor=2)

@@ -19,9 +19,9 @@ from service.store.requests import RequestStore
 from tests.builders import NOW
 from tests.databases import Databases
 from tests.migrations.kept import RELEASES, bring
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import read_lineage
-from workers.storage.loading import load_newest
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import read_lineage
+from workers.common.storage.loading import load_newest
 
 SCHEMAS: dict[str, Schema] = {"muster.db": "truth", "metrics.db": "bulk"}
 

@@ -12,9 +12,9 @@ from service.control.state.observation import Reporting, Seen
 from service.labels import format_labels, parse_labels
 from tests.builders import job, report, spec
 from tests.messages import has_code
+from workers.common.wire.reports import RankReport
 from workers.compute.device.cpu import numeric_cpu
 from workers.host.environment import environment
-from workers.wire.reports import RankReport
 
 XEON = {"device": "CPU Intel(R) Xeon(R) Platinum 8375C CPU @ 2.90GHz", "instructions": "x86_64 avx2"}
 PACKAGES = {"mindspore": "2.10.0", "numpy": "1.26.4"}

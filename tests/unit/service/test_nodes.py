@@ -25,8 +25,8 @@ from service.store.lease import new_term
 from tests.builders import NOW, at, capacity, report
 from tests.databases import Databases
 from tests.unit.service.scheduling.builders import claim, offers_for
-from workers.messages.reason import Reason
-from workers.wire.reports import Health
+from workers.common.messages.reason import Reason
+from workers.common.wire.reports import Health
 
 WELL = Health(0.001, 0.004, 0.01, 0.001)
 TWO = capacity(a=4, b=4).nodes

@@ -19,11 +19,11 @@ from service.install.storage_setup import StorageOptions, build_config
 from service.settings import read_token
 from service.store.secret_key import load_key
 from tests.messages import pattern
-from workers.errors import StorageError, StorageRefused
+from workers.common.errors import StorageError, StorageRefused
+from workers.common.storage.config import CONFIG_VARIABLE, PROXY_VARIABLES, S3Config, Timeouts, load_config, save_config
+from workers.common.storage.multipart import abort_uploads
+from workers.common.storage.s3 import S3Storage
 from workers.host.storage_access import export_access
-from workers.storage.config import CONFIG_VARIABLE, PROXY_VARIABLES, S3Config, Timeouts, load_config, save_config
-from workers.storage.multipart import abort_uploads
-from workers.storage.s3 import S3Storage
 
 KEYS = {"access_key_id": "id", "secret_access_key": "secret"}
 BRIEF = Timeouts(response=2, retry=0.01)

@@ -10,10 +10,10 @@ from typer.testing import CliRunner
 
 from api.cli.__main__ import app
 from service.errors import Unsupported
-from service.install import mounts
 from service.install.home import free_port, is_free, own_address, prepare
-from service.install.mounts import kind_of
 from service.settings import LOOPBACK, MAX_RAY_PATH_BYTES, Settings
+from service.store import mounts
+from service.store.mounts import kind_of
 
 LOCAL = "/dev/sda1 / ext4 rw 0 0\n"
 AUTOMOUNTED = "systemd-1 /home autofs rw,direct 0 0\nserver:/home /home nfs4 rw 0 0\n"

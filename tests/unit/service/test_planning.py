@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from service.planning.layouts import Choice, choices, slowness
 from service.planning.pipeline import StageCost, pipeline_seconds
+from workers.common.wire.costs import CellCost, Cost, Survey
 from workers.numerics.schedules import VIRTUAL_STAGES
-from workers.wire.costs import CellCost, Cost, Survey
 
 MB = 1 << 20
 

@@ -9,8 +9,8 @@ from service.control.profile import EndProfile, Profile, StartProfile, next_prof
 from service.control.state.job import Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from tests.builders import NOW, host, job, killed, live, report
-from workers.messages.reason import kind_of
-from workers.wire.protocol import ProfileCommand
+from workers.common.messages.reason import kind_of
+from workers.common.wire.protocol import ProfileCommand
 
 PROFILE = Profile(7, "j1", 5, NOW)
 ROWS = Snapshot(job(Phase.RUNNING, generation=1), live(), (host(1), host(2)), last=3)

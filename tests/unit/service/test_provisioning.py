@@ -15,7 +15,7 @@ from service.control.state.observation import Capacity, Node
 from service.control.state.workers import GROUP_LABEL, Bounds, Provider, WorkerGroup
 from tests.builders import at
 from tests.unit.service.scheduling.builders import claim, config, follow, offers_for, team
-from workers.messages.reason import Reason, kind_of
+from workers.common.messages.reason import Reason, kind_of
 
 SMALL = WorkerGroup("small", {"CPU": 2}, max_workers=4)
 LARGE = WorkerGroup("large", {"CPU": 8}, {"zone": "b"}, max_workers=2)

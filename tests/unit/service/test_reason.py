@@ -11,9 +11,9 @@ import pytest
 from service.control.health.drill import FAULTS
 from service.control.state.job import Phase
 from service.settings import ROOT
-from workers.messages.legacy import LEGACY_TEMPLATES
-from workers.messages.reason import CATALOGS, MESSAGES, Reason, in_ranks, parts_of
-from workers.spec.model import FAILURES
+from workers.common.messages.legacy import LEGACY_TEMPLATES
+from workers.common.messages.reason import CATALOGS, MESSAGES, Reason, in_ranks, parts_of
+from workers.common.spec.model import FAILURES
 
 SOURCES = [
     path

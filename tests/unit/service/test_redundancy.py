@@ -15,7 +15,7 @@ from service.control.state.job import Host, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
 from tests.builders import at, capacity, job, killed, live, report, spec
 from tests.unit.service.scheduling.builders import fifo_claim, offers_for
-from workers.spec.model import JobSpec
+from workers.common.spec.model import JobSpec
 
 PAIRS: dict[str, Any] = {"redundancy": 1, "layout": {"tensor": 2}, "ranks": {"initial": 4, "min": 2}}
 FOUR = tuple(Host(number, 1, node, seat=(number - 1) % 2) for number, node in enumerate("aabb", 1))

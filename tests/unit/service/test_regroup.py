@@ -17,9 +17,9 @@ from service.control.state.membership import largest_connected
 from service.control.state.observation import Dead, HostSeen, Notice, Seen, Starting
 from tests.builders import at, failed, generation, host, job, killed, live, report, spec
 from tests.messages import has_code
-from workers.messages.reason import Reason
-from workers.wire.protocol import SaveCommand
-from workers.wire.reports import Exit, Lost, Stuck
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import SaveCommand
+from workers.common.wire.reports import Exit, Lost, Stuck
 
 NO_ROOM = Offer((), "{cpu 1}; free: node-a cpu 0")
 SOON = at(1)

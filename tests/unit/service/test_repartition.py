@@ -13,9 +13,9 @@ from service.control.state.job import Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from tests.builders import at, host, live, report, spec
 from tests.unit.service.test_regroup import again, running, turn
-from workers.messages.reason import Reason
-from workers.wire.protocol import Layout as Told
-from workers.wire.reports import Failure, RankReport, Standby
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Layout as Told
+from workers.common.wire.reports import Failure, RankReport, Standby
 
 TWO = {"stages": 2}
 MEASURED: dict[str, Any] = {"balance": "measured", "shards": 4, "steps": 1000, "ranks": {"initial": 2, "min": 2}}

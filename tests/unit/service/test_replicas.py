@@ -17,9 +17,9 @@ from service.control.state.observation import HostSeen, Seen
 from service.control.state.replicas import Place, assign_seats, group_replicas
 from tests.builders import at, job, killed, live, report, spec
 from tests.messages import has_code
-from workers.messages.reason import Reason, kind_of
-from workers.spec.model import JobSpec
-from workers.wire.reports import Lost
+from workers.common.messages.reason import Reason, kind_of
+from workers.common.spec.model import JobSpec
+from workers.common.wire.reports import Lost
 
 PAIRS = {"layout": {"tensor": 2}, "ranks": {"initial": 4, "min": 2, "max": 4}}
 FOUR = tuple(Host(number, 1, "a", seat=(number - 1) % 2) for number in (1, 2, 3, 4))

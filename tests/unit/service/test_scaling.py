@@ -13,7 +13,7 @@ from service.control.scheduling.claims import Offer
 from service.control.state.job import Generation, GenerationSpeed, Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Seen
 from tests.builders import at, host, job, live, report, spec
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 PACE = {"step_seconds": 0.4, "shard_seconds": 0.1}
 PROBE: dict[str, Any] = {"probe": {"result": "p"}, "numeric_class": {"device": "CPU"}}

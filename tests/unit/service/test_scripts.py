@@ -20,10 +20,10 @@ from service.settings import ROOT
 from tests.builders import DIGEST, at, capacity, failed, host, job, killed, live, report
 from tests.messages import has_code
 from tests.unit.service.scheduling.builders import claim, fifo_claim, offers_for
-from workers.messages.reason import MESSAGES, Reason
-from workers.spec.model import JobSpec
-from workers.wire.protocol import Plan
-from workers.wire.reports import Stuck
+from workers.common.messages.reason import MESSAGES, Reason
+from workers.common.spec.model import JobSpec
+from workers.common.wire.protocol import Plan
+from workers.common.wire.reports import Stuck
 
 NO_ROOM = Offer((), "{cpu 1}; free: node-a cpu 0")
 HOSTS = (host(1), host(2))

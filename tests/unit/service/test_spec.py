@@ -6,7 +6,7 @@ import pytest
 from pydantic import ValidationError
 
 from tests.builders import spec
-from workers.spec.model import CheckpointPolicy, JobSpec, Layout, Ranks
+from workers.common.spec.model import CheckpointPolicy, JobSpec, Layout, Ranks
 
 
 def nested(depth: int) -> list[Any]:

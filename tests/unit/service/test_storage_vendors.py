@@ -15,12 +15,12 @@ from tests.eventually import eventually
 from tests.messages import has_code, pattern
 from tests.s3_server import ACCESS_KEY, SECRET_KEY, Response, build_error, run_moto
 from tests.s3_vendors import AliyunOss, HuaweiObs, PatchedStore, deny_missing_keys, expire_tokens, fail_each_deletion
-from workers.errors import StorageRefused, StorageUnavailable
-from workers.storage import retrying
-from workers.storage.backends import open_home_storage, open_storage
-from workers.storage.config import CONFIG_FILE, CONFIG_VARIABLE, Timeouts, load_config, save_config
-from workers.storage.key_rotation import WatchedConfig
-from workers.storage.probes import verify_storage
+from workers.common.errors import StorageRefused, StorageUnavailable
+from workers.common.storage import retrying
+from workers.common.storage.backends import open_home_storage, open_storage
+from workers.common.storage.config import CONFIG_FILE, CONFIG_VARIABLE, Timeouts, load_config, save_config
+from workers.common.storage.key_rotation import WatchedConfig
+from workers.common.storage.probes import verify_storage
 
 pytestmark = pytest.mark.slow
 BRIEF = Timeouts(retry=0.01)

@@ -32,8 +32,8 @@ from service.store.requests import RequestStore
 from service.store.rows import generation_from
 from tests.builders import NOW, at, generation, host, live, spec
 from tests.databases import Databases
-from workers.messages.reason import Reason
-from workers.wire.reports import Record
+from workers.common.messages.reason import Reason
+from workers.common.wire.reports import Record
 
 
 class Bench(Databases):

@@ -6,8 +6,8 @@ from service.control.effects import work_of
 from service.control.state.job import Phase
 from service.control.state.membership import find_numeric_mismatch
 from tests.builders import job
-from workers.messages.reason import kind_of
-from workers.wire.reports import RankReport
+from workers.common.messages.reason import kind_of
+from workers.common.wire.reports import RankReport
 
 OLD = {"device": "CPU", "rules": "2"}
 NEW = {"device": "CPU", "rules": "3", "thread_pool": "pinned"}

@@ -6,7 +6,7 @@ import pytest
 from service.planning.layouts import Choice, choices
 from service.planning.topology import Topology, build_topology
 from tests.unit.service.test_planning import MB, by_layout, survey
-from workers.wire.costs import Link, Survey
+from workers.common.wire.costs import Link, Survey
 
 SLOW = Link(0.001, 1e8)
 """A tenth of a gigabyte each way, after a millisecond."""

@@ -18,7 +18,7 @@ from service.store.tracking import Point, Tracked, TrackStore
 from service.tracking.tracker import RETRY_AFTER, Tracker
 from tests.builders import NOW, spec
 from tests.databases import Databases
-from workers.wire.reports import Record
+from workers.common.wire.reports import Record
 
 
 @dataclass

@@ -29,7 +29,7 @@ from tests.chat_bots import BOTS
 from tests.databases import Databases
 from tests.eventually import eventually
 from tests.webhook_receiver import Receiver
-from workers.messages.reason import MESSAGES, Reason, error_code
+from workers.common.messages.reason import MESSAGES, Reason, error_code
 
 pytestmark = pytest.mark.slow
 SECRET = generate_secret()

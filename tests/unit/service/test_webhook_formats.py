@@ -13,7 +13,7 @@ from service.webhooks.formats import detect_format
 from service.webhooks.responses import classify_response
 from service.webhooks.sender import Response
 from tests.builders import NOW, at
-from workers.messages.reason import MESSAGES, Reason, error_code, parts_of
+from workers.common.messages.reason import MESSAGES, Reason, error_code, parts_of
 
 URL = "https://relay.example/hook/path-token?key=query%2Btoken"
 JOB = {

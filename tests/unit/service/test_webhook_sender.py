@@ -8,7 +8,7 @@ from service.webhooks.responses import classify_response
 from service.webhooks.sender import MAX_BODY_BYTES, Request, Response, send_request
 from tests.builders import NOW
 from tests.webhook_receiver import Receiver
-from workers.messages.reason import kind_of
+from workers.common.messages.reason import kind_of
 
 pytestmark = pytest.mark.slow
 

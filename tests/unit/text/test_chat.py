@@ -7,7 +7,7 @@ import pytest
 
 from tests.messages import has_code, pattern
 from tests.unit.text.conftest import GENERATION_PROMPT, TEMPLATE, chat, write_records
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
 from workers.text import sandbox
 from workers.text.dataset import TextOptions, preview
 from workers.text.readers.record import Record

@@ -8,11 +8,11 @@ from tokenizers import Tokenizer, models, normalizers
 
 from tests.messages import has_code, pattern
 from tests.unit.text.conftest import TEMPLATE, chat, write_records
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
+from workers.common.wire import progress
 from workers.program import Context
 from workers.text import loader, packing, tokenizer
 from workers.text.dataset import TextOptions, preview
-from workers.wire import progress
 
 pytestmark = pytest.mark.slow
 

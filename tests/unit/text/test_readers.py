@@ -10,7 +10,7 @@ import tracemalloc
 import pytest
 
 from tests.messages import pattern
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
 from workers.text.readers import decoding
 from workers.text.readers.files import detect_format, read_records
 

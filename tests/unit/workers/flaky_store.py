@@ -2,9 +2,9 @@
 
 import pytest
 
-from workers.errors import StorageUnavailable
-from workers.storage.folder import FolderStorage
-from workers.storage.retrying import DELAYS, RetryingStorage
+from workers.common.errors import StorageUnavailable
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.retrying import DELAYS, RetryingStorage
 
 
 class FlakyStore(FolderStorage):
@@ -50,14 +50,14 @@ class FlakyStore(FolderStorage):
 
 @pytest.fixture
 def store(tmp_path, monkeypatch):
-    for module in ("storage.retrying", "storage.checkpoint", "script.attempt"):
+    for module in ("common.storage.retrying", "common.storage.checkpoint", "script.attempt"):
         monkeypatch.setattr(f"workers.{module}.RETRY_SECONDS", 0.001)
     for module in ("storage.checkpoint", "script.training"):
         monkeypatch.setattr(f"workers.{module}.POLL_SECONDS", 0.001)
     for module in ("staging", "folder"):
-        monkeypatch.setattr(f"workers.storage.{module}.CHUNK_BYTES", 1 << 14)
-    monkeypatch.setattr("workers.storage.staging.STAGING_BYTES", 100_000)
-    monkeypatch.setattr("workers.storage.checkpoint.MAX_WAIT_SECONDS", 0.01)
+        monkeypatch.setattr(f"workers.common.storage.{module}.CHUNK_BYTES", 1 << 14)
+    monkeypatch.setattr("workers.common.storage.staging.STAGING_BYTES", 100_000)
+    monkeypatch.setattr("workers.common.storage.checkpoint.MAX_WAIT_SECONDS", 0.01)
     monkeypatch.setattr("workers.script.mirror.CLOCK_TICK_SECONDS", 0.0)
     monkeypatch.setattr("os.fsync", lambda _: None)
     made = FlakyStore(tmp_path / "store")

@@ -3,9 +3,9 @@
 import pytest
 
 from tests.messages import has_code
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.loading.error_hints import Given, of_build, of_graph
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.program import Program
 
 WHOLE = Given(("float32", "int32"), 8, 8)

@@ -10,13 +10,13 @@ from tests.eventually import eventually
 from tests.unit.workers.test_collectives import members, together
 from workers.collectives.group import Outgoing
 from workers.collectives.reduce import create_all_reduce
-from workers.errors import PeerLost, StepAborted
+from workers.common.errors import PeerLost, StepAborted
+from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.protocol import Layout
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import cover, split
 from workers.numerics.rounding import rounded
-from workers.wire.headers import Header, ShardRecord
-from workers.wire.protocol import Layout
 
 LAYOUT = lay_out(
     [

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from tests.builders import write
-from workers.jobfolder import bundle, packing
-from workers.jobfolder.bundle import BundleError
-from workers.storage.folder import FolderStorage
+from workers.common.jobfolder import bundle, packing
+from workers.common.jobfolder.bundle import BundleError
+from workers.common.storage.folder import FolderStorage
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from tests.eventually import eventually
 from workers.host import process, supervised_rank
 from workers.host.forking import Forked, ForkServers
 from workers.host.outbox import Outbox
-from workers.profiling import interleaved_timing
+from workers.rank.profiling import interleaved_timing
 
 
 @pytest.mark.parametrize("cost", [0.002, 0.7], ids=["short", "long"])

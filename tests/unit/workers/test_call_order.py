@@ -3,10 +3,10 @@
 import pytest
 
 from tests.messages import pattern
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
+from workers.common.wire.protocol import Layout
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import Call, ParameterInfo, Trace, choose_stages, order_calls, place_parameters
-from workers.wire.protocol import Layout
 
 
 def make_trace(*calls, reads=()):

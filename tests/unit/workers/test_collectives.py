@@ -22,13 +22,13 @@ from workers.collectives.links import AbortSignal, Listener, listen
 from workers.collectives.memory import SharedMemory
 from workers.collectives.reduce import create_all_reduce
 from workers.collectives.rendezvous import form_group
-from workers.errors import PeerLost, StepAborted
+from workers.common.errors import PeerLost, StepAborted
+from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.protocol import Layout, Member, Plan, Restore
 from workers.numerics.flat_buffer import FlatLayout, Floats, aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import Subtree, combine, cover
 from workers.numerics.sampling import split_evenly
-from workers.wire.headers import Header, ShardRecord
-from workers.wire.protocol import Layout, Member, Plan, Restore
 
 SHARDS = 5
 LIMIT = timedelta(seconds=10)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.messages import pattern
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
 from workers.program import Context
 
 

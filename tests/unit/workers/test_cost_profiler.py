@@ -14,14 +14,14 @@ from tests.builders import job
 from tests.eventually import eventually
 from tests.fakes.world import SURVEY
 from workers.collectives import timing
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason, kind_of
+from workers.common.profiler_process import TOO_LARGE, measure, refuse_too_large
+from workers.common.storage.backends import open_storage
+from workers.common.storage.lineage import survey_key
+from workers.common.wire.costs import Link, Survey
+from workers.common.wire.protocol import Measure, Member, Plan
 from workers.host.cost_profiler import CostProfiler
-from workers.messages.reason import Reason, kind_of
-from workers.profiling.process import TOO_LARGE, measure, refuse_too_large
-from workers.storage.backends import open_storage
-from workers.storage.lineage import survey_key
-from workers.wire.costs import Link, Survey
-from workers.wire.protocol import Measure, Member, Plan
 
 
 class End:

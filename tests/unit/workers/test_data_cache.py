@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 
 from tests.messages import pattern
+from workers.common.errors import ProgramError, StorageError
 from workers.data import cache, order
 from workers.data.cache import Cache, cached_folder, digest_files
 from workers.data.ragged import RaggedArray, RaggedWriter, map_array
 from workers.data.user_cache import open_user_cache
-from workers.errors import ProgramError, StorageError
 from workers.memory.system import measure_mapped_data
 
 

@@ -6,11 +6,12 @@ from pathlib import Path
 import pytest
 
 from tests.messages import pattern
-from workers.errors import UnfitNode
+from workers.common.errors import UnfitNode
+from workers.common.local_spec import LocalFailed, assign_device
+from workers.common.wire.devices import VISIBLE_VARIABLES, read_cann_version
+from workers.common.wire.forks import FIXED
 from workers.host.devices import count, wait_free
-from workers.host.environment import FIXED, environment
-from workers.local_spec import LocalFailed, assign_device
-from workers.wire.devices import VISIBLE_VARIABLES, read_cann_version
+from workers.host.environment import environment
 
 AT_ONCE = timedelta()
 

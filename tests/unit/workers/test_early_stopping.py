@@ -4,11 +4,11 @@ from math import inf, nan
 
 import pytest
 
+from workers.common.spec.model import JobSpec
+from workers.common.spec.validation import PLACEHOLDERS
+from workers.common.wire.protocol import Monitor, decode, encode
 from workers.numerics.early_stopping import MonitorState, observe, should_stop
 from workers.rank.state_sync import StateExtras
-from workers.spec.model import JobSpec
-from workers.spec.validation import PLACEHOLDERS
-from workers.wire.protocol import Monitor, decode, encode
 
 
 @pytest.mark.parametrize(("mode", "sign"), [("min", 1), ("max", -1)])

@@ -1,8 +1,8 @@
 """A rank's failure report reaches its host, whatever its text contains."""
 
+from workers.common.wire.protocol import decode, encode
+from workers.common.wire.reports import Failure
 from workers.rank.rank_main import failure_of
-from workers.wire.protocol import decode, encode
-from workers.wire.reports import Failure
 
 
 def test_non_utf8_name_is_reported() -> None:

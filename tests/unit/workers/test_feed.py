@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 from tests.messages import pattern
+from workers.common.errors import ProgramError
 from workers.data.feed import Feed
 from workers.data.seeding import GENERATOR_MONITOR
-from workers.errors import ProgramError
 from workers.program import Context, Program
 
 X, Y = np.arange(40, dtype=np.float32).reshape(10, 4), np.arange(10, dtype=np.int32)

@@ -8,11 +8,11 @@ from tests.unit.workers.test_collectives import members, together
 from workers.collectives.buckets import BucketedReduce
 from workers.collectives.footprint import estimate_gradient_memory
 from workers.collectives.reduce import create_all_reduce
+from workers.common.wire.headers import Header, ShardRecord
 from workers.compute.engine.accumulation import GradientAccumulator, Pool
 from workers.numerics.flat_buffer import lay_out
 from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import cover
-from workers.wire.headers import Header, ShardRecord
 
 LAYOUT = lay_out([("weight", "gradient", (1 << 18,))])
 BYTES = 4 * LAYOUT.size

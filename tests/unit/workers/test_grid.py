@@ -5,10 +5,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.messages import pattern
-from workers.errors import DivergenceError
+from workers.common.errors import DivergenceError
+from workers.common.wire.protocol import Layout, Member, Plan
 from workers.numerics.grid import Grid, distances, peers_of
 from workers.rank.regroup import Start, plan_copy_rounds
-from workers.wire.protocol import Layout, Member, Plan
 
 COUNTS = st.integers(1, 150)
 

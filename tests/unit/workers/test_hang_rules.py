@@ -4,9 +4,9 @@ from collections.abc import Iterable
 
 import pytest
 
+from workers.common.wire.activity import Activity
+from workers.common.wire.reports import Stuck
 from workers.host.hang_rules import ProcessSample, SampleHistory, add_sample, detect_hang
-from workers.wire.activity import Activity
-from workers.wire.reports import Stuck
 
 PATIENCE = 60.0
 USUAL = 0.05

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from service.install.home import free_port
 from tests.messages import has_code
+from workers.common.storage.folder import FolderStorage
 from workers.host.health import examine
-from workers.storage.folder import FolderStorage
 
 
 def test_health_check_measures_the_node_and_reports_faults(tmp_path: Path) -> None:

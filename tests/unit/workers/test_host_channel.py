@@ -4,9 +4,9 @@ import socket
 import threading
 from collections.abc import Iterator
 
+from workers.common.wire.frames import read_frame, unpack
+from workers.common.wire.reports import Record
 from workers.rank.host_channel import HostChannel
-from workers.wire.frames import read_frame, unpack
-from workers.wire.reports import Record
 
 
 def metric(step: int) -> Record:

@@ -13,18 +13,18 @@ from service.settings import Settings
 from tests.eventually import eventually
 from tests.messages import has_code, pattern
 from tests.mock_hub import replace_hub_variables, serve_hub
-from workers.errors import HubUnavailable, ProgramError
+from workers.common.errors import HubUnavailable, ProgramError
+from workers.common.messages.reason import Reason, error_code, kinds_in
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import Checkpoint, branch
+from workers.common.wire.hub_access import read_hub_access
+from workers.common.wire.progress import STARTUP, Progress
 from workers.host.environment import environment
-from workers.messages.reason import Reason, error_code, kinds_in
-from workers.pretrained.hub import ModelSource
-from workers.pretrained.hub_access import read_hub_access
-from workers.pretrained.snapshots import Snapshot
 from workers.program import Context
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import Checkpoint, branch
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import load_metadata, resolve_metadata
-from workers.wire.progress import STARTUP, Progress
+from workers.weights.pretrained.hub import ModelSource
+from workers.weights.pretrained.snapshots import Snapshot
 
 pytestmark = pytest.mark.slow
 MODEL, WEIGHTS = "acme/tiny", "model.safetensors"
@@ -95,7 +95,7 @@ def test_mirror_variables_omit_the_password_and_leave_hugging_face_alone():
 @pytest.mark.parametrize(("endpoint", "is_advised"), [("", True), ("https://ada:hidden@mirror.example", False)])
 def test_a_mirror_is_advised_only_if_none_is_set(source, monkeypatch, endpoint, is_advised):
     result = {"error": "hub_unavailable", "why": f"no response from {endpoint}/file"}
-    monkeypatch.setattr("workers.pretrained.snapshots._run_client", lambda *_: result)
+    monkeypatch.setattr("workers.weights.pretrained.snapshots._run_client", lambda *_: result)
     with pytest.raises(HubUnavailable) as raised:
         source(HF_ENDPOINT=endpoint).fetch(MODEL)
     reason = Reason.from_error(raised.value)
@@ -107,13 +107,13 @@ def test_licenses_are_added_to_a_cached_model_but_a_job_does_not_need_them(hub, 
     licenses = {"LICENSE.txt": b"terms", "NOTICE": b"credits"}
     commit = hub.push(MODEL, FILES | licenses)
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("workers.pretrained.snapshots.LICENSE_PATTERNS", ())
+        earlier_release.setattr("workers.weights.pretrained.snapshots.LICENSE_PATTERNS", ())
         assert read_files(source().fetch(MODEL)) == FILES
 
     released = threading.Event()
     hub.before_download = lambda _: released.wait(30)
     with monkeypatch.context() as unresponsive:
-        unresponsive.setattr("workers.pretrained.snapshots.LICENSE_TIMEOUT_SECONDS", 0.1)
+        unresponsive.setattr("workers.weights.pretrained.snapshots.LICENSE_TIMEOUT_SECONDS", 0.1)
         for variables in ({"HF_HUB_OFFLINE": "1"}, {}):
             caplog.clear()
             assert read_files(source(**variables).fetch(MODEL)) == FILES

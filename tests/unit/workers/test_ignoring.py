@@ -4,8 +4,8 @@ import subprocess
 
 import pytest
 
-from workers.jobfolder.ignoring import is_ignored, parse_patterns
-from workers.jobfolder.packing import select_files
+from workers.common.jobfolder.ignoring import is_ignored, parse_patterns
+from workers.common.jobfolder.packing import select_files
 
 
 @pytest.mark.parametrize(

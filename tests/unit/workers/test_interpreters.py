@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from workers.error_text import summarize
+from workers.common.error_text import summarize
 from workers.host.interpreters import UnfitPython, interpreter
 from workers.host.packages import cache
 from workers.host.packages.pip_config import read_settings, uv_environment

@@ -6,7 +6,14 @@ from typing import Any
 
 import pytest
 
-from workers.jobfolder.jobfile import changed, find_unbundled_paths, of_script, parse_job_file, read_spec, with_field
+from workers.common.jobfolder.jobfile import (
+    changed,
+    find_unbundled_paths,
+    of_script,
+    parse_job_file,
+    read_spec,
+    with_field,
+)
 
 PLAIN = "name: spiral\nparams: {rate: 0.0001, note: é}\n"
 FIELDS = {"name": "spiral", "params": {"rate": 0.0001, "note": "é"}}

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from workers.common.wire.protocol import Layout, Member, Plan
 from workers.numerics.mesh import find_groups
 from workers.numerics.schedules import VIRTUAL_STAGES, Backward, Forward, Pass, Schedule, schedule_passes
 from workers.numerics.stage_partition import LAST_STAGE_COST, compute_stage_loads, partition_stages
-from workers.wire.protocol import Layout, Member, Plan
 
 
 def plan(replicas: int, layout: Layout) -> Plan:

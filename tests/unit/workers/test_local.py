@@ -9,10 +9,10 @@ import pytest
 from service.control import effects
 from tests.builders import job
 from tests.messages import pattern
+from workers.common.local_spec import LocalFailed, checked, ranks_of, read_spec, validate, work_of
+from workers.common.spec.model import JobSpec
 from workers.host.forking import ForkServers
 from workers.local import main, run_local, train
-from workers.local_spec import LocalFailed, checked, ranks_of, read_spec, validate, work_of
-from workers.spec.model import JobSpec
 
 FIELDS: dict[str, Any] = {"program": "p:build", "shards": 4, "shard_batch": 8, "steps": 3}
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.messages import has_code, pattern
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
 from workers.program import Context
 
 

@@ -25,7 +25,7 @@ from workers.collectives.memory import (
     discard_pages,
     map_peer_memory,
 )
-from workers.errors import PeerLost, WireError
+from workers.common.errors import PeerLost, WireError
 from workers.numerics.flat_buffer import Floats
 
 

@@ -6,6 +6,8 @@ import pytest
 
 from service.planning.layouts import choices
 from tests.messages import has_code
+from workers.common.wire.costs import Survey
+from workers.common.wire.protocol import Layout, MemoryBudget
 from workers.memory.admission import check_graph_rank, check_layout, check_resharding
 from workers.memory.costs import tabulate_costs
 from workers.memory.estimate import BlockProfile, ProcessMemory, estimate_ranks
@@ -13,8 +15,6 @@ from workers.memory.fitting import fit_stages
 from workers.memory.system import read_available_memory, read_node_memory
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import Call, CallCost, ParameterInfo, Trace
-from workers.wire.costs import Survey
-from workers.wire.protocol import Layout, MemoryBudget
 
 MB, UNLIMITED = 10**6, 10**12
 

@@ -9,15 +9,15 @@ import pytest
 from service.control.health.failure import Cause, select_most_severe
 from service.control.state.job import PastFailure
 from service.settings import ROOT
+from workers.common.errors import PeerLost, ProgramError
+from workers.common.messages.compact import compact, expand
+from workers.common.messages.reason import MESSAGES, Reason, error_code, kind_of, kinds_in, parts_of
+from workers.common.wire.protocol import decode, encode
+from workers.common.wire.reports import HostReport, Lost, RankReport
 from workers.compute.loading.error_hints import Given, of_build, of_graph
-from workers.errors import PeerLost, ProgramError
-from workers.messages.compact import compact, expand
-from workers.messages.reason import MESSAGES, Reason, error_code, kind_of, kinds_in, parts_of
 from workers.program import Program
 from workers.rank.rank_main import _failure
 from workers.script.running import summarize_error
-from workers.wire.protocol import decode, encode
-from workers.wire.reports import HostReport, Lost, RankReport
 
 REPORTED = {"ProgramError", "LossNotFinite", "DivergenceError", "RestoreError", "StorageError", "UnfitNode", "PeerLost"}
 

@@ -7,7 +7,7 @@ import pytest
 from api.doctor.report import Report
 from api.doctor.run import Request, run_acceptance
 from tests.messages import has_code
-from workers.mindspore_versions import TESTED, describe_untested
+from workers.common.mindspore_versions import TESTED, describe_untested
 
 
 def test_the_installed_release_is_the_newest_tested_one():

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from tests.builders import write
-from workers.jobfolder.misspelling import notes_of
-from workers.messages.reason import Reason, parts_of
+from workers.common.jobfolder.misspelling import notes_of
+from workers.common.messages.reason import Reason, parts_of
 
 DIRECT = """
 def build(ctx):

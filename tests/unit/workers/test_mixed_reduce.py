@@ -10,13 +10,13 @@ from tests.messages import pattern
 from tests.unit.workers.test_collectives import LAYOUT, Rank, members, reduce_with, sums_of, together
 from workers.collectives.exchange import HostGroup
 from workers.collectives.reduce import create_all_reduce
-from workers.errors import DivergenceError
+from workers.common.errors import DivergenceError
+from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.protocol import Layout, Plan
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups, list_dp_replicas
 from workers.numerics.routes import plan_routes
 from workers.numerics.sampling import split_evenly
-from workers.wire.headers import Header, ShardRecord
-from workers.wire.protocol import Layout, Plan
 
 COPY = (0, 0, 1, 1, 2)
 """The model copy of each rank: two copies of two ranks, and a degraded one."""

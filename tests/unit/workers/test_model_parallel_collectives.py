@@ -10,11 +10,11 @@ from tests.unit.workers.test_collectives import Rank, members, together
 from workers.collectives.exchange import HostGroup
 from workers.collectives.pipe import MAX_UNREAD, StageChannel
 from workers.collectives.tensor_parallel import TensorParallelGroup
-from workers.errors import PeerLost
+from workers.common.errors import PeerLost
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.protocol import Layout
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.reduction import combine, cover
-from workers.wire.activity import ActivityPage
-from workers.wire.protocol import Layout
 
 NEAR = [pytest.param(2, id="shared memory"), pytest.param(0, id="between nodes")]
 PARTS = [np.random.default_rng(part).standard_normal((3, 40)).astype(np.float32) for part in range(4)]

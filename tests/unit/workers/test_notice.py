@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 from service.settings import ROOT
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 CHILDREN = """
 import multiprocessing, os, signal, time

@@ -11,13 +11,13 @@ from tests.unit.workers.test_collectives import members, together
 from tests.unit.workers.test_mixed_reduce import mixed
 from workers.collectives import one_bit_reduce
 from workers.collectives.reduce import create_all_reduce
+from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.protocol import Layout
 from workers.numerics.flat_buffer import aligned_zeros, lay_out, merged
 from workers.numerics.mesh import find_groups
 from workers.numerics.one_bit import MEAN, SHARED, decode_blocks, draw_signs, encode_blocks, identify_blocks, to_blocks
 from workers.numerics.reduction import combine_below, cover
 from workers.numerics.rounding import rounded
-from workers.wire.headers import Header, ShardRecord
-from workers.wire.protocol import Layout
 
 HADAMARD = np.array([[(-1) ** (row & column).bit_count() for column in range(256)] for row in range(256)])
 KEY, SEED, SHARDS, WEIGHT = (7, 3, 1), 7, 5, 3.0

@@ -17,6 +17,9 @@ from service.control.effects import work_of
 from tests.builders import job
 from tests.eventually import eventually
 from tests.unit.workers.test_hang_rules import judged
+from workers.common.wire.activity import Activity, ActivityPage
+from workers.common.wire.protocol import Layout
+from workers.common.wire.reports import RankReport, Standby
 from workers.host import process, supervised_rank
 from workers.host.cann import CACHE_VARIABLE, CompilerWatcher, prepare_kernel_cache
 from workers.host.environment import environment
@@ -26,9 +29,6 @@ from workers.host.outbox import Outbox
 from workers.host.output import Output
 from workers.host.rank_host import _update_standby
 from workers.host.startup_clock import StartupClock
-from workers.wire.activity import Activity, ActivityPage
-from workers.wire.protocol import Layout
-from workers.wire.reports import RankReport, Standby
 
 SETTINGS = {
     "LD_PRELOAD": "/lib/libgomp.so.1", "ASCEND_CACHE_PATH": "/cache", "ASCEND_WORK_PATH": "/work",

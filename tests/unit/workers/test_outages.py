@@ -17,15 +17,15 @@ from tests.unit.workers import test_script_training as scripts
 from tests.unit.workers.flaky_store import store  # noqa: F401
 from tests.unit.workers.test_scripts import among
 from tests.unit.workers.test_streaming import allocating_at_most, begin, flip_last_bit, load, make_state
-from workers.errors import StorageUnavailable
-from workers.messages.reason import Reason
+from workers.common.errors import StorageUnavailable
+from workers.common.messages.reason import Reason
+from workers.common.storage.checkpoint import Save, Saver, wait_for_pieces
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import read_lineage, seal, sweep_debris
+from workers.common.storage.retrying import DELAYS, RetryingStorage, locate_client
+from workers.common.storage.verifying import find
 from workers.rank.host_channel import HostChannel
 from workers.script import start_checkpoint
-from workers.storage.checkpoint import Save, Saver, wait_for_pieces
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import read_lineage, seal, sweep_debris
-from workers.storage.retrying import DELAYS, RetryingStorage, locate_client
-from workers.storage.verifying import find
 
 # ruff: noqa: F811 - `store` is a fixture
 
@@ -104,7 +104,7 @@ def test_a_save_repairs_a_corrupt_frozen_object_for_all_checkpoints(store, monke
     flip_last_bit(store, *store.list("jobs/j/frozen"))
     assert find(store, "j", 1) is None
     if not is_restarted:
-        monkeypatch.setattr("workers.storage.shards.REMOTE_REVERIFY_SECONDS", 0)
+        monkeypatch.setattr("workers.common.storage.shards.REMOTE_REVERIFY_SECONDS", 0)
     begin(store.client, make_state(), 2, saver=None if is_restarted else saver, frozen=frozenset("a")).wait()
     assert all(find(store, "j", step) for step in (1, 2))
     assert_equal(load(store).tensors, make_state())
@@ -161,7 +161,7 @@ def test_an_empty_shard_verifies(store):
 
 
 def test_waiting_for_a_long_upload_is_reported(store, monkeypatch):
-    monkeypatch.setattr("workers.storage.checkpoint.SLOW_SECONDS", 0.0)
+    monkeypatch.setattr("workers.common.storage.checkpoint.SLOW_SECONDS", 0.0)
     warnings = []
     store.fault = lambda key: not eventually(lambda: warnings)
     begin(store.client, make_state(), saver=Saver(store.client, lambda *_: None, warnings.append)).wait()
@@ -169,15 +169,15 @@ def test_waiting_for_a_long_upload_is_reported(store, monkeypatch):
 
 
 def test_waiting_for_a_writer_backs_off(store, monkeypatch):
-    monkeypatch.setattr("workers.storage.checkpoint.POLL_SECONDS", 0.02)
+    monkeypatch.setattr("workers.common.storage.checkpoint.POLL_SECONDS", 0.02)
     slept = []
-    monkeypatch.setattr("workers.storage.checkpoint.time", type("Clock", (), {"sleep": slept.append}))
+    monkeypatch.setattr("workers.common.storage.checkpoint.time", type("Clock", (), {"sleep": slept.append}))
     assert wait_for_pieces(store.client, Save("j", 1, 1, 0, 1, {}), lambda _: sum(slept) > 60) is None
     assert len(store.requests) < 80
 
 
 def test_a_rank_reads_only_its_share_and_resumes_failed_reads(store, monkeypatch):
-    monkeypatch.setattr("workers.storage.loading.MAX_PARALLEL_READ_BYTES", 100_000)
+    monkeypatch.setattr("workers.common.storage.loading.MAX_PARALLEL_READ_BYTES", 100_000)
     odd = {"empty": np.zeros((0, 3), np.float32), "scalar": np.array(7, np.int64), "half": np.ones(3, np.float16)}
     state = make_state("abcde") | odd
     begin(store.client, make_state("abcde") | {name: value * 0 for name, value in odd.items()}).wait()
@@ -249,7 +249,7 @@ def test_a_script_trains_to_its_end_during_an_outage_and_finishes_afterwards(sto
 
 
 def test_a_stalled_request_is_reported(store, monkeypatch):
-    monkeypatch.setattr("workers.storage.retrying.STALL_SECONDS", 0.01)
+    monkeypatch.setattr("workers.common.storage.retrying.STALL_SECONDS", 0.01)
     monitor = type(DELAYS)()
     monitor.handler = lambda why, request: store.delays.append(why)
     with monitor.watch():
@@ -275,7 +275,7 @@ def test_the_status_names_the_error_and_clears_with_the_last_source():
 def test_a_python_without_the_s3_client_uses_the_hosts(tmp_path):
     code = """if True:
         import importlib.util, os
-        from workers.storage import config, retrying
+        from workers.common.storage import config, retrying
         assert importlib.util.find_spec("obstore") is None
         config.save_config(config.Path("c"), config.S3Config("s3://abc", "http://127.0.0.1:1", "r", "key", "secret"))
         os.environ[config.CONFIG_VARIABLE] = "c"

@@ -1,8 +1,8 @@
 """Buffering and delivery of a host's records."""
 
+from workers.common.wire.protocol import MAX_FRAME, encode
+from workers.common.wire.reports import Record
 from workers.host.outbox import MAX_BATCH_RECORDS, Outbox
-from workers.wire.protocol import MAX_FRAME, encode
-from workers.wire.reports import Record
 
 
 def drained(box: Outbox) -> list[int]:

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from workers.common.wire.protocol import LOG_MIB_PER_HOUR
 from workers.host.output import MAX_LINE_CHARACTERS, Output, RateLimit
 from workers.rank.rank_main import DiskFullTolerantStream
-from workers.wire.protocol import LOG_MIB_PER_HOUR
 
 
 @pytest.fixture

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from workers.jobfolder import packing
-from workers.jobfolder.bundle import BundleError, files
-from workers.jobfolder.packing import pack, select_files
+from workers.common.jobfolder import packing
+from workers.common.jobfolder.bundle import BundleError, files
+from workers.common.jobfolder.packing import pack, select_files
 
 
 def folder(place: Path, **sizes: int) -> Path:

@@ -18,15 +18,15 @@ from workers.collectives import memory
 from workers.collectives.buffers import as_bytes
 from workers.collectives.links import is_silent
 from workers.collectives.memory import PeerMemory, open_memory
+from workers.common.errors import ProgramError, StorageError
+from workers.common.storage.folder import FolderStorage
+from workers.common.wire.forks import Fork
+from workers.common.wire.reports import RankReport
 from workers.compute.device.cpu import cpu_class
-from workers.errors import ProgramError, StorageError
 from workers.host import process
 from workers.host.forking import Forked, ForkServers
 from workers.host.process import can_restore_priority, spawn
 from workers.rank.rank_main import _failure
-from workers.storage.folder import FolderStorage
-from workers.wire.forks import Fork
-from workers.wire.reports import RankReport
 
 
 def refuse(code: int) -> object:
@@ -178,7 +178,7 @@ def test_bfloat16_round_trips() -> None:
     code = """
 import mindspore as ms, numpy as np
 from workers.numerics.state import State
-from workers.storage.tensors import is_float, pack, unpack
+from workers.common.storage.tensors import is_float, pack, unpack
 half = ms.Tensor(np.arange(6).reshape(2, 3) / 3, ms.bfloat16).asnumpy()
 state = State({"half": half, "one": np.ones(1)}, ("half",))
 before = state.digest()

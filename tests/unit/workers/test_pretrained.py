@@ -8,9 +8,9 @@ import pytest
 from safetensors.numpy import save, save_file
 
 from tests.messages import pattern
-from workers.errors import ProgramError
-from workers.pretrained import tensors
-from workers.pretrained.files import index_weights
+from workers.common.errors import ProgramError
+from workers.weights.pretrained import tensors
+from workers.weights.pretrained.files import index_weights
 
 VALUES = np.arange(7 * 5 * 3, dtype=np.float16).reshape(7, 5, 3)
 FILE = save({"a": VALUES})

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from tqdm import tqdm
 
+from workers.common.storage.backends import open_storage
 from workers.script.output_capture import OutputParser, capture_stream
-from workers.storage.backends import open_storage
 
 
 def capture(folder, generation=1):

@@ -17,18 +17,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.messages import pattern
+from workers.common.errors import DivergenceError, ProgramError, WireError
+from workers.common.wire.frames import LENGTH, read_frame, send_frame, unpack
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import MAX_FRAME, Cadence, Member, Plan, Restore, SaveCommand, Work, decode, encode
+from workers.common.wire.reports import RankReport, Record
 from workers.data.feed import Feed, to_aligned
-from workers.errors import DivergenceError, ProgramError, WireError
 from workers.host.outbox import MAX_BATCH_RECORDS, Outbox
 from workers.numerics.flat_buffer import LINE, lay_out, slices
 from workers.numerics.state import EMPTY, State, ids_digest, sha256_of
 from workers.program import Context, Evaluation, Program
 from workers.rank.host_channel import HostChannel
 from workers.rank.regroup import Continue, LeaveFor, aborts_generation, after_step, committed, start_of
-from workers.wire.frames import LENGTH, read_frame, send_frame, unpack
-from workers.wire.headers import Header
-from workers.wire.protocol import MAX_FRAME, Cadence, Member, Plan, Restore, SaveCommand, Work, decode, encode
-from workers.wire.reports import RankReport, Record
 
 
 @given(st.lists(st.lists(st.integers(1, 9), max_size=3), min_size=1, max_size=9))

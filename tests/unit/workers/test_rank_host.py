@@ -16,15 +16,15 @@ import pytest
 from service.control.effects import work_of
 from tests.builders import job
 from tests.eventually import eventually
+from workers.common.wire.activity import Activity, ActivityPage
+from workers.common.wire.frames import send_frame
+from workers.common.wire.protocol import Plan, decode, encode
+from workers.common.wire.reports import Exit, HostReport, RankReport, Refused
 from workers.host.outbox import Outbox
 from workers.host.output import Output
 from workers.host.process import RankProcess
 from workers.host.rank_host import RankHost
 from workers.host.supervised_rank import SupervisedRank
-from workers.wire.activity import Activity, ActivityPage
-from workers.wire.frames import send_frame
-from workers.wire.protocol import Plan, decode, encode
-from workers.wire.reports import Exit, HostReport, RankReport, Refused
 
 FORKS = """
 import os, sys, time

@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 
 from tests.messages import has_code
-from workers.errors import PeerLost, ProgramError
+from workers.common.errors import PeerLost, ProgramError
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import Layout, Member, Plan, encode
 from workers.numerics.grid import peers_of
 from workers.numerics.state import State
 from workers.rank import replica_sync
 from workers.rank.replica_sync import ReplicaSync, find_holders, plan_chunks
-from workers.wire.headers import Header
-from workers.wire.protocol import Layout, Member, Plan, encode
 
 HEADER = Header(0, 0, 1, False, b"", ())
 

@@ -3,10 +3,10 @@
 from types import SimpleNamespace
 from typing import Any
 
+from workers.common.wire.headers import Header
+from workers.common.wire.reports import RankReport, Record
 from workers.numerics.sampling import Sampling
 from workers.rank.reporting import MAX_REPORTERS, Reporting, is_reporter
-from workers.wire.headers import Header
-from workers.wire.reports import RankReport, Record
 
 MANY = 40
 

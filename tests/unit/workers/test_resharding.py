@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 
 from tests.unit.workers.test_collectives import members, together
-from workers.errors import PartitionReleased, PeerLost, ProgramError
+from workers.common.errors import PartitionReleased, PeerLost, ProgramError
+from workers.common.wire.protocol import Layout
 from workers.numerics.mesh import Mesh
 from workers.numerics.state import State
 from workers.rank.handover import plan_transfer, transfer_state
 from workers.rank.resharding import Partitions
 from workers.rank.state_sync import StateExtras
-from workers.wire.protocol import Layout
 
 OLD, NEW, OTHER, REFUSED = (Mesh(Layout(stages=stages)) for stages in (1, 2, 3, 4))
 

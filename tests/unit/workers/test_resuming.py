@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from tests.messages import has_code, pattern
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
 from workers.numerics.optimizer_state import map_stored_tensors
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Setting, State

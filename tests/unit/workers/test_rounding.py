@@ -9,11 +9,11 @@ from tests.unit.workers.test_collectives import Rank, members, together
 from workers.collectives.buffers import GradientCodec
 from workers.collectives.exchange import HostGroup
 from workers.collectives.reduce import create_all_reduce
+from workers.common.wire.headers import Header, ShardRecord
 from workers.numerics.flat_buffer import Floats, aligned_zeros, lay_out, merge
 from workers.numerics.mesh import find_groups
 from workers.numerics.reduction import Subtree, combine, cover
 from workers.numerics.rounding import pack_bf16, round_to_bf16, unpack_bf16
-from workers.wire.headers import Header, ShardRecord
 
 SHARDS = 6
 LAYOUT = lay_out([("w", "rounded", (400,)), ("m", "mean", (5,)), ("x", "max", (2, 2))])

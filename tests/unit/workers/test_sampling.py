@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.messages import pattern
-from workers.errors import ProgramError
+from workers.common.errors import ProgramError
 from workers.numerics.sampling import Sampling, permutation, split_by_cost, split_evenly
 
 samplings = st.builds(

@@ -7,14 +7,14 @@ import numpy as np
 import pytest
 
 from tests.eventually import eventually
-from workers.errors import PeerLost
+from workers.common.errors import PeerLost
+from workers.common.storage.checkpoint import Save, Saver
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import Checkpoint, counting, read_lineage
+from workers.common.wire.activity import Activity, ActivityPage, read_activity
+from workers.common.wire.protocol import Cadence, Member, Plan
+from workers.common.wire.reports import Record
 from workers.rank.saving import SaveRequest, SaveScheduler
-from workers.storage.checkpoint import Save, Saver
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import Checkpoint, counting, read_lineage
-from workers.wire.activity import Activity, ActivityPage, read_activity
-from workers.wire.protocol import Cadence, Member, Plan
-from workers.wire.reports import Record
 
 JOB = "job"
 STATE = {"w": np.arange(12, dtype=np.float32)}

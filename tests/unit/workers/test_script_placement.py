@@ -2,11 +2,11 @@
 
 import pytest
 
-from workers.errors import ProgramError
-from workers.messages.reason import kind_of
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import kind_of
+from workers.common.wire.protocol import Member, Plan
 from workers.script.placement import RankPlacement, find_placement_problem
 from workers.script.rank_environment import build_backend_defaults, build_rank_variables, find_interface
-from workers.wire.protocol import Member, Plan
 
 
 def find_code(kind, chip, ranks):

@@ -12,7 +12,13 @@ import pytest
 
 from tests.messages import pattern
 from tests.unit.workers.test_scripts import among
-from workers.errors import StorageError
+from workers.common.errors import StorageError
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import Checkpoint, counting, read_lineage
+from workers.common.storage.loading import load_newest
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.protocol import Cadence, Member, Plan, Work
+from workers.common.wire.reports import RankReport, Record
 from workers.numerics.epochs import Place
 from workers.numerics.state import Array
 from workers.rank.host_channel import HostChannel
@@ -20,12 +26,6 @@ from workers.script.attempt import Attempt
 from workers.script.training import Stopped, Training
 from workers.snapshot.calls import Call
 from workers.snapshot.files import FileTracker
-from workers.storage.folder import FolderStorage
-from workers.storage.lineage import Checkpoint, counting, read_lineage
-from workers.storage.loading import load_newest
-from workers.wire.activity import ActivityPage
-from workers.wire.protocol import Cadence, Member, Plan, Work
-from workers.wire.reports import RankReport, Record
 
 
 class Cells:

@@ -11,19 +11,19 @@ from service.control.effects import work_of
 from tests.builders import job
 from tests.eventually import eventually
 from tests.unit.workers.test_snapshot import start
+from workers.common.local_spec import LocalRefused, read_secrets, validate
+from workers.common.messages.reason import Reason, kinds_in
+from workers.common.spec.secret_names import find_name_problem
+from workers.common.wire.protocol import Member, Plan, decode, encode
+from workers.common.wire.reports import Failure, HostReport, RankReport, Record
 from workers.host import output, rank_host
 from workers.host.environment import ALLOWED, environment
 from workers.host.output import MAX_LINE_CHARACTERS, TAIL_BYTES, Output
 from workers.host.rank_host import RankHost
 from workers.host.redactor import Redactor
-from workers.local_spec import LocalRefused, read_secrets, validate
-from workers.messages.reason import Reason, kinds_in
 from workers.rank.rank_main import failure_of
 from workers.script.rank_environment import build_rank_variables
 from workers.snapshot.secret_references import SECRET_REFERENCES
-from workers.spec.secret_names import find_name_problem
-from workers.wire.protocol import Member, Plan, decode, encode
-from workers.wire.reports import Failure, HostReport, RankReport, Record
 
 VALUE = "QZXJ-密钥-KWVY"
 PEM = "-----BEGIN KEY-----\nQZXJQZXJ\nKWVYKWVY\n-----END KEY-----\n"

@@ -10,13 +10,13 @@ import pytest
 from tests.unit.workers.test_collectives import LAYOUT, Rank, members, together
 from workers.collectives.exchange import HostGroup
 from workers.collectives.tree import TreeReduce
-from workers.errors import PeerLost
+from workers.common.errors import PeerLost
+from workers.common.wire.headers import Header
+from workers.common.wire.reports import Record
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.state import EMPTY, Array, State, sha256_of
 from workers.rank.state_sync import StateExtras, _receive_state, synchronize_state
 from workers.rank.weights_hash import weights_sha256
-from workers.wire.headers import Header
-from workers.wire.reports import Record
 
 
 def point(step: int) -> Record:

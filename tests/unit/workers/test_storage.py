@@ -11,11 +11,11 @@ import pytest
 
 from tests.eventually import eventually
 from tests.messages import pattern
-from workers.errors import ProgramError, RestoreError, StorageError
-from workers.messages.reason import Reason
-from workers.storage.checkpoint import Save, Saver, assign
-from workers.storage.folder import FolderStorage, sync_path
-from workers.storage.lineage import (
+from workers.common.errors import ProgramError, RestoreError, StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage.checkpoint import Save, Saver, assign
+from workers.common.storage.folder import FolderStorage, sync_path
+from workers.common.storage.lineage import (
     Broken,
     Checkpoint,
     Seal,
@@ -30,8 +30,8 @@ from workers.storage.lineage import (
     seal,
     sweep_debris,
 )
-from workers.storage.loading import load_newest
-from workers.storage.verifying import find, why_broken
+from workers.common.storage.loading import load_newest
+from workers.common.storage.verifying import find, why_broken
 
 JOB = "j1"
 
@@ -332,7 +332,7 @@ def test_retiring_a_checkpoint_deletes_its_shards(storage: FolderStorage, tmp_pa
 
 
 def test_failed_write_is_retried_until_it_succeeds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.storage.checkpoint.RETRY_SECONDS", 0.01)
+    monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.01)
     blocked, errors, numbers = tmp_path / "s", list[str](), list[int]()
     blocked.write_text("a file, not a folder")
     saver = Saver(FolderStorage(blocked), lambda save, number: numbers.append(number), errors.append)
@@ -357,7 +357,7 @@ def test_manifest_is_not_published_twice_after_a_spurious_error(
     storage: FolderStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two manifests would share the same shards, and deleting one would break the other."""
-    monkeypatch.setattr("workers.storage.checkpoint.RETRY_SECONDS", 0.01)
+    monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.01)
     sync, failed = sync_path, list[Path]()
 
     def fail_once(folder: Path) -> None:
@@ -366,7 +366,7 @@ def test_manifest_is_not_published_twice_after_a_spurious_error(
             raise OSError("the answer was lost")
         sync(folder)
 
-    monkeypatch.setattr("workers.storage.folder.sync_path", fail_once)
+    monkeypatch.setattr("workers.common.storage.folder.sync_path", fail_once)
     assert save(storage, 4, writers=1) == 1
     assert failed
     assert steps(storage) == [4]

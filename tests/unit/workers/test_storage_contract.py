@@ -26,13 +26,13 @@ from tests.eventually import eventually
 from tests.messages import pattern
 from tests.s3_server import ACCESS_KEY, BUCKET, SECRET_KEY, FaultProxy, run_moto, run_seaweedfs
 from tests.s3_vendors import AliyunOss
-from workers.errors import StorageError, StorageRefused, StorageUnavailable
-from workers.storage import s3
-from workers.storage.backends import open_storage
-from workers.storage.config import CONFIG_VARIABLE, S3Config, Timeouts, load_config, save_config
-from workers.storage.multipart import abort_uploads
-from workers.storage.probes import verify_storage
-from workers.storage.reader import open_reader
+from workers.common.errors import StorageError, StorageRefused, StorageUnavailable
+from workers.common.storage import s3
+from workers.common.storage.backends import open_storage
+from workers.common.storage.config import CONFIG_VARIABLE, S3Config, Timeouts, load_config, save_config
+from workers.common.storage.multipart import abort_uploads
+from workers.common.storage.probes import verify_storage
+from workers.common.storage.reader import open_reader
 
 slow, endurance = pytest.mark.slow, pytest.mark.endurance
 SERVERS = [pytest.param("moto", marks=slow), pytest.param("seaweedfs", marks=[slow, endurance])]

@@ -6,9 +6,9 @@ from service.control.health.nodes import find_faulty_devices
 from service.control.state.observation import Node
 from tests.fakes.device_tools import ASCEND_310P, ASCEND_910A, ASCEND_910B, ASCEND_A3, install_tool, path_with
 from tests.messages import has_code
+from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceStatus
 from workers.host import telemetry
 from workers.host.telemetry import AcceleratorInfo, discover_accelerators, parse_npu_smi, parse_nvidia_smi, read_devices
-from workers.wire.devices import VISIBLE_VARIABLES, DeviceStatus
 
 MIB = 1 << 20
 A100 = "0, NVIDIA A100-SXM4-80GB, 535.104.05, 93, 70000, 81920, 61, 0"

@@ -12,10 +12,10 @@ import pytest
 from tests.unit.workers.test_collectives import members, together
 from workers.collectives.group import Outgoing
 from workers.collectives.tied import TiedWeight, sum_tied_gradients
-from workers.errors import PeerLost, WireError
+from workers.common.errors import PeerLost, WireError
+from workers.common.wire.protocol import Layout
 from workers.numerics.flat_buffer import aligned_zeros, lay_out
 from workers.numerics.mesh import find_groups
-from workers.wire.protocol import Layout
 
 SIZE = 25_003
 USES = [np.random.default_rng(use).standard_normal(SIZE, np.float32) * np.float32(3**use) for use in range(4)]

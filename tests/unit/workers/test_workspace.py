@@ -6,17 +6,17 @@ import shutil
 import pytest
 
 from tests.unit.workers.flaky_store import store  # noqa: F401
-from workers.errors import CorruptFile, StorageUnavailable
+from workers.common.errors import CorruptFile, StorageUnavailable
+from workers.common.jobfolder import bundle
+from workers.common.jobfolder.packing import pack
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.workspace import StoredWorkspace
 from workers.host.process import folder_of, marks_below
 from workers.host.rank_host import _locate_workspace, clear
-from workers.jobfolder import bundle
-from workers.jobfolder.packing import pack
 from workers.script import mirror
 from workers.script.mirror import Mirror
 from workers.script.outputs import copy_workspace, is_workspace_file, list_output_files
 from workers.snapshot.files import FileTracker
-from workers.storage.folder import FolderStorage
-from workers.storage.workspace import StoredWorkspace
 
 # ruff: noqa: F811 - `store` is a fixture
 

@@ -13,11 +13,11 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.blocks.trees import flatten, unflatten
 from workers.compute.device.arrays import Value, make_tensor, share_memory, to_host, to_numpy_type, view_tensor
 from workers.compute.optimizers.eager.update import without_jit
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 
 CAN_TRACK_INTEGERS = ms.__version__.startswith("2.10.")
 """Later releases refuse it. Their integer inputs stay constants, which costs memory for cached backward kernels."""

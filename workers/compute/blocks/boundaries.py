@@ -13,6 +13,8 @@ import numpy as np
 from mindspore import Tensor
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.blocks.dependencies import StageEnd, list_discrete_outputs, make_outputs
 from workers.compute.blocks.forward import BlockNetwork, ForwardPass, Outputs
 from workers.compute.blocks.memory import get_placeholders
@@ -22,8 +24,6 @@ from workers.compute.blocks.tracing import Traced, substituting_weights
 from workers.compute.blocks.trees import Tree
 from workers.compute.device.arrays import Value, borrow, is_floating, to_host, view_tensor
 from workers.compute.engine.side_effects import digest_arrays
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import aligned_bytes
 from workers.numerics.placement import OutputId, Use, find_live_outputs, list_outputs
 from workers.numerics.stage_partition import StageRanges

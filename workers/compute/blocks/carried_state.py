@@ -11,13 +11,13 @@ from typing import Any, Never
 import numpy as np
 from mindspore import Tensor
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.blocks.python_state import Change, PythonState, join_names, undo
 from workers.compute.blocks.reachable import MAX_COPIED_SIZE, capture_state
 from workers.compute.blocks.source import find_overwritten
 from workers.compute.blocks.trees import flatten
 from workers.compute.device.arrays import LINK, read_tensor
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 
 MAX_COMPARED_SIZE = 1 << 12
 """On CPUs, tensors and arrays up to this many elements are compared around every pass."""

@@ -12,6 +12,7 @@ from typing import Any
 from mindspore import Parameter, Tensor, ops
 from mindspore.train.anf_ir_pb2 import ModelProto
 
+from workers.common.messages.reason import Reason
 from workers.compute.blocks import autograd
 from workers.compute.blocks.fallback import sample_outputs
 from workers.compute.blocks.memory import generate_values
@@ -32,7 +33,6 @@ from workers.compute.engine.side_effects import READ_ONLY, digest_arrays, has_ch
 from workers.compute.optimizers.eager.memory import allocate_like
 from workers.compute.rng.graph_checks import refuse_hidden, refuse_random
 from workers.compute.tensor_parallel.vocabulary import TablePartition
-from workers.messages.reason import Reason
 from workers.numerics.state import Array
 
 Builder = Callable[[Any], Any]

@@ -5,6 +5,9 @@ from dataclasses import replace
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.collectives.tied import TiedWeight
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Work
 from workers.compute.blocks.autograd import check_autograd, set_trained
 from workers.compute.blocks.boundaries import find_boundaries
 from workers.compute.blocks.dependencies import DependencyFinder
@@ -22,14 +25,11 @@ from workers.compute.loading.recomputing import find_recomputed
 from workers.compute.optimizers.eager.sharder import OptimizerSharder
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.rng.substitution import replace_eager_operators
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import Use, order_calls, place_parameters
 from workers.numerics.stage_partition import StageRanges
 from workers.numerics.state import Array
 from workers.program import Program
-from workers.wire.protocol import Work
 
 Table = Mapping[str, Sequence[Use]]
 

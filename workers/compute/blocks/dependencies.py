@@ -14,6 +14,7 @@ import mindspore as ms
 from mindspore import Parameter, Tensor
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.messages.reason import Reason
 from workers.compute.blocks.appends import list_extended
 from workers.compute.blocks.dataflow import FlowTracker, Origin, Origins
 from workers.compute.blocks.forward import BlockNetwork, ForwardPass, Outputs
@@ -25,7 +26,6 @@ from workers.compute.blocks.trees import Tree, flatten
 from workers.compute.device.arrays import is_floating
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.rng.eager_checks import read_generators
-from workers.messages.reason import Reason
 from workers.numerics.placement import Call, OutputId, Trace
 
 log = logging.getLogger(__name__)

@@ -13,6 +13,9 @@ import numpy as np
 from mindspore import Tensor
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.activity import Activity
 from workers.compute.blocks import autograd
 from workers.compute.blocks.boundaries import make_placeholder, pack, unpack
 from workers.compute.blocks.dataflow import FlowTracker, Origin
@@ -25,11 +28,8 @@ from workers.compute.blocks.trees import Tree
 from workers.compute.device.arrays import Value, are_equal, make_zeros, view_tensor
 from workers.compute.engine.executor import BackwardResult, MicroBatch
 from workers.compute.engine.model import Model
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.placement import OutputId
 from workers.numerics.state import Array
-from workers.wire.activity import Activity
 
 SHAPE_CACHE_INTERVAL = 16
 """The shape cache is cleared once per this many backward passes that leave no micro-batch in flight."""

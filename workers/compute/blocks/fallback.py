@@ -15,6 +15,9 @@ from unittest.mock import patch
 import numpy as np
 from mindspore import Parameter, Tensor
 
+from workers.common.error_text import summarize
+from workers.common.errors import WorkerError
+from workers.common.messages.reason import NOTHING, Reason
 from workers.compute.blocks import autograd
 from workers.compute.blocks.python_state import Change, join_names
 from workers.compute.blocks.reachable import MAX_COPIED_SIZE, is_user_module
@@ -23,9 +26,6 @@ from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Variable
 from workers.compute.blocks.trees import Tree, flatten, unflatten
 from workers.compute.device.arrays import are_equal, make_tensor, share_memory, to_host, view_tensor
-from workers.error_text import summarize
-from workers.errors import WorkerError
-from workers.messages.reason import NOTHING, Reason
 from workers.numerics.state import Array
 
 MAX_ERROR_CHARACTERS = 200

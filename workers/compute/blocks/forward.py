@@ -14,6 +14,10 @@ import xxhash
 from mindspore import Parameter, Tensor, nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.activity import Activity
+from workers.common.wire.protocol import Precision
 from workers.compute.blocks import autograd
 from workers.compute.blocks.appends import ArgumentWatcher, Extended, replay_additions, take_appends
 from workers.compute.blocks.compiled import CompiledBlock
@@ -45,10 +49,6 @@ from workers.compute.rng.eager_checks import find_draws, read_generators, refusi
 from workers.compute.tensor_parallel.sums import Sum
 from workers.compute.tensor_parallel.vocabulary import TablePartition
 from workers.data.seeding import seed_sample
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
-from workers.wire.activity import Activity
-from workers.wire.protocol import Precision
 
 Outputs = tuple[list[Variable], Tree]
 CALL_CELL = nn.Cell.__call__

@@ -11,6 +11,8 @@ from typing import Any
 
 from mindspore import Parameter, nn
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import NOTHING, Reason
 from workers.compute.blocks.autograd import needs_gradient
 from workers.compute.blocks.carried_state import CarriedState
 from workers.compute.blocks.kinds import Signature, has_backward_hook, has_hooks
@@ -20,8 +22,6 @@ from workers.compute.blocks.trees import Tree
 from workers.compute.engine.network import Network
 from workers.compute.rng.dropout import Hashing
 from workers.compute.tensor_parallel.sums import Sum
-from workers.errors import ProgramError
-from workers.messages.reason import NOTHING, Reason
 from workers.numerics.placement import Partition
 
 CONTAINERS = nn.CellList, nn.SequentialCell, nn.CellDict

@@ -14,10 +14,10 @@ from weakref import WeakValueDictionary
 import numpy as np
 from mindspore import Parameter, Tensor
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.blocks import autograd
 from workers.compute.device.arrays import Value, add_values, is_floating, may_share_memory, to_device, view_tensor
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.placement import OutputId, Partition
 
 

@@ -13,6 +13,9 @@ import xxhash
 from mindspore import Parameter, Tensor, nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason, kind_of
+from workers.common.wire.progress import STARTUP
 from workers.compute.blocks import autograd
 from workers.compute.blocks.carried_state import (
     DISTANT_PASS,
@@ -35,11 +38,8 @@ from workers.compute.device.runtime import read_clock
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.side_effects import digest_arrays
 from workers.compute.tensor_parallel.sums import Sum
-from workers.errors import ProgramError
-from workers.messages.reason import Reason, kind_of
 from workers.numerics.placement import Call, CallCost, ParameterInfo, Partition, Trace
 from workers.numerics.state import Array
-from workers.wire.progress import STARTUP
 
 PASSES = 3
 """The cost of forward and backward passes, in forward passes."""

@@ -5,9 +5,9 @@ from typing import Any
 
 from mindspore import Tensor, nn
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.cells.repeats import note_repeats
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.program import Program
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from mindspore import nn
 
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,9 @@ from typing import Any
 import mindspore as ms
 from mindspore import Tensor, amp, nn, ops
 
+from workers.common.wire.protocol import Precision
 from workers.compute.cells.chain import CellSequence, chain_of, is_chain
 from workers.program import Program
-from workers.wire.protocol import Precision
 
 COMPUTE_DTYPES = {"fp32": ms.float32, "fp16": ms.float16, "bf16": ms.bfloat16}
 

@@ -17,6 +17,9 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
+from workers.common.errors import ProgramError
+from workers.common.wire.devices import DeviceKind
+from workers.common.wire.findings import Finding, write_finding
 from workers.compute.checks.operator_cases import OPTIMIZERS, Case, cases
 from workers.compute.device.arithmetic import check_accumulation
 from workers.compute.device.arrays import LINK, download
@@ -25,9 +28,6 @@ from workers.compute.device.downloads import check_overlap
 from workers.compute.device.runtime import choose_device, get_device
 from workers.compute.device.transfer import configure_transfer, write
 from workers.compute.rng.dropout import HashUniform
-from workers.errors import ProgramError
-from workers.wire.devices import DeviceKind
-from workers.wire.findings import Finding, write_finding
 
 UPDATES = 20
 COPY_BYTES = 64 << 20

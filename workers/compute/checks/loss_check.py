@@ -7,9 +7,9 @@ two losses is refused. A summed loss, or batch shapes that cause recompilation, 
 import numpy as np
 from mindspore import nn
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.engine.step import Step
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.sampling import Ids
 from workers.numerics.state import State
 

@@ -9,6 +9,9 @@ import hashlib
 
 import numpy as np
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.activity import ActivityPage
 from workers.compute.device.cpu import numeric_cpu
 from workers.compute.engine.evaluation import warm_up_evaluation
 from workers.compute.engine.model import Model, versions
@@ -17,12 +20,9 @@ from workers.compute.engine.step import Clock, Step
 from workers.compute.graph.executor import GraphExecutor
 from workers.data.digests import columns_digest, data_digest
 from workers.data.feed import Feed
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import average
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State, sha256_of
-from workers.wire.activity import ActivityPage
 
 RULES = "4"
 """The numerics version. Increment it when a release changes a program's results."""

@@ -13,11 +13,11 @@ import mindspore as ms
 import numpy as np
 from mindspore import ops
 
+from workers.common.wire.findings import Finding
 from workers.compute.device.arrays import DeviceArray, to_host, upload
 from workers.compute.device.cpu import flush_subnormals
 from workers.numerics.rounding import rounded
 from workers.numerics.state import Array
-from workers.wire.findings import Finding
 
 log = logging.getLogger(__name__)
 MANTISSA_BITS = {"float16": 10, "bfloat16": 7, "float32": 23, "float64": 52}

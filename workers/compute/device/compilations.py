@@ -10,7 +10,7 @@ from typing import Any
 
 from mindspore import _c_expression
 
-from workers.wire.progress import STARTUP
+from workers.common.wire.progress import STARTUP
 
 COMPILERS = "GraphExecutor_", "JitExecutor_"
 """The compilers of graph mode and of `ms.jit`. Older versions of MindSpore have only the first."""

@@ -5,10 +5,10 @@ import os
 
 import mindspore as ms
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.devices import DeviceKind
 from workers.compute.device.interface import Accelerator, read_plugin_error
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
-from workers.wire.devices import DeviceKind
 
 DRIVER, RUNTIME, CUBLAS, CUDNN = "libcuda.so.1", "libcudart.so.11.0", "libcublas.so.11", "libcudnn.so.8"
 NVRTC, NVRTC_11_1 = "libnvrtc.so.11.2", "libnvrtc.so.11.1"

@@ -16,11 +16,11 @@ from typing import Any, Protocol
 import mindspore as ms
 import numpy as np
 
+from workers.common.wire.devices import read_cann_version
+from workers.common.wire.findings import Finding
 from workers.compute.device.arrays import DeviceArray, download, start_download, upload
 from workers.compute.device.interface import get_target
 from workers.numerics.state import Array
-from workers.wire.devices import read_cann_version
-from workers.wire.findings import Finding
 
 log = logging.getLogger(__name__)
 

@@ -2,12 +2,12 @@
 
 import mindspore as ms
 
+from workers.common.wire.devices import DeviceKind
+from workers.common.wire.protocol import THREAD_POOL
 from workers.compute.device.cpu import numeric_cpu
 from workers.compute.device.interface import Device, set_thread_count
 from workers.compute.device.thread_pools import pin_thread_pools
 from workers.memory.system import read_node_memory
-from workers.wire.devices import DeviceKind
-from workers.wire.protocol import THREAD_POOL
 
 
 class Cpu(Device):

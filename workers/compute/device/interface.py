@@ -8,10 +8,10 @@ import mindspore as ms
 from mindspore import Tensor, ops
 from mindspore._c_expression import MSContext
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
-from workers.wire.devices import VISIBLE_VARIABLES, DeviceKind
-from workers.wire.protocol import THREAD_POOL
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind
+from workers.common.wire.protocol import THREAD_POOL
 
 
 class Device(ABC):

@@ -11,15 +11,15 @@ from functools import cache
 
 import mindspore as ms
 
+from workers.common.messages.reason import Reason
+from workers.common.mindspore_versions import describe_untested
+from workers.common.wire.devices import DeviceKind, is_simulated
+from workers.common.wire.protocol import Execution
 from workers.compute.device.cuda import Cuda
 from workers.compute.device.host_cpu import Cpu, SimulatedAccelerator
 from workers.compute.device.interface import Device, get_target
 from workers.compute.device.npu import Ascend
 from workers.compute.device.scalar_leak import patch_scalar_leak
-from workers.messages.reason import Reason
-from workers.mindspore_versions import describe_untested
-from workers.wire.devices import DeviceKind, is_simulated
-from workers.wire.protocol import Execution
 
 
 def get_device(kind: DeviceKind) -> Device:

@@ -9,9 +9,9 @@ import os
 
 import mindspore as ms
 
+from workers.common.messages.reason import Reason
 from workers.compute.device.cpu import flush_subnormals
 from workers.compute.device.linking import LIBC, rebind_import
-from workers.messages.reason import Reason
 
 MAX_THREADS = 4
 """In a larger pool, MindSpore chooses the thread count of each oneDNN kernel by timing it."""

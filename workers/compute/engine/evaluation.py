@@ -9,14 +9,14 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.headers import ShardRecord
 from workers.compute.engine.step import Step
 from workers.data.feed import Feed
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.sampling import Ids, split_evenly
 from workers.numerics.state import Array
 from workers.program import Evaluation, Program
-from workers.wire.headers import ShardRecord
 
 
 def warm_up_evaluation(step: Step, batch: int) -> None:

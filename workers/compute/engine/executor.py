@@ -8,11 +8,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from workers.common.wire.activity import Activity
 from workers.compute.device.arrays import Value
 from workers.compute.engine.model import Model
 from workers.compute.rng.dropout import Hashing
 from workers.numerics.state import Array
-from workers.wire.activity import Activity
 
 
 class PassObserver(Protocol):

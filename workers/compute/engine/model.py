@@ -8,6 +8,8 @@ import numpy as np
 from mindspore import Parameter
 
 from workers.collectives.tied import TiedWeight
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Precision
 from workers.compute.cells.loss_scale import LOSS_SCALE_KEY, LossScale
 from workers.compute.cells.parameters import buffers
 from workers.compute.device.arrays import LINK, Value, wait_for
@@ -18,12 +20,10 @@ from workers.compute.engine.notes import notes_of
 from workers.compute.optimizers.learning_rate import create_rate_reader
 from workers.compute.optimizers.sharding import RankOptimizer
 from workers.compute.rng.dropout import keys
-from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import Floats, Kind, lay_out
 from workers.numerics.loss_scale import MIN_SCALE, resolve_loss_scale, update_loss_scale
 from workers.numerics.mesh import Mesh
 from workers.numerics.state import Setting
-from workers.wire.protocol import Precision
 
 GRADIENTS: Mapping[str, Kind] = {"fp32": "gradient", "bf16": "rounded"}
 """The reduction kind for each gradient precision."""

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from mindspore import Parameter, nn
 
-from workers.messages.reason import Reason
-from workers.pretrained.binding import get_binding
+from workers.common.messages.reason import Reason
 from workers.program import Program
+from workers.weights.pretrained.binding import get_binding
 
 
 def notes_of(program: Program, parts: Sequence[nn.Cell], weights: Sequence[Parameter], scale: float) -> tuple[str, ...]:

@@ -13,12 +13,12 @@ import xxhash
 from mindspore import nn
 from mindspore.train.anf_ir_pb2 import ModelProto
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import DeviceArray, Value, are_equal, to_host
 from workers.compute.device.transfer import Transfer
 from workers.compute.rng.eager_checks import read_generators
 from workers.compute.rng.graph_checks import refuse_random, serialize_subgraphs
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 
 READ_ONLY = frozenset({"Load", "Depend", "UpdateState", "BatchNorm", "BatchNormGrad"})
 """An operator that writes takes the parameter itself instead of its Load. BatchNorm writes declared buffers only."""

@@ -21,14 +21,16 @@ from workers.collectives.pipe import StageChannel
 from workers.collectives.reduce import Reduce
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.collectives.tied import sum_tied_gradients
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.activity import Activity, ActivityPage
+from workers.common.wire.headers import ShardRecord
 from workers.compute.device.arrays import LINK
 from workers.compute.device.downloads import open_copy_stream
 from workers.compute.engine.accumulation import DeviceAccumulator, GradientAccumulator, Pool
 from workers.compute.engine.executor import BackwardResult, Executor, MicroBatch
 from workers.data.feed import Feed
 from workers.data.prefetch.loader import Loader
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.clipping import compute_clip_factor, compute_norm, overflows, square_sum
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import RankGroups
@@ -37,8 +39,6 @@ from workers.numerics.sampling import Sampling
 from workers.numerics.schedules import FORWARD, Backward, Forward, schedule_passes
 from workers.numerics.state import Array, ids_digest
 from workers.program import Context
-from workers.wire.activity import Activity, ActivityPage
-from workers.wire.headers import ShardRecord
 
 EVALUATION = -1
 """The micro-batch index of evaluation batches in transfers between stages."""

@@ -6,6 +6,11 @@ from dataclasses import replace
 from mindspore import Parameter, nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.storage.lineage import folder
+from workers.common.storage.retrying import open_job_storage
+from workers.common.wire.protocol import Precision, Work
 from workers.compute.cells.barriers import insert_barriers
 from workers.compute.cells.graphs import Evaluate, Gradient
 from workers.compute.cells.precision import COMPUTE_DTYPES, enable_mixed_precision
@@ -19,15 +24,10 @@ from workers.compute.graph.partition import WHOLE, Stage, find_stages, select_st
 from workers.compute.graph.stage_graphs import LastStage, StageBackward, StageForward
 from workers.compute.optimizers.sharding import Placement, shard_optimizer
 from workers.data.feed import Feed
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.mesh import Mesh
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array
 from workers.program import Program
-from workers.storage.lineage import folder
-from workers.storage.retrying import open_job_storage
-from workers.wire.protocol import Precision, Work
 
 
 def plan_stages(work: Work, program: Program, feed: Feed, sampling: Sampling) -> tuple[Stage, ...]:

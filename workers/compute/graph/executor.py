@@ -13,6 +13,8 @@ import numpy as np
 from mindspore import Parameter, nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.messages.reason import Reason
+from workers.common.wire.activity import Activity
 from workers.compute.cells.graphs import get_dynamic_inputs
 from workers.compute.device.arrays import make_tensor, read_tensor, view_tensor, wait_for
 from workers.compute.engine.executor import BackwardResult, MicroBatch
@@ -23,9 +25,7 @@ from workers.compute.rng import graph_checks
 from workers.compute.tensor_parallel.sliced_layers import ColumnParallelDense, PartitionSum
 from workers.compute.tensor_parallel.sums import Sum
 from workers.data.seeding import seed_sample
-from workers.messages.reason import Reason
 from workers.numerics.state import Array
-from workers.wire.activity import Activity
 
 TENSOR_PARALLEL_CELLS = Sum, ColumnParallelDense, PartitionSum
 """The cell types that tensor parallelism partitions."""

@@ -14,19 +14,19 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn
 from numpy.typing import NDArray
 
+from workers.common.errors import ProgramError, StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
 from workers.compute.cells.chain import CellSequence, chain_of
 from workers.compute.cells.modes import capture_modes
 from workers.compute.cells.parameters import discarding_buffer_updates
 from workers.compute.device.arrays import make_tensor
 from workers.compute.graph.stage_graphs import LastStage
 from workers.compute.tensor_parallel.sums import refuse_shared
-from workers.errors import ProgramError, StorageError
-from workers.messages.reason import Reason
 from workers.numerics.mesh import Mesh
 from workers.numerics.schedules import count_virtual_stages
 from workers.numerics.stage_partition import compute_stage_loads, partition_stages
 from workers.program import Program
-from workers.storage.interface import Storage
 
 Array = NDArray[Any]
 TensorSpec = tuple[str, tuple[int, ...]]

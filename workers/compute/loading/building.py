@@ -11,6 +11,10 @@ from typing import Any
 
 import numpy as np
 
+from workers.common.errors import ProgramError, StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage.retrying import open_job_storage
+from workers.common.wire.protocol import Layout, Work
 from workers.compute.device.transfer import configure_transfer
 from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
 from workers.compute.optimizers.adamw import AdamW
@@ -19,14 +23,10 @@ from workers.data.cache import digest_files
 from workers.data.dataset import as_indexable
 from workers.data.seeding import install_seeding
 from workers.data.user_cache import open_user_cache
-from workers.errors import ProgramError, StorageError
-from workers.messages.reason import Reason
-from workers.pretrained.binding import bind_weight
-from workers.pretrained.hub import ModelSource
 from workers.program import Context, Program
-from workers.storage.retrying import open_job_storage
 from workers.text import loader
-from workers.wire.protocol import Layout, Work
+from workers.weights.pretrained.binding import bind_weight
+from workers.weights.pretrained.hub import ModelSource
 
 
 def load(entry: str, code: Path) -> Callable[[Context], Any]:

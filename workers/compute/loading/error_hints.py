@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, fields
 from difflib import get_close_matches
 
-from workers.error_text import parse_graph_error
-from workers.messages.reason import Reason
+from workers.common.error_text import parse_graph_error
+from workers.common.messages.reason import Reason
 from workers.program import Evaluation, Program
 
 OF_BUILD = (

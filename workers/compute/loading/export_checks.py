@@ -6,14 +6,14 @@ from pathlib import Path
 
 from mindspore import Parameter
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.loading.pretrained import list_parameters, list_weight_paths
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
-from workers.pretrained.binding import get_binding
 from workers.program import Program
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.lora import check_shapes
 from workers.weights.huggingface.metadata import PendingMetadata, drop_unused_theta, resolve_metadata
+from workers.weights.pretrained.binding import get_binding
 
 
 def resolve_export(program: Program, code: Path) -> PendingMetadata | None:

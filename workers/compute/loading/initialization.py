@@ -9,12 +9,12 @@ from hashlib import blake2b
 import numpy as np
 from mindspore import Parameter
 
+from workers.common.wire.progress import STARTUP
 from workers.compute.device.arrays import DeviceArray, Value
 from workers.compute.loading.deferral import DeferredValues, defer_initialization, is_deferred
 from workers.compute.loading.pretrained import FileSource, find_file_sources, list_parameters
 from workers.numerics.state import Array
 from workers.program import Program
-from workers.wire.progress import STARTUP
 
 __all__ = ["InitialWeights", "defer_initialization"]
 

@@ -6,11 +6,11 @@ from typing import Any
 
 from mindspore import Tensor
 
+from workers.common.wire.protocol import MemoryBudget
 from workers.compute.optimizers.eager.fingerprint import Fingerprint
 from workers.data.prefetch.loader import Safeguards
 from workers.memory.system import read_counters, read_node_memory
 from workers.program import Program
-from workers.wire.protocol import MemoryBudget
 
 
 class StateFingerprint(Fingerprint):

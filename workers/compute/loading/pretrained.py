@@ -10,17 +10,17 @@ from pathlib import Path
 
 from mindspore import Parameter, Tensor, nn
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.numerics.state import Array
-from workers.pretrained.binding import get_binding
-from workers.pretrained.files import index_weights
-from workers.pretrained.tensors import STORAGE_TYPES, StoredTensor
 from workers.program import Program
+from workers.weights.pretrained.binding import get_binding
+from workers.weights.pretrained.files import index_weights
+from workers.weights.pretrained.tensors import STORAGE_TYPES, StoredTensor
 
 MAX_NAMED = 5
 DERIVED_SUFFIXES = ("inv_freq", "lm_head.weight")
-"""Stored copies of what models compute or tie. workers/pretrained/tying.py checks the output head."""
+"""Stored copies of what models compute or tie. workers/weights/pretrained/tying.py checks the output head."""
 
 
 @dataclass(frozen=True, slots=True)

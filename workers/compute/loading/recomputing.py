@@ -4,9 +4,9 @@ from collections.abc import Iterator, Sequence
 
 from mindspore import nn
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.tensor_parallel.sliced_layers import ColumnParallelDense, RowParallelDense, VocabParallelEmbedding
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 
 NONE, ALL = ("none",), ("all",)
 MAX_NAMED = 8

@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterator, Sequence
 from mindspore import nn
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.cells.parameters import discarding_buffer_updates
 from workers.compute.rng.substitution import replace_cell
 from workers.compute.tensor_parallel.sliced_layers import (
@@ -19,8 +21,6 @@ from workers.compute.tensor_parallel.sliced_layers import (
 )
 from workers.compute.tensor_parallel.slicing import SlicePlan, plan_slices, spans_of
 from workers.compute.tensor_parallel.tracing import Layers
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.state import Array
 from workers.program import Program
 

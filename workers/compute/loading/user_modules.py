@@ -14,9 +14,9 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from types import FunctionType, ModuleType
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
-from workers.wire.forks import JOB_PYTHONPATH
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.forks import JOB_PYTHONPATH
 
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = __name__.partition(".")[0]

@@ -11,11 +11,11 @@ import mindspore as ms
 import numpy as np
 from mindspore import Tensor, nn, ops
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import LINK, read_tensor, upload, view_tensor
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.optimizers.adam_kernel import Coefficients, load_kernel, update_in_place
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 
 _adam, _assign, _mul = ops.Adam(), ops.Assign(), ops.Mul()
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from mindspore.train.mind_ir_pb2 import ModelProto
 
+from workers.common.messages.reason import Reason
 from workers.compute.optimizers.expressions import (
     Expression,
     Operator,
@@ -33,7 +34,6 @@ from workers.compute.optimizers.mindir import (
     with_result_type,
 )
 from workers.compute.optimizers.primitives import PYTHON_CALLS, get_written_inputs
-from workers.messages.reason import Reason
 
 MAX_VISITS_PER_NODE = 50
 """Bounds the analysis time, which early returns under conditions can make exponential."""

@@ -12,6 +12,7 @@ import numpy as np
 from mindspore import Parameter, nn
 from mindspore.nn.cell import _cell_graph_executor
 
+from workers.common.messages.reason import Reason
 from workers.compute.cells.serialization import export_mindir
 from workers.compute.device.arrays import wrap_array
 from workers.compute.optimizers.dataflow import trace_update
@@ -19,7 +20,6 @@ from workers.compute.optimizers.eager.deferred import start_equal
 from workers.compute.optimizers.expressions import Expression, Shape, digest_of, find_variables
 from workers.compute.optimizers.mindir import UntraceableGraph
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
-from workers.messages.reason import Reason
 from workers.numerics.slices import SliceInfo
 
 

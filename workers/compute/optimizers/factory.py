@@ -6,8 +6,8 @@ from typing import Any
 from mindspore import Parameter, nn
 from mindspore.nn.optim.optimizer import _IteratorLearningRate
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 
 
 def make(optimizer: Callable[[Sequence[Any]], Any], trainable: Sequence[Parameter]) -> nn.Optimizer:

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from mindspore import nn
 from mindspore.nn.optim.optimizer import _IteratorLearningRate
 
-from workers.messages.reason import Reason
+from workers.common.messages.reason import Reason
 
 USUAL_BATCH = 256
 PLAIN, ADAPTIVE = 0.1, 0.001

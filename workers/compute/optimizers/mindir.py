@@ -8,9 +8,9 @@ from typing import Any
 
 from mindspore.train.mind_ir_pb2 import AttributeProto
 
+from workers.common.errors import WorkerError
+from workers.common.messages.reason import Reason
 from workers.compute.optimizers.expressions import Expression, Operator, digest_of
-from workers.errors import WorkerError
-from workers.messages.reason import Reason
 
 MONAD = object()
 """The token by which MindSpore orders side effects. The nodes of a graph are already sorted by it."""

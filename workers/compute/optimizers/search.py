@@ -10,13 +10,13 @@ from functools import cached_property, partial
 
 from mindspore import Parameter, nn
 
+from workers.common.messages.reason import Reason
 from workers.compute.cells.graphs import Apply
 from workers.compute.optimizers import factory
 from workers.compute.optimizers.equivalence import Reference, compile_update
 from workers.compute.optimizers.mindir import UntraceableGraph
 from workers.compute.optimizers.restriction import Restriction, get_user_name
 from workers.compute.optimizers.unsharded import UnshardedNetwork
-from workers.messages.reason import Reason
 from workers.program import Program
 
 log = logging.getLogger(__name__)

@@ -5,6 +5,10 @@ from dataclasses import dataclass
 
 from mindspore import Parameter, nn
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.storage.checkpoint import assign
+from workers.common.wire.protocol import Layout
 from workers.compute.optimizers.gradient_hook import make_hooked_update
 from workers.compute.optimizers.joined import JoinedApply
 from workers.compute.optimizers.restriction import Restriction, get_user_name
@@ -12,13 +16,9 @@ from workers.compute.optimizers.search import Candidate, OptimizerSearch
 from workers.compute.optimizers.settings import read_settings
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.mesh import Mesh
 from workers.numerics.state import Setting
 from workers.program import Program
-from workers.storage.checkpoint import assign
-from workers.wire.protocol import Layout
 
 
 class UnshardableOptimizer(ProgramError):

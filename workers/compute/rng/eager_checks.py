@@ -10,9 +10,9 @@ import mindspore as ms
 import numpy as np
 from mindspore.ops import primitive
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.rng.graph_checks import STATEFUL
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 
 Result = TypeVar("Result")
 

@@ -8,9 +8,9 @@ from collections.abc import Collection, Iterator, Sequence
 from mindspore import nn
 from mindspore.train.anf_ir_pb2 import ModelProto
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.cells.serialization import export_mindir
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 
 INPUT = re.compile(r"(batch|gradients)\d+")
 """MindSpore's names for the inputs of Muster's graphs: all other parameters of a graph are real ones."""

@@ -14,11 +14,11 @@ from mindspore import context, device_manager
 from mindspore._c_expression import MSContext
 from mindspore.communication import GlobalComm, management
 
+from workers.common.messages.reason import Reason
+from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind
 from workers.compute.device.interface import Accelerator
 from workers.compute.device.runtime import get_device
 from workers.compute.script.errors import DeviceRefused
-from workers.messages.reason import Reason
-from workers.wire.devices import VISIBLE_VARIABLES, DeviceKind
 
 KINDS: dict[str, DeviceKind] = {"CPU": "cpu", "Ascend": "npu", "Davinci": "npu", "GPU": "gpu"}
 """Device kinds by MindSpore's `device_target`."""

@@ -3,7 +3,7 @@
 They are RuntimeErrors, like MindSpore's own, so that a script's fallback code still catches them.
 """
 
-from workers.errors import ProgramError, WorkerError
+from workers.common.errors import ProgramError, WorkerError
 
 
 class DeviceRefused(ProgramError, RuntimeError):

@@ -21,11 +21,11 @@ from mindspore import nn
 from mindspore.common.generator import default_generator
 from mindspore.train import Model
 
+from workers.common.messages.compact import compact
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.script.objects import GLOBAL_RNGS, describe, reduce
 from workers.compute.script.pipeline import Pipeline
 from workers.compute.script.rng import RandomOperators
-from workers.messages.compact import compact
 from workers.snapshot import nodes
 from workers.snapshot.graph import ObjectGraph
 

@@ -8,9 +8,9 @@ from collections.abc import Collection, Mapping
 from mindspore import Parameter, nn
 
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
-from workers.pretrained.binding import get_binding
 from workers.program import Program
 from workers.weights.index import Origin, Origins
+from workers.weights.pretrained.binding import get_binding
 
 
 def record_loss_names(program: Program) -> dict[int, str]:

@@ -14,7 +14,7 @@ from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.compute.tensor_parallel.sums import CopyToPartitions, Pair, ReduceFromPartitions, tree
 from workers.numerics.reduction import cover
 from workers.numerics.slices import SliceInfo
-from workers.pretrained.binding import inherit_binding
+from workers.weights.pretrained.binding import inherit_binding
 
 Span = tuple[int, int]
 

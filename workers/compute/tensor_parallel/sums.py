@@ -11,9 +11,9 @@ from typing import Any
 from mindspore import Parameter, Tensor, nn, ops
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import LINK
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.reduction import Subtree, cover, split
 from workers.program import Program
 

@@ -13,8 +13,8 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 from mindspore.common.initializer import initializer
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.program import Program
 
 SumFactory = Callable[[Sequence[nn.Cell]], nn.Cell]

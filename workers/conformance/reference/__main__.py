@@ -11,13 +11,13 @@ from pathlib import Path
 
 import msgspec
 
+from workers.common.error_text import summarize
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import decode
+from workers.common.wire.reports import Verdict
 from workers.conformance.evidence import Request, get_layout, skip
 from workers.conformance.process import VERDICT_FILE
-from workers.error_text import summarize
 from workers.lazy_imports import deferring_scipy
-from workers.messages.reason import Reason
-from workers.wire.protocol import decode
-from workers.wire.reports import Verdict
 
 PR_SET_PDEATHSIG = 1
 NICENESS = 5

@@ -12,12 +12,12 @@ from typing import Any
 import numpy as np
 from mindspore import Tensor
 
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Work
 from workers.conformance.evidence import expand_sketch, sketch
 from workers.conformance.reference.network import Unchecked
 from workers.conformance.reference.passes import LOSS, WEIGHT, JobPass, Quantity, Replayer
-from workers.messages.reason import Reason
 from workers.numerics.state import Array
-from workers.wire.protocol import Work
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, Tensor, nn, ops
 
+from workers.common.messages.reason import Reason
 from workers.compute.cells.modes import capture_modes
 from workers.compute.device.arrays import to_numpy_type
 from workers.compute.device.runtime import choose_device, reset_modes, set_mode
@@ -24,7 +25,6 @@ from workers.conformance.evidence import Request, list_cells
 from workers.conformance.reference.draws import Replay
 from workers.data.feed import Feed
 from workers.data.order import MappedSampling
-from workers.messages.reason import Reason
 from workers.numerics.state import Array
 
 HALF_TYPES = ms.float16, ms.bfloat16

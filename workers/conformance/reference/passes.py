@@ -5,6 +5,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
 from workers.conformance.evidence import (
     Draws,
     Evidence,
@@ -17,9 +19,7 @@ from workers.conformance.evidence import (
     take_fingerprint,
 )
 from workers.conformance.reference.network import PlainNetwork, Unchecked
-from workers.messages.reason import Reason
 from workers.numerics.state import Array
-from workers.storage.interface import Storage
 
 Quantity = tuple[str, int]
 """A kind, which is loss, weight, gradient or a buffer's reduction, and the index of the parameter."""

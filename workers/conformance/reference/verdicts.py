@@ -3,13 +3,13 @@
 import time
 from collections.abc import Iterator, Sequence
 
+from workers.common.messages.reason import Reason
+from workers.common.storage.retrying import open_job_storage
+from workers.common.wire.reports import Verdict
 from workers.conformance.evidence import Request, get_layout, make_verdict, read_recording, skip
 from workers.conformance.reference.judge import Comparison, Finding, find_missing_parameter
 from workers.conformance.reference.network import PlainNetwork, Unchecked
 from workers.conformance.reference.passes import JobPass, Replayer, join_passes
-from workers.messages.reason import Reason
-from workers.storage.retrying import open_job_storage
-from workers.wire.reports import Verdict
 
 CPU_SECONDS = 60
 """No further pass is begun after this much time in passes."""

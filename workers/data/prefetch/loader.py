@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.data.feed import Feed, LoadedBatch, are_equal, to_aligned
 from workers.data.prefetch.policy import StepTime, is_input_bound, is_slower, summarize_steps
 from workers.data.prefetch.worker import Key, Worker
 from workers.data.seeding import capture_generators, restore_generators
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.sampling import Sampling
 from workers.program import Context
 

@@ -12,12 +12,12 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
+from workers.common.messages.reason import Reason
 from workers.host.packages.credentials import drop_credentials
 from workers.host.packages.errors import UnfitPython
 from workers.host.packages.installer import NEEDED, build_environment
 from workers.host.packages.lock import freeze
 from workers.host.packages.requirements import VARIABLE, load_requirements, read_text
-from workers.messages.reason import Reason
 
 READY: Final = "ready"
 """Marks a complete environment and holds its lock. Earlier releases left it empty."""

@@ -1,6 +1,6 @@
 """Exception types for a job's Python environment: permanent failures, and transient ones that are retried."""
 
-from workers.errors import WorkerError
+from workers.common.errors import WorkerError
 
 
 class UnfitPython(WorkerError):

@@ -10,11 +10,11 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
+from workers.common.messages.reason import Reason
 from workers.host.packages.errors import InstallInterrupted, UnfitPython
 from workers.host.packages.lock import apply_lock, freeze, lock_line
 from workers.host.packages.requirements import Requirements
 from workers.host.packages.reuse import add_placeholder, fill_placeholder, find_installed
-from workers.messages.reason import Reason
 
 NEEDED: Final = ("msgspec", "numpy", "psutil", "xxhash", "mindspore")
 """The packages that ranks import."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
 
-from workers.redaction import QUERY, USER_INFO
+from workers.common.redaction import QUERY, USER_INFO
 
 GIT_URL = re.compile(r"git\+(?P<url>\w+://[^/\s]*/[^@#\s]+)(@[^#\s]+)?")
 

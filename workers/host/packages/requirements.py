@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import unquote
 
+from workers.common.redaction import MASK, USER_INFO, redact_urls
 from workers.host.packages.pip_config import option_lines, read_settings, uv_environment
-from workers.redaction import MASK, USER_INFO, redact_urls
 
 SHORT_OPTIONS = {"-r": "requirement", "-c": "constraint", "-i": "index-url", "-f": "find-links"}
 FLAGS = frozenset({"no-index", "pre", "prefer-binary", "require-hashes"})

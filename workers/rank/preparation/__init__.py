@@ -3,12 +3,12 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.protocol import Work
 from workers.numerics.flat_buffer import Floats, aligned_zeros
 from workers.rank.preparation.graph import prepare_graph
 from workers.rank.preparation.loading import Prepared, explaining_errors
-from workers.wire.protocol import Work
 
 __all__ = ["Prepared", "prepare"]
 

@@ -8,6 +8,11 @@ from pathlib import Path
 import numpy as np
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.progress import STARTUP
+from workers.common.wire.protocol import Work
 from workers.compute.blocks.construction import BlockProgram
 from workers.compute.checks.loss_check import SUM, is_sum_by_name, refuse_two_losses
 from workers.compute.engine.evaluation import batches_of_each_size, check_sums
@@ -15,18 +20,13 @@ from workers.compute.engine.notes import describe_fallbacks
 from workers.compute.loading.building import refuse_free_gradients
 from workers.compute.optimizers.eager.probe import probe_optimizer
 from workers.data.seeding import freeze_objects
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import Mesh
 from workers.numerics.stage_partition import StageRanges
 from workers.numerics.state import Array
-from workers.profiling.block_costs import store_cost_profile
 from workers.rank.preparation.loading import Prepared, assemble, explaining_pass, load_program
 from workers.rank.preparation.memory import MemoryPlanner
-from workers.wire.activity import ActivityPage
-from workers.wire.progress import STARTUP
-from workers.wire.protocol import Work
+from workers.rank.profiling.block_costs import store_cost_profile
 
 
 def prepare_blocks(work: Work, zeros: Callable[[int], Floats]) -> Prepared:

@@ -6,6 +6,9 @@ from functools import partial
 from pathlib import Path
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.errors import ProgramError
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.protocol import Work
 from workers.compute.cells.precision import add_boundary_casts
 from workers.compute.checks.loss_check import check_loss
 from workers.compute.checks.probe import probe
@@ -19,14 +22,11 @@ from workers.compute.optimizers.search import OptimizerSearch
 from workers.compute.optimizers.sharding import Placement
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.tensor_parallel.sums import drop_remote_partitions, refuse_tied
-from workers.errors import ProgramError
 from workers.memory.admission import check_graph_rank
 from workers.memory.system import read_node_memory
 from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import Mesh
 from workers.rank.preparation.loading import Prepared, assemble, explaining_pass, load_program
-from workers.wire.activity import ActivityPage
-from workers.wire.protocol import Work
 
 
 def prepare_graph(work: Work, zeros: Callable[[int], Floats], *, for_planning: bool) -> Prepared:

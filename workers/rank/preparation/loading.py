@@ -8,6 +8,12 @@ from functools import partial
 from pathlib import Path
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
+from workers.common.errors import ProgramError, WorkerError
+from workers.common.jobfolder.misspelling import notes_of
+from workers.common.messages.reason import Reason
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.devices import SIMULATION_VARIABLE
+from workers.common.wire.protocol import Work
 from workers.compute.cells.parameters import get_root_cells
 from workers.compute.cells.repeats import find_noted_repeat
 from workers.compute.checks.probe import numeric_class
@@ -38,9 +44,6 @@ from workers.data.digests import code_digest
 from workers.data.feed import Feed
 from workers.data.order import MappedSampling
 from workers.data.prefetch.loader import Loader
-from workers.errors import ProgramError, WorkerError
-from workers.jobfolder.misspelling import notes_of
-from workers.messages.reason import Reason
 from workers.numerics.early_stopping import resolve_metric
 from workers.numerics.metrics import EVALUATION_PREFIX
 from workers.numerics.numeric_class import REPEATED_CELL
@@ -50,9 +53,6 @@ from workers.program import Context, Program
 from workers.rank.resharding import Partitioner
 from workers.weights.huggingface.metadata import PendingMetadata
 from workers.weights.index import Origins
-from workers.wire.activity import ActivityPage
-from workers.wire.devices import SIMULATION_VARIABLE
-from workers.wire.protocol import Work
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,20 +6,20 @@ from pathlib import Path
 
 import msgspec
 
+from workers.common.errors import ProgramError, RestartRequired, StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage.lineage import folder
+from workers.common.storage.retrying import open_job_storage
+from workers.common.wire.protocol import Layout, MemoryBudget, Work
 from workers.compute.blocks.construction import BlockProgram
 from workers.compute.device.memory_pool import HIGH_WATER_MARK, read_pool
 from workers.compute.device.runtime import get_device, is_cpu_target
-from workers.errors import ProgramError, RestartRequired, StorageError
 from workers.memory.admission import check_device_layout, check_layout, check_resharding
 from workers.memory.estimate import BlockProfile, ProcessMemory
 from workers.memory.fitting import fit_stages
 from workers.memory.system import measure_mapped_data, read_counters, read_node_memory
-from workers.messages.reason import Reason
 from workers.numerics.mesh import Mesh
 from workers.numerics.stage_partition import StageRanges
-from workers.storage.lineage import folder
-from workers.storage.retrying import open_job_storage
-from workers.wire.protocol import Layout, MemoryBudget, Work
 
 
 class MemoryPlanner:

@@ -6,10 +6,10 @@ import io
 from collections.abc import Iterator
 from pathlib import Path
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.progress import STARTUP
 from workers.text.readers.record import MAX_RECORD_CHARACTERS, locate
-from workers.wire.progress import STARTUP
 
 CHUNK_BYTES = 1 << 16
 BYTE_ORDER_MARKS = {

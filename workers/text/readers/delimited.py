@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.text.readers.decoding import read_lines
 from workers.text.readers.record import MAX_RECORD_CHARACTERS, Record, locate
 

@@ -7,14 +7,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.wire.progress import STARTUP
 from workers.text.libraries import import_library
 from workers.text.readers.decoding import read_chunks, read_lines
 from workers.text.readers.delimited import DELIMITERS, read_table
 from workers.text.readers.json_stream import read_json
 from workers.text.readers.record import Record
-from workers.wire.progress import STARTUP
 
 SIGNATURES = {b"PAR1": "parquet", b"\x93NUMPY": "npy"}
 UNSUPPORTED_SIGNATURES = {

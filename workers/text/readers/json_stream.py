@@ -6,8 +6,8 @@ import reprlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 from workers.text.readers.decoding import check_record_size, read_chunks
 from workers.text.readers.record import Record, locate
 

@@ -6,8 +6,8 @@ import reprlib
 from collections.abc import Mapping
 from typing import Any
 
-from workers.errors import ProgramError
-from workers.messages.reason import Reason
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
 
 MAX_RECORD_CHARACTERS = 64 << 20
 METADATA = re.compile(r"(.*_)?(id|idx|index|uuid|source|url)|unnamed: \d+", re.IGNORECASE)

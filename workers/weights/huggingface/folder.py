@@ -2,12 +2,12 @@
 
 from collections.abc import Iterable, Iterator
 
-from workers.errors import ExportError
-from workers.messages.reason import Reason
-from workers.redaction import redact_spec
-from workers.storage.index import TensorSpec
-from workers.storage.interface import Chunk, Storage
-from workers.storage.lineage import Checkpoint, Json
+from workers.common.errors import ExportError
+from workers.common.messages.reason import Reason
+from workers.common.redaction import redact_spec
+from workers.common.storage.index import TensorSpec
+from workers.common.storage.interface import Chunk, Storage
+from workers.common.storage.lineage import Checkpoint, Json
 from workers.weights.formats import LazyTensor, encode_safetensors
 from workers.weights.huggingface.lora import Tensors, extract_adapter, merge_adapter
 from workers.weights.huggingface.metadata import ModelFormat, ModelMetadata, encode_json, is_causal_lm, load_metadata

@@ -7,10 +7,10 @@ from functools import partial
 import numpy as np
 from numpy.typing import NDArray
 
-from workers.errors import ExportError
-from workers.messages.reason import Reason
-from workers.storage.interface import Chunk
-from workers.storage.lineage import Json
+from workers.common.errors import ExportError
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Chunk
+from workers.common.storage.lineage import Json
 from workers.weights.formats import LazyTensor
 
 Tensors = Mapping[str, LazyTensor]

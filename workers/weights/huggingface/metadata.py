@@ -11,15 +11,15 @@ from typing import Any, Literal
 
 import msgspec
 
-from workers.errors import ProgramError, StorageError
-from workers.messages.reason import Reason
-from workers.pretrained.snapshots import LICENSE_PATTERNS
-from workers.pretrained.tying import check_tied_head
-from workers.storage import lineage
-from workers.storage.interface import Storage
-from workers.storage.lineage import Json
+from workers.common.errors import ProgramError, StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage import lineage
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import Json
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.lora import find_modules
+from workers.weights.pretrained.snapshots import LICENSE_PATTERNS
+from workers.weights.pretrained.tying import check_tied_head
 
 ModelFormat = Literal["hf", "peft"]
 COPIED_FILES = (

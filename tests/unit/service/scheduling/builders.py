@@ -7,7 +7,7 @@ from service.control.scheduling.claims import Claim, Curve, claim_of
 from service.control.scheduling.placement import needs_of
 from service.control.scheduling.speedup import Batch, predict_sizes
 from service.control.state.teams import SchedulerConfig, Team
-from workers.spec.model import PRIORITIES, Resources
+from workers.common.spec.model import PRIORITIES, Resources
 
 FIFO, ELASTIC = SchedulerConfig("fifo"), SchedulerConfig("elastic")
 

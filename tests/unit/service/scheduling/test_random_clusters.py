@@ -15,7 +15,7 @@ from service.control.state.job import StepTime
 from service.control.state.observation import Capacity, Node
 from service.control.state.teams import Team
 from tests.unit.service.scheduling.builders import claim, config, follow, sized
-from workers.spec.model import PRIORITIES, UNIT
+from workers.common.spec.model import PRIORITIES, UNIT
 
 MAX_PASSES = 100
 HARD_SEEDS = 159, 521, 1021, 1127, 1361, 1471, 1480, 1617, 1948, 2253, 2380, 2519, 2661, 2885, 4171

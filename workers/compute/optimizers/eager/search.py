@@ -15,6 +15,7 @@ import mindspore as ms
 import numpy as np
 from mindspore import Parameter, nn
 
+from workers.common.messages.reason import Reason
 from workers.compute.device.linking import LIBC
 from workers.compute.optimizers.eager.deferred import deferring_state, record_initial_value
 from workers.compute.optimizers.eager.memory import watch_access
@@ -22,7 +23,6 @@ from workers.compute.optimizers.eager.stock import is_restriction, is_stock
 from workers.compute.optimizers.mindir import UntraceableGraph
 from workers.compute.optimizers.search import Candidate, NoOptimizer, OptimizerSearch
 from workers.compute.optimizers.unsharded import UnshardedNetwork
-from workers.messages.reason import Reason
 from workers.program import Program
 
 log = logging.getLogger(__name__)

@@ -6,6 +6,7 @@ from typing import Any
 
 from mindspore import Parameter, nn
 
+from workers.common.storage.checkpoint import assign
 from workers.compute.cells.graphs import Apply
 from workers.compute.device.arrays import Value
 from workers.compute.optimizers.eager.deferred import initialize
@@ -19,7 +20,6 @@ from workers.compute.optimizers.sharding import RankOptimizer, UnshardableOptimi
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.numerics.mesh import Mesh
 from workers.program import Program
-from workers.storage.checkpoint import assign
 
 
 class OptimizerSharder:

@@ -1,0 +1,318 @@
+"""Code bundles: content-addressed zip archives, with validation and safe extraction.
+
+Sorted names and fixed timestamps give the same files the same SHA-256. Uploaded archives may come from any tool, so
+`files` validates them. Hosts import this module, so it uses no third-party libraries.
+"""
+
+import contextlib
+import hashlib
+import io
+import math
+import posixpath
+import re
+import shutil
+import stat
+import struct
+import tempfile
+import time
+import zipfile
+import zlib
+from bisect import bisect_left
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from workers.common.errors import WorkerError
+from workers.common.jobfolder.isolation import call_isolated
+from workers.common.jobfolder.python_syntax import inspect_source
+from workers.common.jobfolder.shell_launcher import MAX_SOURCE_BYTES, explain_launcher
+
+if TYPE_CHECKING:  # the light client has no storage
+    from workers.common.storage.interface import Storage
+
+MAX_FILES = 2000
+MAX_ENTRY = 1200
+"""Maximum size of a central directory entry, including the file name, in bytes."""
+MAX_EXTRA_FIELDS = 32
+"""Per file. Archivers write a few, and zipfile parses them in quadratic time."""
+END = b"PK\x05\x06"
+"""Signature of the end of central directory record (APPNOTE 4.3.16)."""
+ENTRY = b"PK\x01\x02"
+"""Signature of a central directory entry (APPNOTE 4.3.12)."""
+END_64 = b"PK\x06\x07"
+MAX_BYTES = 64 << 20
+MAX_ARCHIVE = MAX_BYTES + (8 << 20)
+"""Allows for incompressible files and for file names, which are stored twice."""
+MAX_SOURCE = 1 << 20
+"""Size limit of the entry module, in bytes. Parsing it needs several hundred times as much memory."""
+MAX_INLINE_SOURCE, MAX_INLINE_LAUNCHER = 16 << 10, 2 << 10
+"""Sizes in bytes above which a module or a shell script is parsed in a child process."""
+MAX_CHECK_SECONDS = 0.2
+"""CPU time for which a check may read an archive. A deflate stream of tiny blocks is very slow to decompress."""
+PIECE_BYTES = 64 << 10
+DATE = (1980, 1, 1, 0, 0, 0)
+UNNAMEABLE = re.compile("[\x00-\x1f\x7f\ud800-\udfff]")
+UNREADABLE = (
+    zipfile.BadZipFile,
+    zlib.error,
+    struct.error,
+    EOFError,
+    OverflowError,
+    RuntimeError,  # encrypted, or a kind of zip that Python does not read
+    ValueError,  # a name in no known encoding, an offset outside the archive
+    KeyError,
+)
+
+
+class BundleError(WorkerError):
+    """A folder or archive is not a valid bundle. The message names the file and the remedy."""
+
+
+class SlowArchive(BundleError):
+    """Reading an archive exceeded its CPU time limit."""
+
+
+class _TimedReader(io.BytesIO):
+    """An archive's bytes, which can be read until the thread's CPU time reaches `deadline`."""
+
+    deadline = math.inf
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        if time.thread_time() > self.deadline:
+            raise SlowArchive("the entry point takes too long to decompress; keep data out of code, and pack it again")
+        return super().read(size)
+
+
+def key(digest: str) -> str:
+    """Return a bundle's storage key."""
+    return f"bundles/{digest}.zip"
+
+
+def digest_of(data: bytes) -> str:
+    """Return the SHA-256 that names a bundle."""
+    return hashlib.sha256(data).hexdigest()
+
+
+def archive(folder: Path, paths: Iterable[Path]) -> tuple[str, bytes]:
+    """Zip the files and return the digest and bytes. Raises BundleError for an invalid file name."""
+    memory = io.BytesIO()
+    with zipfile.ZipFile(memory, "w", zipfile.ZIP_DEFLATED) as made:
+        for path in sorted(paths):
+            name = path.relative_to(folder).as_posix()
+            check_name(name)
+            info = zipfile.ZipInfo(name, DATE)
+            if path.stat().st_mode & stat.S_IXUSR:
+                info.external_attr = (stat.S_IFREG | 0o700) << 16
+            made.writestr(info, path.read_bytes())
+    data = memory.getvalue()
+    return digest_of(data), data
+
+
+def files(data: bytes) -> dict[str, bytes]:
+    """Return file contents by relative name. Raises BundleError for a corrupt archive or an unsafe path."""
+    with _open_archive(data) as readers:
+        return {name: b"".join(read()) for name, read in readers.items()}
+
+
+def check_archive(data: bytes) -> None:
+    """Raise BundleError for an unsafe path, or for corruption that is found within MAX_CHECK_SECONDS."""
+    # Files that are not reached in time are accepted. `unpack` verifies all of them.
+    with contextlib.suppress(SlowArchive), _open_archive(data, MAX_CHECK_SECONDS) as readers:
+        for read in readers.values():
+            deque(read(), maxlen=0)
+
+
+@contextlib.contextmanager
+def _open_archive(data: bytes, seconds: float = math.inf) -> Iterator[dict[str, Callable[[], Iterator[bytes]]]]:
+    """Validate the archive's directory, and yield a function that reads each file in pieces, by relative name.
+
+    The functions raise SlowArchive once they have used `seconds` of CPU time together.
+    """
+    try:
+        _check_directory(data)
+        with zipfile.ZipFile(source := _TimedReader(data)) as archive:
+            infos = archive.infolist()
+            _check_sizes(len(infos), sum(info.file_size for info in infos))
+            if sum(info.compress_size for info in infos) > len(data):
+                raise BundleError("the archive's files overlap or are cut off; pack the folder again")
+            for info in infos:
+                _check_member(info)
+            plain = [(posixpath.normpath(info.filename), info) for info in infos if not info.is_dir()]
+            _check_path_collisions([name for name, _ in plain])
+            source.deadline = time.thread_time() + seconds
+            yield {name: partial(_read_pieces, archive, info) for name, info in plain}
+    except UNREADABLE as error:
+        raise BundleError(f"not a readable zip archive ({error}); pack the folder again") from error
+
+
+def has_file(data: bytes, name: str) -> bool:
+    """Return whether the bundle is readable and contains the file."""
+    try:
+        with _open_archive(data) as readers:
+            return name in readers
+    except BundleError:
+        return False
+
+
+def _read_first(data: bytes, *wanted: str) -> tuple[str | None, bytes, list[str]]:
+    """Return the name and content of the first wanted file that exists, or None and b"", and all file names."""
+    with _open_archive(data, MAX_CHECK_SECONDS) as readers:
+        name = next((name for name in wanted if name in readers), None)
+        return name, b"" if name is None else b"".join(readers[name]()), sorted(readers)
+
+
+def check_program(data: bytes, program: str) -> None:
+    """Raise BundleError unless the bundle defines the entry point `program`."""
+    module, _, function = program.partition(":")
+    stem = module.replace(".", "/")
+    name, source, listed = _read_first(data, f"{stem}.py", f"{stem}/__init__.py")
+    if name is None:
+        raise BundleError(f"the bundle has no module {module!r} ({stem}.py); its files: {', '.join(listed[:8])}")
+    names = _inspect_module(name, source)
+    if not names & {function, "*", "__getattr__"}:
+        raise BundleError(f"{name} does not define {function!r}; define it, or name another function in `program`")
+
+
+def check_script(data: bytes, words: Sequence[str]) -> None:
+    """Raise BundleError unless the entry point of a parsed launch command is valid Python."""
+    is_module, is_shell = words[0] == "-m", words[0] == "bash"
+    wanted = f"{words[1].replace('.', '/')}.py" if is_module else words[1] if is_shell else words[0]
+    name, source, listed = _read_first(data, wanted)
+    if name is None and is_module:  # it may be installed, or on PYTHONPATH
+        return
+    if name is None:
+        there = ", ".join([item for item in listed if item.endswith(".py")][:8])
+        raise BundleError(f"the bundle has no file {wanted!r}; its scripts: {there or 'none'}")
+    if is_shell:
+        raise BundleError(_explain_launcher(name, source[:MAX_SOURCE_BYTES], words[2:]))
+    _inspect_module(name, source)
+
+
+def _explain_launcher(name: str, source: bytes, arguments: Sequence[str]) -> str:
+    if len(source) + len(" ".join(arguments)) <= MAX_INLINE_LAUNCHER:
+        return explain_launcher(name, source, arguments)
+    return call_isolated(explain_launcher, name, source, arguments) or explain_launcher(name, b"", ())
+
+
+@lru_cache(maxsize=8)  # a hyperparameter sweep submits the same code many times
+def _inspect_module(name: str, source: bytes) -> frozenset[str]:
+    """Return the names that a bundled file binds. Raises BundleError if it is too large or not valid Python."""
+    if len(source) > MAX_SOURCE:
+        raise BundleError(f"{name} has {len(source)} bytes, at most {MAX_SOURCE}; keep data out of code")
+    found = inspect_source(source) if len(source) <= MAX_INLINE_SOURCE else call_isolated(inspect_source, source)
+    if isinstance(found, str):
+        raise BundleError(f"{name} {found}")
+    # A file that takes too long to parse is accepted. Its errors are reported when a rank imports it.
+    return frozenset("*") if found is None else found
+
+
+def unpack(storage: "Storage", digest: str, target: Path) -> Path:
+    """Unpack a stored bundle into `target`, unless that exists. BundleError if the bundle is missing or has changed."""
+    if target.is_dir():
+        return target
+    data = storage.read(key(digest))
+    if data is None:
+        raise BundleError(f"bundle {digest} is not in the storage")
+    if digest_of(data) != digest:
+        raise BundleError(f"bundle {digest} is corrupt in storage: checksum mismatch")
+    target.parent.mkdir(parents=True, exist_ok=True)
+    # Extract to a temporary directory and rename it, so that a crash cannot leave a partial bundle.
+    made = Path(tempfile.mkdtemp(prefix=f".{target.name}-", dir=target.parent))
+    for name, content in files(data).items():
+        (made / name).parent.mkdir(parents=True, exist_ok=True)
+        (made / name).write_bytes(content)
+    for name in _list_executables(data):
+        with contextlib.suppress(OSError):  # a file system may give all files one mode
+            (made / name).chmod(0o700)
+    try:
+        made.rename(target)
+    except OSError:
+        shutil.rmtree(made)
+        if not target.is_dir():  # otherwise another host was faster, with the same content
+            raise
+    return target
+
+
+def _list_executables(data: bytes) -> list[str]:
+    """Return the names of the executable files in a validated archive."""
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
+        infos = [info for info in archive.infolist() if not info.is_dir()]
+    return [info.filename for info in infos if info.external_attr >> 16 & stat.S_IXUSR]
+
+
+def _check_sizes(count: int, size: int) -> None:
+    if count > MAX_FILES:
+        raise BundleError(f"{count} files, at most {MAX_FILES}; keep datasets outside the code folder")
+    if size > MAX_BYTES:
+        raise BundleError(f"{size} bytes, at most {MAX_BYTES}; keep datasets outside the code folder")
+
+
+def _check_directory(data: bytes) -> None:
+    """Reject an oversized central directory before zipfile allocates an object per entry."""
+    end = data.rfind(END)
+    if end >= 20 and data[end - 20 : end - 16] == END_64:
+        raise BundleError("ZIP64 archives are not supported; pack the folder again")
+    size = int.from_bytes(data[end + 12 : end + 16], "little") if end >= 0 else 0
+    if size > MAX_FILES * MAX_ENTRY:
+        raise BundleError(f"it has more than {MAX_FILES} files; keep datasets outside the code folder")
+    count, offset = 0, end - size
+    while 0 <= offset < end and data.startswith(ENTRY, offset):
+        name, extra, comment = struct.unpack_from("<HHH", data, offset + 28)
+        offset += 46 + name + extra
+        _check_extra_fields(data[offset - extra : offset])
+        count, offset = count + 1, offset + comment
+    _check_sizes(count, 0)
+
+
+def _check_extra_fields(extra: bytes) -> None:
+    offset = 0
+    for _ in range(MAX_EXTRA_FIELDS):
+        offset += 4 + int.from_bytes(extra[offset + 2 : offset + 4], "little")
+        if offset >= len(extra):
+            return
+    raise BundleError(f"a file has more than {MAX_EXTRA_FIELDS} zip extra fields; pack the folder again")
+
+
+def _check_member(info: zipfile.ZipInfo) -> None:
+    check_name(info.orig_filename)  # `filename` ends at a NUL
+    if info.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
+        raise BundleError(f"{info.filename!r} is compressed by method {info.compress_type}; use deflate or none")
+    kind = stat.S_IFMT(info.external_attr >> 16)
+    if kind == stat.S_IFLNK:
+        raise BundleError(f"{info.filename!r} is a link; put the file itself into the bundle")
+    if kind not in (0, stat.S_IFREG, stat.S_IFDIR):
+        raise BundleError(f"{info.filename!r} is neither a file nor a folder; remove it")
+
+
+def check_name(name: str) -> None:
+    """Raise BundleError unless a relative file name is safe to create on any node."""
+    if UNNAMEABLE.search(name):
+        raise BundleError(f"{name!r} contains a control character or is not UTF-8; rename it")
+    parts = set(name.split("/"))
+    if name.startswith("/") or ".." in parts or "\\" in name or parts <= {"", "."}:
+        raise BundleError(f"{name!r} leaves the bundle's folder; use plain relative names")
+    if len(name.encode()) > 1024 or max(map(len, name.encode().split(b"/"))) > 255:
+        raise BundleError(f"{name[:80]!r}… is longer than 255 bytes, or 1024 with its folders; shorten it")
+
+
+def _check_path_collisions(names: list[str]) -> None:
+    if twice := [name for name, count in Counter(names).items() if count > 1]:
+        raise BundleError(f"{twice[0]!r} is in the archive twice; pack the folder again")
+    ordered = sorted(names)
+    for name in names:
+        place = bisect_left(ordered, f"{name}/")
+        if place < len(ordered) and ordered[place].startswith(f"{name}/"):
+            raise BundleError(f"{name!r} is a file, and the folder of {ordered[place]!r}; rename one")
+
+
+def _read_pieces(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> Iterator[bytes]:
+    size = 0
+    with archive.open(info) as member:
+        # Small pieces bound the memory and the CPU time of each call. zipfile stops at the declared size.
+        while piece := member.read(PIECE_BYTES):
+            size += len(piece)
+            yield piece
+    if size != info.file_size:
+        raise BundleError(f"{info.filename!r} has {size} bytes but declares {info.file_size}; pack it again")

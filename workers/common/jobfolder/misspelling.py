@@ -1,0 +1,41 @@
+"""Warnings for keys in `params` that the program's source never mentions.
+
+With a misspelled key, the program would silently train with its default value.
+"""
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any
+
+from workers.common.messages.reason import Reason
+
+WORD = re.compile(r"[^\W\d](?:[\w-]*[^\W_])?(?![\w-])")
+"""An identifier that does not end in `_`, which excludes the prefix in f"width_{number}"."""
+BY_NAME = re.compile(r"""\bparams\b(?!\s*(?:\[|\.(?:get|pop|setdefault)\()\s*['"])""")
+"""A use of the whole `params` dict, after which other code may read keys that this source does not mention."""
+
+
+def notes_of(params: Mapping[str, Any], code: Path) -> Iterator[str]:
+    """Yield a sentence for each name in `params` that is probably misspelt."""
+    if not params:
+        return
+    source = "\n".join(path.read_text(encoding="utf-8", errors="replace") for path in sorted(code.rglob("*.py")))
+    is_passed_on = BY_NAME.search(source) is not None
+    # If all params are passed on, `beta2` need not be a misspelt `beta1`: other code may read both.
+    words = set(WORD.findall(source)) - (set(params) if is_passed_on else set())
+    for name in find_unused_keys(params, source):
+        if meant := get_close_matches(name, words, 1, 0.8):
+            yield Reason.of("heard_note_meant", given=repr(name), meant=repr(meant[0]))
+        elif not is_passed_on:
+            yield Reason.of("heard_note_unnamed", given=repr(name))
+
+
+def find_unused_keys(params: Mapping[str, Any], source: str) -> Collection[str]:
+    """Return the keys, including nested ones, that do not occur in the source."""
+    found = [name for name in params if not re.search(rf"(?<!\w){re.escape(name)}(?!\w)", source)]
+    for value in params.values():
+        if isinstance(value, Mapping):
+            found += find_unused_keys({str(name): item for name, item in value.items()}, source)
+    return found

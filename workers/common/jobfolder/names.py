@@ -1,0 +1,52 @@
+"""Spelling suggestions for unknown field and option names, shared by the API, the CLI and local runs."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from difflib import get_close_matches
+
+from workers.common.jobfolder.aliases import ALIASES
+
+Fields = Mapping[str, Sequence[str]]
+"""Each top-level spec field, with the names of its nested fields."""
+SYNONYMS = {"batch_size": "shard_batch", "batch": "shard_batch", "env": "environment", "workers": "ranks"}
+"""Names from other tools that fuzzy matching would miss."""
+WITHIN, OUTSIDE, ANYWHERE = 0.6, 0.7, 0.85
+"""Similarity cutoffs. They are stricter outside a section, where a name may be a misplaced program parameter."""
+
+
+def did_you_mean(name: str, there: Iterable[str]) -> str:
+    """Return "did you mean X? " for the closest candidate, or "" if none is close."""
+    near = get_close_matches(name, list(there), n=1, cutoff=WITHIN)
+    return f"did you mean {near[0]}? " if near else ""
+
+
+def describe_unknown_field(place: Sequence[str], fields: Fields) -> str:
+    """Return the error message for the unknown field at path `place`, with a suggestion."""
+    *outer, name = place
+    if found := suggest_field(place, fields):
+        return f"unknown field; did you mean {found}?"
+    if here := _section_fields(outer, fields):
+        return f"unknown field; {outer[0]} accepts {', '.join(here)}"
+    return f"unknown field; is it a program parameter, params.{name}?"
+
+
+def suggest_field(place: Sequence[str], fields: Fields) -> str | None:
+    """Return the path of the field most similar to an unknown one, or None."""
+    *outer, name = place
+    if near := get_close_matches(name, _section_fields(outer, fields), n=1, cutoff=WITHIN):
+        return ".".join([*outer, *near])
+    if not outer and name not in SYNONYMS and (near := get_close_matches(name, ALIASES, n=1, cutoff=0.75)):
+        return near[0]
+    return SYNONYMS.get(name) or _find_closest_field(name, fields)
+
+
+def _section_fields(outer: Sequence[str], fields: Fields) -> Sequence[str]:
+    """Return the field names of the section at `outer`, or () at the top level."""
+    return fields.get(outer[0], ()) if outer else ()
+
+
+def _find_closest_field(name: str, fields: Fields) -> str | None:
+    """Return the path of the closest field in any section, preferring top-level fields."""
+    paths = {inner: f"{outer}.{inner}" for outer, names in reversed([*fields.items()]) for inner in names}
+    paths |= {field: field for field in fields}
+    near = get_close_matches(name, fields, n=1, cutoff=OUTSIDE) or get_close_matches(name, paths, n=1, cutoff=ANYWHERE)
+    return paths[near[0]] if near else None

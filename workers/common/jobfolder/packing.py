@@ -1,0 +1,178 @@
+"""Client-side selection of the files in a code bundle.
+
+Caches, virtual environments and paths in .musterignore are always excluded. Paths in .gitignore are excluded only if
+the bundle would exceed its limits, because programs often read small untracked data files.
+"""
+
+import os
+from collections import Counter
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from workers.common.jobfolder.bundle import MAX_BYTES, MAX_FILES, BundleError, archive
+from workers.common.jobfolder.ignoring import Pattern, is_ignored, parse_patterns
+from workers.common.jobfolder.jobfile import decode_text
+
+MUSTERIGNORE, GITIGNORE = ".musterignore", ".gitignore"
+ALWAYS_EXCLUDED = frozenset({
+    "__pycache__", ".git", ".venv", ".mypy_cache", ".ruff_cache", ".pytest_cache", ".ipynb_checkpoints", ".tox",
+    "node_modules", ".DS_Store", "Thumbs.db",
+})  # fmt: skip
+ENVIRONMENTS = ("pyvenv.cfg", "conda-meta")
+"""A folder with one of these in it is a Python environment, whatever its name."""
+MAX_PATHS_NAMED = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The files selected for a bundle."""
+
+    folder: Path
+    files: tuple[Path, ...]
+    left_out: tuple[str, ...] = ()
+    """Files and folders left out because git ignores them."""
+
+    def warnings(self) -> list[str]:
+        """Return warnings about files that the program may miss."""
+        if not self.left_out:
+            return []
+        named = ", ".join(self.left_out[:MAX_PATHS_NAMED]) + ", …" * (len(self.left_out) > MAX_PATHS_NAMED)
+        return [
+            f"excluded by {GITIGNORE}: {named}; add !NAME to {MUSTERIGNORE} to upload a file that the program needs"
+        ]
+
+    def pack(self) -> tuple[str, bytes]:
+        """Return the bundle's digest and bytes. Raises BundleError for an unreadable or invalid file."""
+        try:
+            return archive(self.folder, self.files)
+        except OSError as error:
+            raise _no_access(error) from error
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    """The patterns of nested ignore files with the same name. The deepest file takes precedence."""
+
+    name: str
+    files: tuple[tuple[Path, tuple[Pattern, ...]], ...] = ()
+
+    def below(self, folder: Path) -> "Rules":
+        """Return these rules, extended by the ignore file in `folder`."""
+        file = folder / self.name
+        if not file.is_file():
+            return self
+        try:
+            result = parse_patterns(decode_text(file.read_bytes()).splitlines())
+        except ValueError as error:
+            raise BundleError(f"{file}: {error}") from error
+        return Rules(self.name, ((folder, result), *self.files))
+
+    def ignore(self, path: Path, *, is_folder: bool) -> bool | None:
+        """Return whether the path is ignored, or None if no rule matches."""
+        for folder, rules in self.files:
+            result = is_ignored(rules, path.relative_to(folder).as_posix(), is_folder=is_folder)
+            if result is not None:
+                return result
+        return None
+
+
+class Walk:
+    """One walk through a folder, which collects `files`. `left_out` has the paths that only git's rules exclude."""
+
+    def __init__(self, folder: Path, excluded: Collection[Path], *, uses_gitignore: bool) -> None:
+        self.folder, self.uses_gitignore = folder, uses_gitignore
+        root = folder.resolve()  # on Windows, no relative path leads to another drive
+        self._excluded = {folder / os.path.relpath(path, root) for path in excluded if path.drive == root.drive}
+        self.left_out: list[str] = []
+        self.files = tuple(self._files(folder, Rules(MUSTERIGNORE), Rules(GITIGNORE)))
+
+    def _files(self, here: Path, ours: Rules, gits: Rules) -> Iterator[Path]:
+        paths = sorted(path for path in here.iterdir() if path.name not in ALWAYS_EXCLUDED)
+        if here != self.folder and any(path.name in ENVIRONMENTS for path in paths):
+            return
+        ours, gits = ours.below(here), gits.below(here)
+        for path in paths:
+            is_folder = path.is_dir() and not path.is_symlink()
+            if path in self._excluded or self._is_ignored(path, ours, gits, is_folder=is_folder):
+                continue
+            if is_folder:
+                yield from self._files(path, ours, gits)
+            else:
+                yield _require_regular_file(path)
+
+    def _is_ignored(self, path: Path, ours: Rules, gits: Rules, *, is_folder: bool) -> bool:
+        result = ours.ignore(path, is_folder=is_folder)
+        if result is not None:
+            return result
+        # A link cannot be in a bundle, so git's rules always count for it.
+        if not (self.uses_gitignore or path.is_symlink()) or not gits.ignore(path, is_folder=is_folder):
+            return False
+        self.left_out.append(path.relative_to(self.folder).as_posix() + "/" * is_folder)
+        return True
+
+
+def select_files(folder: Path) -> Selection:
+    """Select the files to bundle. Raises BundleError if they exceed the limits or cannot be bundled."""
+    return require_fit(walk_folder(folder))
+
+
+def fits_bundle(size: int, count: int = 0) -> bool:
+    """Return whether a bundle can hold this many bytes and files."""
+    return size <= MAX_BYTES and count <= MAX_FILES
+
+
+def require_fit(selection: Selection) -> Selection:
+    """Return the selection. Raises BundleError if it exceeds the limits of a bundle."""
+    if excess := _check_limits(selection):
+        raise BundleError(f"{excess}; list unneeded files in {MUSTERIGNORE}, or keep datasets outside the code folder")
+    return selection
+
+
+def walk_folder(folder: Path, excluded: Collection[Path] = ()) -> Selection:
+    """Select a folder's files, whatever their size, without those at the absolute paths `excluded`."""
+    if not folder.is_dir():
+        raise BundleError(f"{folder} is not a folder")
+    try:
+        walk = Walk(folder, excluded, uses_gitignore=False)
+        if _check_limits(walk):
+            walk = Walk(folder, excluded, uses_gitignore=True)
+    except OSError as error:
+        raise _no_access(error) from error
+    return Selection(folder, walk.files, tuple(walk.left_out))
+
+
+def pack(folder: Path) -> tuple[str, bytes]:
+    """Pack a code folder and return its digest and bytes. Raises BundleError."""
+    return select_files(folder).pack()
+
+
+def _check_limits(walk: Walk | Selection) -> str:
+    """Describe the exceeded limit and its largest contributors, or return ""."""
+    if len(walk.files) > MAX_FILES:
+        folders = Counter(path.relative_to(walk.folder).parent.as_posix() for path in walk.files)
+        most = ", ".join(f"{name}/ {count}" for name, count in folders.most_common(MAX_PATHS_NAMED))
+        return f"the folder has {len(walk.files)} files, above the limit of {MAX_FILES}; most are in {most}"
+    sizes = {path: path.stat().st_size for path in walk.files}
+    if sum(sizes.values()) <= MAX_BYTES:
+        return ""
+    largest = sorted(sizes, key=lambda path: -sizes[path])[:MAX_PATHS_NAMED]
+    named = ", ".join(f"{path.relative_to(walk.folder).as_posix()} {_mib(sizes[path])}" for path in largest)
+    return f"the folder has {_mib(sum(sizes.values()))}, above the limit of {_mib(MAX_BYTES)}; the largest: {named}"
+
+
+def _mib(size: int) -> str:
+    return f"{size / (1 << 20):.1f} MiB"
+
+
+def _require_regular_file(path: Path) -> Path:
+    if path.is_symlink():
+        remedy = f"copy its target, or list it in {MUSTERIGNORE} and read the data by its absolute path"
+        raise BundleError(f"{path} is a link, which cannot be bundled; {remedy}")
+    if not path.is_file():
+        raise BundleError(f"{path} is neither a file nor a folder; list it in {MUSTERIGNORE}")
+    return path
+
+
+def _no_access(error: OSError) -> BundleError:
+    return BundleError(f"{error.filename} cannot be read: {error.strerror}")

@@ -1,0 +1,235 @@
+"""Type coercion and value checks for job spec fields.
+
+Files and forms may write 20 as 20.0 or "20", or a number where a string is expected. A coercion returns the canonical
+value, or its input unchanged for the field's type to reject.
+"""
+
+import json
+import re
+import shlex
+import unicodedata
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
+
+from workers.common.jobfolder.aliases import DURATION
+from workers.common.jobfolder.command import apply_command, parse_command
+from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS, as_text
+from workers.common.spec.errors import shorten
+from workers.common.spec.quantities import MIN_MEMORY_BYTES as MIN_MEMORY_BYTES
+from workers.common.spec.quantities import SIZE, to_bytes, to_seconds
+from workers.common.spec.quantities import parse_memory_limit as parse_memory_limit
+from workers.common.spec.quantities import to_float as to_float
+from workers.common.spec.quantities import to_int as to_int
+from workers.common.wire.forks import FIXED
+from workers.common.wire.protocol import SPEEDS
+
+NUMBER = re.compile(r"[-+]?([0-9]+([.,][0-9]*)?|[.,][0-9]+)([eE][-+]?[0-9]+)?")
+MAX_NAME_BYTES = 200
+"""The byte limit exists because job names are used in directory names."""
+VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+MAX_VARIABLES, MAX_VARIABLE_CHARACTERS = 64, 4096
+MAX_NESTING = 64
+CONTAINERS = (dict, list)
+MAX_JSON_BYTES = 1 << 20
+"""Size limit of `labels` and `params`, which are sent to every rank and included in job responses."""
+JOINERS = str.maketrans("", "", "\u200c\u200d")
+"""Zero-width joiners, which are valid in words and emoji but fail `str.isprintable`."""
+
+
+def _duration_schema(**bound: int) -> WithJsonSchema:
+    plain = {"type": "number", **bound, "exclusiveMaximum": MAX_NUMBER}
+    return WithJsonSchema({"anyOf": [plain, {"type": "string", "pattern": f"^{DURATION}$"}]})
+
+
+def to_checkpoint_step(value: Any) -> Any:
+    """Convert a step number or `best`. Raises ValueError for anything else."""
+    step = to_int(value)
+    if step != "best" and not (type(step) is int and 0 <= step < MAX_NUMBER):
+        raise ValueError("must be the step of a checkpoint, or best")
+    return step
+
+
+def to_str(value: Any) -> Any:
+    """Convert a number or boolean to a string."""
+    if value is None:
+        raise ValueError('is empty; write "" for an empty string, or remove it')
+    return value if isinstance(value, dict | list) else as_text(value)
+
+
+def normalize_speeds(value: Any) -> str:
+    """Convert rank speeds, given as a list or a string, to the form `2-1`. Raises ValueError."""
+    found = "-".join(map(str, value)) if isinstance(value, list | tuple) else str(to_str(value))
+    if not re.fullmatch(SPEEDS, found):
+        raise ValueError("must be one positive integer per rank of a model copy, such as 2-1")
+    return found
+
+
+def normalize_name(value: str) -> str:
+    """Strip and NFC-normalize a job name. Raises ValueError if it is invalid."""
+    value = value.strip()
+    if len(value) <= 4 * MAX_NAME_CHARACTERS:  # normalizing takes quadratic time, and merges at most four characters
+        value = unicodedata.normalize("NFC", value)
+    if not 1 <= len(value) <= MAX_NAME_CHARACTERS or len(value.encode("utf-8", "replace")) > MAX_NAME_BYTES:
+        raise ValueError(f"must have 1 to {MAX_NAME_CHARACTERS} characters, and at most {MAX_NAME_BYTES} bytes")
+    if not value.translate(JOINERS).isprintable() or "/" in value or "\\" in value:
+        raise ValueError("must be one printable line without / and \\, because it is used in file names")
+    return value
+
+
+def split_command(value: Any) -> Any:
+    """Split a command string into arguments."""
+    if not isinstance(value, str):
+        return value
+    try:
+        return json.loads(value) if value.startswith("[") else list(_split_words(value))
+    except RecursionError as error:
+        raise ValueError("is nested too deeply; write a flat list of arguments") from error
+
+
+@lru_cache(maxsize=4)  # validation splits an invalid command several times, and shlex is slow on a long word
+def _split_words(command: str) -> tuple[str, ...]:
+    return tuple(shlex.split(command))
+
+
+def expand_command(fields: dict[str, Any]) -> dict[str, Any]:
+    """Move the launcher options in `script` to their own fields. An invalid command is left to `check_command`."""
+    with suppress(ValueError):
+        given = split_command(fields.get("script"))
+        if isinstance(given, list) and all(isinstance(word, str | int | float) for word in given):
+            return apply_command(fields, parse_command(as_text(given)))
+    return fields
+
+
+def check_command(value: list[str]) -> list[str]:
+    """Return an expanded command. Raises ValueError if it is invalid, or if a conflict prevented its expansion."""
+    if value and (settings := parse_command(value).settings):
+        implied = ", ".join(f"{name}={item}" for name, item in settings.items())
+        raise ValueError(f"implies {implied}, but the job sets a different value; remove one")
+    return value
+
+
+def check_variables(value: dict[str, str]) -> dict[str, str]:
+    """Return the environment variables. Raises ValueError if one is invalid or reserved."""
+    if len(value) > MAX_VARIABLES:
+        raise ValueError(f"has {len(value)} variables, above {MAX_VARIABLES}; pass data through params")
+    for name, text in value.items():
+        if not VARIABLE.fullmatch(name):
+            raise ValueError(
+                f"{name!r} is not a valid variable name; use letters, digits and '_', with no leading digit"
+            )
+        if name in FIXED and name.endswith("_NUM_THREADS"):
+            raise ValueError(f"{name} is set by Muster; use the `threads` field to set the threads per rank")
+        if name == "MUSTER_RENDEZVOUS":
+            if text != "scheduler":
+                raise ValueError(f"{name} is {text!r}; set it to 'scheduler' or remove it")
+            continue
+        if (name in FIXED and name != "PYTHONPATH") or name.startswith("MUSTER_"):
+            raise ValueError(f"{name} is set by Muster for reproducibility or internal use; remove it")
+        if len(text) > MAX_VARIABLE_CHARACTERS:
+            raise ValueError(f"{name} must be at most {MAX_VARIABLE_CHARACTERS} characters")
+    return value
+
+
+def find_param_warnings(params: dict[str, Any], path: str = "params") -> Iterator[str]:
+    """Yield a warning for each string in `params` that looks like a number or None."""
+    for key, value in params.items():
+        match value:
+            case dict():
+                yield from find_param_warnings(value, shorten(f"{path}.{key}"))
+            case "None":
+                yield f"{path}.{shorten(key)} is the string 'None'; write null for no value"
+            case str() if NUMBER.fullmatch(value):
+                yield f"{path}.{shorten(key)} is the string {shorten(value)!r}; write numbers without quotes or commas"
+
+
+def list_levels(value: Any, limit: int) -> list[list[Any]]:
+    """Return the value and everything in it, grouped by nesting level, for at most `limit` levels."""
+    levels: list[list[Any]] = []
+    level = [value]
+    while level and len(levels) < limit:
+        levels.append(level)
+        inner = [item for item in level if isinstance(item, CONTAINERS)]
+        level = [part for item in inner for part in (item.values() if isinstance(item, dict) else item)]
+    return levels
+
+
+def check_storable(value: Any) -> None:
+    """Raise ValueError unless the value can be stored as UTF-8 JSON in a database column."""
+    levels = list_levels(value, MAX_NESTING + 1)
+    if len(levels) > MAX_NESTING and any(isinstance(item, CONTAINERS) for item in levels[-1]):
+        raise ValueError(f"is nested deeper than {MAX_NESTING}; flatten it")
+    if any(isinstance(item, int) and not -(1 << 63) <= item < 1 << 63 for level in levels for item in level):
+        raise ValueError("contains an integer beyond 64 bits; write it as a string")
+    try:
+        text = json.dumps(value, allow_nan=False, ensure_ascii=False, default=lambda part: None).encode()
+    except ValueError as error:  # NaN, infinity, a lone surrogate, an integer of thousands of digits
+        raise ValueError(f"cannot be stored as JSON in UTF-8 ({error}); remove that value") from error
+    if len(text) > MAX_JSON_BYTES:
+        raise ValueError(f"has {len(text)} bytes as JSON, above {MAX_JSON_BYTES}; put data into the code folder")
+    if b"\\u0000" in text:
+        raise ValueError("contains a NUL character, which the database cannot store; remove it")
+
+
+MAX_NUMBER = 1 << 31
+"""Exclusive upper bound. Larger values would overflow database columns and timedeltas in the controller."""
+HIDDEN = Field(json_schema_extra={"x-hidden": True})
+"""Marks a field that is parsed but omitted from the reference and the web form."""
+NonNegative = Annotated[float, Field(ge=0, lt=MAX_NUMBER, allow_inf_nan=False), BeforeValidator(to_float)]
+Positive = Annotated[float, Field(gt=0, lt=MAX_NUMBER, allow_inf_nan=False), BeforeValidator(to_float)]
+Seconds = Annotated[NonNegative, BeforeValidator(to_seconds), _duration_schema(minimum=0)]
+Timeout = Annotated[Positive, BeforeValidator(to_seconds), _duration_schema(exclusiveMinimum=0)]
+Count = Annotated[int, Field(ge=0, lt=MAX_NUMBER), BeforeValidator(to_int)]
+CheckpointStep = Annotated[
+    int | Literal["best"],
+    BeforeValidator(to_checkpoint_step),
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "integer", "minimum": 0, "exclusiveMaximum": MAX_NUMBER},
+                {"type": "string", "pattern": "^best$"},
+            ]
+        }
+    ),
+]
+PositiveInt = Annotated[int, Field(gt=0, lt=MAX_NUMBER), BeforeValidator(to_int)]
+Shards = Annotated[int, Field(gt=0, le=1 << 16), BeforeValidator(to_int)]
+"""A micro-batch count. The bound also applies to ranks, because each needs a micro-batch."""
+Text = Annotated[str, BeforeValidator(to_str)]
+Name = Annotated[Text, AfterValidator(normalize_name)]
+Script = Annotated[
+    list[Text],
+    BeforeValidator(split_command),
+    AfterValidator(check_command),
+    WithJsonSchema({"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}]}),
+]
+Speeds = Annotated[str, BeforeValidator(normalize_speeds), WithJsonSchema({"type": "string", "pattern": f"^{SPEEDS}$"})]
+Variables = Annotated[dict[str, Text], AfterValidator(check_variables)]
+Bytes = Annotated[
+    int,
+    Field(ge=0, lt=1 << 53),
+    BeforeValidator(to_bytes),
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "integer", "minimum": 0, "exclusiveMaximum": 1 << 53},
+                {"type": "string", "pattern": f"^{SIZE}$"},
+            ]
+        }
+    ),
+]
+LossScale = Annotated[
+    Literal["dynamic"] | Annotated[float, Field(ge=1, lt=MAX_NUMBER, allow_inf_nan=False)],
+    BeforeValidator(to_float),
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "number", "minimum": 1, "exclusiveMaximum": MAX_NUMBER},
+                {"type": "string", "pattern": "^dynamic$"},
+            ]
+        }
+    ),
+]

@@ -1,0 +1,691 @@
+"""The job spec: an immutable pydantic model, its sections and its cross-field validation.
+
+Errors name the field, the value and the remedy. Validation does not depend on the cluster or the code bundle.
+"""
+
+import re
+from collections.abc import Iterator
+from typing import Annotated, Any, Literal, Self, get_args
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationInfo, field_validator, model_validator
+
+from workers.common.jobfolder.aliases import rename_layout_aliases
+from workers.common.spec.coercion import (
+    HIDDEN,
+    MAX_NUMBER,
+    Bytes,
+    CheckpointStep,
+    Count,
+    LossScale,
+    Name,
+    NonNegative,
+    PositiveInt,
+    Script,
+    Seconds,
+    Shards,
+    Speeds,
+    Text,
+    Timeout,
+    Variables,
+    check_storable,
+    expand_command,
+    to_float,
+    to_int,
+)
+from workers.common.spec.secret_names import SecretNames
+from workers.common.wire import protocol
+from workers.common.wire.devices import DeviceKind
+from workers.common.wire.protocol import count_active_ranks
+
+UNIT = 10_000
+"""Ray counts resources in multiples of 1/UNIT."""
+PROGRAM = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
+DIGEST = re.compile(r"[0-9a-f]{64}")
+FailureKind = Literal["USER", "RANK_CRASH", "MEMORY", "NODE_LOST", "PREEMPTED", "HANG", "STARTUP"]
+FAILURES: tuple[str, ...] = get_args(FailureKind)
+Priority = Literal["low", "normal", "high", "urgent"]
+PRIORITIES: tuple[str, ...] = get_args(Priority)
+Names = Annotated[list[Text], BeforeValidator(lambda value: value if isinstance(value, list) else [value])]
+
+
+class Section(BaseModel):
+    """Base of all spec models: immutable, rejects unknown fields, and treats null as unset.
+
+    Loosely typed values are coerced before validation (see coercion.py), so stored specs are canonical.
+    """
+
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True, use_attribute_docstrings=True)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_nulls(cls, value: Any) -> Any:
+        if isinstance(value, cls):
+            return value
+        if not isinstance(value, dict):
+            names = list(cls.model_fields)
+            raise ValueError(f"must be a mapping with the fields {', '.join(names)}: write {{{names[0]}: ...}}")
+        return {key: item for key, item in value.items() if item is not None or key not in cls.model_fields}
+
+    @field_validator("*")
+    @classmethod
+    def _storable(cls, value: Any) -> Any:
+        check_storable(value)
+        return value
+
+
+class Ranks(Section):
+    """Elastic range of the rank count (world size)."""
+
+    initial: Shards = 1
+    """Number of ranks to start with, if capacity allows."""
+    min: Shards = 1
+    """Minimum number of ranks. The scheduler may shrink the job to this size when other jobs need the capacity."""
+    max: Shards | None = None
+    """Maximum number of ranks. Default: ranks.initial."""
+
+    @property
+    def most(self) -> int:
+        """Effective maximum number of ranks."""
+        return self.max if self.max is not None else self.initial
+
+
+class Layout(Section):
+    """Parallelism configuration of one replica. Additional ranks form data-parallel replicas.
+
+    All layouts produce bitwise-identical weights.
+    """
+
+    choice: Literal["given", "auto"] = "given"
+    """With auto (or `layout: auto`), Muster profiles the network and selects the fastest layout for the available
+    ranks. The other fields then set the initial layout.
+    """
+    tensor: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] = 1
+    """Tensor-parallel degree: the number of ranks each `ctx.Sum` is split across. Alias: `tensor_parallel`."""
+    stages: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] = 1
+    """Pipeline-parallel degree: the number of pipeline stages into which the network is partitioned. With
+    `execution: graph`, the network must be an `nn.SequentialCell`. Alias: `pipeline_parallel`.
+    """
+    schedule: Literal["1f1b", "gpipe", "interleaved"] = "1f1b"
+    """Pipeline schedule. 1f1b needs less activation memory than gpipe. interleaved gives each rank two virtual stages,
+    which shrinks the pipeline bubble.
+    """
+    optimizer: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] = 1
+    """Optimizer state sharding (ZeRO-1): the number of data-parallel model copies that the state is sharded across."""
+    min: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] | None = None
+    """Minimum number of ranks in a degraded replica, used while capacity is short. Each rank then holds more of the
+    network. Default: the full replica size.
+    """
+    speeds: Speeds | None = None
+    """Relative speed of each rank of a model copy, in stage order, such as 2-1. Faster ranks get larger partitions.
+    Default: equal, or as measured with `balance`.
+    """
+
+    @model_validator(mode="before")
+    @classmethod
+    def _expand_shorthand(cls, value: Any) -> Any:
+        if isinstance(value, dict):
+            return rename_layout_aliases(value)
+        if not isinstance(value, str):
+            return value
+        if value.strip().lower() != "auto":
+            raise ValueError("must be auto, or a mapping such as {tensor: 2}")
+        return {"choice": "auto"}
+
+    @model_validator(mode="after")
+    def _check_rank_counts(self) -> Self:
+        if self.min is not None and self.min > self.ranks:
+            raise ValueError(f"layout.min is {self.min}, but a replica has only {self.ranks} ranks; lower it")
+        if self.speeds is not None and len(self.wire.speeds) != self.network:
+            raise ValueError(f"layout.speeds is {self.speeds}, but a model copy has {self.network} ranks; "
+                             "give one speed per rank")  # fmt: skip
+        return self
+
+    @property
+    def network(self) -> int:
+        """Number of ranks that hold one model copy and compute the same micro-batches."""
+        return self.tensor * self.stages
+
+    @property
+    def ranks(self) -> int:
+        """Number of ranks in a replica, which together hold the full model and optimizer state."""
+        return self.network * self.optimizer
+
+    @property
+    def wire(self) -> protocol.Layout:
+        """The layout in wire format."""
+        return protocol.Layout(self.tensor, self.stages, self.schedule, self.optimizer, protocol.speeds_in(self.speeds))
+
+    @property
+    def even(self) -> Self:
+        """The layout with equal rank speeds."""
+        return self if self.speeds is None else self.model_copy(update={"speeds": None})
+
+    def allows(self, now: Self) -> bool:
+        """Return whether the layout `now` satisfies this requested layout."""
+        return self.choice == "auto" or self == (now.even if self.speeds is None else now)
+
+    @property
+    def cli_syntax(self) -> str:
+        """The layout in CLI syntax."""
+        fields = self.model_dump(exclude_defaults=True, exclude={"choice", "min"})
+        return ", ".join(f"{name}={value}" for name, value in fields.items()) or "tensor=1, stages=1"
+
+
+class Precision(Section):
+    """Mixed precision settings. Weights and optimizer updates always use fp32."""
+
+    compute: Literal["fp32", "fp16", "bf16"] = "fp32"
+    """Compute dtype. fp16 and bf16 enable automatic mixed precision (AMP): matmuls in that dtype, norms and softmax in
+    fp32. bf16 needs an Ascend 910B or an NVIDIA Ampere GPU, or later.
+    """
+    loss_scale: LossScale | None = None
+    """Loss scale, which prevents gradient underflow. `dynamic` skips a step that overflows and halves the scale, and
+    doubles it after 2000 steps without overflow. Default: dynamic with fp16, otherwise 1.
+    """
+
+
+class Compress(Section):
+    """Communication compression. It changes the result, identically in every layout."""
+
+    activations: Literal["fp32", "fp16"] = "fp32"
+    """Dtype of activations and their gradients between top-level cells, including pipeline stage boundaries."""
+    gradients: Literal["fp32", "bf16", "1bit"] = "fp32"
+    """Format of the gradient all-reduce. bf16 rounds every partial sum and halves the traffic between nodes. 1bit sends
+    about one bit per value and micro-batch, for slow networks.
+    """
+
+
+class Resources(Section):
+    """Resources reserved for one rank."""
+
+    cpu: NonNegative = 1
+    """CPU cores per rank. May be fractional."""
+    gpu: NonNegative = 0
+    """NVIDIA GPUs per rank: 1 or a fraction. Needs CUDA 11 and cuDNN 8, and excludes `npu`. Untested on GPU hardware,
+    so run `muster doctor --device gpu` first.
+    """
+    npu: NonNegative = 0
+    """Ascend NPUs per rank: 1 or a fraction. A job without `npu` and `gpu` trains on the CPU. Untested on NPU
+    hardware, so run `muster doctor --device npu` first.
+    """
+    memory: Bytes = 0
+    """Memory per rank, in bytes or with a unit: 2GiB, 500MB. In blocks and eager mode, a layout that needs more is
+    refused.
+    """
+    custom: dict[str, NonNegative] = {}
+    """Custom Ray resources per rank, by name."""
+
+    @field_validator("gpu", "npu")
+    @classmethod
+    def _check_device_fraction(cls, value: float) -> float:
+        if value > 1 and value != int(value):
+            raise ValueError("must be an integer if above 1, because only a single device can be shared")
+        return value
+
+    @field_validator("cpu", "gpu", "npu")
+    @classmethod
+    def _check_granularity(cls, value: float) -> float:
+        if abs(value * UNIT - round(value * UNIT)) > 1e-6 * max(1.0, value):
+            raise ValueError(f"is finer than Ray's resource granularity of 1/{UNIT}; round it")
+        return value
+
+    @field_validator("custom")
+    @classmethod
+    def _check_custom_names(cls, value: dict[str, float]) -> dict[str, float]:
+        for name in value:
+            if not name.strip() or name in ("CPU", "GPU", "NPU", "memory"):
+                raise ValueError(
+                    f"{name!r} is empty or reserved; use another name, or the cpu, npu, gpu or memory field"
+                )
+            cls._check_granularity(value[name])
+        return value
+
+    @property
+    def device(self) -> DeviceKind:
+        """The kind of device that computes."""
+        return "npu" if self.npu else "gpu" if self.gpu else "cpu"
+
+    def wanted(self) -> dict[str, float]:
+        """Return the nonzero amounts, keyed by Ray resource name."""
+        named = {"CPU": self.cpu, "GPU": self.gpu, "NPU": self.npu, "memory": float(self.memory), **self.custom}
+        return {name: amount for name, amount in named.items() if amount > 0}
+
+
+class Placement(Section):
+    """Constraints on the nodes that may run the job's ranks."""
+
+    device_types: Names = []
+    """Acceptable device types, such as 910B, as `muster nodes` shows them. Each matches any type that contains it,
+    ignoring case. For a job without accelerators, this is the CPU model. Default: any.
+    """
+    labels: dict[str, Names] = {}
+    """Node labels (`muster serve node --label`), each with one acceptable value or a list of them."""
+
+
+class CheckpointPolicy(Section):
+    """Periodic checkpointing policy."""
+
+    every_steps: Count = 0
+    """Checkpoint interval, in steps. 0 disables step-based checkpoints."""
+    every_seconds: Seconds = 60
+    """Checkpoint interval, in seconds or as a duration such as 10m. 0 disables time-based checkpoints."""
+    keep: PositiveInt = 3
+    """Number of most recent checkpoints to keep."""
+
+
+class KeepBest(Section):
+    """Selection of the best checkpoint by an evaluation metric."""
+
+    metric: Text
+    """Evaluation metric to monitor, such as eval_loss. The prefix eval_ is optional."""
+    mode: Literal["min", "max"] | None = None
+    """Whether the lowest or the highest value is best. Required unless the name ends in loss, which implies min."""
+
+    @model_validator(mode="after")
+    def _require_mode(self) -> Self:
+        if self.mode is None and not self.metric.lower().endswith("loss"):
+            raise ValueError(f"keep_best.mode is required for the metric {self.metric!r}; set it to min or max")
+        return self
+
+
+class EarlyStopping(Section):
+    """Early stopping when the monitored metric no longer improves."""
+
+    patience: PositiveInt
+    """Number of consecutive evaluations without improvement after which training stops."""
+    min_delta: NonNegative = 0
+    """Amount by which an evaluation must beat the best value so far to count as an improvement."""
+
+
+class Backoff(Section):
+    """Exponential backoff before a restart."""
+
+    initial: Seconds = 0.2
+    """Delay after the first failure, in seconds. Doubles with each further failure."""
+    most: Seconds = 60
+    """Maximum delay, in seconds."""
+
+
+class StartFrom(Section):
+    """The checkpoint of another job to resume from."""
+
+    job: Text
+    """Id of the source job."""
+    step: CheckpointStep | None = None
+    """Step of the checkpoint, or `best`. Default: the latest checkpoint."""
+
+
+class Scaling(Section):
+    """Autoscaling between ranks.initial and ranks.max, unless the rank count is pinned."""
+
+    patience: Seconds = 60
+    """Stabilization window, in seconds: how long the job trains before it grows beyond ranks.initial or changes nodes.
+    With the fifo policy: how long capacity must stay free.
+    """
+    least_gain: Annotated[float, Field(ge=0, lt=1), BeforeValidator(to_float)] = 0.05
+    """Minimum measured speedup that justifies a change, as a fraction (0.05 is 5%)."""
+
+
+class Limits(Section):
+    """Timeouts of a job."""
+
+    start: Timeout = 300
+    """Startup timeout, in seconds: the time allowed without progress in compiling, loading or restoring."""
+    step: Timeout = 60
+    """Hang timeout, in seconds, for a rank that makes no progress while its peers wait. If the rank uses no CPU time,
+    half of it applies to data loading and a sixth to computation. It is multiplied by 10 for a checkpoint save, and by
+    60 for evaluation, compilation and single-rank jobs. Never shorter than 20 typical steps. The unscaled value also
+    limits the state transfer of a live layout change.
+    """
+    stop: Timeout = 120
+    """Shutdown timeout, in seconds: the time allowed for leaving ranks to finish the checkpoint in progress."""
+    notice: Seconds = 30
+    """Preemption grace period, in seconds: the time assumed between a rank's SIGTERM and its eviction."""
+    park_for: Seconds = 600
+    """Idle timeout, in seconds: how long fewer than ranks.min ranks keep their state in memory before they save a
+    checkpoint and release their resources.
+    """
+    lost_node: Timeout = 600
+    """Unreachable-node timeout, in seconds: how long a job waits to stop a rank on a node that does not respond but
+    that Ray still reports as alive.
+    """
+
+
+BUDGETS = {"USER": 1, "RANK_CRASH": 5, "MEMORY": 5, "HANG": 5, "STARTUP": 5, "NODE_LOST": 20, "PREEMPTED": None}
+"""Default retry budget per failure kind. None means unlimited."""
+PROGRAM_FIELDS = {"program": "", "shard_batch": 1}
+"""Fields that programs require, with the placeholder values that script jobs get."""
+SCRIPT_ARGUMENT_FIELDS = ("params", "epochs", "steps", "seed", "evaluate_every")
+"""Settings that a script takes from its own command line."""
+PROGRAM_ONLY_FIELDS = (
+    "program", "layout", "redundancy", "precision", "compress", "recompute", "shards", "shard_batch", "balance",
+    "pace_ms", "execution", "keep_best", "early_stopping",
+)  # fmt: skip
+"""Features that require Muster to run the training loop."""
+
+
+def _to_switch(value: Any) -> Any:
+    """YAML 1.1 reads on and off as booleans."""
+    return ("on" if value else "off") if isinstance(value, bool) else value
+
+
+def _require_program_or_script(schema: dict[str, Any]) -> None:
+    schema["required"] = [name for name in schema["required"] if name not in PROGRAM_FIELDS]
+    schema["anyOf"] = [{"required": [*PROGRAM_FIELDS]}, {"required": ["script"]}]
+
+
+class JobFields(Section):
+    """The fields of a job spec, each validated independently."""
+
+    model_config = ConfigDict(json_schema_extra=_require_program_or_script)
+
+    name: Name
+    """Job name, up to 63 characters. CLI commands accept it in place of the job id if it is unique."""
+    script: Script = []
+    """Script to run instead of a program: `train.py` or `-m pkg.train` with arguments, or a `python` or `msrun` command
+    line.
+    """
+    program: str
+    """Entry point in the code folder, as module:function."""
+    bundle: str
+    """SHA-256 of the uploaded code folder; the CLI fills it in."""
+    data: dict[str, str] = {}
+    """Files and folders that are uploaded separately, up to 64 GiB each, and added to the code folder. In a job file: a
+    list of paths, or a mapping from names to paths. The CLI replaces each path with its SHA-256.
+    """
+    labels: dict[str, Text] = {}
+    """User-defined key-value pairs for filtering jobs."""
+    team: Name | None = None
+    """Team that owns the job and whose quota it uses. Default: your team, if you belong to only one."""
+    priority: Priority = "normal"
+    """Scheduling priority. A job can shrink and suspend jobs of lower priority, except within another team's quota."""
+    max_runtime: Timeout | None = None
+    """Maximum time that the job may hold ranks, in seconds or as a duration such as 12h. It then saves a checkpoint and
+    fails. Time in the queue does not count.
+    """
+    params: dict[str, Any] = {}
+    """Hyperparameters, passed to `build` as `ctx.params`."""
+    ranks: Ranks = Ranks()
+    """Number of rank processes (world size) and its elastic range."""
+    layout: Layout = Layout()
+    """Parallelism configuration of one replica, or `auto`. Default: data parallelism only."""
+    redundancy: Annotated[int, Field(ge=0, le=1), BeforeValidator(to_int)] = 0
+    """With 1, half of the replicas are hot standbys: they apply every update but compute no micro-batches, so the loss
+    of a rank repeats no step.
+    """
+    execution: protocol.Execution = "graph"
+    """Execution mode. graph compiles the whole network. blocks compiles each kind of block once, for large models.
+    eager runs in PyNative mode. The weights depend on this value.
+    """
+    conformance: Annotated[protocol.Conformance, BeforeValidator(_to_switch)] = "auto"
+    """Compare the first steps with plain MindSpore beside training, and fail the job if they differ. auto skips the
+    unmodified fine-tuning, BERT and ResNet examples, which on checks too. Does not change the weights.
+    """
+    precision: Precision = Precision()
+    """Mixed precision settings."""
+    compress: Compress = Compress()
+    """Compression of the activations and gradients sent between ranks."""
+    recompute: Literal["none", "all"] | list[Text] = "none"
+    """Activation recomputation (gradient checkpointing): `all`, or a list of cell names. Trades step time for memory
+    and does not change the result.
+    """
+    shards: Shards | None = None
+    """Number of micro-batches per step, fixed for the life of the job. A rank with several uses gradient accumulation.
+    The global batch size is shards × shard_batch; you can set `global_batch_size` instead. Default: ranks.max,
+    excluding hot standbys.
+    """
+    shard_batch: PositiveInt
+    """Micro-batch size, in samples. Alias: `micro_batch_size`."""
+    epochs: PositiveInt | None = None
+    """Training length, in passes over the dataset. Set either this or `steps`."""
+    steps: PositiveInt | None = None
+    """Training length, in optimizer steps. Set either this or `epochs`."""
+    seed: Count = 0
+    """Random seed for weight initialization, shuffling, data transforms and dropout."""
+    resources: Resources = Resources()
+    """Resources reserved for each rank."""
+    placement: Placement = Placement()
+    """Acceptable device types and node labels."""
+    threads: Annotated[int, Field(gt=0, le=1024), BeforeValidator(to_int)] = 1
+    """Threads per rank for matmuls and convolutions; programs use at most 4. The weights depend on this value."""
+    python: Text | None = None
+    """Python environment of the ranks: an interpreter path that exists on every node, such as /opt/envs/ms/bin/python,
+    or a `requirements.txt` in the code folder, which each node installs once. Default: Muster's own environment.
+    """
+    environment: Variables = {}
+    """Environment variables of every rank, set verbatim (including PATH and LD_PRELOAD). See also `secrets`."""
+    secrets: SecretNames = []
+    """Names of team secrets (`muster secret set`), which every rank gets as environment variables."""
+    checkpoint: CheckpointPolicy = CheckpointPolicy()
+    """Checkpoint interval and retention."""
+    resume: Literal["auto", "muster", "script"] = "auto"
+    """How a script continues after a restart. auto: from Muster's checkpoint if all its state can be restored,
+    otherwise it is rerun. muster: from the checkpoint, even if some state is lost. script: it is always rerun."""
+    evaluate_every: Count = 0
+    """Evaluation interval, in steps. 0: only at the end, or after each epoch with `keep_best` or `early_stopping`."""
+    keep_best: KeepBest | None = None
+    """Save a checkpoint whenever an evaluation is the best so far, and keep the best in addition to checkpoint.keep."""
+    early_stopping: EarlyStopping | None = None
+    """Stop when the metric of `keep_best` no longer improves. Implies `keep_best`, by default with eval_loss."""
+    budgets: dict[FailureKind, Count | None] = {}
+    """Retry budget: the number of failures of each kind that the job tolerates. null: unlimited."""
+    backoff: dict[FailureKind, Backoff] = {}
+    """Exponential restart backoff per failure kind: `initial` seconds, doubled after each failure, up to `most`."""
+    start_from: StartFrom | None = None
+    """Resume from another job's checkpoint, including its step, optimizer state and data position. shards, shard_batch
+    and seed must match that job.
+    """
+    scaling: Scaling = Scaling()
+    """Growth beyond ranks.initial."""
+    track: list[Literal["tensorboard", "mlflow"]] = []
+    """Experiment trackers that receive metrics during training: TensorBoard event files, or an MLflow run."""
+    balance: Literal["even", "measured"] = "even"
+    """Load balancing: assign micro-batches evenly, or by measured rank throughput. Does not change the result."""
+    limits: Limits = Limits()
+    """Timeouts, in seconds or as durations such as 90s, 10m or 2h."""
+    pace_ms: Annotated[NonNegative, HIDDEN] = 0
+    """For tests and demos: milliseconds to sleep after each micro-batch, to simulate accelerator time."""
+    determinism: Literal["strict", "relaxed"] = "strict"
+    """strict keeps the job on nodes of one numeric class. relaxed lets it span classes: replicas stay identical and
+    each sample is used once per epoch, but the result is not bitwise reproducible.
+    """
+    goal: Literal["train", "plan"] = "train"
+    """With plan, the job does not train: one rank profiles the network's cells for `muster plan`. If the job allows a
+    second rank, it measures link latency and bandwidth to another node.
+    """
+
+    @model_validator(mode="before")
+    @classmethod
+    def _fill_script_defaults(cls, value: Any) -> Any:
+        """Fill in the program fields of a script job, and default its ranks.min to ranks.initial."""
+        if not isinstance(value, dict) or not value.get("script"):
+            return value
+        value = expand_command(value)
+        ranks = value.get("ranks")
+        if isinstance(ranks, dict) and ranks.get("min") is None and ranks.get("initial") is not None:
+            value = value | {"ranks": ranks | {"min": ranks["initial"]}}
+        return PROGRAM_FIELDS | {name: item for name, item in value.items() if item is not None}
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_layout_when_planning(cls, value: Any) -> Any:
+        """Ignore the layout of a planning job, in which one rank profiles the whole network."""
+        if not isinstance(value, dict) or value.get("goal") != "plan":
+            return value
+        return {name: item for name, item in value.items() if name not in ("layout", "redundancy")}
+
+    @field_validator("program")
+    @classmethod
+    def _program(cls, value: str, info: ValidationInfo) -> str:
+        if not value and info.data.get("script", True):  # absent if `script` failed validation
+            return value
+        if not PROGRAM.fullmatch(value):
+            raise ValueError("must be 'module:function', for example 'program:build'")
+        return value
+
+    @field_validator("python")
+    @classmethod
+    def _python(cls, value: str | None) -> str | None:
+        if value is not None and not (value.startswith("/") or value.endswith(".txt")):
+            raise ValueError("must be an absolute interpreter path, such as /opt/envs/ms/bin/python, or a file in the "
+                             "code folder, such as requirements.txt")  # fmt: skip
+        return value
+
+    @field_validator("data")
+    @classmethod
+    def _data(cls, value: dict[str, str]) -> dict[str, str]:
+        for name, digest in value.items():
+            if not DIGEST.fullmatch(digest):
+                raise ValueError(f"{name!r} must map to the SHA-256 of an upload; `muster submit` uploads local paths")
+        return value
+
+    @field_validator("bundle")
+    @classmethod
+    def _bundle(cls, value: str) -> str:
+        if not DIGEST.fullmatch(value):
+            raise ValueError("must be the 64 hex digits of an uploaded bundle; `muster submit` uploads and fills it in")
+        return value
+
+    @property
+    def keeps_best(self) -> bool:
+        """Whether the job monitors a metric and keeps its best checkpoint."""
+        return self.keep_best is not None or self.early_stopping is not None
+
+    @property
+    def shard_count(self) -> int:
+        """Number of micro-batches per step. Defaults to the maximum number of ranks that compute."""
+        return self.shards if self.shards is not None else self.computing(self.most_ranks)
+
+    def computing(self, ranks: int) -> int:
+        """Return how many of `ranks` compute micro-batches. The rest are hot standbys."""
+        return count_active_ranks(ranks, self.layout.ranks, self.redundancy)
+
+    @property
+    def busy_ranks(self) -> int:
+        """Largest rank count at which every rank computes a micro-batch or is a hot standby."""
+        return max(1, self.shard_count // self.layout.optimizer) * self.layout.ranks * (1 + self.redundancy)
+
+    @property
+    def first_ranks(self) -> int:
+        """Initial rank count if capacity allows: at least one replica."""
+        if self.goal == "plan":  # the second rank measures the link between nodes
+            return min(2, self.ranks.most)
+        return max(self.ranks.initial, self.layout.ranks)
+
+    @property
+    def least_ranks(self) -> int:
+        """Minimum rank count needed to train."""
+        if self.goal == "plan":
+            return 1
+        return max(self.ranks.min, self.layout.ranks)
+
+    @property
+    def most_ranks(self) -> int:
+        """Maximum rank count."""
+        return max(self.ranks.most, self.layout.ranks)
+
+
+class JobSpec(JobFields):
+    """A training job. The global batch size is shards × shard_batch, regardless of the number of ranks."""
+
+    @model_validator(mode="after")
+    def _check_conflicts(self) -> Self:
+        if found := [text for _, text in find_conflicts(self)]:
+            raise ValueError("; ".join(found))
+        return self
+
+    def in_layout(self, layout: Layout) -> Self:
+        """Return a copy with another layout and the same number of micro-batches."""
+        return self.model_copy(update={"layout": layout, "shards": self.shard_count})
+
+    def budget(self, kind: str) -> int | None:
+        """Return the retry budget for a failure kind, or None if it is unlimited."""
+        return self.budgets.get(kind, BUDGETS[kind])  # type: ignore[call-overload, no-any-return]
+
+
+def check_replica_multiple(ranks: int, each: int) -> str | None:
+    """Return an error with the nearest valid counts if `ranks` is not a multiple of the replica size `each`."""
+    if ranks % each == 0:
+        return None
+    near = " or ".join(str(number) for number in (ranks - ranks % each, ranks - ranks % each + each) if number)
+    return f"must be a multiple of the replica size ({each} ranks); use {near}"
+
+
+def _without_auto_layout(spec: JobFields) -> JobFields:
+    """Reset an automatic layout, which adapts to any rank count."""
+    return spec if spec.layout.choice == "given" else spec.model_copy(update={"layout": Layout()})
+
+
+def _length_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+    if (spec.epochs is None) == (spec.steps is None):
+        yield ("epochs", "steps", "script"), "set exactly one of epochs and steps"
+
+
+def _script_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield an error for each program-only field that a script job sets."""
+    usual = spec.model_construct(shards=None)
+    if spec.conformance == "on":
+        yield ("script", "conformance"), "conformance applies only to programs; a script already is plain MindSpore"
+    for name in (*SCRIPT_ARGUMENT_FIELDS, *PROGRAM_ONLY_FIELDS):
+        value = getattr(spec, name)
+        if value in (PROGRAM_FIELDS.get(name), getattr(usual, name, None)) or (name, value) == (
+            "shards",
+            spec.most_ranks,
+        ):
+            continue
+        remedy = "applies only to programs; remove it, or remove `script`"
+        if name in SCRIPT_ARGUMENT_FIELDS:
+            entry = " ".join(spec.script[: 1 if spec.script[0].endswith(".py") else 2])
+            remedy = f"is controlled by the script; pass it as an argument, as in `script: {entry} --{name} …`"
+        yield ("script", name), f"{name} {remedy}"
+
+
+def _resume_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+    if spec.resume != "auto" and not spec.script:
+        yield ("script", "resume"), f"resume is {spec.resume}, but applies only to scripts; remove it"
+    elif spec.resume == "script" and spec.start_from is not None:
+        yield ("start_from", "resume"), "resume is script, which ignores the checkpoint in start_from; remove one"
+
+
+def _hardware_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+    if spec.precision.compute == "bf16" and spec.resources.device == "cpu" and not spec.script:
+        problem = "precision.compute is bf16, for which MindSpore has no CPU kernels"
+        yield ("precision", "resources"), f"{problem}; use fp16, or set resources.npu or resources.gpu"
+    if spec.determinism == "relaxed" and spec.script and spec.ranks.most > 1:
+        problem = "determinism is relaxed, but Muster cannot keep a script's replicas identical across numeric classes"
+        yield ("determinism", "script", "ranks"), f"{problem}; use strict, or set ranks to 1"
+
+
+def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield each cross-field error as (the fields involved, message)."""
+    spec = _without_auto_layout(spec)
+    yield from _script_conflicts(spec) if spec.script else _length_conflicts(spec)
+    yield from _resume_conflicts(spec)
+    yield from _hardware_conflicts(spec)
+    low, first, most = spec.ranks.min, spec.ranks.initial, spec.ranks.most
+    if low > most:
+        yield ("ranks",), f"ranks.min is {low}, above ranks.max {most}; lower min or raise max"
+    elif not low <= first <= most:
+        yield ("ranks",), f"ranks.initial is {first}, outside [{low}, {most}]; choose a value in that range"
+    each = spec.layout.ranks
+    # layout.min permits fewer ranks than one replica. Out-of-range counts were reported above.
+    least, begin = 1 if low <= (spec.layout.min or 0) else low, first if low <= first <= most else 1
+    for name, ranks in (("min", least), ("initial", begin), ("max", most)):
+        if ranks > 1 and (text := check_replica_multiple(ranks, each)) is not None:
+            yield ("ranks", "layout"), f"ranks.{name} is {ranks}, but {text}"
+            break
+    if spec.layout.min is not None and low > spec.layout.min:
+        text = f"ranks.min is {low}, so a degraded replica can never be used; remove one of the two"
+        yield ("ranks", "layout"), f"layout.min is {spec.layout.min}, and {text}"
+    if spec.redundancy and spec.first_ranks < 2 * each:
+        text = f"a hot standby needs a second one; raise ranks.initial to {2 * each}"
+        yield (
+            ("ranks", "layout", "redundancy"),
+            f"redundancy is 1, and ranks.initial {first} gives only one replica: {text}",
+        )
+    if spec.busy_ranks < most:
+        text = "each rank needs at least one micro-batch: raise shards or lower ranks.max"
+        yield ("ranks", "shards"), f"shards is {spec.shard_count}, below ranks.max {most}; {text}"
+    if spec.shard_count * spec.shard_batch >= MAX_NUMBER:
+        batch = f"{spec.shard_count} × {spec.shard_batch}, a global batch of {MAX_NUMBER} or more samples"
+        yield ("ranks", "shards", "shard_batch"), f"shards × shard_batch is {batch}; lower one of them"

@@ -1,0 +1,63 @@
+"""Parsing of numbers, durations and sizes. The light client imports this module, so it needs no pydantic.
+
+A coercion returns the canonical value, or its input unchanged for the field's type to reject.
+"""
+
+import re
+from decimal import Decimal, InvalidOperation
+from typing import Any
+
+from workers.common.jobfolder.aliases import MAX_QUANTITY_CHARACTERS, parse_duration
+
+SIZE = r"[0-9]+(\.[0-9]+)? ?([kKmMgGtT][iI]?)?[bB]?"
+POWERS = {"k": 1, "m": 2, "g": 3, "t": 4}
+MIN_MEMORY_BYTES = 1 << 20
+"""A smaller size probably lacks its unit."""
+
+
+def to_float(value: Any) -> Any:
+    """Convert a numeric string to a float."""
+    found = _parse_decimal(value) if isinstance(value, str) else None
+    return value if found is None else float(found)
+
+
+def to_seconds(value: Any) -> Any:
+    """Convert a number or a duration such as `2h` to seconds. Raises ValueError for any other string."""
+    if isinstance(parsed := to_float(parse_duration(value)), str):
+        raise ValueError("must be a number of seconds or a duration, such as 90s, 10m, 2h or 1h30m")
+    return parsed
+
+
+def to_int(value: Any) -> Any:
+    """Convert a string or float with an integral value to an int."""
+    found = _parse_decimal(value) if isinstance(value, str | float) else None
+    return value if found is None or found % 1 else int(found)
+
+
+def _parse_decimal(value: str | float) -> Decimal | None:
+    """Return the exact value, or None unless it is a finite number below 10^20. Raises ValueError for a comma."""
+    if isinstance(value, str) and "," in value:
+        raise ValueError("contains a comma; write numbers as 1000 or 0.25")
+    try:
+        found = Decimal(value)
+    except InvalidOperation:
+        return None
+    return found if found.is_finite() and found.adjusted() < 20 else None
+
+
+def to_bytes(value: Any) -> Any:
+    """Convert a size with a unit to bytes: 1 GB is 10^9 bytes, 1 GiB is 2^30."""
+    if not isinstance(value, str) or len(value) > MAX_QUANTITY_CHARACTERS or not re.fullmatch(SIZE, value.strip()):
+        return to_int(value)
+    amount, unit = re.fullmatch(r"([0-9.]+)(.*)", value.strip().lower()).groups()  # type: ignore[union-attr]
+    unit = unit.strip().removesuffix("b")
+    base = 1024 if unit.endswith("i") else 1000
+    return int(Decimal(amount) * base ** POWERS.get(unit[:1], 0))
+
+
+def parse_memory_limit(value: str) -> int:
+    """Return a memory limit in bytes, or 0 for "". Raises ValueError for an invalid size or a missing unit."""
+    found = to_bytes(value or 0)
+    if not isinstance(found, int) or found < 0 or (value.isdecimal() and 0 < found < MIN_MEMORY_BYTES):
+        raise ValueError("write a size with its unit: 2GB, 500MiB")
+    return found

@@ -1,0 +1,150 @@
+"""Partial validation of a submitted job spec, so that one response lists its errors together.
+
+Invalid fields are dropped until the rest validates. Checks that depend on a dropped field are skipped.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Annotated, Any, Self, get_args
+
+from pydantic import GetPydanticSchema, ValidationError
+from pydantic_core import ErrorDetails, core_schema
+
+from workers.common.jobfolder.aliases import AliasError, resolve_aliases
+from workers.common.jobfolder.names import describe_unknown_field, did_you_mean, suggest_field
+from workers.common.spec.coercion import expand_command
+from workers.common.spec.errors import CROSS_FIELD, MAX_ERRORS, field_error, to_json_scalar
+from workers.common.spec.model import PROGRAM_FIELDS, JobFields, JobSpec, Resources, find_conflicts
+
+Json = dict[str, Any]
+PLACEHOLDERS = {"name": "unread", "program": "unread:unread", "bundle": "0" * 64, "shard_batch": 1}
+"""Substitutes for required fields that are missing or invalid."""
+FIELDS = {
+    name: [inner for kind in (hint, *get_args(hint)) for inner in getattr(kind, "model_fields", ())]
+    for name, hint in JobFields.__annotations__.items()
+}
+"""Each top-level spec field, with the names of its nested fields."""
+MAX_LABELS = 1000
+SentSpec = Annotated[
+    Json,
+    GetPydanticSchema(
+        lambda _, build: core_schema.no_info_wrap_validator_function(
+            lambda sent, validate: sent if isinstance(sent, dict) else validate(sent), build(JobSpec)
+        )
+    ),
+]
+"""A request body that OpenAPI presents as a JobSpec. The route validates it with `Draft.of`, off the event loop."""
+
+
+def convert_error(item: ErrorDetails, known: Collection[str] | None = None) -> Json:
+    """Convert a pydantic error to {field, value, problem}. `known` defaults to the fields of a job spec."""
+    if isinstance(cause := item.get("ctx", {}).get("error"), AliasError):
+        return field_error(cause.field, to_json_scalar(cause.value), cause.problem)
+    place, text = _error_path(item), item["msg"].removeprefix("Value error, ")
+    if item["type"] == "json_invalid":
+        place, text = place[:-1], f"the body is not JSON: {item['ctx']['error']}, at character {place[-1]}"
+    if item["type"] == "extra_forbidden":
+        text = _describe_unknown_field(place, known)
+    return field_error(".".join(place) or CROSS_FIELD, to_json_scalar(item.get("input")), text)
+
+
+def _describe_unknown_field(place: Sequence[str], known: Collection[str] | None) -> str:
+    if known is not None:
+        return f"unknown field; {did_you_mean(place[-1], known)}valid fields: {', '.join(known)}"
+    text = describe_unknown_field(place, FIELDS)
+    return f"{text} See /v1/schema/job for all fields" if text.endswith("?") else text
+
+
+def check_resources(resources: Resources) -> Iterator[Json]:
+    """Yield errors for unsupported devices. The model accepts them so that stored specs still load."""
+    if resources.gpu and resources.npu:
+        yield field_error("resources.gpu", resources.gpu, "a job uses NPUs or GPUs, not both; remove one of the two")
+    for kind, amount in (("npu", resources.npu), ("gpu", resources.gpu)):
+        if amount > 1:
+            text = f"each rank uses at most one {kind.upper()}; set 1 and add ranks"
+            yield field_error(f"resources.{kind}", amount, text)
+
+
+def check_labels(labels: Collection[str]) -> Iterator[Json]:
+    """Yield an error for too many labels. The model accepts them so that stored specs still load."""
+    if len(labels) > MAX_LABELS:
+        yield field_error("labels", None, f"has {len(labels)} labels, above {MAX_LABELS}; move data to params")
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """A submitted spec that may be invalid.
+
+    `fields` is a JobSpec if the spec is valid. Otherwise it holds the valid fields, with defaults and placeholders for
+    the rest. `unread` lists the paths of invalid or misspelled fields, and `errors` has a {field, value, problem} for
+    each of the first errors.
+    """
+
+    fields: JobFields
+    unread: frozenset[str] = frozenset()
+    errors: tuple[Json, ...] = ()
+
+    @classmethod
+    def of(cls, sent: Json) -> Self:
+        """Validate a spec. Raises AliasError for an invalid alias."""
+        sent = resolve_aliases(sent)
+        try:
+            return cls(JobSpec.model_validate(sent))
+        except ValidationError as error:
+            return cls._from_invalid(expand_command(sent), error)
+
+    @classmethod
+    def _from_invalid(cls, sent: Json, error: ValidationError) -> Self:
+        # The errors are listed only once, because pydantic holds the GIL while it builds them.
+        items = [item for item in error.errors(include_url=False) if item["loc"]]
+        # Suggestions are slow, so they are made only for errors that may be reported.
+        first, rest = items[: 2 * MAX_ERRORS], items[2 * MAX_ERRORS :]
+        wrong = {_error_path(item): item["type"] for item in first}
+        unknown = [place for place, kind in wrong.items() if kind == "extra_forbidden"]
+        meant = {path for place in unknown if (path := suggest_field(place, FIELDS))}
+        fields = keep_valid_fields(sent, items)
+        others = FIELDS.keys() & {item["loc"][0] for item in rest}
+        draft = cls(fields, frozenset(meant.union(others, (".".join(place[:2]) for place in wrong))))
+        # Do not report a misspelled field a second time as missing.
+        traces = {path for path in meant if wrong.get(tuple(path.split("."))) == "missing"}
+        alone = [each for each in map(convert_error, first) if each["field"] not in traces]
+        together = [
+            field_error(CROSS_FIELD, None, text) for rests_on, text in find_conflicts(fields) if draft.knows(*rests_on)
+        ]
+        return cls(fields, draft.unread, (*alone, *together))
+
+    def knows(self, *paths: str) -> bool:
+        """Return whether each of these fields is valid or was deliberately omitted."""
+        return not any(_is_within(one, other) or _is_within(other, one) for one in paths for other in self.unread)
+
+
+def _error_path(item: ErrorDetails) -> tuple[str, ...]:
+    return tuple(str(name) for name in item["loc"])
+
+
+def keep_valid_fields(sent: Json, errors: Sequence[ErrorDetails]) -> JobFields:
+    """Drop invalid fields until the rest validates. A section that loses a required field is dropped too."""
+    rest = {name: dict(part) if isinstance(part, dict) else part for name, part in sent.items()}
+    for place in dict.fromkeys(_error_path(item)[:2] for item in errors if item["loc"]):
+        _drop_field(rest, *place)
+    try:
+        return JobFields.model_validate(PLACEHOLDERS | (PROGRAM_FIELDS if rest.get("script") else {}) | rest)
+    except ValidationError as left:
+        items = left.errors(include_url=False)
+    if not any(item["loc"] and item["loc"][0] in rest for item in items):
+        # Only a placeholder is invalid, as beside a blank script, so dropping the named fields would never end.
+        rest = {name: part for name, part in rest.items() if name != "script"} if "script" in rest else {}
+    return keep_valid_fields(rest, items)
+
+
+def _drop_field(fields: Json, name: str, inner: str | None = None) -> None:
+    """Remove a field of a section, or the whole section if that field is absent."""
+    part = fields.get(name)
+    if isinstance(part, dict) and part.get(inner) is not None:
+        del part[inner]
+    else:
+        fields.pop(name, None)
+
+
+def _is_within(path: str, outer: str) -> bool:
+    return f"{path}.".startswith(f"{outer}.")

@@ -1,0 +1,35 @@
+"""Conversion of a job spec to the configuration (`Work`) that a rank process receives at startup."""
+
+from typing import Any, Literal
+
+import msgspec
+
+from workers.common.spec.model import JobFields, KeepBest
+from workers.common.wire.protocol import Cadence, MemoryBudget, Monitor, Precision, Work
+
+
+def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: Any) -> Work:
+    """Build a rank's configuration. `overrides` are the fields of Work that the launcher determines."""
+    compute, compress = spec.precision.compute, spec.compress
+    gradients: Literal["fp32", "bf16"] = "fp32" if compress.gradients == "fp32" else "bf16"
+    is_one_bit = compress.gradients == "1bit"
+    work = Work(
+        job=job, host=host, storage=storage, listen="", code=spec.bundle, entry=spec.program, params=spec.params,
+        script=tuple(spec.script), resume=spec.resume, goal=spec.goal, python=spec.python or "",
+        seed=spec.seed, shards=spec.shard_count, shard_batch=spec.shard_batch, steps=spec.steps, epochs=spec.epochs,
+        checkpoint=Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds),
+        evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000, patience=spec.limits.step,
+        threads=spec.threads, npu=spec.resources.npu, environment=spec.environment, legacy_numerics=False,
+        gpu=spec.resources.gpu, is_relaxed=spec.determinism == "relaxed",
+        layout=spec.layout.wire, execution=spec.execution, recompute=spec.recompute, conformance=spec.conformance,
+        memory=MemoryBudget(spec.resources.memory), data=spec.data, monitor=_build_monitor(spec),
+        precision=Precision(compute, spec.precision.loss_scale, compress.activations, gradients, is_one_bit),
+    )  # fmt: skip
+    return msgspec.structs.replace(work, **overrides)
+
+
+def _build_monitor(spec: JobFields) -> Monitor | None:
+    best, stopping = spec.keep_best or KeepBest(metric="eval_loss"), spec.early_stopping
+    if stopping is not None:
+        return Monitor(best.metric, best.mode or "min", stopping.patience, stopping.min_delta)
+    return None if spec.keep_best is None else Monitor(best.metric, best.mode or "min")

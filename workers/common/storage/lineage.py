@@ -1,0 +1,311 @@
+"""Checkpoint lineage: a job's numbered log of checkpoints and seals, which fences off stale writers.
+
+Before a job starts or restarts, the controller appends a seal. It invalidates earlier generations' checkpoints beyond
+the seal's step. Numbers are claimed by put-if-absent, so a late writer and a seal cannot get the same one. This module
+also defines a job's storage keys and stores its end record. It uses no third-party libraries.
+"""
+
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from workers.common.errors import StorageError
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
+
+Json = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """A published checkpoint. The manifest lists its shards, its step and the generation that started the save."""
+
+    number: int
+    generation: int
+    step: int
+    manifest: Json
+
+    @property
+    def best_step(self) -> int | None:
+        """The job's best step when this checkpoint was saved, if it had one."""
+        best = self.manifest.get("head", {}).get("monitor", {}).get("best")
+        return None if best is None else int(best["step"])
+
+
+@dataclass(frozen=True, slots=True)
+class Seal:
+    """A fence before `generation`: checkpoints of earlier generations are valid only up to step `ended`."""
+
+    number: int
+    generation: int
+    ended: int
+
+
+@dataclass(frozen=True, slots=True)
+class Broken:
+    """A number whose entry is missing or unreadable."""
+
+    number: int
+    why: str
+
+
+Entry = Checkpoint | Seal | Broken
+
+
+def folder(job: str) -> str:
+    """Return the key prefix of a job."""
+    return f"jobs/{job}"
+
+
+def key(job: str, number: int) -> str:
+    """Return the key of a lineage entry."""
+    return f"{folder(job)}/lineage/{number:08d}.json"
+
+
+def retired_key(job: str, number: int) -> str:
+    """Return the key of the tombstone that distinguishes a deleted checkpoint from a lost one."""
+    return f"{folder(job)}/lineage/{number:08d}.retired.json"
+
+
+def save_folder(job: str, step: int, generation: int) -> str:
+    """Return the key prefix of one checkpoint's shards."""
+    return f"{folder(job)}/saves/{step:010d}-g{generation}"
+
+
+def frozen_folder(job: str) -> str:
+    """Return the key prefix of the frozen weights, which a job's checkpoints share."""
+    return f"{folder(job)}/frozen"
+
+
+def checkpoint_folders(job: str) -> tuple[str, str]:
+    """Return the key prefixes of all checkpoint shards."""
+    return f"{folder(job)}/saves", frozen_folder(job)
+
+
+def revisions_folder(job: str) -> str:
+    """Return the key prefix of the hub commits that the job is pinned to."""
+    return f"{folder(job)}/revisions"
+
+
+def files_folder(job: str) -> str:
+    """Return the prefix of a script's mutable working directory in a folder storage."""
+    return f"{folder(job)}/files"
+
+
+def workspace_folder(job: str) -> str:
+    """Return the key prefix of a script's working directory in an object store (workspace.py)."""
+    return f"{folder(job)}/workspace"
+
+
+def survey_key(job: str) -> str:
+    """Return the key of the job's cost profile (workers/common/wire/costs.py)."""
+    return f"{folder(job)}/survey.json"
+
+
+def result_key(job: str) -> str:
+    """Return the key of the durable end record."""
+    return f"{folder(job)}/result.json"
+
+
+def _numbers(storage: Storage, job: str) -> dict[int, bool]:
+    """Map each claimed number, in order, to whether its entry exists. Retired entries do not."""
+    found: dict[int, bool] = {}
+    for name in storage.list(f"{folder(job)}/lineage"):
+        number, _, kind = name.rpartition("/")[2].partition(".")
+        if number.isdigit() and kind in ("json", "retired.json"):
+            found[int(number)] = kind == "json" or found.get(int(number), False)
+    return found
+
+
+def _entry(storage: Storage, job: str, number: int) -> Entry | None:
+    data = storage.read(key(job, number))
+    if data is None:
+        if storage.read(retired_key(job, number)) is not None:
+            return None
+        return Broken(number, f"{key(job, number)} is missing")
+    try:
+        body = json.loads(data)
+        if body["kind"] == "seal":
+            return Seal(number, body["generation"], body["ended"])
+        return Checkpoint(number, body["generation"], body["step"], body)
+    except (ValueError, KeyError, TypeError) as error:
+        return Broken(number, Reason.of("invalid_manifest", key=key(job, number), why=repr(error)))
+
+
+def read_lineage(storage: Storage, job: str, below: int | None = None) -> list[Entry]:
+    """Return the entries in order, only those below number `below`. A missing entry above the oldest one is Broken."""
+    return [*_newest_first(storage, job, _numbers(storage, job), below)][::-1]
+
+
+def _newest_first(storage: Storage, job: str, numbers: Mapping[int, bool], below: int | None = None) -> Iterator[Entry]:
+    """Yield entries, newest first. Retired ones are skipped unread, since a long job has thousands."""
+    last = max(numbers, default=0) if below is None else below - 1
+    for number in range(last, min(numbers, default=last + 1) - 1, -1):
+        if numbers.get(number, True) and (entry := _entry(storage, job, number)) is not None:
+            yield entry
+
+
+def counting(entries: list[Entry]) -> list[Entry]:
+    """Return the valid checkpoints and the broken entries, oldest first.
+
+    A checkpoint is invalid if a later generation's seal has a lower step.
+    """
+    ends: dict[int, int] = {}
+    for entry in entries:
+        if isinstance(entry, Seal):
+            ends[entry.generation] = entry.ended
+    kept: list[Entry] = []
+    for entry in entries:
+        match entry:
+            case Checkpoint():
+                later = [ended for generation, ended in ends.items() if generation > entry.generation]
+                if all(entry.step <= ended for ended in later):
+                    kept.append(entry)
+            case Broken():
+                kept.append(entry)
+            case Seal():
+                pass
+    return kept
+
+
+def publish(storage: Storage, job: str, body: Json) -> int | None:
+    """Publish a manifest and return its number, or None if a later generation has published a later step.
+
+    This keeps a stalled rank's old checkpoint from becoming the latest. The call is idempotent: a checkpoint that is
+    already published keeps its number.
+    """
+    data = json.dumps(body, sort_keys=True).encode()
+    while True:
+        numbers = _numbers(storage, job)
+        if (known := _published(_newest_first(storage, job, numbers), body["generation"], body["step"])) != 0:
+            return known
+        number = max(numbers, default=0) + 1
+        # If another entry took the number meanwhile, it may be such a later step: check again.
+        if storage.put(key(job, number), data):
+            return number
+
+
+def _published(newest_first: Iterator[Entry], generation: int, step: int) -> int | None:
+    """Return a checkpoint's number if it is published, 0 if it is not, or None if it is superseded.
+
+    The search stops at an earlier step of the same or an earlier generation, usually the newest entry. A superseding
+    checkpoint below it would have blocked that entry, and each generation publishes in step order.
+    """
+    answer: int | None = 0
+    for item in newest_first:
+        if isinstance(item, Checkpoint):
+            if (item.generation, item.step) == (generation, step):
+                return item.number
+            if item.generation <= generation and item.step < step:
+                break
+            if item.generation > generation and item.step > step:
+                answer = None
+    return answer
+
+
+def number_of(storage: Storage, job: str, step: int) -> int:
+    """Return the number of the newest checkpoint of a step, 0 when there is none."""
+    entries = _newest_first(storage, job, _numbers(storage, job))
+    return next((item.number for item in entries if isinstance(item, Checkpoint) and item.step == step), 0)
+
+
+def seal(storage: Storage, job: str, generation: int, reported: int) -> Seal:
+    """Add the seal before `generation` and return it, or the one that is there already.
+
+    `reported`: the last committed step that the controller knows of. If a newer checkpoint was published before the
+    seal, the seal ends at that one's step.
+    """
+    while True:
+        numbers = _numbers(storage, job)
+        entries = [*_newest_first(storage, job, numbers)][::-1]
+        for entry in entries:
+            if isinstance(entry, Seal) and entry.generation >= generation:
+                return entry
+        published = [entry.step for entry in counting(entries) if isinstance(entry, Checkpoint)]
+        ended = max([reported, *published])
+        number = max(numbers, default=0) + 1
+        body = {"kind": "seal", "generation": generation, "ended": ended}
+        # If a checkpoint took the number meanwhile, the seal may have to end at its step: check again.
+        if storage.put(key(job, number), json.dumps(body, sort_keys=True).encode()):
+            return Seal(number, generation, ended)
+
+
+def branch(storage: Storage, start: Checkpoint, job: str) -> None:
+    """Begin a new job's lineage with a copy of another job's checkpoint, which may be deleted later."""
+    # The pins are listed first, and `abandon` removes them last. If all pieces can be copied, no pin is missing.
+    for pin in storage.list(revisions_folder(start.manifest["job"])):
+        storage.copy(pin, f"{revisions_folder(job)}/{pin.rpartition('/')[2]}")
+    pieces = []
+    for piece in start.manifest["pieces"]:
+        source, _, file = piece["key"].rpartition("/")
+        is_frozen = source == frozen_folder(start.manifest["job"])
+        name = f"{frozen_folder(job) if is_frozen else save_folder(job, start.step, 0)}/{file}"
+        storage.copy(piece["key"], name)
+        pieces.append(piece | {"key": name})
+    # The records and the early stopping state belong to the other job.
+    head = start.manifest["head"] | {"records": [], "monitor": {}, "source": start.manifest["job"]}
+    publish(storage, job, start.manifest | {"job": job, "generation": 0, "pieces": pieces, "head": head})
+
+
+def is_at_branch(storage: Storage, job: str) -> bool:
+    """Return whether the job's newest checkpoint is the copy of another job's."""
+    entries = _newest_first(storage, job, _numbers(storage, job))
+    return next(("source" in item.manifest.get("head", ()) for item in entries if isinstance(item, Checkpoint)), False)
+
+
+def abandon(storage: Storage, job: str) -> None:
+    """Remove all files of a job that was deleted, or could not be created. Manifests are removed before shards."""
+    for prefix in (f"{folder(job)}/lineage", *checkpoint_folders(job), folder(job)):
+        storage.delete_tree(prefix)
+
+
+def retire(storage: Storage, job: str, number: int) -> None:
+    """Delete a checkpoint: write its tombstone, then remove the manifest, then the shards. Frozen weights stay."""
+    entry = _entry(storage, job, number)
+    storage.put(retired_key(job, number), b"{}")
+    storage.delete(key(job, number))
+    if isinstance(entry, Checkpoint):
+        for name in storage.list(save_folder(job, entry.step, entry.generation)):
+            storage.delete(name)
+
+
+def sweep_debris(storage: Storage, job: str, generation: int | None = None) -> None:
+    """Remove the files that no published checkpoint uses. Call only after all of the job's hosts have exited.
+
+    `generation` is the one that has exited, or None if the job has ended.
+    """
+    storage.sweep_staging(folder(job))
+    # Files are listed before the lineage is read, so that a delayed sweep spares a checkpoint published meanwhile.
+    shards = storage.list(f"{folder(job)}/saves")
+    # The next generation reuses the keys of frozen weights, and an object store may execute a delete request late.
+    frozen = [] if storage.is_remote else storage.list(frozen_folder(job))
+    entries = read_lineage(storage, job)
+    if any(isinstance(entry, Broken) for entry in entries):
+        return  # some pieces may belong to the broken entry, and a user may want to rescue them
+    if generation is not None and any(isinstance(entry, Seal) and entry.generation > generation for entry in entries):
+        return  # a newer controller has restarted the job, so unpublished files may belong to a save in progress
+    owned = {save_folder(job, entry.step, entry.generation) for entry in entries if isinstance(entry, Checkpoint)}
+    for name in shards:
+        if name.rsplit("/", 1)[0] not in owned:
+            storage.delete(name)
+    used = {piece["key"] for entry in entries if isinstance(entry, Checkpoint) for piece in entry.manifest["pieces"]}
+    for name in set(frozen) - used:
+        storage.delete(name)
+
+
+def put_result(storage: Storage, job: str, result: Json) -> None:
+    """Write the durable end record, unless there is one: all ranks write the same."""
+    storage.put(result_key(job), json.dumps(result | {"job": job}, sort_keys=True).encode())
+
+
+def read_result(storage: Storage, job: str) -> Json | None:
+    """Return the durable end record, or None. Raise StorageError if it is not JSON."""
+    data = storage.read(result_key(job))
+    if data is None:
+        return None
+    try:
+        body: Json = json.loads(data)
+    except ValueError as error:
+        raise StorageError(Reason.of("refused_json", key=result_key(job), why=error)) from error
+    return body

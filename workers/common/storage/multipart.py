@@ -1,0 +1,88 @@
+"""Removal of incomplete multipart uploads, whose parts take space but are not listed as objects.
+
+obstore can neither list nor abort them, so this module uses botocore. Ranks never call it and need not have botocore.
+"""
+
+import os
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from datetime import datetime
+from typing import Any
+
+from workers.common.storage.config import S3Config, Timeouts
+from workers.common.storage.s3_errors import Failure, classify_failure
+
+MAX_ATTEMPTS = 3
+_SESSIONS: dict[str, Any] = {}
+"""By URL. A session caches the parsed S3 model and, with instance credentials, the current keys."""
+_SESSION_LOCK = threading.Lock()
+
+
+def abort_uploads(config: S3Config, timeouts: Timeouts, prefix: str, before: datetime | None = None) -> None:
+    """Abort the incomplete uploads below a prefix, or only those that are known to have begun before a time."""
+    below = "".join(f"{part}/" for part in (config.prefix, prefix.removesuffix("/")) if part)
+    with connect(config, timeouts) as client:
+        pages = client.get_paginator("list_multipart_uploads").paginate(Bucket=config.bucket, Prefix=below)
+        for upload in [upload for page in pages for upload in page.get("Uploads", ())]:
+            if upload["Key"].startswith(below):
+                # The upload may have been completed, or aborted by another process.
+                with suppress(client.exceptions.NoSuchUpload):
+                    _abort_if_older(client, config.bucket, upload, before)
+
+
+def _abort_if_older(client: Any, bucket: str, upload: dict[str, Any], before: datetime | None) -> None:
+    name = {"Bucket": bucket, "Key": upload["Key"], "UploadId": upload["UploadId"]}
+    if before is not None:
+        # SeaweedFS reports only the times of the parts. An upload without parts takes no space.
+        began = upload.get("Initiated") or client.list_parts(**name).get("Parts", [{}])[0].get("LastModified")
+        if began is None or began >= before:
+            return
+    client.abort_multipart_upload(**name)
+
+
+@contextmanager
+def connect(config: S3Config, timeouts: Timeouts) -> Iterator[Any]:
+    """Yield a botocore client, and translate its errors."""
+    from botocore.exceptions import BotoCoreError, ClientError
+
+    try:
+        with tempfile.NamedTemporaryFile("w", suffix=".pem") as authority:
+            authority.write(config.ca_certificate)
+            authority.flush()
+            with _SESSION_LOCK:
+                client = _build_client(config, timeouts, authority.name if config.ca_certificate else True)
+            with closing(client):
+                yield client
+    except ClientError as error:
+        status = error.response["ResponseMetadata"]["HTTPStatusCode"]
+        code = error.response.get("Error", {}).get("Code", "")
+        failure = Failure(f"{error.operation_name}: {status} ({code})", status, code)
+        raise classify_failure(config, config.url, failure) from None
+    except BotoCoreError as error:
+        raise classify_failure(config, config.url, Failure(str(error))) from None
+
+
+def _build_client(config: S3Config, timeouts: Timeouts, verify: str | bool) -> Any:
+    from botocore.config import Config
+    from botocore.session import Session
+
+    if config.url not in _SESSIONS:
+        # Ignore ~/.aws and the variables that would select a profile or send metrics.
+        fixed = {"profile": None, "config_file": os.devnull, "credentials_file": os.devnull, "csm_enabled": False}
+        _SESSIONS[config.url] = Session({name: (None, None, value, None) for name, value in fixed.items()})
+    options = Config(
+        connect_timeout=timeouts.response,
+        read_timeout=timeouts.response,
+        retries={"mode": "standard", "total_max_attempts": MAX_ATTEMPTS},
+        s3={"addressing_style": "virtual" if config.virtual_hosted else "path"},
+        proxies={} if config.is_loopback else None,
+        defaults_mode="legacy",  # "auto" asks the metadata address for the region
+        ignore_configured_endpoint_urls=True,
+    )
+    return _SESSIONS[config.url].create_client(
+        "s3", config.region, endpoint_url=config.endpoint or None, verify=verify, config=options,
+        aws_access_key_id=config.access_key_id or None, aws_secret_access_key=config.secret_access_key or None,
+        aws_session_token=config.session_token or None,
+    )  # fmt: skip

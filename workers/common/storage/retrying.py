@@ -1,0 +1,220 @@
+"""Retries of object storage requests in hosts and ranks, which wait out an outage instead of failing.
+
+A request that fails or stalls is reported to the handler that the process has installed in `DELAYS`.
+"""
+
+import builtins
+import importlib.util
+import math
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from workers.common.errors import StorageUnavailable
+from workers.common.messages.reason import Reason, kinds_in
+from workers.common.storage.backends import open_storage
+from workers.common.storage.config import is_s3
+from workers.common.storage.interface import Chunk, Storage, StoredObject
+
+Result = TypeVar("Result")
+RETRY_SECONDS = 2.0
+"""Delay before retrying a failed request."""
+STALL_SECONDS = 10
+"""A request without progress for this long is reported."""
+MAX_POLL_SECONDS = 1.0
+CLIENT = "obstore"
+CLIENT_VARIABLE = "MUSTER_S3_CLIENT"
+"""The path of the host's S3 client package, for ranks whose Python environment has none."""
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """A storage call in progress, including its retries."""
+
+    progressed_at: float = field(default_factory=time.monotonic)
+    why: str = ""
+    """Why it is delayed."""
+
+
+def is_vague(why: str) -> bool:
+    """Return whether a status names no error, and should give way to one that does."""
+    return not why or "storage_slow" in kinds_in(why)
+
+
+class DelayMonitor:
+    """Calls `handler` with the reason and the request when a request is delayed, and with "" when it recovers."""
+
+    def __init__(self) -> None:
+        self.handler: Callable[[str, object], None] = lambda why, request: None
+        self._requests: set[Request] = set()
+        self._lock = threading.Lock()
+        self._watchdog: threading.Thread | None = None
+
+    @contextmanager
+    def watch(self) -> Iterator[Request]:
+        """Monitor a request until the context exits."""
+        request = Request()
+        with self._lock:
+            self._requests.add(request)
+            if self._watchdog is None:
+                self._watchdog = threading.Thread(target=self._report_stalls, name="storage-watchdog", daemon=True)
+                self._watchdog.start()
+        try:
+            yield request
+        finally:
+            with self._lock:
+                self._requests.remove(request)
+                if request.why:
+                    self.handler("", request)
+
+    def report(self, request: Request, why: str) -> None:
+        """Report the delay of a request, unless its cause is known already."""
+        with self._lock:
+            if request in self._requests and why != request.why and is_vague(request.why):
+                request.why = why
+                self.handler(why, request)
+
+    def _report_stalls(self) -> None:
+        while True:
+            time.sleep(STALL_SECONDS / 10)
+            with self._lock:
+                stalled = [each for each in self._requests if time.monotonic() - each.progressed_at >= STALL_SECONDS]
+            for request in stalled:
+                self.report(request, Reason.of("storage_slow"))
+
+
+DELAYS = DelayMonitor()
+
+
+class RetryingStorage:
+    """A Storage that repeats each call while the store is unavailable, for at most `timeout` seconds."""
+
+    is_remote = True
+
+    def __init__(self, storage: Storage, timeout: float = math.inf) -> None:
+        self._storage, self._timeout = storage, timeout
+
+    def _retry(self, call: Callable[[], Result]) -> Result:
+        deadline = time.monotonic() + self._timeout
+        with DELAYS.watch() as request:
+            while True:
+                try:
+                    return call()
+                except StorageUnavailable as error:
+                    if time.monotonic() >= deadline:
+                        raise
+                    DELAYS.report(request, Reason.from_error(error))
+                time.sleep(RETRY_SECONDS)
+
+    def put(self, key: str, data: bytes) -> bool:
+        """See Storage.put."""
+        return self._retry(lambda: self._storage.put(key, data))
+
+    def put_stream(self, key: str, chunks: Iterable[Chunk]) -> bool:
+        """See Storage.put_stream. Only the caller can retry, because the chunks are consumed."""
+        with DELAYS.watch() as request:
+            return self._storage.put_stream(key, _track_progress(request, chunks))
+
+    def replace(self, key: str, chunks: Iterable[Chunk]) -> None:
+        """See Storage.replace. Only the caller can retry."""
+        with DELAYS.watch() as request:
+            self._storage.replace(key, _track_progress(request, chunks))
+
+    def copy(self, source: str, target: str) -> None:
+        """See Storage.copy."""
+        self._retry(lambda: self._storage.copy(source, target))
+
+    def read(self, key: str) -> bytes | None:
+        """See Storage.read."""
+        return self._retry(lambda: self._storage.read(key))
+
+    def read_into(self, key: str, offset: int, buffer: memoryview) -> None:
+        """See Storage.read_into."""
+        self._retry(lambda: self._storage.read_into(key, offset, buffer))
+
+    def read_stream(self, key: str, offset: int, size: int) -> Iterator[Chunk]:
+        """See Storage.read_stream. A retry resumes after the last chunk."""
+        end, stream = offset + size, self._storage.read_stream(key, offset, size)
+
+        def read_next() -> Chunk | None:
+            nonlocal stream
+            try:
+                return next(stream, None)
+            except StorageUnavailable:
+                stream = self._storage.read_stream(key, offset, end - offset)
+                raise
+
+        while (chunk := self._retry(read_next)) is not None:
+            offset += len(chunk)
+            yield chunk
+
+    def size(self, key: str) -> int | None:
+        """See Storage.size."""
+        return self._retry(lambda: self._storage.size(key))
+
+    def digest(self, key: str) -> tuple[int, str] | None:
+        """See Storage.digest."""
+        return self._retry(lambda: self._storage.digest(key))
+
+    def list(self, prefix: str) -> builtins.list[str]:
+        """See Storage.list."""
+        return self._retry(lambda: self._storage.list(prefix))
+
+    def delete(self, key: str) -> None:
+        """See Storage.delete."""
+        self._retry(lambda: self._storage.delete(key))
+
+    def scan(self, prefix: str) -> Iterator[StoredObject]:
+        """See Storage.scan."""
+        return iter(self._retry(lambda: [*self._storage.scan(prefix)]))
+
+    def delete_tree(self, prefix: str) -> None:
+        """See Storage.delete_tree."""
+        self._retry(lambda: self._storage.delete_tree(prefix))
+
+    def sweep_staging(self, prefix: str) -> None:
+        """See Storage.sweep_staging."""
+        self._retry(lambda: self._storage.sweep_staging(prefix))
+
+
+def _track_progress(request: Request, chunks: Iterable[Chunk]) -> Iterator[Chunk]:
+    for chunk in chunks:
+        request.progressed_at = time.monotonic()
+        yield chunk
+
+
+def open_job_storage(root: str, timeout: float = math.inf) -> Storage:
+    """Open a job's storage in a host or rank. Calls to an object store wait out an outage of `timeout` seconds."""
+    if not is_s3(root):
+        return open_storage(root)
+    _import_client()
+    return RetryingStorage(open_storage(root), timeout)
+
+
+def locate_client() -> dict[str, str]:
+    """Return the variable with which a rank finds this process's S3 client."""
+    spec = importlib.util.find_spec(CLIENT)
+    return {CLIENT_VARIABLE: spec.origin} if spec is not None and spec.origin else {}
+
+
+def _import_client() -> None:
+    """Import the host's client if this Python has none. It has no dependencies, and uses Python's stable ABI."""
+    if importlib.util.find_spec(CLIENT) is not None or not (origin := os.environ.get(CLIENT_VARIABLE)):
+        return
+    spec = importlib.util.spec_from_file_location(CLIENT, origin)
+    if spec is not None and spec.loader is not None:  # otherwise `open_storage` reports the missing client
+        sys.modules[CLIENT] = module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+
+
+def poll_intervals(storage: Storage, seconds: float) -> Iterator[float]:
+    """Yield the delays between polls. They grow on an object store, where every request is billed."""
+    while True:
+        yield seconds
+        if storage.is_remote:
+            seconds = min(1.5 * seconds, MAX_POLL_SECONDS)

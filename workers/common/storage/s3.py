@@ -1,0 +1,293 @@
+"""Write-once object storage in an S3 bucket, through obstore. See docs/decisions/object-storage.md."""
+
+import hashlib
+import re
+import secrets
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import lru_cache, partial
+from itertools import chain, islice
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import obstore
+from obstore.exceptions import AlreadyExistsError, GenericError
+from obstore.store import S3Store
+
+from workers.common.errors import StorageError, StorageRefused, StorageUnavailable
+from workers.common.messages.reason import Reason
+from workers.common.storage.config import IF_NONE_MATCH, S3Config, Timeouts
+from workers.common.storage.interface import CHUNK_BYTES, Chunk, StoredObject
+from workers.common.storage.key_rotation import WatchedConfig
+from workers.common.storage.multipart import abort_uploads
+from workers.common.storage.s3_client import build_client, translate_errors
+from workers.common.storage.threads import feed_consumer, map_ahead
+
+if TYPE_CHECKING:
+    from obstore import GetResult
+
+PART_BYTES, CONCURRENT_PARTS, MAX_PARTS = 16 << 20, 4, 10_000
+RANGE_BYTES, CONCURRENT_RANGES = 8 << 20, 8
+SMALL_PUT_BYTES = 256 << 10
+"""Larger puts get the timeout of a transfer."""
+MAX_SERVER_COPY_BYTES = 4 << 30
+"""S3 copies at most 5 GB in one request."""
+MAX_DELETE_KEYS = 1000
+MAX_CLIENTS = 4
+"""With and without a response timeout, and with and without a vendor's put-if-absent header."""
+CONFLICT_DELAY_SECONDS = 0.1
+WRITE_ID = "muster-write"
+"""The metadata field by which a retried write recognizes its own object."""
+INVALID_KEY = re.compile(r"(^|/)\.{0,2}(/|\Z)|[\x00-\x1f\x7f\ud800-\udfff]")
+
+
+class S3Storage:
+    """A Storage in a bucket. It is thread-safe, but a forked child must not use it.
+
+    If the configuration comes from the file at `path`, each request uses the keys that the file has by then.
+    """
+
+    is_remote = True
+
+    def __init__(self, config: S3Config, timeouts: Timeouts, path: Path | None = None) -> None:
+        self._config, self._timeouts = WatchedConfig(config, path), timeouts
+        self._build_client = lru_cache(MAX_CLIENTS)(build_client)
+
+    @property
+    def config(self) -> S3Config:
+        """The configuration, with the latest keys."""
+        return self._config.read()
+
+    @property
+    def _client(self) -> S3Store:
+        return self._select_client(is_upload=False)
+
+    def _select_client(self, *, is_upload: bool, header: str = "") -> S3Store:
+        """Return a cached client. An upload has no response timeout, which would include the time to send its body."""
+        timeouts = self._timeouts
+        idle_timeout = None if is_upload else timeouts.response
+        return self._build_client(self.config, timeouts.transfer, timeouts.retry, idle_timeout, header)
+
+    def put(self, key: str, data: bytes) -> bool:
+        """See Storage.put. This is one conditional request, so of concurrent writers exactly one succeeds."""
+        write_id, deadline = secrets.token_hex(16), time.monotonic() + self._timeouts.retry
+        while True:
+            try:
+                return self._put_if_absent(_check_key(key), data, write_id)
+            except StorageUnavailable:  # obstore does not repeat a conditional put whose response was lost
+                if time.monotonic() >= deadline:
+                    raise
+                time.sleep(CONFLICT_DELAY_SECONDS)
+
+    def _put_if_absent(self, key: str, data: bytes, write_id: str) -> bool:
+        # obstore sends If-None-Match in the mode "create". Any other header must be a default of the client.
+        header = "" if (condition := self.config.put_condition) == IF_NONE_MATCH else condition
+        client = self._select_client(is_upload=len(data) > SMALL_PUT_BYTES, header=header)
+        with translate_errors(self.config, key), suppress(AlreadyExistsError):
+            obstore.put(
+                client, key, data, mode="overwrite" if header else "create", attributes={WRITE_ID: write_id},
+                use_multipart=False,
+            )  # fmt: skip
+            return True
+        if (found := self._read_write_id(key)) is None:
+            # obstore reports 409 like 412, but it means that a concurrent write, which may fail, was in progress.
+            raise StorageUnavailable(Reason.of("s3_failed", url=f"{self.config.url}/{key}", why="409 Conflict"))
+        return found == write_id
+
+    def _read_write_id(self, key: str) -> str | None:
+        return None if (found := self._read_headers(key)) is None else found.attributes.get(WRITE_ID, "")
+
+    def _read_headers(self, key: str) -> "GetResult | None":
+        """Return the response to a HEAD request, or None if the object is missing.
+
+        A refused HEAD has no body, and thus no error code that would tell expired keys from wrong ones. A GET has.
+        """
+        with suppress(FileNotFoundError):
+            with suppress(StorageRefused), translate_errors(self.config, key):
+                return obstore.get(self._client, key, options={"head": True})
+            with translate_errors(self.config, key):
+                return obstore.get(self._client, key)
+        return None
+
+    def put_stream(self, key: str, chunks: Iterable[Chunk]) -> bool:
+        """See Storage.put_stream.
+
+        Above PART_BYTES this is a multipart upload, which obstore cannot complete conditionally. The key is checked
+        just before the completion instead, so concurrent writers of one large key must write the same content.
+        """
+        _check_key(key)
+        copies, head, size = _copy_chunks(chunks), list[bytes](), 0
+        for chunk in copies:
+            head.append(chunk)
+            if (size := size + len(chunk)) > PART_BYTES:
+                return self._put_multipart(key, chain((head.pop(0) for _ in range(len(head))), copies))
+        return self.put(key, b"".join(head))
+
+    def replace(self, key: str, chunks: Iterable[Chunk]) -> None:
+        """See Storage.replace."""
+        self._write_multipart(_check_key(key), _copy_chunks(chunks))
+
+    def _put_multipart(self, key: str, chunks: Iterator[bytes]) -> bool:
+        def produce() -> Iterator[bytes]:
+            yield from chunks
+            if self.size(key) is not None:
+                raise _KeyExists
+
+        if self.size(key) is not None:
+            for _ in chunks:  # callers compute checksums as the chunks are consumed
+                pass
+            return False
+        try:
+            self._write_multipart(key, produce())
+        except _KeyExists:
+            return False
+        return True
+
+    def _write_multipart(self, key: str, chunks: Iterator[bytes]) -> None:
+        write_id, is_sent = secrets.token_hex(16), False
+
+        def produce() -> Iterator[bytes]:
+            nonlocal is_sent
+            yield from self._limit_size(key, chunks)
+            is_sent = True
+
+        try:
+            feed_consumer(partial(self._upload, key, write_id), produce())
+        except StorageError:
+            if not is_sent or self._read_write_id(key) != write_id:  # otherwise only the last response was lost
+                raise
+
+    def _limit_size(self, key: str, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        size, limit = 0, PART_BYTES * MAX_PARTS
+        for chunk in chunks:
+            if (size := size + len(chunk)) > limit:
+                raise StorageRefused(Reason.of("s3_too_large", url=f"{self.config.url}/{key}", limit=limit >> 30))
+            yield chunk
+
+    def _upload(self, key: str, write_id: str, chunks: Iterator[bytes]) -> None:
+        try:
+            with translate_errors(self.config, key):
+                obstore.put(
+                    self._select_client(is_upload=True), key, chunks, attributes={WRITE_ID: write_id},
+                    chunk_size=PART_BYTES, max_concurrency=CONCURRENT_PARTS,
+                )  # fmt: skip
+        except FileNotFoundError:  # a sweep has aborted the upload
+            why = "404 Not Found (NoSuchUpload)"
+            raise StorageUnavailable(Reason.of("s3_failed", url=f"{self.config.url}/{key}", why=why)) from None
+
+    def copy(self, source: str, target: str) -> None:
+        """See Storage.copy. The store copies the bytes, except those of very large objects."""
+        if self.size(target) is not None:
+            return
+        if (size := self.size(source)) is not None and size > MAX_SERVER_COPY_BYTES:
+            self.put_stream(target, self.read_stream(source, 0, size))
+            return
+        if size is not None:
+            with suppress(FileNotFoundError), translate_errors(self.config, target):
+                obstore.copy(self._select_client(is_upload=True), source, target)
+                return
+        raise self._report_missing(source, size or 1)
+
+    def read(self, key: str) -> bytes | None:
+        """See Storage.read."""
+        with suppress(FileNotFoundError), translate_errors(self.config, key):
+            return obstore.get(self._client, _check_key(key)).bytes().to_bytes()
+        return None
+
+    def read_into(self, key: str, offset: int, buffer: memoryview) -> None:
+        """See Storage.read_into. A large buffer is filled by concurrent range requests."""
+
+        def fill(begin: int) -> None:
+            part = buffer[begin : begin + RANGE_BYTES]
+            part[:] = self._read_range(key, offset + begin, len(part))
+
+        if len(buffer) > RANGE_BYTES:
+            for _ in map_ahead(fill, range(0, len(buffer), RANGE_BYTES), CONCURRENT_RANGES):
+                pass
+        elif len(buffer):
+            fill(0)
+
+    def read_stream(self, key: str, offset: int, size: int) -> Iterator[Chunk]:
+        """See Storage.read_stream."""
+
+        def fetch(begin: int) -> memoryview:
+            return self._read_range(key, offset + begin, min(RANGE_BYTES, size - begin))
+
+        return map_ahead(fetch, range(0, size, RANGE_BYTES), CONCURRENT_RANGES)
+
+    def _read_range(self, key: str, offset: int, size: int) -> memoryview:
+        with suppress(FileNotFoundError), translate_errors(self.config, key):
+            try:
+                data = obstore.get_range(self._client, _check_key(key), start=offset, length=size)
+            except GenericError as error:
+                if "status code: 416" not in str(error):
+                    raise
+            else:
+                if len(data) == size:
+                    return memoryview(data)
+        raise self._report_missing(key, offset + size)
+
+    def _report_missing(self, key: str, size: int) -> StorageError:
+        return StorageError(Reason.of("s3_no_range", url=f"{self.config.url}/{key}", size=size))
+
+    def size(self, key: str) -> int | None:
+        """See Storage.size."""
+        return None if (found := self._read_headers(_check_key(key))) is None else found.meta["size"]
+
+    def digest(self, key: str) -> tuple[int, str] | None:
+        """See Storage.digest."""
+        if (size := self.size(key)) is None:
+            return None
+        total = hashlib.sha256()
+        for chunk in self.read_stream(key, 0, size):
+            total.update(chunk)
+        return size, total.hexdigest()
+
+    def list(self, prefix: str) -> list[str]:
+        """See Storage.list."""
+        return sorted(item.key for item in self.scan(prefix) if not item.key.rpartition("/")[2].startswith("."))
+
+    def scan(self, prefix: str) -> Iterator[StoredObject]:
+        """See Storage.scan. The parts of incomplete multipart uploads are not included."""
+        with translate_errors(self.config, prefix):
+            for page in obstore.list(self._client, _check_key(prefix.removesuffix("/")) if prefix else None):
+                for item in page:
+                    yield StoredObject(item["path"], item["size"], None, item["last_modified"].timestamp())
+
+    def delete(self, key: str) -> None:
+        """See Storage.delete."""
+        with suppress(FileNotFoundError), translate_errors(self.config, key):
+            obstore.delete(self._client, _check_key(key))
+
+    def delete_tree(self, prefix: str) -> None:
+        """See Storage.delete_tree."""
+        keys = iter([item.key for item in self.scan(_check_key(prefix))])
+        while batch := [*islice(keys, MAX_DELETE_KEYS)]:
+            with translate_errors(self.config, prefix):
+                obstore.delete(self._client, batch)
+
+    def sweep_staging(self, prefix: str) -> None:
+        """See Storage.sweep_staging."""
+        abort_uploads(self.config, self._timeouts, prefix)
+
+
+class _KeyExists(Exception):
+    """Aborts a multipart upload whose key another writer has taken."""
+
+
+def _check_key(key: str) -> str:
+    if INVALID_KEY.search(key):
+        raise StorageError(Reason.of("refused_key", key=repr(key)))
+    return key
+
+
+def _copy_chunks(chunks: Iterable[Chunk]) -> Iterator[bytes]:
+    """Yield bounded, immutable copies: obstore keeps a reference until a part is sent, and callers reuse buffers."""
+    for chunk in chunks:
+        if isinstance(chunk, bytes) and len(chunk) <= CHUNK_BYTES:
+            yield chunk
+        elif (view := memoryview(chunk)).nbytes:
+            flat = view.cast("B")
+            for begin in range(0, len(flat), CHUNK_BYTES):
+                yield bytes(flat[begin : begin + CHUNK_BYTES])

@@ -1,0 +1,131 @@
+"""Streaming writes of a rank's checkpoint files, with content-addressed storage of frozen weights.
+
+A frozen weight has a file of its own, which all checkpoints of the job refer to, whichever layout wrote them.
+"""
+
+import time
+from collections.abc import Callable, Collection, Iterator
+
+import numpy as np
+import xxhash
+
+from workers.common.errors import CorruptFile, StorageError, StorageRefused, StorageUnavailable
+from workers.common.messages.reason import Reason
+from workers.common.storage.index import build_header, describe_tensor
+from workers.common.storage.interface import Chunk, Storage
+from workers.common.storage.lineage import Json, frozen_folder
+from workers.common.storage.staging import LazySnapshot
+from workers.common.storage.tensors import Array
+from workers.common.storage.verifying import verify_piece
+
+Check = Callable[[str, Array], None]
+"""Called with each chunk of a tensor before it is written. Raises to cancel the file."""
+MIN_FROZEN_BYTES = 64 << 10
+"""Smaller frozen weights are not worth a file of their own."""
+REVERIFY_SECONDS = 600.0
+"""The interval at which a frozen weight's file is read back. Every save checks its size."""
+REMOTE_REVERIFY_SECONDS = 6 * 3600.0
+"""The same on an object store, where a check downloads the whole base model and delays the checkpoint."""
+
+
+def write_file(
+    storage: Storage, key: str, snapshot: LazySnapshot, names: Collection[str], check: Check, *, overwrite: bool
+) -> Json:
+    """Stream tensors into a safetensors file, and return its manifest entry without the SHA-256."""
+    header, offsets = build_header({name: snapshot.specs[name] for name in names})
+    tensors: Json = {}
+
+    def stream() -> Iterator[Chunk]:
+        yield header
+        for name, offset in offsets.items():
+            checksum = xxhash.xxh3_128()
+            for values in snapshot.read_chunks(name):
+                check(name, values)
+                checksum.update(data := values.view(np.uint8).data)
+                yield data
+            tensors[name] = describe_tensor(snapshot.specs[name], offset, checksum.hexdigest())
+            snapshot.mark_written(name)
+
+    write = storage.replace if overwrite else storage.put_stream
+    write(key, stream())
+    return {"key": key, "size": len(header) + sum(snapshot.specs[name].nbytes for name in names), "tensors": tensors}
+
+
+def read_sha256(storage: Storage, key: str) -> str:
+    """Return the file checksum that earlier releases verify. It is too slow to compute while live memory is held."""
+    if (found := storage.digest(key)) is None:
+        raise StorageError(Reason.of("refused_read", key=key, why=Reason.of("missing_piece")))
+    return found[1]
+
+
+class FrozenStore:
+    """Writes each frozen weight once per job, and rewrites its file if that is lost or corrupt."""
+
+    def __init__(self, storage: Storage) -> None:
+        self._storage = storage
+        self._verified_at: dict[str, float] = {}
+        self._sha256: dict[str, str] = {}
+        self._corrupt: set[str] = set()
+        self._excluded: set[str] = set()
+        """The weights that go into every checkpoint, because they change or their file is unreadable."""
+
+    def store(self, job: str, snapshot: LazySnapshot, names: Collection[str], check: Check) -> list[Json]:
+        """Write the files that are missing, and return the manifest entries of the weights that have a file."""
+        large = [name for name in names if snapshot.specs[name].nbytes >= MIN_FROZEN_BYTES]
+        sizes = self._list_sizes(job) if large else {}
+        stems = {key.rpartition("-")[0] for key in sizes}
+        pieces = []
+        for name in sorted(set(large) - self._excluded):
+            piece = _describe_frozen(job, snapshot, name)
+            key = piece["key"]
+            if key not in sizes and key.rpartition("-")[0] in stems:
+                self._excluded.add(name)  # for example a moving average: its old versions would accumulate
+                continue
+            size = sizes.get(key) if self._storage.is_remote else self._storage.size(key)
+            if key in self._corrupt or size != piece["size"]:
+                write_file(self._storage, key, snapshot, [name], check, overwrite=size is not None)
+                if self._storage.is_remote:  # reading back every upload would double its traffic
+                    self._verified_at[key] = time.monotonic()
+                self._corrupt.discard(key)
+            snapshot.mark_written(name)
+            pieces.append(piece)
+        return pieces
+
+    def _list_sizes(self, job: str) -> dict[str, int]:
+        """Return the sizes of the job's frozen files. On a shared file system, the listing may be outdated."""
+        return {item.key: item.size for item in self._storage.scan(frozen_folder(job))}
+
+    def verify(self, piece: Json) -> Json:
+        """Return a file's manifest entry, with its SHA-256 in a folder.
+
+        Raises StorageError if the file is damaged; `store` then replaces it.
+        """
+        key, interval = piece["key"], REMOTE_REVERIFY_SECONDS if self._storage.is_remote else REVERIFY_SECONDS
+        try:
+            if key not in self._verified_at or time.monotonic() - self._verified_at[key] >= interval:
+                verify_piece(self._storage, piece)
+                self._verified_at[key] = time.monotonic()
+            if not self._storage.is_remote and key not in self._sha256:
+                self._sha256[key] = read_sha256(self._storage, key)
+        except CorruptFile as error:
+            self._corrupt.add(key)
+            raise StorageError(Reason.of("frozen_file_corrupt", key=key, why=error)) from error
+        except (StorageUnavailable, StorageRefused):  # these say nothing about the file
+            raise
+        except StorageError:
+            self._excluded.update(piece["tensors"])  # the file may be intact, so it must not be deleted
+            raise
+        return piece if self._storage.is_remote else piece | {"sha256": self._sha256[key]}
+
+
+def _describe_frozen(job: str, snapshot: LazySnapshot, name: str) -> Json:
+    """Return the manifest entry for a weight's current values, which user code may have changed."""
+    spec, checksum = snapshot.specs[name], xxhash.xxh3_128()
+    header, offsets = build_header({name: spec})
+    for values in snapshot.read_chunks(name):
+        checksum.update(values.view(np.uint8).data)
+    return {
+        "key": f"{frozen_folder(job)}/{xxhash.xxh3_64_hexdigest(header)}-{checksum.hexdigest()}.safetensors",
+        "size": len(header) + spec.nbytes,
+        "tensors": {name: describe_tensor(spec, offsets[name], checksum.hexdigest())},
+    }

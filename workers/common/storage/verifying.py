@@ -1,0 +1,90 @@
+"""Streaming verification of checkpoint files against the sizes and checksums in the manifest.
+
+`find` selects a job's latest intact checkpoint, or that of a given step.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Literal
+
+from workers.common.errors import CorruptFile, StorageError, StorageRefused, StorageUnavailable
+from workers.common.messages.reason import Reason
+from workers.common.storage.index import group_adjacent, is_indexed, locate_tensors, read_run
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import Checkpoint, Json, counting, key, read_lineage
+
+
+def verify_size(storage: Storage, piece: Json) -> None:
+    """Raise CorruptFile if a file is missing or has the wrong size."""
+    size = storage.size(piece["key"])
+    if size is None:
+        raise CorruptFile(Reason.of("missing_piece"))
+    if size != piece["size"]:
+        raise CorruptFile(Reason.of("heard_size", found=size, wanted=piece["size"]))
+
+
+def verify_piece(storage: Storage, piece: Json) -> None:
+    """Raise CorruptFile unless all tensors of a file are intact. A file without any checksum has no tensors."""
+    verify_size(storage, piece)
+    if is_indexed(piece):
+        for run in group_adjacent(locate_tensors(storage, piece).values()):
+            for _ in read_run(storage, run):
+                pass
+    elif "sha256" in piece and storage.digest(piece["key"]) != (piece["size"], piece["sha256"]):
+        raise CorruptFile(Reason.of("other_checksum"))
+
+
+@contextmanager
+def reporting_damage(storage: Storage, checkpoint: Checkpoint, piece: Json) -> Iterator[None]:
+    """Turn a failed read into a CorruptFile that names the checkpoint and the file, except during a storage outage."""
+    try:
+        yield
+    except (StorageUnavailable, StorageRefused):  # these say nothing about the file
+        raise
+    except StorageError as error:
+        why = Reason.from_error(error)
+        if not isinstance(error, CorruptFile):
+            storage.read(key(checkpoint.manifest["job"], checkpoint.number))  # raises during an outage
+            why = Reason.of("heard_unreadable", why=error)
+        damage = Reason.of("heard_skipped", number=checkpoint.number, step=checkpoint.step, key=piece["key"], why=why)
+        raise CorruptFile(damage) from error
+
+
+def why_broken(storage: Storage, checkpoint: Checkpoint) -> str | None:
+    """Return why a checkpoint does not verify, or None if it does."""
+    try:
+        for piece in checkpoint.manifest["pieces"]:
+            with reporting_damage(storage, checkpoint, piece):
+                verify_piece(storage, piece)
+    except CorruptFile as error:
+        return Reason.from_error(error)
+    return None
+
+
+def find_best_step(storage: Storage, job: str) -> int | None:
+    """Return the step of the job's best checkpoint, or None if it keeps none."""
+    # The best step never decreases, and a late writer may have published an older one last.
+    steps = (entry.best_step for entry in counting(read_lineage(storage, job)) if isinstance(entry, Checkpoint))
+    return max(filter(None, steps), default=None)
+
+
+def find_intermediate(storage: Storage, job: str) -> list[int]:
+    """Return the numbers of the checkpoints before the latest intact one, except the best. Empty if none is intact."""
+    if (final := find(storage, job, None)) is None:
+        return []
+    best = find_best_step(storage, job)
+    earlier = [entry for entry in read_lineage(storage, job, final.number) if isinstance(entry, Checkpoint)]
+    kept = {entry.number for entry in earlier if entry.step == best}
+    if final.best_step != best:  # a late writer published it, so only an earlier manifest names the best step
+        kept |= {entry.number for entry in earlier if entry.best_step == best}
+    return [entry.number for entry in earlier if entry.number not in kept]
+
+
+def find(storage: Storage, job: str, step: int | Literal["best"] | None) -> Checkpoint | None:
+    """Return the latest valid, verified checkpoint, optionally of a given step or the best one, or None."""
+    if step == "best" and (step := find_best_step(storage, job)) is None:
+        return None
+    for entry in reversed(counting(read_lineage(storage, job))):
+        if isinstance(entry, Checkpoint) and step in (None, entry.step) and why_broken(storage, entry) is None:
+            return entry
+    return None

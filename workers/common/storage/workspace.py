@@ -1,0 +1,135 @@
+"""A script's working directory in an object store: content-addressed blobs, and indexes that name them.
+
+Each generation starts from one base index. Each node then publishes its changes to that base, and the next generation
+merges them. A generation's start marker fences earlier writers. See docs/decisions/scripts.md.
+"""
+
+import json
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass
+from typing import Literal
+
+import xxhash
+
+from workers.common.errors import CorruptFile
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Chunk, Storage
+from workers.common.storage.lineage import workspace_folder
+
+FILES, RESUME, CONFLICTS = "files", "resume", "conflicts"
+"""The top-level folders: the working directory, retained file versions, and the versions that lost a merge."""
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """One path of a workspace."""
+
+    kind: Literal["file", "folder", "link", "deleted"]
+    mode: int = 0
+    size: int = 0
+    mtime_ns: int = 0
+    digest: str = ""
+    """The XXH3 checksum of a file's content."""
+    target: str = ""
+    """The storage key of a file's content, or the path that a symbolic link points to."""
+
+
+Index = dict[str, Entry]
+"""Entries by relative path. The job's unchanged code and data are left out."""
+
+
+def merge_changes(base: Index, changes: Mapping[int, Index]) -> Index:
+    """Apply the nodes' changes, each given by one of the node's ranks.
+
+    New content wins over a deletion. Among new contents the lowest rank's wins, and the others move to CONFLICTS.
+    """
+
+    def is_new(name: str, entry: Entry) -> bool:
+        return entry.kind != "deleted" and not (entry.digest and name in base and base[name].digest == entry.digest)
+
+    merged: Index = {}
+    for rank, index in sorted(changes.items()):
+        for name, entry in index.items():
+            if name not in merged or (is_new(name, entry) and not is_new(name, merged[name])):
+                merged[name] = entry
+            elif entry.kind == "file" and is_new(name, entry) and entry.digest != merged[name].digest:
+                merged[f"{CONFLICTS}/rank-{rank}/{name.partition('/')[2]}"] = entry
+    return base | merged
+
+
+def encode_index(index: Index) -> bytes:
+    """Serialize an index. The standard library's JSON preserves file names that are not UTF-8."""
+    return json.dumps({name: asdict(entry) for name, entry in index.items()}).encode()
+
+
+def decode_index(data: bytes) -> Index:
+    """Parse a serialized index."""
+    return {name: Entry(**fields) for name, fields in json.loads(data).items()}
+
+
+class StoredWorkspace:
+    """The workspace of one job."""
+
+    def __init__(self, storage: Storage, job: str) -> None:
+        self.storage = storage
+        self._indexes, self._blobs = f"{workspace_folder(job)}/indexes", f"{workspace_folder(job)}/blobs"
+
+    def read_index(self, below: float = math.inf) -> Index:
+        """Return the merged state of the latest generation before `below`."""
+        while True:
+            keys = [key for key in self.storage.list(self._indexes) if _parse_generation(key) < below]
+            if (base := max((key for key in keys if key.endswith(".base")), default=None)) is None:
+                return {}
+            own = [
+                key for key in keys if key.endswith(".changes") and _parse_generation(key) == _parse_generation(base)
+            ]
+            latest = {int(key.split(".")[-3]): key for key in own}
+            found = {key: data for key in (base, *latest.values()) if (data := self.storage.read(key)) is not None}
+            if len(found) > len(latest):  # otherwise a writer has just replaced one
+                changes = {rank: decode_index(found[key]) for rank, key in latest.items()}
+                return merge_changes(decode_index(found[base]), changes)
+
+    def start_generation(self, generation: int, initial: Index | None = None) -> Index:
+        """Return a generation's base, and delete what it does not need. The first caller decides it for all nodes."""
+        stem = f"{self._indexes}/{generation:08d}"
+        # Earlier writers stop deleting before their state is read.
+        self.storage.put(f"{stem}.start", b"")
+        while (data := self.storage.read(f"{stem}.base")) is None:
+            self.storage.put(f"{stem}.base", encode_index(self.read_index(generation) if initial is None else initial))
+        base = decode_index(data)
+        used = {entry.target for entry in base.values()}
+        stored = *self.storage.list(self._indexes), *self.storage.list(self._blobs)
+        self.delete_unused(
+            generation, [key for key in stored if _parse_generation(key) < generation and key not in used]
+        )
+        return base
+
+    def publish_changes(self, generation: int, rank: int, number: int, changes: Index) -> str:
+        """Store all changes of a node since the base, and return the key. The highest `number` counts."""
+        key = f"{self._indexes}/{generation:08d}.{rank:06d}.{number:08d}.changes"
+        self.storage.put(key, encode_index(changes))
+        return key
+
+    def delete_unused(self, generation: int, keys: list[str]) -> None:
+        """Delete replaced objects, unless a later generation has started, whose base may include them."""
+        if keys and all(_parse_generation(key) <= generation for key in self.storage.list(self._indexes)):
+            for key in keys:
+                self.storage.delete(key)
+
+    def name_blob(self, generation: int, rank: int, number: int, digest: str) -> str:
+        """Return the key for a file's content. It is unique to one upload, so a late deletion cannot hit another."""
+        return f"{self._blobs}/{generation:08d}.{rank:06d}.{number:08d}.{digest}"
+
+    def read_file(self, name: str, entry: Entry) -> Iterator[Chunk]:
+        """Yield a file's content. Raises CorruptFile at the end if its checksum differs."""
+        checksum = xxhash.xxh3_128()
+        for chunk in self.storage.read_stream(entry.target, 0, entry.size):
+            checksum.update(chunk)
+            yield chunk
+        if checksum.hexdigest() != entry.digest:
+            raise CorruptFile(Reason.of("workspace_file_corrupt", name=repr(name), key=entry.target))
+
+
+def _parse_generation(key: str) -> int:
+    return int(key.rpartition("/")[2].partition(".")[0])

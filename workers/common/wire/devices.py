@@ -1,0 +1,66 @@
+"""Device kinds, their environment variables, and the status that a node reports for each accelerator."""
+
+import contextlib
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from workers.common.messages.reason import Reason
+
+DeviceKind = Literal["cpu", "npu", "gpu"]
+"""The upper-case name is Ray's resource name."""
+DeviceHealth = Literal["ok", "warning", "failed", "unknown"]
+
+VISIBLE_VARIABLES: Mapping[DeviceKind, str] = {"npu": "ASCEND_RT_VISIBLE_DEVICES", "gpu": "CUDA_VISIBLE_DEVICES"}
+"""Ray sets these to the accelerators of a process. The driver hides all others."""
+NO_ACCELERATORS = dict.fromkeys(VISIBLE_VARIABLES.values(), "")
+DEVICE_VARIABLE = "MUSTER_DEVICE"
+"""The device kind in the environment of a rank that has an accelerator."""
+SIMULATION_VARIABLE = "MUSTER_SIMULATE_DEVICES"
+"""If a node sets this to 1, its CPU stands in for its accelerators, with their process model and transfer mode."""
+
+
+def is_simulated(environment: Mapping[str, str]) -> bool:
+    """Return whether accelerators are simulated in this environment."""
+    return environment.get(SIMULATION_VARIABLE) == "1"
+
+
+def read_cann_version(environment: Mapping[str, str]) -> str:
+    """Return the version of the CANN that an environment selects."""
+    home = Path(environment.get("ASCEND_HOME_PATH", ""))
+    for file in (home / "compiler" / "version.info", *home.glob("*-linux/ascend_toolkit_install.info")):
+        with contextlib.suppress(OSError):
+            for line in file.read_text(errors="replace").splitlines():
+                name, _, value = line.partition("=")
+                if name.lower() == "version":
+                    return value.strip()
+    return "unknown"
+
+
+class DeviceStatus(msgspec.Struct, frozen=True):
+    """One accelerator, as its vendor's tool reports it. A measurement that the tool lacks is None."""
+
+    kind: DeviceKind
+    index: int | None
+    """The logical device number. None if the tool reports a problem without naming a device."""
+    model: str = ""
+    driver: str = ""
+    health: DeviceHealth = "unknown"
+    detail: str = ""
+    """The tool's own words, unless the health is ok."""
+    utilization: float | None = None
+    """A fraction from 0 to 1."""
+    memory_used: int | None = None
+    memory_total: int | None = None
+    """In bytes, like `memory_used`."""
+    temperature: float | None = None
+    """In degrees Celsius."""
+
+
+def describe_faults(devices: Iterable[DeviceStatus]) -> Reason | None:
+    """Return the faults of the failed devices, or None. A warning or an unknown status is not a fault."""
+    failed = [(f"{each.kind.upper()} {'?' if each.index is None else each.index}", each.detail)
+              for each in devices if each.health == "failed"]  # fmt: skip
+    return Reason.all([Reason.of("device_failed", device=name, why=why) for name, why in failed]) if failed else None

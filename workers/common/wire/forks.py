@@ -1,0 +1,46 @@
+"""The protocol between a host and its node's fork server: file names, environment variables and the request."""
+
+from pathlib import Path
+
+import msgspec
+
+SOCKET = "socket"
+"""The listening socket in a fork server's directory."""
+GROUP_FILE = "group"
+"""The file in the folder of a server, or of a rank, that names its process group."""
+MARK_PADDING = "MUSTER_ROOM"
+"""A padding variable in the server's environment. Each rank overwrites it to make its marker visible in /proc."""
+FIXED = {
+    "PYTHONPATH": str(Path(__file__).resolve().parents[3]), "PYTHONUNBUFFERED": "1", "PYTHONHASHSEED": "0",
+    "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1",
+}  # fmt: skip
+"""Variables that reproducibility and Muster's imports depend on. A spec can only extend PYTHONPATH."""
+JOB_PYTHONPATH = "MUSTER_JOB_PYTHONPATH"
+"""Carries the spec's PYTHONPATH to the rank, which resolves its relative entries."""
+
+
+class Kind(msgspec.Struct, frozen=True):
+    """The kind of rank that a fork server starts."""
+
+    entry: str
+    """The module whose `run_and_exit` function is the rank's entry point."""
+    loads: str
+    """The module to preload before forking. If empty, each rank starts in a new interpreter."""
+
+
+PROGRAM = Kind("workers.rank.rank_main", "workers.rank.session")
+SCRIPT = Kind("workers.script.rank", "workers.script.rank")
+
+
+class Fork(msgspec.Struct, frozen=True):
+    """A request for a rank process. The channel and output file descriptors are sent as ancillary data."""
+
+    mark: str
+    """The environment entry that identifies the rank's processes."""
+    folder: str
+    """The rank's working directory."""
+    late: dict[str, str]
+    """Per-rank environment variables, set after the fork."""
+    niceness: int
+    host: int
+    """The host's process id. The host is allowed to read the rank's stack."""

@@ -1,0 +1,322 @@
+"""Commands from the control plane to hosts and ranks, and the message encoding.
+
+Messages are typed, size-limited MessagePack, never pickle. Hosts may run an older release than the controller, so field
+names must not change. Replies are in reports.py, and messages between ranks in headers.py.
+"""
+
+from typing import Any, Literal, TypeVar
+
+import msgspec
+
+from workers.common.wire.devices import DeviceKind
+from workers.common.wire.hub_access import HubAccess
+from workers.common.wire.message_codes import encode_text, pack_codes, unpack_codes
+
+MAX_FRAME = 16 << 20
+"""Maximum size of a control message in bytes. Tensors use workers/collectives instead."""
+
+Json = dict[str, Any]
+
+
+class Layout(msgspec.Struct, frozen=True):
+    """The parallelism configuration of one replica."""
+
+    tensor: int = 1
+    """Tensor-parallel degree: the number of ranks that each `ctx.Sum` is split across."""
+    stages: int = 1
+    """Pipeline-parallel degree: the number of stages."""
+    schedule: Literal["1f1b", "gpipe", "interleaved"] = "1f1b"
+    """The pipeline schedule (workers/numerics/schedules.py)."""
+    optimizer: int = 1
+    """Optimizer state sharding (ZeRO-1) degree."""
+    speeds: tuple[int, ...] = ()
+    """Relative speeds of the model-parallel ranks, in stage order. Faster ranks get more work. Empty means equal."""
+
+    @property
+    def network(self) -> int:
+        """The model-parallel size: the number of ranks in one data-parallel replica."""
+        return self.tensor * self.stages
+
+    @property
+    def ranks(self) -> int:
+        """The replica size: the number of ranks that together hold the weights and all optimizer state."""
+        return self.network * self.optimizer
+
+
+LOG_MIB_PER_HOUR, PROFILE_EVENTS = 32, 200_000
+"""The defaults of the limits that a retention rule can change."""
+SPEEDS = r"[1-9][0-9]{0,3}(-[1-9][0-9]{0,3})*"
+"""The job spec's syntax for `Layout.speeds`, such as 2-1."""
+
+
+def speeds_in(text: str | None) -> tuple[int, ...]:
+    """Parse `layout.speeds` of a job spec."""
+    return tuple(map(int, text.split("-"))) if text else ()
+
+
+class Precision(msgspec.Struct, frozen=True):
+    """Mixed precision settings. Master weights and optimizer updates are float32."""
+
+    compute: Literal["fp32", "fp16", "bf16"] = "fp32"
+    loss_scale: float | str | None = None
+    """The spec's loss scale (workers/numerics/loss_scale.py)."""
+    activations: Literal["fp32", "fp16"] = "fp32"
+    """The precision of activations between top-level cells."""
+    gradients: Literal["fp32", "bf16"] = "fp32"
+    """The precision of gradients and their partial sums."""
+    is_one_bit: bool = False
+    """Whether large gradients are quantized. A field of its own, since older hosts cannot decode new literal values."""
+
+
+class Member(msgspec.Struct, frozen=True):
+    """One rank of a generation, with its host, listening address and micro-batches [begin, end)."""
+
+    rank: int
+    host: int
+    address: str
+    begin: int
+    end: int
+
+
+class Restore(msgspec.Struct, frozen=True):
+    """Start from the newest valid checkpoint with a lineage number below `below`; 0: from the beginning."""
+
+    below: int
+
+
+class Plan(msgspec.Struct, frozen=True, tag="plan"):
+    """The members of one generation, as the controller of `term` committed them."""
+
+    job: str
+    generation: int
+    term: int
+    members: tuple[Member, ...]
+    secret: str
+    """The key with which members authenticate each other."""
+    restore: Restore | None
+    """The checkpoint to restore, or None to continue from the members' in-memory state."""
+    leaving: tuple[int, ...] = ()
+    """Hosts of the previous generation that leave gracefully. The others wait for them."""
+    is_closing: bool = False
+    """The members agree on one state, save it, and end."""
+    layout: Layout = Layout()
+    givers: tuple[Member, ...] = ()
+    """Ranks that send their state to the members before training starts (workers/rank/handover.py)."""
+    given_in: Layout = Layout()
+    """The layout of the sending ranks."""
+    is_grid: bool = False
+    """Whether to use hierarchical all-reduce with sparse connections (workers/numerics/grid.py)."""
+    smaller: Layout | None = None
+    """The layout of the last replica if it is degraded, that is, has fewer ranks than the others."""
+
+    def member(self, host: int) -> Member | None:
+        """Return the member on host number `host`, or None."""
+        return next((member for member in self.members if member.host == host), None)
+
+    def is_smaller(self, rank: int) -> bool:
+        """Return whether a member belongs to the degraded replica."""
+        return self.smaller is not None and rank >= len(self.members) - self.smaller.ranks
+
+    def counts_on(self, host: int, address: str) -> bool:
+        """Return whether the rank at `address` is a member. A host may run both a rank and a standby."""
+        member = self.member(host)
+        return member is not None and member.address == address
+
+    def needs(self, host: int) -> bool:
+        """Return whether a host is a member or a state sender in this generation."""
+        return any(each.host == host for each in (*self.members, *self.givers))
+
+
+class SaveCommand(msgspec.Struct, frozen=True, tag="save"):
+    """Publish a checkpoint of `step` or a later step, unless there is one already."""
+
+    generation: int
+    term: int
+    step: int
+
+
+class Prepare(msgspec.Struct, frozen=True, tag="prepare"):
+    """Build a standby for the job's next layout: a second rank process in graph mode, otherwise a second partition."""
+
+    generation: int
+    term: int
+    layout: Layout | None
+    """None stops the standby."""
+    seat: int = 0
+
+
+class Measure(msgspec.Struct, frozen=True, tag="measure"):
+    """Measure the program's cost profile, unless it is already known."""
+
+    generation: int
+    term: int
+    pair: Plan | None = None
+    """If set, measure the link between this plan's two hosts instead."""
+
+
+class ProfileCommand(msgspec.Struct, frozen=True, tag="profile"):
+    """Record the next steps, and have all other ranks of the job record the same ones."""
+
+    generation: int
+    term: int
+    number: int
+    """The profile number. A higher number supersedes lower ones."""
+    steps: int
+
+
+Command = Plan | SaveCommand | Prepare | Measure | ProfileCommand
+
+
+class Cadence(msgspec.Struct, frozen=True):
+    """How often ranks save a checkpoint: after this many steps, and after this many seconds (0: never)."""
+
+    every_steps: int
+    every_seconds: float
+
+
+class Monitor(msgspec.Struct, frozen=True):
+    """The spec's `keep_best` and `early_stopping` (workers/numerics/early_stopping.py)."""
+
+    metric: str
+    mode: Literal["min", "max"]
+    patience: int | None = None
+    """None disables early stopping."""
+    min_delta: float = 0.0
+
+
+Execution = Literal["graph", "blocks", "eager"]
+"""The unit of compilation: the whole network, each kind of block, or none (PyNative mode)."""
+Conformance = Literal["auto", "on", "off"]
+"""Whether a job is compared with plain MindSpore. With auto it is, unless its code is that of a verified example."""
+CONFORMANCE_VARIABLE = "MUSTER_CONFORMANCE"
+"""Set to off on a node, it turns auto into off."""
+
+
+class MemoryBudget(msgspec.Struct, frozen=True):
+    """What a rank needs to know to check whether its layout fits in memory."""
+
+    limit: int = 0
+    """The spec's `resources.memory` in bytes, or 0."""
+    ranks: int = 1
+    """The number of the job's ranks when this one starts."""
+    node_ranks: int = 1
+    """The number of those on this rank's node."""
+    is_admitted: bool = False
+    """Whether the job has already started in this layout. An estimate must then not end it."""
+
+
+class Work(msgspec.Struct, frozen=True, kw_only=True):
+    """The job configuration that a rank receives at startup."""
+
+    job: str
+    host: int
+    code: str
+    """The bundle's digest; the host puts the path of the unpacked folder in its place."""
+    data: dict[str, str] = {}
+    """The digests of the uploads that the host adds to that folder, by name."""
+    data_paths: dict[str, str] = {}
+    """In a local run: the paths of the spec's `data`, by name."""
+    workspace: str = ""
+    """With an object store: the node's folder for a script's working directory, which the host fills in."""
+    entry: str
+    script: tuple[str, ...] = ()
+    """A script and its arguments, as an alternative to `entry`."""
+    resume: Literal["auto", "muster", "script"] = "auto"
+    """Whether Muster or the script restores state after a restart (workers/script/resuming.py)."""
+    params: Json
+    seed: int
+    shards: int
+    shard_batch: int
+    steps: int | None
+    epochs: int | None
+    threads: int
+    checkpoint: Cadence
+    evaluate_every: int
+    monitor: Monitor | None = None
+    pace_seconds: float
+    storage: str
+    listen: str
+    environment: dict[str, str]
+    patience: float = 60.0
+    """The base timeout for hang detection, in seconds (`limits.step`)."""
+    is_newcomer: bool = False
+    """Whether the rank joins a running job. It then starts at a lower CPU priority."""
+    nonce: str = ""
+    """A value from the controller's storage, used to verify that the node mounts the same storage."""
+    peer: str = ""
+    """The address of a running rank, which a joining rank must be able to reach."""
+    layout: Layout = Layout()
+    seat: int = 0
+    """The rank's index within its replica (workers/numerics/mesh.py)."""
+    precision: Precision = Precision()
+    recompute: str | list[str] = "none"
+    """The cells that use activation recomputation (workers/compute/loading/recomputing.py)."""
+    python: str = ""
+    """The rank's Python environment (workers/host/interpreters.py). Empty selects Muster's own."""
+    goal: Literal["train", "plan"] = "train"
+    """With "plan", the rank only measures the cost profile."""
+    npu: float = 0.0
+    """The fraction of an NPU assigned to the rank."""
+    gpu: float = 0.0
+    """The fraction of a GPU assigned to the rank."""
+    is_relaxed: bool = False
+    """Whether the job's ranks may have different numeric classes (`determinism: relaxed`)."""
+    memory: MemoryBudget = MemoryBudget()
+    hub: HubAccess = HubAccess()
+    """The node's model hub configuration, which the host fills in."""
+    legacy_numerics: bool = True
+    """The job began under a release with unpinned thread pools, and keeps that release's numerics to its end."""
+    execution: Execution = "graph"
+    conformance: Conformance = "off"
+    secrets: dict[str, str] = {}
+    """The values of the job's secrets. The rank adds them to its environment, so a fork server never holds them."""
+    secret_errors: dict[str, str] = {}
+    """A message code for each secret that the controller could not provide. The host reports them as a failure."""
+    log_mib_per_hour: int = LOG_MIB_PER_HOUR
+    """The rate limit of the rank's log (workers/host/output.py)."""
+    profile_events: int = PROFILE_EVENTS
+    """The most operator events, and activity events, that all ranks together record in a profile."""
+
+    @property
+    def device(self) -> DeviceKind:
+        """The kind of device that computes."""
+        return "npu" if self.npu else "gpu" if self.gpu else "cpu"
+
+    @property
+    def device_share(self) -> float:
+        """The fraction of an accelerator assigned to the rank, or 0."""
+        return self.npu or self.gpu
+
+
+THREAD_POOL = "thread_pool"
+"""The part of the numeric class that ranks report unless `Work.legacy_numerics` is set."""
+
+Message = TypeVar("Message")
+
+
+def encode(message: Any) -> bytes:
+    """Encode any message of this file."""
+    if hasattr(message, "message_parts"):
+        message = pack_codes(message)
+    return msgspec.msgpack.encode(message, enc_hook=encode_text)
+
+
+def decode(kind: type[Message], data: bytes | bytearray | memoryview) -> Message:
+    """Decode a message of type `kind`. Raise msgspec.ValidationError if it is oversized or of another type."""
+    if len(data) > MAX_FRAME:
+        raise msgspec.ValidationError(f"a message of {len(data)} bytes exceeds the limit of {MAX_FRAME}")
+    message = msgspec.msgpack.decode(data, type=kind)
+    return unpack_codes(message) if getattr(message, "message_parts", None) else message
+
+
+def decode_command(data: bytes) -> Command:
+    """Decode a command from the control plane."""
+    return msgspec.msgpack.decode(data, type=Command)
+
+
+def count_active_ranks(ranks: int, each: int, redundancy: int) -> int:
+    """Return the number of leading ranks that compute micro-batches, with `each` ranks per replica.
+
+    With `redundancy`, half of the replicas are hot standbys that only apply updates, so all state is held twice.
+    """
+    return ranks - redundancy * (ranks // each // 2) * each

@@ -1,0 +1,289 @@
+"""Status reports from ranks and hosts to the control plane.
+
+Hosts may run an older release than the controller, so field names must not change and new fields need defaults.
+"""
+
+import msgspec
+
+from workers.common.messages.reason import Json, Reason
+from workers.common.wire.costs import Survey
+from workers.common.wire.progress import Progress
+from workers.common.wire.protocol import Layout
+
+Counts = dict[str, float]
+
+
+class Failure(msgspec.Struct, frozen=True):
+    """A rank's fatal error."""
+
+    kind: str
+    """The failure class.
+
+    - 'user': an error in the program; never retried.
+    - 'step': an exception during a step.
+    - 'storage': full or unavailable storage, or a node that cannot start ranks; retried.
+    - 'rendezvous': a script's ranks could not form their process group; retried.
+    - 'muster': an internal error; never retried.
+    """
+    summary: str
+    traceback: str
+    step: int
+
+
+class Lost(msgspec.Struct, frozen=True):
+    """The peers that a rank lost, and why."""
+
+    ranks: tuple[int, ...]
+    why: str
+    is_cut: bool = False
+    """Whether they could not be reached; otherwise they closed their connections."""
+
+
+class Restored(msgspec.Struct, frozen=True):
+    """The checkpoint from which a rank started."""
+
+    lineage: int
+    """Its number; 0: the rank started from the beginning."""
+    step: int
+    skipped: tuple[str, ...]
+    """Newer checkpoints that did not verify, each with the reason."""
+
+
+class Best(msgspec.Struct, frozen=True):
+    """The step with the best value of the monitored metric."""
+
+    step: int
+    metric: str
+    value: float
+    weights_sha256: str = ""
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """The outcome of the conformance check in one layout, or in all if `layout` is empty."""
+
+    layout: str
+    outcome: str
+    """'passed', 'failed' or 'skipped'."""
+    text: str
+    text_parts: Json | None = None
+
+    @property
+    def reason(self) -> Reason:
+        """The text with its code."""
+        return Reason(self.text, self.text_parts)
+
+
+class Result(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The result of a finished job, also stored as its end record."""
+
+    steps: int
+    samples: int
+    evaluation: Counts
+    weights_sha256: str
+    ledger: str
+    checkpoint: int
+    stopped_early: bool = False
+    best: Best | None = None
+    bitwise_reproducible: bool = True
+    """False with `determinism: relaxed`, or if the job started from a checkpoint of such a job."""
+    conformance: tuple[Verdict, ...] = ()
+
+
+class RankReport(msgspec.Struct, frozen=True):
+    """What a rank process reports about itself; each report replaces the one before."""
+
+    state: str = "starting"
+    generation: int = 0
+    step: int = 0
+    """Committed steps: all ranks have applied them."""
+    applied: int = 0
+    """Steps that this rank has applied."""
+    entered: int = 0
+    """The committed steps with which it entered generation `lived`."""
+    lived: int = 0
+    """The last generation in which it trained."""
+    steps_total: int = 0
+    epoch: int = 0
+    samples: int = 0
+    address: str = ""
+    pid: int = 0
+    probe: dict[str, str] = {}
+    numeric_class: dict[str, str] = {}
+    seconds: Counts = {}
+    metrics: Counts = {}
+    restored: Restored | None = None
+    saved: int = 0
+    """The newest lineage number this rank published."""
+    saved_step: int = -1
+    """The latest checkpointed step known to this rank, whichever rank published it."""
+    step_seconds: float = 0.0
+    """Median recent step time in this generation, or 0 until enough steps have run."""
+    shard_seconds: float = 0.0
+    """Median time per micro-batch."""
+    reduce_seconds: float = 0.0
+    """Median all-reduce time per step, including the wait for the slowest rank."""
+    bubble_seconds: float = 0.0
+    """Median pipeline bubble per step."""
+    notice: str = ""
+    """The reason for a preemption notice, or empty."""
+    trouble: str = ""
+    """An external problem that blocks this healthy rank, such as unwritable storage."""
+    lost: Lost | None = None
+    failure: Failure | None = None
+    result: Result | None = None
+    load: float = 0.0
+    """This rank's fraction of its data-parallel replica's compute, estimated at startup. 0 if not reported."""
+    standby: "Standby | None" = None
+    """The reply to the latest Prepare command, if the rank reshards within its process."""
+    profiled: int = 0
+    """The latest profile that this rank has finished."""
+    notes: tuple[str, ...] = ()
+    """Warnings for the program's author about possibly unexpected training behaviour."""
+    message_parts: dict[str, Json] = {}
+    """Codes and arguments of the texts in this report. Set only on the wire; see `message_codes`."""
+    progress: Progress | None = None
+    """The current startup phase, or None outside of one."""
+    progress_seconds: float = 0.0
+    """Seconds from the rank's launch to its latest startup progress. Set by the host."""
+
+
+class Record(msgspec.Struct, frozen=True, tag="record", omit_defaults=True):
+    """An entry for the persistent store. The meaning of `name` and `value` depends on `kind`.
+
+    - 'metric': the metric's name and value.
+    - 'reading': a throughput or a script's metric, whose value may change when a step is repeated.
+    - 'epoch': the epoch's ledger digest and number.
+    - 'checkpoint': no name, and the lineage number.
+    - 'resume', 'rerun': the text of an event about how a script continues after a restart.
+    - 'conformance': the text of an event about the conformance check.
+    - 'line': a log line and its Unix time.
+    """
+
+    kind: str
+    generation: int
+    step: int
+    name: str
+    value: float
+    name_parts: Json | None = None
+    """Code and arguments of an event's text."""
+
+
+class Exit(msgspec.Struct, frozen=True):
+    """How a rank process ended: a code, or the number of the signal that ended it."""
+
+    code: int | None
+    signal: int | None
+    out_of_memory: bool
+    tail: str
+
+
+class Stuck(msgspec.Struct, frozen=True):
+    """A suspected hang."""
+
+    how: str
+    """'stopped' by a signal, 'idle' (it uses no CPU time), 'busy' (it does), 'waiting' for its peers, or 'silent' (its
+    host cannot be reached).
+    """
+    phase: str
+    """The current activity (activity.py)."""
+    step: int
+    seconds: float
+    """The duration of the condition."""
+    is_certain: bool = False
+    """Whether it has lasted so long that no slow disk explains it."""
+    stack: str = ""
+    """The stacks of its threads, and the last lines it wrote."""
+
+
+class Health(msgspec.Struct, frozen=True):
+    """The result of a node health check, with four benchmark times in seconds."""
+
+    compute: float
+    memory: float
+    disk: float
+    storage: float
+    wrong: str = ""
+    """The reason why the node is unusable, or empty."""
+    apart: str = ""
+    """A connectivity or storage problem, which may not be this node's fault."""
+
+
+class Usage(msgspec.Struct, frozen=True):
+    """Current usage of a rank's process tree: CPU in cores and memory in bytes."""
+
+    cpu: float
+    memory: int
+
+
+class Standby(msgspec.Struct, frozen=True):
+    """The status of a standby for the job's next layout. One within the rank's process has the rank's address."""
+
+    layout: Layout
+    seat: int
+    rank: RankReport = RankReport()
+    exit: Exit | None = None
+
+
+class HostReport(msgspec.Struct, frozen=True):
+    """What a host reports about its rank."""
+
+    host: int
+    seq: int
+    """Incremented on every change other than routine progress."""
+    node: str
+    term: int
+    """The highest controller term seen."""
+    generation: int
+    """The generation of the latest forwarded plan."""
+    rank: RankReport
+    """The rank's own last report."""
+    exit: Exit | None
+    """How the rank process ended; None while it runs."""
+    pending: int
+    """The number of unacknowledged records."""
+    stuck: Stuck | None = None
+    health: Health | None = None
+    usage: Usage | None = None
+    standby: Standby | None = None
+    """A standby process becomes the host's rank once it trains."""
+    can_prepare: bool = False
+    """Whether the host can start a standby: those of older releases cannot."""
+    knows_grids: bool = False
+    """Whether the host's release supports hierarchical all-reduce."""
+    survey: Survey | str | None = None
+    """The cost profile or an error message. None until requested."""
+    can_profile: bool = False
+    """Whether the host's release supports step profiling."""
+    knows_secrets: bool = False
+    """Whether the host's release passes secrets to its rank."""
+    knows_devices: bool = False
+    """Whether the host's release supports GPUs, and the block executor on accelerators."""
+    knows_relaxed: bool = False
+    """Whether the host's release supports `determinism: relaxed`."""
+    knows_one_bit: bool = False
+    """Whether the host's release supports 1-bit gradients."""
+    knows_s3: bool = False
+    """Whether the host's release supports S3 storage."""
+    listens: str = ""
+    """The address for link measurements, or empty if unsupported."""
+    message_parts: dict[str, Json] = {}
+    """Codes and arguments of the texts in this report. Set only on the wire; see `message_codes`."""
+
+
+class Batch(msgspec.Struct, frozen=True):
+    """Records of a host. Asking for those after `last` acknowledges them."""
+
+    last: int
+    """The sequence number of the last record."""
+    records: tuple[Record, ...]
+    is_all: bool = True
+    """Whether the batch includes all pending records."""
+
+
+class Refused(msgspec.Struct, frozen=True, tag="refused"):
+    """Why a host did not pass a command on: its term or generation is outdated, or no rank process runs."""
+
+    why: str
+
+
+FromRank = RankReport | tuple[Record, ...]

@@ -1,0 +1,68 @@
+"""Cost profile of a program in blocks or eager mode. It repeats the startup trace, and allocates no weights."""
+
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from statistics import median
+
+import msgspec
+
+from workers.common.errors import StorageError
+from workers.common.storage.backends import open_storage
+from workers.common.storage.lineage import survey_key
+from workers.common.wire.costs import Survey
+from workers.common.wire.protocol import Work
+from workers.compute.blocks.construction import BlockProgram
+from workers.compute.blocks.tracing import TracingPass, run_trace
+from workers.compute.optimizers.eager.probe import time_update
+from workers.memory.costs import tabulate_costs
+from workers.memory.estimate import BlockProfile
+from workers.memory.fitting import get_max_tensor_degree
+from workers.rank.preparation.memory import MemoryPlanner
+from workers.rank.profiling.contention import Contention
+from workers.rank.profiling.machine import complete_profile
+
+MIN_RUNS, MAX_RUNS, TIMING_SECONDS = 2, 20, 3.0
+MAX_CONTENDED_SECONDS = 0.3
+"""The longest trace for which CPU contention is measured, which takes dozens of runs."""
+
+Run = Callable[[], TracingPass]
+log = logging.getLogger(__name__)
+
+
+def profile_blocks(
+    program: BlockProgram, memory: MemoryPlanner, contend: Callable[[Run], Contention | None] = lambda run: None
+) -> Survey:
+    """Time a traced program's blocks and its optimizer. `contend` times a run while other processes compete."""
+    run = partial(run_trace, program.blocks, program.traced.batch, program.traced.weights)
+    profile, seconds = _time_blocks(memory.profile, run)
+    contention = contend(run) if seconds <= MAX_CONTENDED_SECONDS else None
+    cost = tabulate_costs(profile, 1, time_update(program.optimizers), contention.slowdown if contention else ())
+    return Survey(
+        cost, get_max_tensor_degree(profile.trace), None, profile.process.resident, 0.0, profile.micro_batches,
+        sharding_obstacle=str(memory.sharding_obstacle), tensor_obstacle=str(profile.trace.tensor_obstacle),
+        blocks=profile.to_json(), device_memory=memory.device_bytes,
+    )  # fmt: skip
+
+
+def store_cost_profile(work: Work, program: BlockProgram, memory: MemoryPlanner) -> None:
+    """Profile within a starting rank, unless the job has a profile. Hosts read it when the controller asks."""
+    storage, key = open_storage(work.storage), survey_key(work.job)
+    try:
+        if storage.read(key) is None:
+            storage.put(key, msgspec.json.encode(complete_profile(profile_blocks(program, memory), work)))
+    # Training needs no profile. MindSpore raises RuntimeError if the device has no memory for the measurement.
+    except (MemoryError, OSError, RuntimeError, StorageError) as error:
+        log.warning("the cost profile was not stored, so `layout: auto` is unavailable: %s", error)
+
+
+def _time_blocks(profile: BlockProfile, run: Run) -> tuple[BlockProfile, float]:
+    """Return the profile with each call's median time, and the seconds that one trace takes."""
+    began, runs = time.monotonic(), [[call.seconds for call in profile.trace.calls]]
+    while len(runs) <= MIN_RUNS or (len(runs) <= MAX_RUNS and time.monotonic() < began + TIMING_SECONDS):
+        seconds = run().seconds
+        runs.append([seconds[call.index] for call in profile.trace.calls])
+    calls = tuple(replace(call, seconds=median(each)) for call, *each in zip(profile.trace.calls, *runs, strict=True))
+    return replace(profile, trace=replace(profile.trace, calls=calls)), (time.monotonic() - began) / (len(runs) - 1)

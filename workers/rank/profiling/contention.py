@@ -1,0 +1,163 @@
+"""Measurement of CPU contention: the slowdown of a micro-batch when ranks share cores.
+
+Load-generating processes build the same program and repeat one micro-batch. They are forked if this process has no
+other threads yet, so that they need not import MindSpore again, and spawned otherwise.
+"""
+
+import multiprocessing
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from multiprocessing.connection import Connection
+from pathlib import Path
+from statistics import fmean
+
+import psutil
+
+from workers.common.wire.activity import ActivityPage
+from workers.common.wire.protocol import Work
+from workers.compute.engine.step import Step
+from workers.numerics.flat_buffer import aligned_zeros
+from workers.rank.preparation import prepare
+
+RANKS = 1, 2, 4
+"""The numbers of concurrent ranks to measure."""
+SECONDS, ROUNDS = 3.0, 4
+"""Total measurement time per rank count, and the number of rounds it is split into."""
+Points = tuple[tuple[float, float], ...]
+Others = Sequence[Connection]
+
+
+@dataclass(frozen=True, slots=True)
+class Contention:
+    """How ranks that share cores slow each other down."""
+
+    mean_seconds: float
+    """Mean duration of a micro-batch without other ranks."""
+    slowdown: Points
+    """Pairs of ranks per core and slowdown factor."""
+
+
+def shard_of(step: Step) -> Callable[[], object]:
+    """Return a function that computes one micro-batch as in training."""
+    page = ActivityPage(Path(f"phase-{os.getpid()}"))
+    return lambda: step.release([*step.compute(0, (0, 1), page, lambda: None).sums.values()])
+
+
+def measure_contention(others: Others, work: Work, run: Callable[[], object]) -> Contention | None:
+    """Time a micro-batch while other processes compute it too. None without `others`, or without memory for them.
+
+    All processes are pinned to a few neighbouring cores, which may be hardware threads of one physical core.
+    """
+    if not others or psutil.virtual_memory().available < RANKS[-1] * psutil.Process().memory_info().rss:
+        return None
+    found, cores = {ranks: list[float]() for ranks in RANKS}, _cores_for(work)
+    try:
+        for other in others:
+            other.send(work)
+        for other in others:
+            other.recv()
+    except (EOFError, OSError):  # a process exited, presumably out of memory
+        return None
+    for _ in range(ROUNDS):  # interleaved, because machine speed varies over time
+        for ranks, seconds in found.items():
+            with _under_load(others[: ranks - 1], cores if ranks > 1 else os.sched_getaffinity(0)):
+                seconds.append(_mean(run, SECONDS / ROUNDS))
+    alone = fmean(found[1])
+    return Contention(alone, tuple((ranks / len(cores), fmean(seconds) / alone) for ranks, seconds in found.items()))
+
+
+def _mean(run: Callable[[], object], seconds: float) -> float:
+    """Return the mean duration of `run`. The mean predicts a step, which includes slow micro-batches."""
+    began, runs = time.perf_counter(), 0
+    while runs < 2 or time.perf_counter() < began + seconds:
+        run()
+        runs += 1
+    return (time.perf_counter() - began) / runs
+
+
+@contextmanager
+def start_load_generators() -> Iterator[Others]:
+    """Start the load-generating processes. Sending Work builds a program; sending None starts or stops the load."""
+    is_alone = len(os.listdir("/proc/self/task")) == 1
+    context = multiprocessing.get_context("fork") if is_alone else multiprocessing.get_context("spawn")
+    pipes = [context.Pipe() for _ in range(RANKS[-1] - 1)]
+    processes = [context.Process(target=_compute, args=(number, pipes), daemon=True) for number in range(len(pipes))]
+    for process in processes:
+        process.start()
+    for _, far in pipes:
+        far.close()
+    try:
+        yield [near for near, _ in pipes]
+    finally:
+        for process in processes:
+            process.kill()
+            process.join()
+
+
+def _compute(number: int, pipes: Sequence[tuple[Connection, Connection]]) -> None:
+    """Run a load generator until the parent exits."""
+    pipe = pipes[number][1]
+    for end in (end for pair in pipes for end in pair if end is not pipe):
+        end.close()
+    run: Callable[[], object] = list
+    with suppress(EOFError):
+        while True:
+            asked: Work | None = pipe.recv()
+            if asked is not None:
+                os.sched_setaffinity(0, _cores_for(asked))
+                run = _prepare_load(asked)
+                run()
+            else:
+                while not pipe.poll():
+                    run()
+                pipe.recv()
+            pipe.send(None)
+
+
+def _prepare_load(work: Work) -> Callable[[], object]:
+    if work.execution == "graph":
+        return shard_of(prepare(work).step)
+    from workers.compute.blocks.tracing import run_trace  # older versions of MindSpore cannot import them
+    from workers.rank.preparation.blocks import BlockPartitioner
+
+    program = BlockPartitioner(work, aligned_zeros).program
+    return lambda: run_trace(program.blocks, program.traced.batch, program.traced.weights)
+
+
+def _cores_for(work: Work) -> list[int]:
+    """Return enough logical cores for two ranks, grouping hardware threads of the same physical core."""
+
+    def place(core: int) -> tuple[str, int]:
+        try:
+            return Path(f"/sys/devices/system/cpu/cpu{core}/topology/thread_siblings_list").read_text(), core
+        except OSError:
+            return "", core
+
+    return sorted(os.sched_getaffinity(0), key=place)[: 2 * work.threads]
+
+
+@contextmanager
+def _under_load(others: Others, cores: Iterable[int]) -> Iterator[None]:
+    """Run the load generators and pin this process to `cores` within the context."""
+    before = os.sched_getaffinity(0)
+    _set_affinity(cores)
+    for other in others:
+        other.send(None)
+    try:
+        yield
+    finally:
+        for other in others:
+            other.send(None)
+        for other in others:
+            other.recv()
+        _set_affinity(before)
+
+
+def _set_affinity(cores: Iterable[int]) -> None:
+    """Set the CPU affinity of all threads of this process."""
+    for name in os.listdir("/proc/self/task"):
+        with suppress(ProcessLookupError):
+            os.sched_setaffinity(int(name), cores)

@@ -1,0 +1,228 @@
+"""Cost profile of a program on this machine, printed as JSON for `muster plan`.
+
+In graph mode, the program is built as in training, once unpartitioned and once as a tensor-parallel partition. With
+`--of-work`, a host supplies the job configuration on standard input (workers/host/cost_profiler.py).
+"""
+
+import argparse
+import gc
+import os
+import sys
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import psutil
+
+from workers.common.error_text import summarize
+from workers.common.errors import WorkerError
+from workers.common.messages.reason import Reason
+from workers.common.profiler_process import encode_error, refuse_too_large
+from workers.common.wire.costs import CellCost, Cost, Survey
+from workers.common.wire.forks import JOB_PYTHONPATH
+from workers.common.wire.protocol import Layout, Work, decode
+from workers.compute.cells.chain import chain_of, is_chain
+from workers.compute.engine.step import Step
+from workers.compute.graph.partition import make_dummy_tensor, make_last_stage_runner, profile_cells
+from workers.compute.optimizers.sharding import UnshardableOptimizer
+from workers.memory.system import drop_library_pages
+from workers.numerics.flat_buffer import aligned_zeros
+from workers.numerics.state import Array
+from workers.rank.preparation import prepare
+from workers.rank.preparation.loading import explaining_errors
+from workers.rank.profiling.contention import Contention, Others, measure_contention, shard_of, start_load_generators
+from workers.rank.profiling.interleaved_timing import time_interleaved
+from workers.rank.profiling.machine import complete_profile, time_fastest
+
+TIMING_SECONDS = 3.0
+"""How long micro-batches are timed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """The compiled program, either whole or as one tensor-parallel partition."""
+
+    step: Step
+    work: Work
+    batch: Sequence[Array]
+    activation_bytes: int
+
+
+def survey(work: Work, others: Others = ()) -> Survey:
+    """Build and profile a program. Raise ProgramError if the build fails.
+
+    `others` are load generators for measuring CPU contention on an otherwise idle machine.
+    """
+    # Artificial delays are modelled separately, because sleeping ranks do not compete for cores.
+    first = msgspec.structs.replace(work, layout=Layout(), seat=0, pace_seconds=0.0)
+    profile = (_profile_graphs if work.execution == "graph" else _profile_blocks)(first, others)
+    return complete_profile(profile, work, len(os.sched_getaffinity(0)) if others else 0)
+
+
+def _profile_blocks(work: Work, others: Others) -> Survey:
+    from workers.rank.preparation.blocks import BlockPartitioner
+    from workers.rank.profiling.block_costs import profile_blocks  # older versions of MindSpore cannot import them
+
+    drop_library_pages()
+    with explaining_errors(Path(work.code)):
+        traced = BlockPartitioner(work, aligned_zeros)
+    return profile_blocks(traced.program, traced.memory, partial(measure_contention, others, work))
+
+
+def _profile_graphs(first: Work, others: Others) -> Survey:
+    process = _memory()
+    prepared = prepare(first, for_planning=True)
+    whole, obstacle = prepared.step, prepared.sharding_obstacle
+    refuse_too_large(sum(item.nbytes for item in whole.model.weights))
+    variants = [_compile(whole, first)]
+    if whole.model.program.on_gradients is not None:
+        obstacle = Reason.of("heard_optimizer_on_gradients")
+    parts, tensor_obstacle = 1 if obstacle else whole.tp_group.most, ""
+    if parts > 1 and first.device != "cpu":
+        parts, tensor_obstacle = 1, Reason.of("device_graph_tensor", kind=first.device.upper())
+    if parts > 1:
+        first = msgspec.structs.replace(first, layout=Layout(tensor=parts))
+        try:
+            variants.append(_compile(prepare(first).step, first))
+        except UnshardableOptimizer as error:
+            parts, tensor_obstacle = 1, error.reason
+    costs = _measure_costs(variants, others)
+    found, part = costs[0], costs[1] if parts > 1 else None
+    result = Survey(found, parts, part, process, 0.0, first.shards)
+    return msgspec.structs.replace(result, sharding_obstacle=str(obstacle), tensor_obstacle=str(tensor_obstacle))
+
+
+def _compile(step: Step, work: Work) -> Variant:
+    """Compile everything that will be timed, and measure the activation memory."""
+    batch = step.feed.fetch(step.sampling.ids(0, 0), 0).arrays
+    growth = _measure_rss_growth(lambda: step.compute_loss(batch))
+    shard_of(step)()
+    activation_bytes = _measure_activations(step, batch, growth)
+    step.apply()
+    return Variant(step, work, batch, activation_bytes)
+
+
+def _measure_costs(variants: Sequence[Variant], others: Others) -> list[Cost]:
+    """Time the variants together: the choice of a layout depends on the ratio of their times."""
+    runs = [shard_of(variant.step) for variant in variants]
+    contention = [measure_contention(others, variant.work, run) for variant, run in zip(variants, runs, strict=True)]
+    if contention[0] is None:
+        shards = time_interleaved(runs, TIMING_SECONDS)
+    else:  # The machine is otherwise idle, so the mean predicts a step better than the minimum.
+        ratios = time_interleaved(runs, TIMING_SECONDS) if len(runs) > 1 else [1.0]
+        shards = [contention[0].mean_seconds * ratio / ratios[0] for ratio in ratios]
+    updates = time_interleaved([variant.step.apply for variant in variants], 0.0)
+    return [_build_cost(*each) for each in zip(variants, shards, updates, contention, strict=True)]
+
+
+def _build_cost(variant: Variant, shard: float, update: float, contention: Contention | None) -> Cost:
+    step, slowdown = variant.step, () if contention is None else contention.slowdown
+    state = sum(view.nbytes for view in step.model.views.values())
+    cells, loss = _cells(step, variant.batch, shard)
+    return Cost(cells, shard, update, state, variant.activation_bytes, next(step.tp_group.sums), loss, slowdown)
+
+
+def _measure_activations(step: Step, arrays: Sequence[Array], first: int) -> int:
+    """Return a micro-batch's activation memory in bytes. Fall back to `first`, the RSS growth of the first run."""
+    half, double = [array[: -(-len(array) // 2)] for array in arrays], [np.concatenate((item, item)) for item in arrays]
+    try:
+        # A half batch reuses freed activation memory, so its growth measures the overhead of one more graph.
+        graph = _measure_rss_growth(lambda: step.compute_loss(half))
+        return max(0, _measure_rss_growth(lambda: step.compute_loss(double)) - graph)
+    except Exception:  # noqa: BLE001 - MindSpore raises many error types for an unsupported batch size
+        return first
+
+
+def _cells(step: Step, arrays: Sequence[Array], shard: float) -> tuple[tuple[CellCost, ...], float]:
+    """Return each cell's cost, and the seconds spent in the loss."""
+    program = step.model.program
+    if not is_chain(program.network) or program.loss is None or program.on_gradients is not None:
+        return (CellCost(shard, sum(item.nbytes for item in step.model.weights), 0),), 0.0
+    cells = list(chain_of(program, "layout.stages").values())
+    forms, seconds = profile_cells(cells, [arrays])  # in training mode, since dropout takes time
+    borders = forms[len(arrays[0])]
+    trained = {item.name for item in step.model.weights}
+    untrained = set(step.model.weight_names()) - trained
+    weights, frozen = (
+        [sum(item.nbytes for item in cell.get_parameters() if item.name in names) for cell in cells]
+        for names in (trained, untrained)
+    )
+    gives = [int(np.prod(shape)) * np.dtype(kind).itemsize for kind, shape in borders[1:]]
+    loss = 0.0
+    if len(cells) > 1 and weights[-1]:
+        run = make_last_stage_runner(program, step.model.weights, (make_dummy_tensor({0: borders[-2]}, 0), *arrays[1:]))
+        share = seconds[-1] / sum(seconds)
+        loss = max(0.0, time_fastest(run) - share * shard) / (1 - share)
+    return tuple(CellCost(*each) for each in zip(seconds, weights, gives, frozen, strict=True)), loss
+
+
+def _measure_rss_growth(run: Callable[[], object]) -> int:
+    """Return the RSS growth in bytes caused by `run`."""
+    before = _memory()
+    run()
+    return _memory() - before
+
+
+def _memory() -> int:
+    return int(psutil.Process().memory_info().rss)
+
+
+def _of_folder(folder: Path, changes: Sequence[str], scratch: str) -> Work:
+    # Imported here because it needs PyYAML, which a job's own Python may lack.
+    from workers.common.local_spec import LocalFailed, checked, ranks_of, read_spec, work_of
+
+    try:
+        fields = read_spec(folder, changes)
+        ranks_of(fields)  # the layout is not used, but must be valid
+        spec = checked(fields | {"layout": {}}, 1)
+    except LocalFailed as error:
+        raise WorkerError(str(error)) from error
+    os.environ[JOB_PYTHONPATH] = spec.environment.get("PYTHONPATH", "")
+    return work_of(spec, (folder if folder.is_dir() else folder.parent).resolve(), 0, scratch)
+
+
+def _read_job_work() -> Work:
+    """Read the work of a running job, and make this process the first choice of the out-of-memory killer.
+
+    Its CPU priority stays that of the ranks: at a lower one it would mostly time its wait for a core.
+    """
+    Path("/proc/self/oom_score_adj").write_text("1000")
+    return decode(Work, sys.stdin.buffer.read())
+
+
+def main() -> int:
+    """Process entry."""
+    parser = argparse.ArgumentParser(prog="python -m workers.rank.profiling.cost_profile", description=__doc__)
+    parser.add_argument("folder", type=Path, nargs="?")
+    parser.add_argument("--of-work", action="store_true", help="measure the work that comes on the standard input")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
+    asked = parser.parse_args()
+    gc.freeze()  # speeds up the collection that MindSpore runs before each compilation
+    answer = os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)  # keep the program's output out of the JSON
+    with tempfile.TemporaryDirectory(prefix="muster-survey-") as scratch:
+        try:
+            work = _read_job_work() if asked.of_work else _of_folder(asked.folder, asked.set, scratch)
+            os.chdir(scratch)  # MindSpore writes dump files to the working directory on failure
+            # Ranks with their own accelerators do not compete, and load generators could not share this one.
+            with nullcontext(()) if asked.of_work or work.device != "cpu" else start_load_generators() as others:
+                answer.write(msgspec.json.encode(survey(work, others)))
+        except WorkerError as error:
+            answer.write(encode_error(Reason.from_error(error)))
+            return 1
+        except Exception as error:  # noqa: BLE001 - the user's code may raise anything, and MindSpore writes pages
+            summary = summarize(f"{type(error).__name__}: {error}")
+            answer.write(encode_error(Reason(summary.partition("\n")[0], summary.parts)))
+            return 1
+        finally:
+            answer.close()
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

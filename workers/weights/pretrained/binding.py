@@ -1,0 +1,55 @@
+"""`ctx.bind_weight`: maps parameters to a tensor name in weight files, or to slices of that tensor.
+
+Both the loading of pretrained weights and the export use this mapping.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.numerics.slices import SliceInfo
+from workers.weights.index import Origin
+
+
+def bind_weight(name: str, parameters: Sequence[Any], axis: int) -> None:
+    """Record that tensor `name` is the concatenation of the parameters along `axis`."""
+    if not parameters or not all(hasattr(item, "param_info") for item in parameters):
+        types = ", ".join(type(item).__name__ for item in parameters)
+        raise ProgramError(Reason.of("weights_bind_type", name=name, types=types))
+    if len(parameters) == 1:
+        _set_binding(parameters[0], Origin(name))
+        return
+    shape, offset = _concatenate_shapes(name, [tuple(item.shape) for item in parameters], axis), 0
+    for item in parameters:
+        _set_binding(item, Origin(name, slice=SliceInfo(name, shape, axis % len(shape), offset)))
+        offset += item.shape[axis]
+
+
+def get_binding(parameter: Any) -> Origin | None:
+    """Return the tensor, or the slice of one, that a parameter is bound to."""
+    return getattr(parameter, "muster_binding", None)
+
+
+def inherit_binding(part: Any, whole: Any, info: SliceInfo) -> None:
+    """Bind a slice that `ctx.slice` made to the tensor of its parameter, if that is bound."""
+    if bound := get_binding(whole):
+        if bound.slice is not None:
+            raise ProgramError(Reason.of("weights_bind_sliced", name=bound.name))
+        _set_binding(part, Origin(bound.name, slice=replace(info, name=bound.name)))
+
+
+def _set_binding(parameter: Any, origin: Origin) -> None:
+    """Bind a parameter. Raises ProgramError if it is already bound to something else."""
+    if (earlier := get_binding(parameter)) and earlier != origin:
+        raise ProgramError(Reason.of("weights_bind_twice", name=origin.name, earlier=earlier.name))
+    parameter.muster_binding = origin
+
+
+def _concatenate_shapes(name: str, shapes: Sequence[tuple[int, ...]], axis: int) -> tuple[int, ...]:
+    if all(-len(shape) <= axis < len(shape) for shape in shapes):
+        index, total = axis % len(shapes[0]), sum(shape[axis] for shape in shapes)
+        if len(found := {(*shape[:index], total, *shape[index + 1 :]) for shape in shapes}) == 1:
+            return found.pop()
+    raise ProgramError(Reason.of("weights_bind_shapes", name=name, shapes=str(shapes), axis=axis))

@@ -1,0 +1,71 @@
+"""Resolution of `Program.weights` (files, shard indexes and folders) into one tensor index."""
+
+import json
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import msgspec
+
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.weights.pretrained.formats import index_file, refuse_lfs_pointer
+from workers.weights.pretrained.tensors import StoredTensor
+
+FOLDER_PATTERNS = (
+    "model.safetensors",
+    "weights.safetensors",
+    "model.safetensors.index.json",
+    "*.safetensors.index.json",
+    "*.safetensors",
+    "weights.ckpt",
+    "*.ckpt.index.json",
+    "*.ckpt",
+)
+"""The first pattern that matches selects a folder's files."""
+
+
+class ShardIndex(msgspec.Struct):
+    """The index of a sharded Hugging Face checkpoint."""
+
+    weight_map: dict[str, str]
+
+
+def index_weights(paths: Iterable[Path]) -> dict[str, StoredTensor]:
+    """Return all tensors by name. Raises ProgramError for an unreadable file or a name that occurs twice."""
+    tensors: dict[str, StoredTensor] = {}
+    try:
+        for name, tensor in (item for path in paths for item in _list_tensors(path)):
+            if tensors.setdefault(name, tensor) != tensor:
+                first, second = tensors[name].path, tensor.path
+                raise ProgramError(Reason.of("weights_duplicate", name=name, first=first, second=second))
+    except OSError as error:
+        raise ProgramError(Reason.of("weights_unreadable", path=error.filename, why=error.strerror)) from error
+    return tensors
+
+
+def _list_tensors(path: Path) -> Iterator[tuple[str, StoredTensor]]:
+    for file in _select_files(path) if path.is_dir() else [path]:
+        if file.suffix.lower() != ".json":
+            yield from index_file(file).items()
+            continue
+        shards = _read_shard_index(file)
+        for shard in sorted(set(shards.values())):
+            yield from (item for item in index_file(file.parent / shard).items() if shards.get(item[0], shard) == shard)
+
+
+def _select_files(folder: Path) -> list[Path]:
+    # macOS writes a hidden "._" file next to each file that it copies to a foreign file system.
+    files = sorted(path for path in folder.iterdir() if not path.name.startswith(".") and not path.is_dir())
+    for pattern in FOLDER_PATTERNS:
+        if found := [path for path in files if Path(path.name.lower()).match(pattern)]:
+            return found
+    raise ProgramError(Reason.of("weights_no_files", path=folder))
+
+
+def _read_shard_index(path: Path) -> dict[str, str]:
+    data = path.read_bytes()
+    refuse_lfs_pointer(path, data)
+    try:
+        return msgspec.convert(json.loads(data), ShardIndex).weight_map
+    except (ValueError, msgspec.DecodeError) as error:
+        raise ProgramError(Reason.of("weights_index", path=path, why=error)) from error

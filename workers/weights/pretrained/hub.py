@@ -1,0 +1,91 @@
+"""Resolution of a model name to a local folder, with hub revisions pinned for the life of a job."""
+
+import hashlib
+import os
+import re
+from dataclasses import dataclass
+from difflib import get_close_matches
+from pathlib import Path
+
+import msgspec
+
+from workers.common.errors import HubUnavailable, ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.storage.interface import Storage
+from workers.common.storage.lineage import revisions_folder
+from workers.common.wire.hub_access import HubAccess
+from workers.weights.pretrained.snapshots import Repository, Snapshot, check_model_files
+
+HUB_ID = re.compile(r"(?!.*(--|\.\.))(\w[\w.-]{0,95}/)?\w([\w.-]{0,94}\w)?", re.ASCII)
+REVISION = re.compile(r"(?!.*\.\.)\w[\w./+-]{0,199}")
+
+
+@dataclass(frozen=True, slots=True)
+class PretrainedModel:
+    """A model's configuration, tokenizer and weight files on this node."""
+
+    folder: Path
+    name: str
+    """The hub id, or the folder as the program named it."""
+    revision: str | None
+    """The hub commit. None for a folder."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSource:
+    """Locates pretrained models for one job."""
+
+    access: HubAccess
+    base: Path | None = None
+    """The folder that relative paths start from, if they are allowed."""
+    storage: Storage | None = None
+    """Where the job's revisions are pinned. None outside a job."""
+    job: str = ""
+
+    def fetch(self, model: str | Path, revision: str | None = None, *, weights: bool = True) -> PretrainedModel:
+        """Return a folder as it is, or download a hub model. Raises ProgramError or HubUnavailable."""
+        name = str(model)
+        path = Path(self.base or "", os.path.expanduser(name))
+        if name and path.is_absolute() and os.path.isdir(path):
+            if revision:
+                raise ProgramError(Reason.of("hub_folder_revision", model=name, revision=revision))
+            check_model_files(name, os.listdir(path))
+            return PretrainedModel(path, name, None)
+        try:
+            if isinstance(model, Path) or not HUB_ID.fullmatch(name):
+                raise ProgramError(Reason.of("hub_no_folder", model=repr(name)))
+            return self._download(Repository(name, self.access), str(revision or "main"), weights)
+        except (ProgramError, HubUnavailable) as error:
+            if name and (similar := _find_similar_folder(path)):
+                raise type(error)(Reason.of("hub_similar_folder", why=error, folder=similar)) from error
+            raise
+
+    def _download(self, repository: Repository, revision: str, weights: bool) -> PretrainedModel:
+        if not REVISION.fullmatch(revision):
+            raise ProgramError(Reason.of("hub_bad_revision", revision=repr(revision)))
+        snapshot = self._pin(repository, revision)
+        # Weights come last, so a cached snapshot that has them is complete.
+        folder = repository.download(snapshot, snapshot.metadata + (snapshot.weights if weights else []))
+        if weights:
+            repository.download_licenses(snapshot)
+        return PretrainedModel(folder, repository.name, snapshot.commit)
+
+    def _pin(self, repository: Repository, revision: str) -> Snapshot:
+        """Return the job's snapshot. If ranks race to resolve a moving branch, the first write wins."""
+        if self.storage is None:
+            return repository.resolve(revision)
+        digest = hashlib.sha256(f"{repository.name}@{revision}".encode()).hexdigest()
+        key = f"{revisions_folder(self.job)}/{digest}.json"
+        while (pinned := self.storage.read(key)) is None:
+            self.storage.put(key, msgspec.json.encode(repository.resolve(revision)))
+        return msgspec.json.decode(pinned, type=Snapshot)
+
+
+def _find_similar_folder(path: Path) -> Path | None:
+    """Return the folder that a mistyped path, or the path of a weight file, probably means."""
+    if not path.is_absolute():
+        return None
+    if os.path.isfile(path):
+        return path.parent if os.path.isfile(path.with_name("config.json")) else None
+    _, folders, _ = next(os.walk(path.parent), ("", [], []))
+    return next((path.with_name(name) for name in get_close_matches(path.name, folders, 1, 0.8)), None)

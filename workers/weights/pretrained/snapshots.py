@@ -1,0 +1,212 @@
+"""Snapshots of hub repositories in a node's Hugging Face cache: revision lookup, file selection and download."""
+
+import json
+import logging
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from workers.common.errors import HubUnavailable, ProgramError
+from workers.common.messages.reason import Reason
+from workers.common.redaction import redact_urls
+from workers.common.wire.hub_access import HubAccess
+from workers.common.wire.progress import STARTUP
+
+COMMIT = re.compile(r"[0-9a-f]{40}")
+METADATA_PATTERNS = ("*.json", "*.jinja", "vocab.txt", "merges.txt", "*.model")
+LICENSE_PATTERNS = ("LICENSE*", "NOTICE*")
+LICENSE_TIMEOUT_SECONDS = 20.0
+"""huggingface_hub retries an unresponsive hub for longer than a rank's startup timeout."""
+NAMED_TEMPLATE = re.compile(r"additional_chat_templates/[^/]+\.jinja")
+WEIGHT_PATTERNS = ("model.safetensors", "model-*-of-*.safetensors", "*.safetensors")
+"""The first pattern that matches selects the weights, because some repositories hold several copies."""
+PICKLE_PATTERNS = ("pytorch_model*.bin", "*.pt", "*.pth")
+SHARD_COUNT = re.compile(r"-of-(\d+)\.safetensors$")
+FIXED_VARIABLES = {f"HF_HUB_DISABLE_{name}": "1" for name in ("TELEMETRY", "UPDATE_CHECK", "PROGRESS_BARS")}
+POLL_SECONDS = 0.25
+ABANDONED_SECONDS = 3600
+"""Time without a write after which a partial download is deleted."""
+
+log = logging.getLogger(__name__)
+
+
+class Snapshot(msgspec.Struct, frozen=True):
+    """One commit of a repository, with its file sizes in bytes."""
+
+    commit: str
+    files: dict[str, int]
+
+    @property
+    def metadata(self) -> list[str]:
+        """The configuration and tokenizer files."""
+        templates = sorted(filter(NAMED_TEMPLATE.fullmatch, self.files))
+        return match_files(self.files, *METADATA_PATTERNS) + templates
+
+    @property
+    def weights(self) -> list[str]:
+        """The safetensors files of one copy of the weights."""
+        return next(filter(None, (match_files(self.files, pattern) for pattern in WEIGHT_PATTERNS)), [])
+
+    @property
+    def has_all_weights(self) -> bool:
+        """Whether there are weights, and no shard is missing."""
+        count = SHARD_COUNT.search("".join(self.weights[:1]))
+        return len(self.weights) >= (int(count[1]) if count else 1)
+
+
+def match_files(names: Collection[str], *patterns: str) -> list[str]:
+    """Return the top-level files that match any pattern."""
+    return sorted(name for name in names if "/" not in name and any(fnmatch(name, pattern) for pattern in patterns))
+
+
+def check_model_files(model: str, names: Collection[str]) -> None:
+    """Raise ProgramError for a peft adapter, or if the only weights are PyTorch pickles, which can run code."""
+    if "adapter_config.json" in names:  # transformers applies it even if the folder also holds a whole model
+        raise ProgramError(Reason.of("hub_adapter", model=model))
+    if (pickles := match_files(names, *PICKLE_PATTERNS)) and not match_files(names, "*.safetensors", "*.ckpt"):
+        raise ProgramError(Reason.of("hub_pickle_only", model=model, file=pickles[0]))
+
+
+@dataclass(frozen=True, slots=True)
+class Repository:
+    """A model repository, as one node accesses it."""
+
+    name: str
+    access: HubAccess
+
+    @property
+    def _root(self) -> Path:
+        return self.access.cache / f"models--{self.name.replace('/', '--')}"
+
+    def resolve(self, revision: str) -> Snapshot:
+        """Look a revision up on the hub, or in the cache if the hub is disabled or unavailable."""
+        if self.access.is_offline and (cached := self._find_cached(revision)):
+            return cached
+        try:
+            snapshot = msgspec.convert(self._request(revision), Snapshot)
+        except HubUnavailable:
+            if cached := self._find_cached(revision):
+                return cached
+            raise
+        if not COMMIT.fullmatch(snapshot.commit):
+            raise self._create_error("hub_no_revision", revision)
+        check_model_files(self.name, snapshot.files)
+        if not snapshot.weights:
+            raise self._create_error("hub_no_weights", revision)
+        self._record_reference(revision, snapshot.commit)
+        return snapshot
+
+    def download(self, snapshot: Snapshot, names: Sequence[str]) -> Path:
+        """Download those of the named files that are not cached, and return the snapshot's folder."""
+        folder = self._root / "snapshots" / snapshot.commit
+        if not (missing := self._list_missing(snapshot, names)):
+            return folder
+        self._delete_abandoned()
+        counted = self._measure_blobs()
+
+        def report_progress() -> None:
+            # The cache's growth also shows progress while another job holds the lock and downloads.
+            nonlocal counted
+            if (growth := self._measure_blobs() - counted) > 0:
+                counted += growth
+                STARTUP.advance("downloading", growth)
+
+        with STARTUP.track("downloading", sum(snapshot.files[name] for name in missing)):
+            self._request(snapshot.commit, missing, report_progress)
+        return folder
+
+    def download_licenses(self, snapshot: Snapshot) -> None:
+        """Download the license files for exports. A failure is only a warning, so a cached model needs no hub."""
+        if not (missing := self._list_missing(snapshot, match_files(snapshot.files, *LICENSE_PATTERNS))):
+            return
+        deadline = time.monotonic() + LICENSE_TIMEOUT_SECONDS
+
+        def check_deadline() -> None:
+            if time.monotonic() > deadline:
+                raise self._create_error("hub_unavailable", snapshot.commit, f"{LICENSE_TIMEOUT_SECONDS:g} s timeout")
+
+        try:
+            self._request(snapshot.commit, missing, check_deadline)
+        except (HubUnavailable, ProgramError) as error:
+            log.warning(Reason.of("hub_no_license", files=", ".join(missing), model=self.name, why=error))
+
+    def _list_missing(self, snapshot: Snapshot, names: Sequence[str]) -> list[str]:
+        return [name for name in names if not (self._root / "snapshots" / snapshot.commit / name).is_file()]
+
+    def _find_cached(self, revision: str) -> Snapshot | None:
+        try:
+            commit = revision if COMMIT.fullmatch(revision) else (self._root / "refs" / revision).read_text().strip()
+            paths = [path for path in (self._root / "snapshots" / commit).iterdir() if path.is_file()]
+        except OSError:
+            return None
+        snapshot = Snapshot(commit, {path.name: path.stat().st_size for path in paths})
+        return snapshot if snapshot.has_all_weights else None
+
+    def _record_reference(self, revision: str, commit: str) -> None:
+        """Record a branch or tag for offline use, unless it already names a usable snapshot and this one is not."""
+        if revision == commit or (self._find_cached(revision) and not self._find_cached(commit)):
+            return
+        path, staging = self._root / "refs" / revision, self._root / f".ref-{os.urandom(6).hex()}"
+        with suppress(OSError):  # a prefilled cache may be read-only
+            path.parent.mkdir(parents=True, exist_ok=True)
+            staging.write_text(commit)
+            staging.replace(path)
+
+    def _measure_blobs(self) -> int:
+        total = 0
+        for path in self._root.glob("blobs/*"):
+            with suppress(FileNotFoundError):  # renamed on completion
+                total += path.stat().st_size
+        return total
+
+    def _delete_abandoned(self) -> None:
+        for path in self._root.glob("blobs/*.incomplete"):
+            with suppress(OSError):
+                if time.time() - path.stat().st_mtime > ABANDONED_SECONDS:
+                    path.unlink()
+
+    def _request(self, revision: str, files: Sequence[str] = (), poll: Callable[[], None] = lambda: None) -> Any:
+        if self.access.is_offline:
+            raise self._create_error("hub_offline", revision)
+        result = _run_client(self.access, [self.name, revision, *files], poll)
+        if "error" in result:
+            raise self._create_error(result["error"], revision, result["why"])
+        return result
+
+    def _create_error(self, code: str, revision: str, why: str = "") -> Exception:
+        hub, why = self.access.public_endpoint, redact_urls(why)
+        reason = Reason.of(code, model=self.name, revision=revision, hub=hub, cache=self.access.cache, why=why)
+        if code != "hub_unavailable":
+            return ProgramError(reason)
+        return HubUnavailable(reason if self.access.is_mirror else Reason.of("hub_suggest_mirror", why=reason))
+
+
+def _run_client(access: HubAccess, arguments: Sequence[str], poll: Callable[[], None]) -> Any:
+    """Run the download process, call `poll` periodically until it exits, and return its result."""
+    # The job's own variables must not override the operator's. MUSTER_* marks the process for cleanup.
+    kept = {name: value for name, value in os.environ.items() if name.startswith(("MUSTER_", "LD_LIBRARY_PATH"))}
+    located = {"HF_ENDPOINT": access.endpoint, "HF_HUB_CACHE": str(access.cache)}
+    command = [access.python or sys.executable, "-P", str(Path(__file__).with_name("hub_client.py")), *arguments]
+    environ = kept | access.variables | access.mirror_variables | located | FIXED_VARIABLES
+    with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            while True:
+                with suppress(subprocess.TimeoutExpired):
+                    output, errors = process.communicate(timeout=POLL_SECONDS)
+                    break
+                poll()
+        finally:
+            process.kill()
+    if process.returncode:
+        return {"error": "hub_unavailable", "why": f"exit code {process.returncode}: {errors.strip()[-300:]}"}
+    return json.loads(output)
