@@ -52,7 +52,7 @@ class FlakyStore(FolderStorage):
 def store(tmp_path, monkeypatch):
     for module in ("common.storage.retrying", "common.storage.checkpoint", "script.attempt"):
         monkeypatch.setattr(f"workers.{module}.RETRY_SECONDS", 0.001)
-    for module in ("storage.checkpoint", "script.training"):
+    for module in ("common.storage.checkpoint", "script.training"):
         monkeypatch.setattr(f"workers.{module}.POLL_SECONDS", 0.001)
     for module in ("staging", "folder"):
         monkeypatch.setattr(f"workers.common.storage.{module}.CHUNK_BYTES", 1 << 14)

@@ -50,7 +50,7 @@ class FaultyStorage(FolderStorage):
 
 @pytest.fixture
 def storage(tmp_path, monkeypatch):
-    for module in ("storage.staging", "storage.folder", "weights.merging"):
+    for module in ("common.storage.staging", "common.storage.folder", "weights.merging"):
         monkeypatch.setattr(f"workers.{module}.CHUNK_BYTES", 1 << 16)
     monkeypatch.setattr("workers.common.storage.staging.STAGING_BYTES", 100_000)
     monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.001)
