@@ -1,6 +1,7 @@
 """CLI entry point. Importing a command module registers its commands."""
 
 import io
+import os
 import sys
 
 import api.cli.autoscaling
@@ -21,6 +22,7 @@ import api.cli.usage
 import api.cli.users
 import api.cli.webhooks
 from api.cli.installation import IS_FULL
+from api.cli.render import sanitize
 from api.cli.shell import app
 from api.cli.unavailable import ALTERNATIVES, add_placeholder
 
@@ -39,7 +41,13 @@ def main() -> None:
     """Run the CLI."""
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":
         sys.stdout.reconfigure(errors="backslashreplace")  # the locale may lack characters of the user's text
-    app(prog_name="muster")
+    try:
+        app(prog_name="muster")
+    except Exception as error:
+        if os.environ.get("MUSTER_DEBUG"):
+            raise
+        cause = f"{type(error).__name__}: {error}".partition("\n")[0]
+        sys.exit(f"unexpected error: {sanitize(cause)}\nset MUSTER_DEBUG=1 to see the traceback")
 
 
 if __name__ == "__main__":

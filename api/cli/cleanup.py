@@ -10,10 +10,19 @@ import typer
 
 from api.cli import storage_options as options
 from api.cli.installation import require_full_installation
-from api.cli.render import format_api_error, sanitize
-from api.cli.shell import REFUSED, AsJson, app, command, connect, err, out, resolve_job, show, subcommand
-from api.client import Client, MusterError
-from api.responses import Job
+from api.cli.render import sanitize
+from api.cli.shell import (
+    AsJson,
+    Jobs,
+    app,
+    apply_to_jobs,
+    command,
+    connect,
+    find_jobs,
+    out,
+    show,
+    subcommand,
+)
 from api.sdk.cleanup import Retention, RetentionRule
 
 retention_app = typer.Typer(no_args_is_help=True, help="Delete old jobs and checkpoints automatically.")
@@ -38,41 +47,14 @@ DryRun = Annotated[bool, typer.Option("--dry-run", help="only list the jobs that
 
 
 @command
-def delete(
-    jobs: Annotated[list[str], typer.Argument(metavar="JOB...", help="job ids, or unique job names or id prefixes")],
-    yes: Yes = False,
-) -> None:
+def delete(jobs: Jobs, yes: Yes = False) -> None:
     """Permanently delete ended jobs, with their checkpoints, metrics, logs and files."""
     with connect() as client:
-        found = {job["id"]: job for job in (_find_job(client, reference) for reference in jobs)}
+        found = find_jobs(client, jobs)
         if _should_confirm(yes):
-            show(list(found.values()), "id name team owner phase", False)
+            show(found, "id name team owner phase", False)
             typer.confirm(f"Permanently delete {len(found)} job(s) and their checkpoints?", abort=True)
-        results = [_delete_job(client, job) for job in found]
-    if not all(results):
-        raise typer.Exit(REFUSED)
-
-
-def _find_job(client: Client, reference: str) -> Job:
-    if not reference:  # an unset shell variable would be a prefix of every id
-        raise ValueError("JOB is empty; give a job's id or name")
-    try:
-        return client.job(reference)
-    except MusterError as error:
-        if error.status != 404:
-            raise
-    return client.job(resolve_job(reference))
-
-
-def _delete_job(client: Client, job: str) -> bool:
-    """Delete a job, or print why the request was rejected, so that the remaining jobs are still tried."""
-    try:
-        deleted = client.delete(job)
-    except MusterError as error:
-        err.print(format_api_error(error.status, error.detail, error.errors), soft_wrap=True)
-        return False
-    out.print(f"deleted {sanitize(deleted['name'])} ({job})", soft_wrap=True)
-    return True
+        apply_to_jobs(found, lambda job: f"deleted {sanitize(client.delete(job)['name'])} ({job})")
 
 
 def _should_confirm(yes: bool) -> bool:

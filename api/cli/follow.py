@@ -15,6 +15,7 @@ from api.cli.render import (
     end_text,
     format_cell,
     format_duration,
+    format_step,
     sanitize,
     stale_warning,
     to_local_time,
@@ -148,7 +149,7 @@ def progress_items(job: Json, states: Sequence[str] = ()) -> list[str]:
     """Return the progress bar's items by priority. `states` are the states of starting or joining ranks."""
     if progress := _get_startup_progress(job):
         return [progress]
-    shown = [f"{job['step']}/{job['steps_total'] or '?'}"]
+    shown = [step] if (step := format_step(job)) else []
     if job["ranks"]:
         shown.append(f"ranks {job['ranks']}")
     joins = "" if job["phase"] == "LAUNCHING" else "joining: "
@@ -161,7 +162,7 @@ def progress_items(job: Json, states: Sequence[str] = ()) -> list[str]:
 
 def join_to_width(parts: Sequence[str], width: int) -> str:
     """Join as many leading items as fit in `width` without truncation."""
-    line = parts[0]
+    line = parts[0] if parts else ""
     for part in parts[1:]:
         if len(line) + 2 + len(part) > width:
             break

@@ -10,10 +10,10 @@ import typer
 
 from api.cli.follow import follow, follow_drill
 from api.cli.installation import require_full_installation
-from api.cli.pausing import pause_warning
-from api.cli.render import drill_text, job_text
+from api.cli.read import read_events
+from api.cli.render import drill_text, list_jobs
 from api.cli.scheduling import MaxRuntime, Priority, Team, select_scheduling_fields
-from api.cli.shell import JOB_FAILED, AsJson, Changes, Job, command, connect, err, out
+from api.cli.shell import JOB_FAILED, AsJson, Changes, Job, Jobs, apply_to_jobs, command, connect, err, find_jobs, out
 from api.cli.upload_bar import upload_bar
 from api.client import Client, changed, read_spec
 from workers.common.jobfolder.aliases import LAYOUT_ALIASES, LAYOUT_FIELDS, resolve_aliases
@@ -28,7 +28,6 @@ LEFT_BEHIND = (
 FOLLOWED = "note: showing rank 0's output (all ranks: `muster logs {job}`); Ctrl-C detaches and the job keeps running"
 DETACHED = "note: `muster logs {job} --follow` shows the job's output"
 """Printed only for scripts, because following a program does not show its output."""
-REQUEST_ACCEPTED = "request accepted; it takes effect shortly (check with `muster status`)"
 RESUMES_AUTOMATICALLY = (
     "the job is suspended by the scheduler, which `muster resume` cannot override; it resumes automatically when "
     "capacity is available (check with `muster queue`, or move it up with `muster priority`)"
@@ -164,17 +163,19 @@ def report_submission(client: Client, done: Any, as_json: bool, is_followed: boo
             raise typer.Exit(JOB_FAILED)
 
 
-def _send_request(
-    act: Callable[[Client], Any], as_json: bool, describe: Callable[[Any], str] = lambda _: REQUEST_ACCEPTED
-) -> None:
-    """Send a control request, and print the job's status and what `describe` says happens next."""
+def _send_request(act: Callable[[Client], Any], request: str, as_json: bool) -> None:
     with connect() as client:
-        outcome = act(client)
-        if as_json:
-            print(json.dumps(outcome))
-        else:
-            out.print(job_text(outcome), soft_wrap=True)
-            out.print(describe(outcome), soft_wrap=True)
+        print(_confirm_request(act(client), request, as_json))
+
+
+def _confirm_request(job: Any, request: str, as_json: bool) -> str:
+    """Return one line about an accepted control request, or the job as JSON."""
+    if as_json:
+        return json.dumps(job)
+    if job["phase"] == "CANCELLED":
+        return f"{list_jobs([job])}: cancelled"
+    is_overruled = request == "resume" and job.get("is_suspended")
+    return f"{list_jobs([job])}: {RESUMES_AUTOMATICALLY if is_overruled else f'{request} requested'}"
 
 
 @command
@@ -184,7 +185,9 @@ def scale(
     as_json: AsJson = False,
 ) -> None:
     """Change the number of ranks while the job trains."""
-    _send_request(lambda client: client.scale(job, int(ranks) if ranks.isdigit() else cast(Any, ranks)), as_json)
+    _send_request(
+        lambda client: client.scale(job, int(ranks) if ranks.isdigit() else cast(Any, ranks)), "scaling", as_json
+    )
 
 
 @command
@@ -206,7 +209,7 @@ def layout(
         if name not in names:
             raise ValueError(f"unknown layout field {name!r}; {did_you_mean(name, names)}valid fields: {known}")
     fields = {name: int(value) if value.isdecimal() else value for name, _, value in parts}
-    _send_request(lambda client: client.layout(job, **fields), as_json)
+    _send_request(lambda client: client.layout(job, **fields), "layout change", as_json)
 
 
 @command
@@ -214,7 +217,7 @@ def leave(
     job: Job, rank: Annotated[int, typer.Argument(help="rank number from `muster status`")], as_json: AsJson = False
 ) -> None:
     """Stop one rank gracefully and replace it. To reduce the number of ranks, use `muster scale`."""
-    _send_request(lambda client: client.leave(job, rank), as_json)
+    _send_request(lambda client: client.leave(job, rank), f"replacement of rank {rank}", as_json)
 
 
 @command
@@ -223,33 +226,48 @@ def pause(job: Job, as_json: AsJson = False) -> None:
 
     def request(client: Client) -> Any:
         outcome = client.wish(job, "pause")
-        if warning := pause_warning(client, outcome):
-            err.print(f"warning: {warning}", soft_wrap=True, markup=False)
+        if warning := _describe_lost_progress(client, outcome):
+            err.print(f"warning: {warning}", soft_wrap=True)
         return outcome
 
-    _send_request(request, as_json)
+    _send_request(request, "pause", as_json)
+
+
+def _describe_lost_progress(client: Client, job: Any) -> str:
+    """Return why pausing a script may lose progress, according to its latest resume decision, or ""."""
+    if not job["spec"].get("script") or job["phase"] != "RUNNING":
+        return ""
+    decisions = [event for event in read_events(client, job["id"]) if event["kind"] in ("RESUMABLE", "RERUN")]
+    if not decisions:
+        return (
+            "this script has no checkpoint that Muster is known to resume from, so progress may be lost; "
+            f"`muster events {job['id']}` shows a RESUMABLE event if it is kept"
+        )
+    if decisions[-1]["kind"] == "RERUN":
+        return f"progress that the script has not saved itself is lost ({decisions[-1]['text']})"
+    return ""
 
 
 @command
 def resume(job: Job, as_json: AsJson = False) -> None:
     """Resume a paused job."""
-    _send_request(lambda client: client.wish(job, "resume"), as_json, _describe_resume)
-
-
-def _describe_resume(status: Any) -> str:
-    return RESUMES_AUTOMATICALLY if status.get("is_suspended") else REQUEST_ACCEPTED
+    _send_request(lambda client: client.wish(job, "resume"), "resume", as_json)
 
 
 @command
 def checkpoint(job: Job, as_json: AsJson = False) -> None:
     """Request a checkpoint now. `muster checkpoints` lists it once it is saved."""
-    _send_request(lambda client: client.wish(job, "checkpoint"), as_json)
+    _send_request(lambda client: client.wish(job, "checkpoint"), "checkpoint", as_json)
 
 
 @command
-def cancel(job: Job, as_json: AsJson = False) -> None:
-    """Cancel a job permanently. To continue it later, use `muster pause` instead."""
-    _send_request(lambda client: client.wish(job, "cancel"), as_json)
+def cancel(
+    jobs: Jobs, as_json: Annotated[bool, typer.Option("--json", help="print each job as a line of JSON")] = False
+) -> None:
+    """Cancel jobs permanently. To continue a job later, use `muster pause` instead. Alias: `muster stop`."""
+    with connect() as client:
+        found = find_jobs(client, jobs)
+        apply_to_jobs(found, lambda job: _confirm_request(client.wish(job, "cancel"), "cancellation", as_json))
 
 
 @command

@@ -1,18 +1,34 @@
-"""CLI commands for node maintenance: drain, cordon and uncordon."""
+"""CLI commands that list, drain, cordon and uncordon nodes."""
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from api.cli import parsers
-from api.cli.shell import AsJson, connect, node_command, out, show_nodes
+from api.cli.render import device_rows, node_row
+from api.cli.shell import AsJson, app, connect, out, show, subcommand
 from api.client import NodeWish
 
+node_app = typer.Typer(no_args_is_help=True, help="List, drain, cordon or uncordon nodes.")
+app.add_typer(node_app, name="node")
+
+NODE_COLUMNS = "name id is_alive closed total ranks types class labels"
+DEVICE_COLUMNS = "node device model health utilization memory temperature"
 Node = Annotated[str, typer.Argument(help="node name, id or id prefix from `muster nodes`")]
 Reason = Annotated[str, typer.Option(help="reason to show in `muster nodes`")]
 
 
-@node_command
+@subcommand(node_app, "list")
+def list_nodes(as_json: AsJson = False) -> None:
+    """List cluster nodes. The `cordon_reason` column shows why a node accepts no new ranks. Alias: `muster nodes`."""
+    with connect() as client:
+        _show_nodes(client.nodes(), as_json)
+
+
+subcommand(app, "nodes", hidden=True)(list_nodes)
+
+
+@subcommand(node_app, "drain")
 def drain(
     node: Node,
     deadline: Annotated[
@@ -30,13 +46,13 @@ def drain(
     _send_node_request(node, "drain", reason, deadline, as_json)
 
 
-@node_command
+@subcommand(node_app, "cordon")
 def cordon(node: Node, reason: Reason = "", as_json: AsJson = False) -> None:
     """Stop scheduling new ranks on a node. Running ranks stay."""
     _send_node_request(node, "cordon", reason, None, as_json)
 
 
-@node_command
+@subcommand(node_app, "uncordon")
 def uncordon(node: Node, as_json: AsJson = False) -> None:
     """Allow new ranks on a cordoned, drained or quarantined node."""
     _send_node_request(node, "uncordon", "", None, as_json)
@@ -44,6 +60,14 @@ def uncordon(node: Node, as_json: AsJson = False) -> None:
 
 def _send_node_request(node: str, what: NodeWish, reason: str, deadline: float | None, as_json: bool) -> None:
     with connect() as client:
-        show_nodes(client.wish_node(node, what, reason, deadline), as_json)
+        _show_nodes(client.wish_node(node, what, reason, deadline), as_json)
         if not as_json:
             out.print("request accepted; `muster nodes` shows the change within a second")
+
+
+def _show_nodes(nodes: list[Any], as_json: bool) -> None:
+    """Print nodes as a table or as JSON."""
+    show(nodes if as_json else [node_row(node) for node in nodes], NODE_COLUMNS, as_json)
+    if not as_json and (devices := [row for node in nodes for row in device_rows(node)]):
+        out.print()
+        show(devices, DEVICE_COLUMNS, as_json)

@@ -1,4 +1,4 @@
-"""Read-only CLI commands: job status and history, logs, metrics, checkpoints, nodes, export and web UI login."""
+"""Read-only CLI commands: job status and history, logs, metrics, checkpoints, export and web UI login."""
 
 import json
 import sys
@@ -18,6 +18,7 @@ from api.cli.render import (
     decode_latest_metrics,
     display_phase,
     event_lines,
+    format_cell,
     generation_row,
     job_row,
     job_text,
@@ -25,15 +26,16 @@ from api.cli.render import (
     metric_row,
     node_row,
     rank_row,
+    sanitize,
     select_ownership_columns,
     table,
 )
-from api.cli.shell import ACTIVE_PHASES, AsJson, Job, command, connect, err, out, show, show_nodes
+from api.cli.shell import ACTIVE_PHASES, AsJson, Job, command, connect, err, out, show
 from api.client import Client
 from api.csv_text import format_csv
 from api.responses import TERMINAL_PHASES
 
-JOB_COLUMNS = "id name {ownership} phase ranks generation step reason"
+JOB_COLUMNS = "id name {ownership} phase ranks step loss age reason"
 TOP_COLUMNS = "id name phase ranks step steps/s left loss reason"
 CSV_COLUMNS = ("name", "step", "value", "generation")
 LOG_POLL_SECONDS = 0.5
@@ -57,7 +59,7 @@ def jobs(
     limit: Annotated[int, typer.Option(help="maximum number of jobs, newest first")] = 100,
     as_json: AsJson = False,
 ) -> None:
-    """List jobs."""
+    """List jobs. Alias: `muster ls`."""
     if mine and owner is not None:
         raise ValueError(f"--mine cannot be combined with --owner {owner}; remove one")
     phases = [item.upper() for item in phase or ()]
@@ -88,6 +90,9 @@ def status(job: Job, as_json: AsJson = False) -> None:
             print(json.dumps(current | {"parts": parts | {"advice": advised}}, indent=2))
             return
         out.print(job_text(current), soft_wrap=True)
+        for event in read_events(client, job) if current.get("desired_run") == "cancel" else ():
+            if event["kind"] == "CANCEL":
+                out.print(f"{sanitize(event['text'])} at {format_cell(event['at'])}", soft_wrap=True)
         lived = [generation_row(row) for row in parts["generations"]]
         show(lived, "number state hosts from_step ended_step outcome why", False)
         coming = [row | {"rank": "joining"} for row in parts["newcomers"]]
@@ -112,15 +117,21 @@ def events(
     job: Job, after: Annotated[int, typer.Option(help="start after this event id")] = 0, as_json: AsJson = False
 ) -> None:
     """Show the job's event history."""
-    rows: list[Any] = []
     with connect() as client:
-        while page := client.rows(job, "events", after=rows[-1]["id"] if rows else after):
-            rows += page
+        rows = read_events(client, job, after)
     if as_json:
         print(json.dumps(rows, indent=2))
         return
     for line in event_lines(rows):
         out.print(line, soft_wrap=True)
+
+
+def read_events(client: Client, job: str, after: int = 0) -> list[Any]:
+    """Return all of a job's events after the given id."""
+    rows: list[Any] = []
+    while page := client.rows(job, "events", after=rows[-1]["id"] if rows else after):
+        rows += page
+    return rows
 
 
 @command
@@ -213,13 +224,6 @@ def checkpoints(job: Job, as_json: AsJson = False) -> None:
     with connect() as client:
         rows = client.rows(job, "checkpoints")
         show(rows if as_json else [row for row in rows if not row["is_deleted"]], "number step generation at", as_json)
-
-
-@command
-def nodes(as_json: AsJson = False) -> None:
-    """List cluster nodes. The `cordon_reason` column shows why a node accepts no new ranks."""
-    with connect() as client:
-        show_nodes(client.nodes(), as_json)
 
 
 @command

@@ -254,10 +254,21 @@ def job_row(job: Json) -> Json:
     if (job.get("reason_parts") or {}).get("kind") in CAPACITY_CODES:
         reason = reason.partition(f"; {Reason.of('free', rooms='')}")[0]
     return job | {
-        "step": f"{job['step']}/{job['steps_total'] or '?'}", "reason": reason, "phase": display_phase(job),
+        "step": format_step(job), "reason": reason, "phase": display_phase(job),
         "steps/s": job.get("steps_per_second"), "left": format_duration(job.get("seconds_left")),
-        "loss": decode_latest_metrics(job).get("loss"),
+        "loss": decode_latest_metrics(job).get("loss"), "age": format_duration(_seconds_since(job["created"])),
     }  # fmt: skip
+
+
+def format_step(job: Json) -> str | None:
+    """Format the step, with the total if it is known. Returns None if the job has reported neither."""
+    if job["steps_total"]:
+        return f"{job['step']}/{job['steps_total']}"
+    return str(job["step"]) if job["step"] else None
+
+
+def _seconds_since(timestamp: str) -> float:
+    return max(0.0, (datetime.now(timezone.utc) - to_local_time(timestamp)).total_seconds())
 
 
 def format_duration(seconds: float | None) -> str | None:
@@ -299,7 +310,7 @@ def list_jobs(jobs: list[Json]) -> str:
 
 def stale_warning(job: Json) -> str | None:
     """Return a warning if no controller has updated an active job recently."""
-    age = (datetime.now(timezone.utc) - to_local_time(job["as_of"])).total_seconds()
+    age = _seconds_since(job["as_of"])
     if job["phase"] in TERMINAL_PHASES or age <= STALE_SECONDS:
         return None
     return f"as of {format_duration(age)} ago: no controller update since then; see `muster up`"
@@ -336,10 +347,11 @@ def job_text(job: Json) -> str:
     """Format a job's status summary."""
     is_met = job["phase"] in TERMINAL_PHASES or job["desired_ranks"] in (None, job["ranks"])
     asked = "" if is_met else f" (requested: {job['desired_ranks']})"
+    step = format_step(job)
+    progress = f"step {step}  epoch {format_epoch(job)}  samples {job['samples']}  " if step else ""
     lines = [
         f"{job['name']} ({job['id']}): {display_phase(job)} — {with_code(job['reason'], job.get('reason_parts'))}",
-        f"step {job['step']}/{job['steps_total'] or '?'}  epoch {format_epoch(job)}  samples {job['samples']}  "
-        f"ranks {job['ranks']}{asked}  generation {job['generation']}",
+        f"{progress}ranks {job['ranks']}{asked}  generation {job['generation']}",
     ]
     if ownership := "  ".join(f"{name} {job[name]}" for name in OWNERSHIP if job.get(name)):
         lines.append(ownership)

@@ -9,7 +9,7 @@ import json
 import os
 import sys
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from tarfile import TarError
 from typing import Annotated, Any, get_args
@@ -19,19 +19,20 @@ import typer
 from rich.console import Console
 from rich.measure import Measurement
 
+from api import responses
 from api.cli.installation import IS_FULL, describe_version
-from api.cli.render import device_rows, format_api_error, list_jobs, node_row, table
+from api.cli.overview import GroupedCommands
+from api.cli.render import format_api_error, list_jobs, table
 from api.client import Client, MusterError, NotReachable
 from api.credentials import HOME, find_credentials
 from api.responses import TERMINAL_PHASES, Phase
 from service.errors import ServiceError
 from service.settings import Settings, load_settings
+from workers.common.errors import WorkerError
 from workers.common.jobfolder.bundle import BundleError
 from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS
 
-app = typer.Typer(no_args_is_help=True, help="Muster: elastic training for MindSpore on Ray.")
-node_app = typer.Typer(no_args_is_help=True, help="Drain, cordon or uncordon a node.")
-app.add_typer(node_app, name="node")
+app = typer.Typer(cls=GroupedCommands, no_args_is_help=True, pretty_exceptions_enable=False)
 team_app = typer.Typer(no_args_is_help=True, help="Manage teams, their quotas and their members.")
 app.add_typer(team_app, name="team")
 # Output contains user text, in which "[/x]" and ":x:" must not be interpreted as markup.
@@ -39,12 +40,11 @@ out = Console(markup=False, emoji=False)
 err = Console(markup=False, emoji=False, stderr=True)
 
 Job = Annotated[str, typer.Argument(help="job id, or a unique job name or id prefix")]
+Jobs = Annotated[list[str], typer.Argument(metavar="JOB...", help="job ids, or unique job names or id prefixes")]
 Changes = Annotated[
     list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="override a field: steps=100, params.rate=0.1")
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="print JSON instead of a table")]
-NODE_COLUMNS = "name id is_alive closed total ranks types class labels"
-DEVICE_COLUMNS = "node device model health utilization memory temperature"
 ACTIVE_PHASES = [phase for phase in get_args(Phase) if phase not in TERMINAL_PHASES]
 REFUSED, UNREACHABLE, JOB_FAILED = 3, 4, 1
 COMMAND_ALIASES = {"jobs": "ls", "cancel": "stop"}
@@ -99,14 +99,7 @@ def command(function: Callable[..., None], **settings: Any) -> Callable[..., Non
     guarded = _handle_errors(function)
     app.command(name=function.__name__.rstrip("_"), context_settings=settings)(guarded)
     if alias := COMMAND_ALIASES.get(function.__name__):
-        app.command(name=alias, help=f"Alias of `muster {function.__name__}`.")(guarded)
-    return guarded
-
-
-def node_command(function: Callable[..., None]) -> Callable[..., None]:
-    """Register a command about one node: `muster node COMMAND NODE`."""
-    guarded = _handle_errors(function)
-    node_app.command(name=function.__name__)(guarded)
+        app.command(name=alias, hidden=True)(guarded)
     return guarded
 
 
@@ -123,12 +116,12 @@ def _call_with_job_id(function: Callable[..., None], options: dict[str, Any]) ->
     try:
         function(**options)
     except MusterError as error:
-        if error.status != 404 or "job" not in options or (job := resolve_job(options["job"])) == options["job"]:
+        if error.status != 404 or "job" not in options or (job := _resolve_job(options["job"])) == options["job"]:
             raise
         function(**options | {"job": job})
 
 
-def resolve_job(reference: str) -> str:
+def _resolve_job(reference: str) -> str:
     """Return the id of the job with this name or id prefix, or `reference` if none. Raises ValueError if ambiguous."""
     with connect() as client:
         candidates = client.jobs(text=reference[:MAX_NAME_CHARACTERS], limit=sys.maxsize)
@@ -138,6 +131,35 @@ def resolve_job(reference: str) -> str:
     if len(matches) > 1:
         raise ValueError(f"{reference!r} matches {len(matches)} jobs: {list_jobs(matches)}; use the job id")
     return matches[0]["id"]
+
+
+def find_jobs(client: Client, references: Iterable[str]) -> list[responses.Job]:
+    """Return the distinct jobs with these ids, names or id prefixes. Raises an error if any reference matches none."""
+    return list({job["id"]: job for job in (_find_job(client, reference) for reference in references)}.values())
+
+
+def _find_job(client: Client, reference: str) -> responses.Job:
+    if not reference:  # an unset shell variable would be a prefix of every id
+        raise ValueError("JOB is empty; give a job's id or name")
+    try:
+        return client.job(reference)
+    except MusterError as error:
+        if error.status != 404:
+            raise
+    return client.job(_resolve_job(reference))
+
+
+def apply_to_jobs(jobs: Iterable[responses.Job], act: Callable[[str], str]) -> None:
+    """Print the line that `act` returns for each job id. A rejection sets the exit code, and the rest still run."""
+    is_rejected = False
+    for job in jobs:
+        try:
+            print(act(job["id"]), flush=True)
+        except MusterError as error:
+            err.print(format_api_error(error.status, error.detail, error.errors), soft_wrap=True)
+            is_rejected = True
+    if is_rejected:
+        raise typer.Exit(REFUSED)
 
 
 def _handle_errors(function: Callable[..., None]) -> Callable[..., None]:
@@ -158,7 +180,7 @@ def _handle_errors(function: Callable[..., None]) -> Callable[..., None]:
         except EOFError as error:  # Click would print only "Aborted."
             err.print(f"error: the input ended unexpectedly{f': {error}' if error.args else ''}", soft_wrap=True)
             raise typer.Exit(REFUSED) from error
-        except (BadZipFile, BundleError, ServiceError, TarError, ValueError, zlib.error) as error:
+        except (BadZipFile, BundleError, ServiceError, TarError, ValueError, WorkerError, zlib.error) as error:
             err.print(f"error: {error}", soft_wrap=True)
             raise typer.Exit(REFUSED) from error
         except NotReachable as error:
@@ -178,11 +200,3 @@ def show(rows: list[Any], columns: str, as_json: bool) -> None:
         least = Measurement.get(out, out.options.update(max_width=MAX_TABLE_WIDTH), made).minimum
         made.width = least if least > out.width else None
         out.print(made, crop=False)
-
-
-def show_nodes(nodes: list[Any], as_json: bool) -> None:
-    """Print nodes as a table or as JSON."""
-    show(nodes if as_json else [node_row(node) for node in nodes], NODE_COLUMNS, as_json)
-    if not as_json and (devices := [row for node in nodes for row in device_rows(node)]):
-        out.print()
-        show(devices, DEVICE_COLUMNS, as_json)

@@ -20,7 +20,7 @@ def add_placeholder(app: typer.Typer, name: str) -> None:
     @subcommand(
         app,
         name,
-        rich_help_panel="Commands of the full installation",
+        short_help="Needs the full installation.",
         add_help_option=False,
         context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     )

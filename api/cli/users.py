@@ -60,7 +60,7 @@ def disable_user(name: UserName) -> None:
         _report(f"disabled user {client.update_user(name, is_disabled=True)['name']}")
     if jobs:
         show([job_row(job) for job in jobs], "id name team phase ranks step", as_json=False)
-        remedy = "stop each with `muster pause JOB` or `muster cancel JOB`"
+        remedy = "stop them with `muster pause JOB` or `muster cancel JOB...`"
         err.print(f"warning: disabling a user does not stop these jobs; {remedy}", soft_wrap=True)
 
 

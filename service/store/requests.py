@@ -77,7 +77,7 @@ class RequestStore:
         with reading(self._engine) as connection:
             return _find_by_key(connection, key, owner, spec)
 
-    def cancel(self, job: str, now: datetime) -> None:
+    def cancel(self, job: str, now: datetime, user: str = SHARED_USER) -> None:
         """Request cancellation (idempotent). Raises Conflict if the job has succeeded or failed."""
         with writing_in_turn(self._engine) as connection:
             phase, desired = _lock_job(connection, job)
@@ -86,7 +86,7 @@ class RequestStore:
             if phase.is_terminal:
                 raise Conflict(f"job {job} has already {phase.value.lower()}; there is nothing to cancel")
             _update_desired_state(connection, job, desired_run="cancel")
-            add_event(connection, job, now, "CANCEL", Reason.of("asks_cancel"))
+            add_event(connection, job, now, "CANCEL", Reason.of("asks_cancel_by", user=user))
 
     def pause(self, job: str, is_paused: bool, now: datetime) -> None:
         """Request a pause or resume (idempotent). Raises Conflict if the job has ended."""

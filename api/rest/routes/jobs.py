@@ -177,9 +177,9 @@ def checkpoint(
 
 
 @router.post("/v1/jobs/{job}/cancel", status_code=202)
-def cancel(job: str, back: Back) -> JobView:
+def cancel(job: str, back: Back, caller: Caller) -> JobView:
     """Cancel a job. The request is idempotent."""
-    back.requests.cancel(job, back.now())
+    back.requests.cancel(job, back.now(), caller.name)
     return JobView(**back.queries.job(job))
 
 

@@ -75,7 +75,7 @@ export function formatDuration(seconds) {
 }
 
 export function progressBar(job) {
-  const text = `${job.step} / ${job.steps_total || "?"}`;
+  const text = job.steps_total ? `${job.step} / ${job.steps_total}` : `${job.step || "–"}`;
   const share = job.steps_total ? job.step / job.steps_total : Number(job.phase === "SUCCEEDED");
   const line = el("progress", { max: 1, value: share, "aria-label": text });
   return [el("span", { className: "number" }, text), line];

@@ -135,7 +135,7 @@ def test_no_number_is_cut_in_a_narrow_terminal() -> None:
     starts = JOB | {"phase": "LAUNCHING", "step": 0, "steps_total": 0, "ranks": 2}
     assert (
         join_to_width(progress_items(starts, ["compiling", "building", "compiling"]), 200)
-        == "0/?  ranks 2  building  compiling"
+        == "ranks 2  building  compiling"
     )
     assert join_to_width(progress_items(job, ["compiling"]), 42) == "2400/120000  ranks 2  joining: compiling"
     assert join_to_width(progress_items(job), 30) == "2400/120000  ranks 2"

@@ -75,7 +75,7 @@ def test_resume_promises_nothing_for_a_suspended_job(monkeypatch, is_suspended):
     monkeypatch.setattr("api.cli.jobs.connect", lambda: nullcontext(SimpleNamespace(wish=lambda *_: status)))
     result = CliRunner().invoke(app, ["resume", "j1"])
     assert result.exit_code == 0, result.output
-    assert ("resumes automatically" in result.output, "takes effect" in result.output) == (
+    assert ("resumes automatically" in result.output, "resume requested" in result.output) == (
         is_suspended,
         not is_suspended,
     )

@@ -119,14 +119,14 @@ def test_user_text_is_not_interpreted_as_markup() -> None:
 
 
 def test_a_list_of_jobs_keeps_to_one_line_a_job_however_long_a_reason_is() -> None:
-    job = {"id": "j1", "name": "regress", "phase": "FAILED", "ranks": 0, "generation": 1, "step": 3, "steps_total": 0,
-           "reason": "USER: it broke\n" + "a long story\n" * 50}  # fmt: skip
+    reason = "USER: it broke\n" + "a long story\n" * 50
+    job = JOB | {"name": "regress", "phase": "FAILED", "steps_total": 0, "reason": reason}
     console = Console(width=100, record=True, file=io.StringIO())
     console.print(table([job_row(job)], ["id", "name", "phase", "ranks", "generation", "step", "reason"]))
     lines = console.export_text().splitlines()
     assert [line.split() for line in lines] == [
         ["id", "name", "phase", "ranks", "generation", "step", "reason"],
-        ["j1", "regress", "FAILED", "0", "1", "3/?", "USER:", "it", "broke"],
+        ["j1", "regress", "FAILED", "0", "1", "3", "USER:", "it", "broke"],
     ]
 
 

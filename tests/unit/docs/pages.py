@@ -8,6 +8,7 @@ from typing import Any
 import typer
 
 from api.cli.__main__ import app
+from api.cli.overview import UNLISTED
 from service.control.health.failure import MEMORY_BACKOFF
 from service.settings import ROOT
 from tests.unit.docs.errors_page import errors_page
@@ -41,12 +42,12 @@ CLI_HEAD = """# CLI
 
 Commands use the installation in `MUSTER_HOME` (default: `~/.muster`). For a remote one, run `muster login`, or set
 `MUSTER_URL` and `MUSTER_TOKEN`. The [light client](../guides/client.md) has every command that only needs a service.
-This page is generated from the commands' help.
+This page is generated from the commands' help. Set `MUSTER_DEBUG=1` to see the traceback of an unexpected error.
 
 | Exit code | Meaning |
 |---|---|
 | 0 | Success. |
-| 1 | The followed job failed or was cancelled, or a local run, `doctor` check or drill failed. |
+| 1 | The followed job did not succeed; a local run, `doctor` check or drill failed; or an unexpected error. |
 | 2 | Invalid usage. |
 | 3 | The request was rejected. |
 | 4 | The service is unreachable. |
@@ -166,7 +167,7 @@ def cli_page() -> str:
 
 def _commands(group: Any, path: str) -> Iterator[str]:
     for name, command in group.commands.items():
-        if command.hidden:
+        if command.hidden and name not in UNLISTED:
             continue
         if hasattr(command, "commands"):
             yield from _commands(command, f"{path} {name}")

@@ -1,0 +1,95 @@
+"""The command list of `muster --help`, grouped by task with the everyday commands first."""
+
+from typing import Any
+
+from typer.core import TyperGroup
+
+SECTIONS = {
+    "Get started": {
+        "up": "Start Muster on this machine.",
+        "down": "Stop Muster.",
+        "login": "Connect to a remote service.",
+        "example": "Copy a bundled example into a new folder.",
+        "open": "Open the web UI.",
+    },
+    "Train": {
+        "finetune": "Fine-tune a language model.",
+        "run": "Run an unmodified MindSpore script.",
+        "submit": "Submit a job folder, which has a job.yaml.",
+        "clone": "Resubmit a job with changes, or from its checkpoint.",
+    },
+    "Monitor jobs": {
+        "jobs": "List jobs.",
+        "status": "Show a job and its ranks.",
+        "logs": "Show a job's output.",
+        "metrics": "Show a job's metrics.",
+        "events": "Show a job's event history.",
+        "queue": "List waiting jobs and their estimated start.",
+        "top": "Show a live view of nodes and active jobs.",
+    },
+    "Manage jobs": {
+        "cancel": "Cancel jobs.",
+        "pause": "Checkpoint a job and release its resources.",
+        "resume": "Resume a paused job.",
+        "priority": "Change a job's priority.",
+        "checkpoints": "List a job's checkpoints.",
+        "export": "Download a job's weights and history.",
+        "delete": "Delete ended jobs and their files.",
+    },
+    "Debug and tune": {
+        "local": "Train a job folder without the service.",
+        "check": "Compare a job's first steps with plain MindSpore.",
+        "plan": "Estimate step time and memory of parallel layouts.",
+        "profile": "Record a trace of a running job.",
+    },
+    "Account and teams": {
+        "whoami": "Show your user name, teams and service.",
+        "logout": "Delete the stored login.",
+        "token": "Manage personal tokens.",
+        "team": "Manage teams, quotas and members.",
+        "secret": "Manage team secrets.",
+        "webhook": "Send notifications when jobs end.",
+        "usage": "Show the resources that your teams used.",
+        "retention": "Delete old jobs and checkpoints automatically.",
+        "audit": "Show the audit log.",
+    },
+    "Operate the cluster (changes need the operator role)": {
+        "node": "List, drain and cordon nodes.",
+        "scale": "Change a job's number of ranks.",
+        "layout": "Change a job's parallelism.",
+        "drill": "Inject faults into a job to test its recovery.",
+        "scheduler": "Show or change the scheduler's settings.",
+        "autoscaling": "Show or change the bounds of node autoscaling.",
+        "user": "Manage users.",
+        "oidc": "Configure single sign-on for the web UI.",
+    },
+    "Install and maintain": {
+        "doctor": "Diagnose the installation.",
+        "join": "Add this machine to a cluster.",
+        "join-token": "Manage the tokens for `muster join`.",
+        "configure": "Prepare a multi-node control plane for `muster serve`.",
+        "storage": "Inspect or migrate the storage.",
+        "backup": "Back up the database.",
+        "restore": "Restore a backup.",
+    },
+}
+"""The one-line summary of each listed command, by section."""
+UNLISTED = {"generations": "status", "checkpoint": "checkpoints", "leave": "scale", "serve": "configure"}
+"""Commands that the list omits, and the listed command whose help points to each."""
+
+
+class GroupedCommands(TyperGroup):
+    """The root command, which lists its subcommands as SECTIONS does."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        listed: dict[str, Any] = {}
+        for section, summaries in SECTIONS.items():
+            for name in filter(self.commands.__contains__, summaries):
+                listed[name] = self.commands[name]
+                listed[name].rich_help_panel = section
+                listed[name].short_help = listed[name].short_help or summaries[name]
+        for name in UNLISTED.keys() & self.commands.keys():
+            self.commands[name].hidden = True
+            self.commands[UNLISTED[name]].epilog = f"See also `muster {name}`."
+        self.commands = listed | dict(self.commands)
