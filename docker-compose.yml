@@ -1,5 +1,5 @@
 # A multi-node Muster cluster on one machine, with one container per node. Run `docker compose up --build`, then
-# `docker compose exec api muster open --print` for a web UI login link. Test coverage: docs/guides/cluster.md.
+# `docker compose exec api muster open --print` for a web UI login link. Test coverage: deploy/README.md.
 # To submit from this machine, after `make setup`:
 #   export MUSTER_URL=http://127.0.0.1:8080 MUSTER_TOKEN=$(docker compose exec -T api cat /muster/home/operator.token)
 #   .venv/bin/muster submit examples/digits --follow

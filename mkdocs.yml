@@ -21,35 +21,37 @@ validation:
 nav:
   - Introduction: index.md
   - tutorial.md
-  - tutorial.zh.md
-  - Guides:
+  - User guides:
       - guides/finetune.md
-      - guides/finetune.zh.md
+      - guides/classifiers.md
+      - guides/pretrained.md
       - guides/programs.md
       - guides/data.md
       - guides/scripts.md
       - guides/environments.md
       - guides/jobs.md
+      - guides/export.md
       - guides/parallelism.md
       - guides/memory.md
       - guides/planning.md
-      - guides/pretrained.md
-      - guides/classifiers.md
-      - guides/export.md
-      - guides/scheduling.md
-      - guides/users.md
+      - guides/client.md
       - guides/secrets.md
+  - Operator guides:
+      - guides/operations.md
+      - guides/cluster.md
+      - guides/kubernetes.md
+      - guides/storage.md
+      - guides/autoscaling.md
+      - guides/npus.md
+      - guides/acceptance.md
+      - guides/users.md
+      - guides/scheduling.md
       - guides/usage.md
       - guides/webhooks.md
       - guides/cleanup.md
-      - guides/client.md
-      - guides/operations.md
-      - guides/cluster.md
-      - guides/storage.md
-      - guides/autoscaling.md
-      - guides/kubernetes.md
-      - guides/npus.md
-      - guides/acceptance.md
+  - 中文用户指南:
+      - tutorial.zh.md
+      - guides/finetune.zh.md
   - Concepts:
       - concepts/jobs.md
       - concepts/execution.md
@@ -61,6 +63,8 @@ nav:
       - reference/job-spec.md
       - reference/program.md
       - reference/data-formats.md
+      - reference/scripts.md
+      - reference/cluster.md
       - reference/cli.md
       - reference/sdk.md
       - reference/rest.md
@@ -70,35 +74,32 @@ nav:
       - reference/operators.md
       - reference/compatibility.md
       - performance.md
-  - Internals:
+  - Contributing:
       - architecture.md
-      - decisions/numbers.md
-      - decisions/samples.md
-      - decisions/text.md
-      - decisions/threads.md
-      - decisions/layouts.md
-      - decisions/blocks.md
-      - decisions/conformance.md
-      - decisions/optimizers.md
-      - decisions/planner.md
-      - decisions/memory.md
-      - decisions/grids.md
-      - decisions/compression.md
-      - decisions/wire.md
-      - decisions/regroup.md
-      - decisions/checkpoints.md
-      - decisions/hangs.md
-      - decisions/records.md
-      - decisions/scripts.md
-      - decisions/hub.md
-      - decisions/forks.md
-      - decisions/cores.md
-      - decisions/convolutions.md
-      - decisions/devices.md
-      - decisions/transfer.md
-      - decisions/hccl.md
-      - decisions/scheduler.md
-      - decisions/autoscaling.md
-      - decisions/object-storage.md
-      - decisions/shared-code.md
-      - decisions/dependencies.md
+      - Design decisions:
+          - decisions/numbers.md
+          - decisions/samples.md
+          - decisions/text.md
+          - decisions/threads.md
+          - decisions/layouts.md
+          - decisions/blocks.md
+          - decisions/conformance.md
+          - decisions/optimizers.md
+          - decisions/planner.md
+          - decisions/memory.md
+          - decisions/grids.md
+          - decisions/compression.md
+          - decisions/regroup.md
+          - decisions/checkpoints.md
+          - decisions/hangs.md
+          - decisions/scripts.md
+          - decisions/hub.md
+          - decisions/forks.md
+          - decisions/convolutions.md
+          - decisions/devices.md
+          - decisions/transfer.md
+          - decisions/hccl.md
+          - decisions/scheduler.md
+          - decisions/autoscaling.md
+          - decisions/object-storage.md
+          - decisions/dependencies.md

@@ -18,7 +18,7 @@ the ranks' output, and `muster doctor` checks the installation.
 | Out of memory (OOM) | [Reduce memory use](../guides/memory.md), or [split the model](../guides/parallelism.md). |
 | The program fails | [Reproduce the error locally](../guides/programs.md#debugging). |
 | A rank cannot join | Compare its [numeric class](../concepts/reproducibility.md#numeric-class) with the job's. |
-| A script restarts from step 0 | See [what causes a rerun](../guides/scripts.md#what-causes-a-rerun). |
+| A script restarts from step 0 | See [what causes a rerun](../reference/scripts.md#what-causes-a-rerun). |
 | Low throughput | [Profile the job](../guides/jobs.md#profiling). |
 
 ## Reading a message

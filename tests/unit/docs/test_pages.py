@@ -7,6 +7,7 @@ from dataclasses import fields
 import pytest
 
 from api import VERSION
+from service.control.state.job import Phase
 from service.settings import ROOT
 from tests.unit.docs.errors_page import ERRORS_HEAD, render_in_context
 from tests.unit.docs.pages import PAGES
@@ -56,7 +57,7 @@ def test_source_paths_exist():
 
 def test_the_index_links_every_user_page():
     index = (DOCS / "index.md").read_text("utf-8")
-    folders = ("guides", "concepts", "reference")
+    folders = ("guides", "concepts", "reference", "contributing")
     pages = [f"{folder}/{page.name}" for folder in folders for page in (DOCS / folder).glob("*.md")]
     assert [page for page in pages if f"({page})" not in index] == []
 
@@ -67,6 +68,19 @@ def test_the_architecture_names_every_package_and_design_decision():
     names = [f"{file.parent.name}/" for root in roots for file in (ROOT / root).glob("*/__init__.py")]
     names += [f"(decisions/{page.name})" for page in (DOCS / "decisions").glob("*.md")]
     assert [name for name in names if name not in text] == []
+
+
+def test_the_phase_diagram_shows_every_phase():
+    assert set(re.findall(r">([A-Z]+)</text>", (DOCS / "images" / "phases.svg").read_text("utf-8"))) == set(Phase)
+
+
+def test_every_drawing_is_used_and_loads_no_other_file():
+    used = {(page.parent / link).resolve() for page, link in find_in_manual(r"\]\(([^)]+\.svg)\)")}
+    drawings = list((DOCS / "images").glob("*.svg"))
+    assert drawings
+    assert [path.name for path in drawings if path.resolve() not in used] == []
+    external = re.compile(r"""href=["'](?!#)|url\((?!#)|@import|<script""")
+    assert [path.name for path in drawings if external.search(path.read_text("utf-8"))] == []
 
 
 def test_the_program_reference_lists_the_whole_api():
