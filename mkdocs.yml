@@ -74,6 +74,7 @@ nav:
       - reference/operators.md
       - reference/compatibility.md
       - performance.md
+      - performance-results.md
   - Contributing:
       - architecture.md
       - Design decisions:

@@ -6,8 +6,7 @@ tenth of the model (with `--full`, on all of it). The other rows use one rank, o
 peak RSS covers startup, training, save and restore; PyTorch's covers startup and training. Startup is the median of
 five alternating starts, each on a new service.
 
-Without `--only`, the `memory_wall` benchmark runs afterwards. The `transfer` benchmark repeats the throughput job in
-the copying mode that accelerators use.
+The `transfer` benchmark repeats the throughput job in the copying mode that accelerators use.
 """
 
 import os
@@ -18,7 +17,6 @@ from benchmarks.finetuning.single_rank import compare_single_rank
 from benchmarks.finetuning.startup import compare_startup
 from benchmarks.finetuning.throughput import CORES, compare_throughput
 from benchmarks.finetuning.workload import create_model_parser, prepare_workload
-from benchmarks.memory_wall import measure_memory_wall
 from benchmarks.report import Report
 
 # Startup is timed last, when both frameworks are in the page cache.
@@ -35,8 +33,7 @@ def main() -> int:
     with prepare_workload(options) as workload:
         for section in options.only or SECTIONS:
             SECTIONS[section](workload, report)
-    status = report.end(options.check)
-    return status if options.only else max(status, measure_memory_wall().end(options.check))
+    return report.end(options.check)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Benchmark output: a table, each goal as met or missed, and one JSON line that includes the hardware."""
+"""Benchmark output: a table, the status of each goal, regressions, and one JSON line that includes the hardware."""
 
 import argparse
 import json
@@ -7,26 +7,34 @@ import platform
 import statistics
 import subprocess
 import sys
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
 
 from rich.console import Console
 from rich.table import Table
 
-Json = dict[str, Any]
+from benchmarks.verdict import Json as Json
+from benchmarks.verdict import describe_setup, find_regressions, judge_goal, read_baselines, update_baseline
+
 RESULTS = Path(__file__).parent / "results"
+SHARED_OPTIONS = {
+    "--check": "exit 1 when a kept goal is missed or a cost has regressed",
+    "--full": "run the full number of repetitions",
+    "--record": "store the result in benchmarks/results",
+    "--accept": "store the result, and make it the baseline even if it has regressed",
+}
+Runs = float | Sequence[float]
+"""One figure, or that of each repeated run."""
 
 
 def create_parser(description: str | None) -> argparse.ArgumentParser:
     """Create a parser with the options shared by all benchmarks."""
     parser = argparse.ArgumentParser(description=description, allow_abbrev=False)  # reports look for them in sys.argv
-    parser.add_argument("--check", action="store_true", help="exit 1 when a stated goal is missed")
-    parser.add_argument("--full", action="store_true", help="run the full number of repetitions")
-    parser.add_argument("--record", action="store_true", help="store the result in benchmarks/results")
+    for name, text in SHARED_OPTIONS.items():
+        parser.add_argument(name, action="store_true", help=text)
     return parser
 
 
@@ -42,8 +50,29 @@ def format_cell(value: object) -> str:
     return f"{value:,.0f}" if abs(value) >= 999.5 else f"{value:.3g}"
 
 
+def format_runs(runs: Sequence[float], unit: str = "") -> str:
+    """Format the median of repeated runs, and their range if there are several."""
+    middle = f"{format_cell(float(median(runs)))} {unit}".strip()
+    return f"{middle} ({format_cell(float(min(runs)))}–{format_cell(float(max(runs)))})" if len(runs) > 1 else middle
+
+
+def load_result(benchmark: str) -> Json | None:
+    """Return a benchmark's stored result, if it has one."""
+    path = RESULTS / f"{benchmark}.json"
+    return json.loads(path.read_bytes()) if path.exists() else None
+
+
+def judge_result(result: Json, is_accepted: bool = False) -> Json:
+    """Return a new result with its regressions against the stored baseline, and with the updated baselines."""
+    baselines, setup = read_baselines(load_result(result["benchmark"])), describe_setup(result)
+    regressions = [] if is_accepted else find_regressions(result, baselines.get(setup, {}))
+    baselines[setup] = update_baseline(result, baselines.get(setup, {}), is_accepted)
+    stored = {key: {name: asdict(cost) for name, cost in costs.items()} for key, costs in baselines.items()}
+    return result | {"regressions": regressions, "baselines": stored}
+
+
 def record_result(result: Json) -> None:
-    """Replace a benchmark's stored result."""
+    """Replace a benchmark's stored result with a judged one."""
     RESULTS.mkdir(exist_ok=True)
     fields = ",\n".join(f' "{key}": {json.dumps(value, ensure_ascii=False)}' for key, value in result.items())
     (RESULTS / f"{result['benchmark']}.json").write_text(f"{{\n{fields}\n}}\n", encoding="utf-8")
@@ -74,6 +103,7 @@ def describe_run() -> Json:
     revision = subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
     date = datetime.now(UTC).date().isoformat()
     run = {"date": date, "revision": revision, "full": "--full" in sys.argv}
+    run["arguments"] = [word for word in sys.argv[1:] if word not in SHARED_OPTIONS]
     return run | {"machine": machine(), "mindspore": version("mindspore")}
 
 
@@ -97,12 +127,30 @@ class Report:
         """Record a goal and the measured value."""
         self.goals.append((text, bool(is_met), format_cell(value)))
 
-    def compare(self, measurement: str, unit: str, muster: float, peers: dict[str, float]) -> None:
+    def compare(self, measurement: str, unit: str, muster: Runs, peers: Mapping[str, Runs]) -> None:
         """Record Muster's cost and its peers' costs by name. Lower is better."""
-        self.comparisons.append({"measurement": measurement, "unit": unit, "muster": muster, "peers": peers})
+        sides = {"Muster": muster, **peers}
+        runs = {name: list(each) if isinstance(each, Sequence) else [each] for name, each in sides.items()}
+        medians = {"muster": median(runs["Muster"]), "peers": {name: median(runs[name]) for name in peers}}
+        self.comparisons.append({"measurement": measurement, "unit": unit, **medians, "runs": runs})
 
     def end(self, is_checked: bool) -> int:
-        """Print the report, and store it with --record. Return exit code 1 if `is_checked` and a goal was missed."""
+        """Print the report, and store it with --record. Return exit code 1 if `is_checked` and the run fails."""
+        goals = [{"goal": text, "met": is_met, "found": value} for text, is_met, value in self.goals]
+        line = {"benchmark": self.name, **describe_run(), "columns": self.columns, "rows": self.rows}
+        line |= {"figures": self.figures, "goals": goals, "comparisons": self.comparisons}
+        self._print_tables(goals)
+        sys.stdout.write(json.dumps(line) + "\n")
+        result = judge_result(line, is_accepted="--accept" in sys.argv)
+        if "--record" in sys.argv or "--accept" in sys.argv:
+            record_result(result)
+        missed = [goal for goal in goals if judge_goal(self.name, goal) == "missed"]
+        failures = [f"missed: {goal['goal']}: {goal['found']}\n" for goal in missed]
+        failures += [f"regressed: {text}\n" for text in result["regressions"]]
+        sys.stdout.write("".join(failures))
+        return int(is_checked and bool(failures))
+
+    def _print_tables(self, goals: list[Json]) -> None:
         table = Table(title=self.name, title_justify="left")
         for column in self.columns:
             table.add_column(column)
@@ -110,16 +158,6 @@ class Report:
             table.add_row(*row)
         console = Console(width=160)
         console.print(table)
-        for text, is_met, value in self.goals:
-            console.print(f"{'met   ' if is_met else 'MISSED'}  {text}: {value}", markup=False, highlight=False)
-        goals = [{"goal": text, "met": is_met, "found": value} for text, is_met, value in self.goals]
-        line = {"benchmark": self.name, **describe_run(), "columns": self.columns, "rows": self.rows}
-        line |= {"figures": self.figures, "goals": goals, "comparisons": self.comparisons}
-        sys.stdout.write(json.dumps(line) + "\n")
-        if "--record" in sys.argv:
-            record_result(line)
-        missed = [goal for goal in goals if not goal["met"]]
-        if is_checked and missed:
-            sys.stdout.write("".join(f"missed: {goal['goal']}: {goal['found']}\n" for goal in missed))
-            return 1
-        return 0
+        for goal in goals:
+            text = f"{judge_goal(self.name, goal):7}  {goal['goal']}: {goal['found']}"
+            console.print(text, markup=False, highlight=False)

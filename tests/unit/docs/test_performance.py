@@ -17,7 +17,7 @@ def output(tmp_path, monkeypatch, capsys):
     run.row("a|b", 2124.4)
     run.goal("≤ 3 s", 2.124, True)
     run.goal("≤ 1 s", 2.124, False)
-    run.compare("Step", "s", 2.124, {"slow": 9.0, "fast": 1.5})
+    run.compare("Step", "s", 2.124, {"slow": 9.0, "fast": [4.0, 1.0, 1.5]})
     assert run.end(report.options(None).check) == 1
     return capsys.readouterr().out
 
@@ -28,24 +28,40 @@ def test_the_published_figures_are_up_to_date():
         assert path.read_text("utf-8").splitlines() == text.splitlines()
 
 
+def test_the_summary_page_finds_its_figures_and_has_an_anchor_for_each_benchmark():
+    page = (publish.ROOT / "docs" / "performance.md").read_text("utf-8")
+    assert publish.NOT_RECORDED not in page
+    anchors = re.findall(r'<a id="(\w+)">', page) + re.findall(r"^## (\w+)$", page.lower(), re.MULTILINE)
+    assert [name for name in publish.find_benchmarks() if anchors.count(name) != 1] == []
+
+
+def test_the_readme_shows_at_most_six_figures_and_a_loss_if_there_is_one():
+    results = publish.load_results().values()
+    comparisons = {each["measurement"]: each for result in results for each in result.get("comparisons", ())}
+    losses = {name for name, each in comparisons.items() if each["muster"] > min(each["peers"].values())}
+    assert len(publish.HEADLINES) <= 6
+    assert publish.HEADLINES.keys() <= comparisons.keys()
+    assert not losses or losses & publish.HEADLINES.keys()
+
+
 def test_every_report_and_recorded_result_has_a_section():
     sources = "".join(path.read_text("utf-8") for path in report.RESULTS.parent.rglob("*.py"))
     reports = set(re.findall(r'\bReport\(\s*"(\w+)"', sources))
-    sections = set(re.findall(r"\n## `(\w+)`", (publish.ROOT / "docs" / "performance.md").read_text("utf-8")))
+    sections = set(re.findall(r"\n## `(\w+)`", (publish.ROOT / "docs" / publish.APPENDIX).read_text("utf-8")))
     assert "step" in reports
     assert reports | {path.stem for path in report.RESULTS.iterdir()} <= sections
 
 
 def test_the_page_shows_missed_goals_the_strongest_peer_and_missing_results(output, tmp_path):
     result = json.loads((tmp_path / "step.json").read_bytes())
-    page = publish.render_page({"step": "Step time.", "soak": "Soak test."}, {"step": result})
+    page = publish.render_appendix({"step": "Step time.", "soak": "Soak test."}, {"step": result})
     assert {
         "| a\\|b | 2,124 |",
         "| ≤ 3 s | 2.12 | met |",
         "| ≤ 1 s | 2.12 | **missed** |",
-        "| [Step](#step) | 2.12 s | **1.5 s** (fast) |",
-        f"| [`step`](#step) | Step time. | 1 | **1** | 0 | {result['date']} |",
-        "| [`soak`](#soak) | Soak test. |  |  | all | not recorded |",
+        "| [Step](#step) | 2.12 s | **1.5 s (1–4)**, fast |",
+        f"| [`step`](#step) | Step time. | 1 | **1** | 0 | 0 | {result['date']} |",
+        "| [`soak`](#soak) | Soak test. |  |  |  | all | not recorded |",
     } <= set(page.splitlines())
 
 
@@ -53,7 +69,8 @@ def test_a_log_imports_as_the_recorded_result_unless_it_is_incomplete(output, tm
     log = tmp_path / "step.log"
     for encoding in ("utf-8", "utf-16"):
         log.write_text(output.replace("\n", "\x1b[0m\n"), encoding, newline="\r\n")
-        assert publish.read_log(log) == [json.loads((tmp_path / "step.json").read_bytes())]
+        [result] = publish.read_log(log)
+        assert report.judge_result(result) == json.loads((tmp_path / "step.json").read_bytes())
     for key, cause in (('"benchmark"', "no JSON result"), ('"date"', "lacks date"), ('"step"', "not a module")):
         log.write_text(output.replace(key, '"../x"'), "utf-8")
         with pytest.raises(ValueError, match=cause):

@@ -1,0 +1,20 @@
+"""Repeated runs that alternate between the compared systems, so that a drift in machine speed affects all alike."""
+
+from collections.abc import Callable, Mapping
+from typing import TypeVar
+
+Key, Result = TypeVar("Key"), TypeVar("Result")
+
+
+def count_rounds(is_full: bool) -> int:
+    """Return the number of runs behind a compared figure."""
+    return 5 if is_full else 3
+
+
+def alternate(runs: Mapping[Key, Callable[[], Result]], rounds: int) -> dict[Key, list[Result]]:
+    """Call each run once per round, in reverse order in every other round. Return the results by key."""
+    results = {key: list[Result]() for key in runs}
+    for number in range(rounds):
+        for key in reversed(results) if number % 2 else results:
+            results[key].append(runs[key]())
+    return results
