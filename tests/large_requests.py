@@ -23,7 +23,7 @@ from api.rest import body_limits
 from api.rest.request_limits import MAX_JSON_BYTES
 from api.rest.routes.login import MAX_FORM_BYTES
 from api.rest.routes.submit import MAX_YAML_NODES
-from workers.common.jobfolder import bundle
+from workers.common.jobfolder import bundle, python_syntax
 from workers.common.spec.validation import MAX_LABELS
 from workers.common.storage.uploads import MAX_CHUNK_BYTES
 
@@ -288,11 +288,8 @@ def _list_specs(is_full: bool) -> Iterator[tuple[str, Json]]:
 
 def _list_entry_points(operator: httpx.Client) -> Iterator[tuple[str, Json]]:
     """Yield specs whose bundle is slow to check."""
-    for size in (bundle.MAX_INLINE_SOURCE, bundle.MAX_SOURCE):
+    for size in (python_syntax.MAX_INLINE_BYTES, bundle.MAX_SOURCE):
         yield f"module of {size} bytes", {"bundle": upload(operator, {"program.py": b"a\n" * (size // 2)})}
-    shell = {"program": None, "steps": None, "shard_batch": None, "script": ["run.sh", *"a" * COUNT]}
-    for name, source in {"expansions": b'"$@" ' * 6000, "brackets": b"$(" * 16_000}.items():
-        yield f"shell script with {name}", shell | {"bundle": upload(operator, {"run.sh": source})}
     files = {f"{n}": bytes(bundle.MAX_BYTES // bundle.MAX_FILES) for n in range(bundle.MAX_FILES)}
     yield "largest bundle", {"bundle": upload(operator, files), "python": "requirements.txt"}
     slow = pack_empty_blocks("program.py", bundle.MAX_BYTES)

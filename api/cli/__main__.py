@@ -21,10 +21,33 @@ import api.cli.teams
 import api.cli.usage
 import api.cli.users
 import api.cli.webhooks
-from api.cli.installation import IS_FULL
+from api.cli.installation import IS_FULL, require_full_installation
 from api.cli.render import sanitize
-from api.cli.shell import app
-from api.cli.unavailable import ALTERNATIVES, add_placeholder
+from api.cli.shell import app, subcommand
+
+ALTERNATIVES = {
+    "up": "connect to a running service with `muster login URL`",
+    "join": "",
+    "local": "run the job on a service with `muster submit FOLDER --follow`",
+    "check": "run the job on a service with `muster submit FOLDER --set conformance=on --follow`",
+} | dict.fromkeys(("down", "configure", "serve", "backup", "restore", "doctor"), "run it on the service's machine")
+"""What a user of the light client can do instead, for each command of api.cli.full."""
+
+
+def _add_placeholder(name: str) -> None:
+    """Register a command that accepts any arguments, including --help, and refuses to run."""
+
+    @subcommand(
+        app,
+        name,
+        short_help="Needs the full installation.",
+        add_help_option=False,
+        context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
+    )
+    def refuse() -> None:
+        """Not available in the light client."""
+        require_full_installation(f"`muster {name}`", ALTERNATIVES[name])
+
 
 if IS_FULL:
     import api.cli.full.admin
@@ -34,7 +57,7 @@ if IS_FULL:
     import api.cli.full.local  # noqa: F401 - each adds its commands to the app
 else:
     for name in ALTERNATIVES:
-        add_placeholder(app, name)
+        _add_placeholder(name)
 
 
 def main() -> None:

@@ -2,6 +2,7 @@
 
 from fastapi import Depends, FastAPI
 from fastapi.responses import JSONResponse
+from starlette.routing import Route
 
 from api import VERSION
 from api.rest.access import guard_job
@@ -10,6 +11,7 @@ from api.rest.auth import AuthConfig, Authenticator
 from api.rest.auth_middleware import AuthMiddleware
 from api.rest.backend import Backend
 from api.rest.batching import BatchedLookup
+from api.rest.body_limits import BodyLimitMiddleware
 from api.rest.not_modified import NotModifiedMiddleware
 from api.rest.problems import PROBLEMS, install_error_handlers
 from api.rest.public_url import PublicUrlMiddleware
@@ -44,6 +46,20 @@ from api.rest.routes import (
     webhooks,
 )
 
+RESOURCES = (
+    submit, finetune, uploads, examples, jobs, job_parts, layouts, nodes, autoscaling, join, drills, profiles, stream,
+    export, users, tokens, oidc, audit, teams, queue, usage, secrets, webhooks, cleanup, prometheus, login,
+)  # fmt: skip
+"""The route modules, each with a `router`."""
+PAGE_ROUTERS = pages.files, login.files
+"""They contain no job data."""
+
+
+def list_first_segments() -> set[str]:
+    """Return the first segment of every route's path."""
+    routers = [*(part.router for part in RESOURCES), *PAGE_ROUTERS, oidc.flow_router]
+    return {route.path.split("/")[1] for router in routers for route in router.routes if isinstance(route, Route)}
+
 
 def create_app(backend: Backend, auth: AuthConfig) -> FastAPI:
     """Create the API application."""
@@ -57,39 +73,13 @@ def create_app(backend: Backend, auth: AuthConfig) -> FastAPI:
     app.add_middleware(AuthMiddleware, authenticator=authenticator)
     app.add_middleware(AuditMiddleware, backend=backend)
     app.add_middleware(PublicUrlMiddleware, public_url=auth.public_url)
+    app.add_middleware(BodyLimitMiddleware)
     install_error_handlers(app)
     app.add_exception_handler(404, pages.nowhere)
     guards = [Depends(guard_job), Depends(uploads.guard_upload), Depends(known_parameters)]
-    for part in (
-        submit,
-        finetune,
-        uploads,
-        examples,
-        jobs,
-        job_parts,
-        layouts,
-        nodes,
-        autoscaling,
-        join,
-        drills,
-        profiles,
-        stream,
-        export,
-        users,
-        tokens,
-        oidc,
-        audit,
-        teams,
-        queue,
-        usage,
-        secrets,
-        webhooks,
-        cleanup,
-        prometheus,
-        login,
-    ):
+    for part in RESOURCES:
         app.include_router(part.router, dependencies=guards, responses=PROBLEMS)
-    for files in (pages.files, login.files):  # they contain no job data
+    for files in PAGE_ROUTERS:
         app.include_router(files, dependencies=[Depends(known_parameters)])
     app.include_router(oidc.flow_router)
     return app

@@ -10,7 +10,7 @@ from fastapi.responses import JSONResponse
 from pydantic import BaseModel
 from starlette.exceptions import HTTPException
 
-from api.rest.body_limits import BodyLimitMiddleware, BodyRefused
+from api.rest.body_limits import BodyRefused
 from service.errors import Conflict, NotFound, ServiceError, StoreUnavailable
 from workers.common.errors import StorageError
 from workers.common.jobfolder.aliases import AliasError
@@ -93,8 +93,7 @@ def _body_fields(request: Request) -> Collection[str] | None:
 
 
 def install_error_handlers(app: FastAPI) -> None:
-    """Answer every expected exception, and every body beyond the limits, with a problem details response."""
-    app.add_middleware(BodyLimitMiddleware)
+    """Answer every expected exception with a problem details response."""
     for kind in (Problem, RequestValidationError, HTTPException, AliasError, BundleError, StorageError, ServiceError):
         app.add_exception_handler(kind, handle_error)
 

@@ -13,11 +13,6 @@ PUBLIC_URL = re.compile(
     r"(?ai)(?P<scheme>https?)://(?P<host>[\w.-]+|\[[0-9a-f:.]+\])(:(?P<port>\d{1,5}))?(?P<path>(/[\w~-][\w.~-]*)*)/*"
 )
 DEFAULT_PORTS = {"http": 80, "https": 443}
-RESERVED_SEGMENTS = frozenset({
-    "account", "cluster", "compare", "finetune", "healthz", "jobs", "login", "logout", "metrics", "queue", "readyz",
-    "static", "submit", "usage", "v1",
-})  # fmt: skip
-"""The first segments of the API's paths. As a sub-path, one would be ambiguous behind a proxy that removes it."""
 
 
 def parse_public_url(text: str) -> str:
@@ -27,7 +22,10 @@ def parse_public_url(text: str) -> str:
     url = PUBLIC_URL.fullmatch(text.strip())
     if url is None or not 0 < int(url["port"] or 1) < 2**16:
         raise typer.BadParameter(f"{text!r} must be https://HOST[:PORT][/PATH] or http://..., in ASCII")
-    if (first := url["path"][1:].partition("/")[0]) in RESERVED_SEGMENTS:
+    from api.rest.app import list_first_segments  # importing the routes is too slow for every command
+
+    # Such a sub-path would be ambiguous behind a proxy that removes it.
+    if (first := url["path"][1:].partition("/")[0]) and first in list_first_segments():
         raise typer.BadParameter(f"Muster itself uses the path /{first}; choose another sub-path, such as /muster")
     scheme = url["scheme"].lower()
     port = int(url["port"] or DEFAULT_PORTS[scheme])

@@ -1,17 +1,21 @@
 """The public URL, the API's certificate files, and the refusal of other addresses."""
 
 import pytest
+import typer
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from fastapi.routing import iter_route_contexts
 
-from api.cli.full.address_options import RESERVED_SEGMENTS, apply_tls_options, parse_public_url
+from api.cli.full.address_options import apply_tls_options, parse_public_url
 from service.settings import Settings
 from tests.certificates import issue
 
 
 def test_a_public_url_is_normalized_and_cannot_shadow_a_route(bench):
     assert parse_public_url("HTTPS://Example.org:443/ml/Muster/") == "https://example.org/ml/Muster"
-    assert {route.path.split("/")[1] for route in iter_route_contexts(bench.app.routes)} - {""} == RESERVED_SEGMENTS
+    assert parse_public_url("https://example.org/") == "https://example.org"
+    for segment in {route.path.split("/")[1] for route in iter_route_contexts(bench.app.routes)} - {""}:
+        with pytest.raises(typer.BadParameter):
+            parse_public_url(f"https://example.org/{segment}/muster")
 
 
 def test_unused_options_are_not_stored(tmp_path):

@@ -10,8 +10,7 @@ import typer
 
 from api import client
 from api.cli import render, scheduling
-from api.cli.__main__ import app
-from api.cli.unavailable import ALTERNATIVES
+from api.cli.__main__ import ALTERNATIVES, app
 from api.responses import TERMINAL_PHASES, Phase
 from service.control.lifecycle.goodput import JOINING, STALL
 from service.control.state import job

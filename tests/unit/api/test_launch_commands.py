@@ -1,13 +1,11 @@
-"""Launch commands in job specs and on the command line, and the translation of shell launchers."""
+"""Launch commands in job specs and on the command line."""
 
 import shlex
-import subprocess
 
 import pytest
 
-from workers.common.jobfolder.command import parse_command
+from tests.messages import pattern
 from workers.common.jobfolder.jobfile import spec_from_command
-from workers.common.jobfolder.shell_launcher import explain_launcher
 from workers.common.spec.model import JobSpec
 from workers.common.spec.validation import Draft
 
@@ -67,23 +65,9 @@ def test_command_line_keeps_its_working_directory(tmp_path, monkeypatch):
         spec_from_command(["msrun", "--worker_num=4", "tools/train.py"], 2, None)
 
 
-@pytest.mark.parametrize(
-    "source",
-    [
-        '#!/bin/bash\nexport LEVEL=3\npython -m pkg.train "$@"\n',
-        'set -e\nN=${3:-4}  # it\'s optional\nLEVEL=$N python a.py \\\n  --n $N --name "$1" $1 2>&1 | tee log\n',
-        "LEVEL='a; b'; export LEVEL\nOPTS=\"--x 1 --y=$2\"\npython a.py $OPTS '#1' 2> log &\nwait",
-    ],
-)
-def test_suggested_command_matches_what_bash_runs(source, tmp_path):
-    arguments = ["two words", "x"]
-    spy = 'python() { printenv LEVEL; printf "%s\\n" "$@"; }\n'
-    expected = subprocess.check_output(["bash", "-c", spy + source, "start.sh", *arguments], cwd=tmp_path, text=True)
-    message = explain_launcher("start.sh", source.replace("\n", "\r\n").encode(), arguments)
-    command = parse_command(shlex.split(message.partition("the equivalent command is `muster run ")[2][:-1]))
-    assert [command.environment["LEVEL"], *command.words] == expected.splitlines()
-
-
-def test_untranslated_lines_are_listed():
-    message = explain_launcher("s.sh", b"source env.sh\nN=1\nif true; then\nN=2\nfi\npython a.py $N", [])
-    assert message.endswith("adapt `muster run python a.py '$N'` (lines not translated: 1, 3, 4, 5, 6)")
+def test_a_shell_script_is_refused_with_a_hint(tmp_path):
+    (tmp_path / "start.sh").write_text("python train.py")
+    with pytest.raises(ValueError, match=pattern("command_shell_script")):
+        spec_from_command(["bash", str(tmp_path / "start.sh")], None, None)
+    with pytest.raises(FileNotFoundError):
+        spec_from_command([str(tmp_path / "missing.sh")], None, None)

@@ -19,7 +19,7 @@ from tests import large_requests
 from tests.large_requests import Selection, is_bounded, list_cases, list_routes, send_case
 from tests.unit.api.bench import SPEC
 from workers.common.jobfolder import bundle
-from workers.common.jobfolder.isolation import call_isolated
+from workers.common.jobfolder.python_syntax import call_isolated
 from workers.common.spec import validation
 from workers.common.spec.errors import MAX_ERRORS
 from workers.common.spec.model import JobSpec

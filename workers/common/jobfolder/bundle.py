@@ -25,9 +25,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workers.common.errors import WorkerError
-from workers.common.jobfolder.isolation import call_isolated
 from workers.common.jobfolder.python_syntax import inspect_source
-from workers.common.jobfolder.shell_launcher import MAX_SOURCE_BYTES, explain_launcher
+from workers.common.messages.reason import Reason
 
 if TYPE_CHECKING:  # the light client has no storage
     from workers.common.storage.interface import Storage
@@ -47,8 +46,6 @@ MAX_ARCHIVE = MAX_BYTES + (8 << 20)
 """Allows for incompressible files and for file names, which are stored twice."""
 MAX_SOURCE = 1 << 20
 """Size limit of the entry module, in bytes. Parsing it needs several hundred times as much memory."""
-MAX_INLINE_SOURCE, MAX_INLINE_LAUNCHER = 16 << 10, 2 << 10
-"""Sizes in bytes above which a module or a shell script is parsed in a child process."""
 MAX_CHECK_SECONDS = 0.2
 """CPU time for which a check may read an archive. A deflate stream of tiny blocks is very slow to decompress."""
 PIECE_BYTES = 64 << 10
@@ -186,14 +183,8 @@ def check_script(data: bytes, words: Sequence[str]) -> None:
         there = ", ".join([item for item in listed if item.endswith(".py")][:8])
         raise BundleError(f"the bundle has no file {wanted!r}; its scripts: {there or 'none'}")
     if is_shell:
-        raise BundleError(_explain_launcher(name, source[:MAX_SOURCE_BYTES], words[2:]))
+        raise BundleError(Reason.of("command_shell_script", name=name))
     _inspect_module(name, source)
-
-
-def _explain_launcher(name: str, source: bytes, arguments: Sequence[str]) -> str:
-    if len(source) + len(" ".join(arguments)) <= MAX_INLINE_LAUNCHER:
-        return explain_launcher(name, source, arguments)
-    return call_isolated(explain_launcher, name, source, arguments) or explain_launcher(name, b"", ())
 
 
 @lru_cache(maxsize=8)  # a hyperparameter sweep submits the same code many times
@@ -201,11 +192,10 @@ def _inspect_module(name: str, source: bytes) -> frozenset[str]:
     """Return the names that a bundled file binds. Raises BundleError if it is too large or not valid Python."""
     if len(source) > MAX_SOURCE:
         raise BundleError(f"{name} has {len(source)} bytes, at most {MAX_SOURCE}; keep data out of code")
-    found = inspect_source(source) if len(source) <= MAX_INLINE_SOURCE else call_isolated(inspect_source, source)
+    found = inspect_source(name, source)
     if isinstance(found, str):
-        raise BundleError(f"{name} {found}")
-    # A file that takes too long to parse is accepted. Its errors are reported when a rank imports it.
-    return frozenset("*") if found is None else found
+        raise BundleError(found)
+    return found
 
 
 def unpack(storage: "Storage", digest: str, target: Path) -> Path:

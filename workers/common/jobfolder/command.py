@@ -40,12 +40,6 @@ class Command:
         return {name: value for name, value in found.items() if value is not None}
 
 
-def is_launcher(word: str) -> bool:
-    """Return whether a word names Python or msrun."""
-    name = posixpath.basename(word)
-    return name == "msrun" or PYTHON.fullmatch(name) is not None
-
-
 def parse_command(words: Sequence[str]) -> Command:
     """Parse a launch command. Raises ValueError if Muster cannot run it faithfully."""
     rest, command = list(words), Command()
@@ -77,7 +71,8 @@ def _check_launcher_length(count: int) -> None:
 
 
 def _has_launcher(words: Sequence[str]) -> bool:
-    return any(map(is_launcher, words[:MAX_LAUNCHER_WORDS]))
+    names = map(posixpath.basename, words[:MAX_LAUNCHER_WORDS])
+    return any(name == "msrun" or PYTHON.fullmatch(name) for name in names)
 
 
 def apply_command(fields: dict[str, Any], command: Command) -> dict[str, Any]:

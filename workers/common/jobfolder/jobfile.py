@@ -26,7 +26,7 @@ from workers.common.jobfolder.aliases import (
     rename_aliases,
 )
 from workers.common.jobfolder.command import apply_command, parse_command
-from workers.common.jobfolder.shell_launcher import explain_launcher
+from workers.common.messages.reason import Reason
 
 MAX_JOB_FILE_CHARACTERS = 1 << 20
 MAX_NAME_CHARACTERS = 63
@@ -78,7 +78,8 @@ def spec_from_command(words: Sequence[str], ranks: int | None, code: Path | None
     command = parse_command(words)
     entry, *arguments = command.words
     if entry == "bash":
-        raise ValueError(explain_launcher(arguments[0], Path(arguments[0]).read_bytes(), arguments[1:]))
+        Path(arguments[0]).resolve(strict=True)
+        raise ValueError(Reason.of("command_shell_script", name=arguments[0]))
     ranks = ranks or command.ranks or 1
     if entry == "-m":
         spec: dict[str, Any] = {
