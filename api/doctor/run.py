@@ -25,7 +25,7 @@ from service.clock import utc_now
 from service.settings import ROOT, Settings
 from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated
 
-CHECKS = ("operators", *training.CHECKS)
+CHECKS = ("internals", "operators", *training.CHECKS)
 TOOL_TIMEOUT_SECONDS = 3600.0
 """Timeout of building a Python environment, and of compiling all operators."""
 REPORTED_VARIABLES = (*VISIBLE_VARIABLES.values(), "ASCEND_HOME_PATH", "CUDA_HOME", "MUSTER_ROAD", SIMULATION_VARIABLE)
@@ -82,9 +82,9 @@ class AcceptanceRun:
         if not self._check("python", self._check_python) or not self._check("devices", self._check_devices):
             self._skip(names, "it needs a working Python environment and a free device")
             return
-        if "operators" in names:
-            names.remove("operators")
-            self._check("operators", self._check_operators)
+        for step in [name for name in names if name not in training.CHECKS]:
+            names.remove(step)
+            self._check(step, partial(self._collect_findings, step))
         try:
             if names:
                 self._run_training_checks(names)
@@ -175,11 +175,9 @@ class AcceptanceRun:
             self._report.limits.append("Only one device was available, so communication between devices is untested.")
         return f"using {kind.upper()} {', '.join(self._free)}"
 
-    def _check_operators(self) -> str:
-        """Record each finding of the operator check as a result of its own."""
-        code, output, log = self._run_tool(
-            "operators", self._scratch, self._inventory["python"], *self._request.operators
-        )
+    def _collect_findings(self, step: str) -> str:
+        """Record each finding of the self-test or the operator check as a result of its own."""
+        code, output, log = self._run_tool(step, self._scratch, self._inventory["python"], *self._request.operators)
         findings = [json.loads(line) for line in output.splitlines() if line.startswith('["')]  # drivers print too
         for name, passed, text in findings:
             self._record(Result(name, passed, text))
@@ -188,7 +186,7 @@ class AcceptanceRun:
             raise CheckFailed(f"exited with code {code} after {len(findings)} finding(s)", log)
         if failed:
             raise CheckFailed(f"see {', '.join(failed)}", log)
-        return f"{len(findings)} findings without a failure"
+        return f"{len(findings)} findings without a failure" if findings else "no problem found"
 
     def _start_service(self) -> str:
         kind = self._request.device.upper()

@@ -30,9 +30,11 @@ def prepare() -> None:
     """Initialize this process like a rank."""
     os.environ.setdefault("GLOG_v", "4")
     from workers.compute.device.runtime import choose_device
+    from workers.compute.internals.transforms import seed_transforms
     from workers.data.seeding import install_seeding
 
     install_seeding()
+    seed_transforms()
     choose_device(1)
     os.chdir(tempfile.mkdtemp())  # MindSpore writes files to the working directory
 

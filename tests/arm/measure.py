@@ -65,7 +65,7 @@ def count_subnormals():
     """Return how many subnormal products survive, on each kind of thread that computes in a rank."""
     import mindspore as ms
 
-    from workers.compute.device.thread_pools import pin_thread_pools
+    from workers.compute.internals.thread_pools import pin_thread_pools
 
     small = np.full((256, 256), 1e-21, np.float32)
 

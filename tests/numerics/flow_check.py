@@ -12,9 +12,9 @@ import numpy as np
 from mindspore import Parameter, Tensor, mint, ops
 
 from workers.common.local_spec import checked, read_spec, work_of
-from workers.compute.blocks import autograd
 from workers.compute.blocks.boundaries import find_boundaries
 from workers.compute.blocks.dataflow import FlowTracker
+from workers.compute.blocks.differentiation import running_eagerly
 from workers.compute.checks.operator_cases import cases
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.placement import place_parameters
@@ -43,7 +43,7 @@ def evaluate(text, flow):
     if flow._parameters:
         x = Parameter(x, "x", requires_grad=False)
     flow.mark([x], frozenset("x"))
-    with autograd.running_eagerly(records=True), flow.following(flow._label != "off"):
+    with running_eagerly(records=True), flow.following(flow._label != "off"):
         return ops.square(
             eval(text, {"copy": copy, "mint": mint, "np": np, "ops": ops, "Tensor": Tensor}, locals()) * 1
         )

@@ -38,7 +38,8 @@ def test_failure_is_not_reported_as_a_missing_kernel(monkeypatch: pytest.MonkeyP
 
 def test_unusable_python_skips_the_other_checks(tmp_path) -> None:
     ended = run_doctor(tmp_path, "--device cpu --python /no/python")
-    assert (ended.code, ended.list_checks("BAD"), ended.list_checks("-")) == (1, ["python"], ["operators", *CHECKS])
+    assert (ended.code, ended.list_checks("BAD")) == (1, ["python"])
+    assert ended.list_checks("-") == ["internals", "operators", *CHECKS]
     assert has_code(ended.rows["python"][1], "heard_python_broken")
 
 

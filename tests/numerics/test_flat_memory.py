@@ -48,7 +48,8 @@ import gc
 import numpy as np
 import psutil
 from mindspore import ops
-from workers.compute.blocks import autograd
+from workers.compute.blocks.differentiation import running_eagerly, backpropagate, clear_shape_cache
+from workers.compute.internals import autograd
 from workers.compute.blocks.tape import Variable
 from workers.compute.device.runtime import choose_device, set_mode
 
@@ -60,13 +61,13 @@ for _ in range(2):
     for _ in range(200):
         logits = Variable(rng.random((16, 16), np.float32), True).make_leaf()
         labels = Variable(rng.integers(0, 16, 16, np.int32), False).make_leaf()
-        with autograd.running_eagerly(records=True):
+        with running_eagerly(records=True):
             output = loss(autograd.Alias.apply(logits), labels)
-        autograd.backpropagate([(output, np.ones((), np.float32))], [logits], keeps_tape=True)
+        backpropagate([(output, np.ones((), np.float32))], [logits], keeps_tape=True)
     for _ in range(40):
         for _ in range(100):
             ops.tril(ops.matmul(logits, logits)).sum(0)
-        autograd.clear_shape_cache()
+        clear_shape_cache()
     print(psutil.Process().memory_info().rss, sum(type(item) is tuple for item in gc.get_objects(0)))
 """
 

@@ -12,7 +12,7 @@ from safetensors.numpy import save_file
 
 from tests.messages import has_code, pattern
 from workers.common.errors import ProgramError
-from workers.compute.loading.deferral import is_deferred
+from workers.compute.internals.deferral import is_deferred
 from workers.compute.loading.initialization import InitialWeights, defer_initialization
 from workers.compute.loading.pretrained import describe_unused_tensors
 from workers.program import Program

@@ -14,6 +14,7 @@ import pytest
 
 from tests.messages import pattern
 from workers.common.errors import ProgramError
+from workers.compute.internals.transforms import seed_transforms
 from workers.compute.loading.building import with_samples
 from workers.data.feed import Feed
 from workers.data.seeding import install_seeding
@@ -31,6 +32,7 @@ def _as_in_a_rank() -> Iterator[None]:
 
     plain = ms.dataset.transforms.transforms.TensorOperation.__call__
     install_seeding()
+    seed_transforms()
     ms.set_seed(3)
     yield
     ms.dataset.transforms.transforms.TensorOperation.__call__ = plain

@@ -13,7 +13,7 @@ import os, signal
 import numpy as np
 from mindspore import Tensor, ops
 from workers.compute.device.runtime import choose_device, set_mode
-from workers.compute.device.thread_pools import run_kernels_inline
+from workers.compute.internals.thread_pools import run_kernels_inline
 from workers.rank.notice import on_notice
 
 on_notice(print)

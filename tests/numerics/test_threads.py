@@ -32,7 +32,7 @@ def test_many_threads_repeat_their_results_on_any_machine():
 
 
 def test_a_build_that_cannot_be_pinned_reports_its_core_count():
-    code = "from workers.compute.device import thread_pools as p; p.CORE_COUNT_SYMBOLS['libmindspore'] = b'absent'"
+    code = "from workers.compute.internals import thread_pools as p; p.CORE_COUNT_SYMBOLS['libmindspore'] = b'absent'"
     command = [*confine_to_cores(1), sys.executable, "-c", f"{code}; print(p.pin_thread_pools(1))"]
     assert subprocess.check_output(command, cwd=ROOT, text=True).strip() == f"1 of {os.cpu_count()} cores"
 

@@ -9,9 +9,11 @@ import psutil
 import pytest
 from mindspore import Parameter, Tensor, ops
 
-from workers.compute.blocks import autograd, memory
+from workers.compute.blocks import memory
+from workers.compute.blocks.differentiation import backpropagate, make_input, running_eagerly
 from workers.compute.device import arrays
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
+from workers.compute.internals import autograd
 from workers.compute.optimizers.eager.memory import watch_access
 
 pytestmark = pytest.mark.mindspore
@@ -103,7 +105,7 @@ def test_the_self_check_passes_if_integers_cannot_be_tracked(monkeypatch):
 
     monkeypatch.setattr(Tensor, "_requires_grad", property(native.__get__, set_tracked), raising=False)
     autograd.check_autograd()
-    assert autograd.make_input(np.array([True]), is_tracked=True).asnumpy().tolist() == [True]
+    assert make_input(np.array([True]), is_tracked=True).asnumpy().tolist() == [True]
     assert set(tracked) == {ms.float32}
 
 
@@ -113,10 +115,10 @@ def test_integer_inputs_are_not_cached_by_value():
 
     def run(firsts):
         for first in firsts:
-            ids = autograd.make_input(np.arange(first, first + 8, dtype=np.int32))
-            with autograd.running_eagerly(records=True):
+            ids = make_input(np.arange(first, first + 8, dtype=np.int32))
+            with running_eagerly(records=True):
                 total = (ops.gather(table, ids, 0).sum() * ids).sum()
-            autograd.backpropagate([(total, np.ones((), np.float32))], [table], keeps_tape=False)
+            backpropagate([(total, np.ones((), np.float32))], [table], keeps_tape=False)
         return psutil.Process().memory_info().rss
 
     before = run(range(20))

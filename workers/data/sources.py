@@ -8,6 +8,7 @@ import atexit
 import copy
 import os
 import queue
+import random
 import weakref
 from collections.abc import Iterator, Sequence
 from functools import cache
@@ -59,7 +60,10 @@ def _run_samplers(sampler: Any, length: int) -> Ids | None:
         isinstance(each, ds.RandomSampler | ds.SequentialSampler) and not each.num_samples for each in chain
     ) and all(not getattr(each, "start_index", 0) for each in chain):
         return None
-    config._config.set_seed(_seed_of_choices())
+    python_state, numpy_state = random.getstate(), np.random.get_state()
+    config.set_seed(_seed_of_choices())  # it also seeds Python and NumPy, whose states the program still needs
+    random.setstate(python_state)
+    np.random.set_state(numpy_state)
     numbers = ds.NumpySlicesDataset(np.arange(length), ["index"], sampler=copy.deepcopy(chain[0]))
     return np.sort([int(row[0]) for row in numbers.create_tuple_iterator(num_epochs=1, output_numpy=True)])
 

@@ -22,7 +22,7 @@ from typing import NoReturn
 from workers.common.wire.devices import NO_ACCELERATORS
 from workers.common.wire.forks import GROUP_FILE, MARK_PADDING, PROGRAM, SOCKET, Fork, Kind
 from workers.common.wire.protocol import decode
-from workers.lazy_imports import deferring_scipy
+from workers.compute.internals.lazy_imports import deferring_scipy
 
 PR_SET_PTRACER = 0x59616D61
 IDLE_POLL_SECONDS = 5.0

@@ -78,7 +78,7 @@ def run(channel: HostChannel, work: Work) -> None:
     channel.update_report(state="importing", pid=os.getpid())
     from workers.collectives.links import listen  # after the first report, because these imports take seconds
     from workers.collectives.memory import open_memory
-    from workers.compute.device.compilations import report_compilations
+    from workers.compute.internals.compiler import report_compilations
     from workers.data.seeding import freeze_objects
     from workers.numerics.flat_buffer import aligned_zeros
     from workers.rank.preparation import prepare

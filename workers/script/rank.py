@@ -22,11 +22,11 @@ from workers.common.wire.progress import STARTUP
 from workers.common.wire.protocol import Plan, Work
 from workers.common.wire.reports import Failure
 from workers.compute.device.runtime import describe_mindspore
+from workers.compute.internals.communication import intercept_init
 from workers.compute.script.cells import Cells, gather, joined
 from workers.compute.script.device import bind_device
 from workers.compute.script.errors import RendezvousFailed
 from workers.compute.script.model import watch
-from workers.compute.script.rendezvous import intercept_init
 from workers.rank import rank_main
 from workers.rank.host_channel import HostChannel
 from workers.script import hooks, running

@@ -12,9 +12,9 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import poll_intervals
 from workers.common.wire.devices import VISIBLE_VARIABLES
-from workers.compute.script.device import read_chip_family
+from workers.compute.internals.communication import join_through_store, supports_store
+from workers.compute.internals.runtime import read_chip_family
 from workers.compute.script.errors import RendezvousFailed
-from workers.compute.script.rendezvous import join_through_store, supports_store
 from workers.host.devices import list_device_files
 from workers.script.attempt import Attempt
 from workers.script.placement import RankPlacement, find_placement_problem

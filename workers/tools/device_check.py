@@ -1,8 +1,8 @@
 """The steps of `muster doctor --device` that need a host's view of the devices and of the job's Python.
 
-`python -m workers.tools.device_check inventory DEVICE PYTHON` prints the software and the devices as JSON, and
-`... operators DEVICE PYTHON [OPERATOR...]` prints one finding per line. This module must not import MindSpore, which
-would occupy a device.
+`python -m workers.tools.device_check inventory DEVICE PYTHON` prints the software and the devices as JSON.
+`... internals DEVICE PYTHON` and `... operators DEVICE PYTHON [OPERATOR...]` print one finding per line. This module
+must not import MindSpore, which would occupy a device.
 """
 
 import json
@@ -90,19 +90,19 @@ def _get_idle_bytes(status: DeviceStatus) -> float:
     return math.inf if "310" in status.model else MAX_IDLE_NPU_SHARE * (status.memory_total or math.inf)
 
 
-def exec_operator_check(kind: DeviceKind, python: str, operators: Sequence[str]) -> NoReturn:
-    """Replace this process with the operator check, in a rank's environment on the first visible device."""
+def exec_check(kind: DeviceKind, python: str, module: str, *arguments: str) -> NoReturn:
+    """Replace this process with a module of `workers.compute`, in a rank's environment on the first visible device."""
     env = environment(os.environ | assign_device(kind, 0, 1, os.environ), {}, f"device-{os.getpid()}", kind)
-    os.execve(
-        python, [python, "-m", "workers.compute.checks.determinism", kind, *operators], env | prepare_kernel_cache(env)
-    )
+    os.execve(python, [python, "-m", f"workers.compute.{module}", *arguments], env | prepare_kernel_cache(env))
 
 
 def main() -> None:
     """Run the step that the command line names."""
     step, device, python, *operators = sys.argv[1:]
+    if step == "internals":
+        exec_check("cpu", python, "internals.selftest")
     if step == "operators":
-        exec_operator_check(cast(DeviceKind, device), python, operators)
+        exec_check(cast(DeviceKind, device), python, "checks.determinism", device, *operators)
     json.dump(take_inventory(cast(DeviceKind, device), python), sys.stdout)
 
 

@@ -31,12 +31,12 @@ REMAINING = {
     "hal.get_device_name hal.get_device_properties": ("there is no successor", f"{COMPUTE}/device/interface.py"),
     "Tensor.assign_value": (
         "it rebinds a tensor's memory, whereas its successor `copy_` writes to it",
-        f"{COMPUTE}/blocks/memory.py {COMPUTE}/blocks/python_state.py {COMPUTE}/loading/deferral.py "
+        f"{COMPUTE}/blocks/memory.py {COMPUTE}/blocks/python_state.py {COMPUTE}/internals/deferral.py "
         f"{COMPUTE}/optimizers/eager/memory.py {COMPUTE}/script/objects.py",
     ),
     "Tensor.init_data": (
         "nothing else runs a plain tensor's initializer in place; the method of Parameter is not marked",
-        f"{COMPUTE}/loading/deferral.py {COMPUTE}/optimizers/eager/memory.py",
+        f"{COMPUTE}/internals/deferral.py {COMPUTE}/optimizers/eager/memory.py",
     ),
     "Tensor.from_numpy": ("the copying mode replaces it for users' code", f"{COMPUTE}/device/arrays.py"),
     "ops.UniformInt ops.UniformReal": (
@@ -47,7 +47,7 @@ REMAINING = {
         "users' programs use them, so Muster checks them",
         f"{COMPUTE}/checks/operator_cases.py {COMPUTE}/optimizers/lr_checks.py workers/tools/workload/network.py",
     ),
-    "_extends.parse.resources": ("a fallback for releases before 2.9", f"{COMPUTE}/rng/substitution.py"),
+    "_extends.parse.resources": ("a fallback for releases before 2.9", f"{COMPUTE}/internals/compiler.py"),
     "nn.AdamWeightDecay": ("another optimizer would change the weights", "examples/gpt2_mindformers/program.py"),
 }
 """Each API that is still used: the reason, and the files that may use it."""

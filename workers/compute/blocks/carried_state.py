@@ -18,6 +18,7 @@ from workers.compute.blocks.reachable import MAX_COPIED_SIZE, capture_state
 from workers.compute.blocks.source import find_overwritten
 from workers.compute.blocks.trees import flatten
 from workers.compute.device.arrays import LINK, read_tensor
+from workers.compute.internals.cells import get_buffers
 
 MAX_COMPARED_SIZE = 1 << 12
 """On CPUs, tensors and arrays up to this many elements are compared around every pass."""
@@ -105,7 +106,7 @@ def is_model_state(change: Change, cells: Sequence[Any]) -> bool:
     owner = change.target[0] if isinstance(change.target, tuple) else change.target
     if isinstance(change.new, int | float) and owner in {id(vars(cell)) for cell in cells}:
         return True
-    return any(owner in {id(cell._buffers), *map(id, cell._buffers.values())} for cell in cells)
+    return any(owner in {id(get_buffers(cell)), *map(id, get_buffers(cell).values())} for cell in cells)
 
 
 def extrapolate(old: Any, new: Any, passes: int) -> Any:

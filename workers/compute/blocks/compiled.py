@@ -13,23 +13,18 @@ from mindspore import Parameter, Tensor, ops
 from mindspore.train.anf_ir_pb2 import ModelProto
 
 from workers.common.messages.reason import Reason
-from workers.compute.blocks import autograd
+from workers.compute.blocks.differentiation import needs_gradient
 from workers.compute.blocks.fallback import sample_outputs
 from workers.compute.blocks.memory import generate_values
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree, flatten
-from workers.compute.cells.serialization import try_export
-from workers.compute.device.arrays import (
-    Value,
-    make_tensor,
-    read_tensor,
-    share_memory,
-    to_device,
-    view_tensor,
-)
+from workers.compute.device.arrays import Value, make_tensor, read_tensor, to_device, view_tensor
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.side_effects import READ_ONLY, digest_arrays, has_changed, take_snapshot
+from workers.compute.internals import autograd
+from workers.compute.internals.compiler import try_export
+from workers.compute.internals.runtime import share_memory
 from workers.compute.optimizers.eager.memory import allocate_like
 from workers.compute.rng.graph_checks import refuse_hidden, refuse_random
 from workers.compute.tensor_parallel.vocabulary import TablePartition
@@ -160,7 +155,7 @@ class CompiledBlock:
 @contextmanager
 def _tracking_trained(parameters: Iterable[Parameter]) -> Iterator[None]:
     """Hide from a graph that the trace tracks frozen parameters."""
-    frozen = [autograd.track(x, False) for x in parameters if x.requires_grad and not autograd.needs_gradient(x)]
+    frozen = [autograd.track(x, False) for x in parameters if x.requires_grad and not needs_gradient(x)]
     try:
         yield
     finally:

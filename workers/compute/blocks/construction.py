@@ -8,9 +8,9 @@ from workers.collectives.tied import TiedWeight
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
-from workers.compute.blocks.autograd import check_autograd, set_trained
 from workers.compute.blocks.boundaries import find_boundaries
 from workers.compute.blocks.dependencies import DependencyFinder
+from workers.compute.blocks.differentiation import set_trained
 from workers.compute.blocks.executor import BlockExecutor, Stage
 from workers.compute.blocks.forward import BlockNetwork
 from workers.compute.blocks.memory import ParameterStore, generate_values
@@ -20,6 +20,7 @@ from workers.compute.cells.parameters import buffers
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.model import Model
 from workers.compute.engine.network import Network
+from workers.compute.internals.autograd import check_autograd
 from workers.compute.loading.initialization import InitialWeights
 from workers.compute.loading.recomputing import find_recomputed
 from workers.compute.optimizers.eager.sharder import OptimizerSharder

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 import mindspore as ms
 from mindspore import Tensor
 
-from workers.compute.blocks import autograd
+from workers.compute.internals import dispatch
 from workers.numerics.placement import OutputId
 
 Origin: TypeAlias = OutputId | str
@@ -36,7 +36,7 @@ class FlowTracker:
         """Those among them that a backward pass may read."""
         self.may_branch = False
         """Whether Python has seen the value of any tensor, so that another batch may take another path."""
-        self._interceptor = autograd.Interceptor(self._follow)
+        self._interceptor = dispatch.Interceptor(self._follow)
 
     @contextmanager
     def following(self, is_enabled: bool = True) -> Iterator[None]:
@@ -51,14 +51,14 @@ class FlowTracker:
         """Add origins to tensors. Parameters outlive the pass, and are their own origin."""
         for tensor in tensors if origins else ():
             if tensor.param_info is None:
-                autograd.set_label(tensor, self._label, origins.union(autograd.get_label(tensor, self._label)))
+                dispatch.set_label(tensor, self._label, origins.union(dispatch.get_label(tensor, self._label)))
 
     def find_origins(self, tensors: Iterable[Tensor]) -> Origins:
         """Return everything from which the tensors were computed."""
         found = set[Origin]()
         for tensor in tensors:
             if (info := tensor.param_info) is None:  # an operator gets a parameter as a plain Tensor
-                found.update(autograd.get_label(tensor, self._label))
+                found.update(dispatch.get_label(tensor, self._label))
             elif info.name in self._parameters:
                 found.add(info.name)
         return frozenset(found)
@@ -73,17 +73,17 @@ class FlowTracker:
         result = run()
         if not origins:
             return result
-        if _reaches_python(name) or autograd.writes_in_place(name, arguments) or _may_be_size(result):
+        if _reaches_python(name) or dispatch.writes_in_place(name, arguments) or _may_be_size(result):
             self.escaped |= origins
             return result
-        result = autograd.make_traceable(result, operands)
+        result = dispatch.make_traceable(result, operands)
         self.mark(_list_tensors(arguments[0] if name == "__init__" else result), origins)
         return result
 
 
 @cache
 def _reaches_python(name: str) -> bool:
-    return name in autograd.HOST_READERS or name.startswith(SHAPE_WRITERS)
+    return name in dispatch.HOST_READERS or name.startswith(SHAPE_WRITERS)
 
 
 def _may_be_size(result: Any) -> bool:

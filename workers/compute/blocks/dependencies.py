@@ -10,7 +10,6 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-import mindspore as ms
 from mindspore import Parameter, Tensor
 
 from workers.collectives.tensor_parallel import TensorParallelGroup
@@ -25,6 +24,7 @@ from workers.compute.blocks.tracing import Example, Traced, substituting_weights
 from workers.compute.blocks.trees import Tree, flatten
 from workers.compute.device.arrays import is_floating
 from workers.compute.engine.executor import MicroBatch
+from workers.compute.internals.autograd import pausing_gradients
 from workers.compute.rng.eager_checks import read_generators
 from workers.numerics.placement import Call, OutputId, Trace
 
@@ -182,7 +182,7 @@ class DependencyPass(FollowedPass):
         inner, inputs = FlowTracker(self._finder.names, "muster_operands"), self.tape.cut(tensors)
         outer, self.flow = self.flow, inner
         try:
-            with ms._no_grad(), inner.following():
+            with pausing_gradients(), inner.following():
                 self.compute(index, block, inputs, tree)
         except Exception:  # the inputs are generated, and some operators exist in graphs only
             log.debug("block %s does not run on generated values", block.path, exc_info=True)

@@ -16,10 +16,10 @@ from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity
-from workers.compute.blocks import autograd
 from workers.compute.blocks.boundaries import make_placeholder, pack, unpack
 from workers.compute.blocks.dataflow import FlowTracker, Origin
 from workers.compute.blocks.dependencies import FollowedPass, MarkingTape, StageEnd, make_outputs
+from workers.compute.blocks.differentiation import clear_shape_cache, copying_saved
 from workers.compute.blocks.forward import BlockNetwork, Outputs
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Record, Variable, add
@@ -28,6 +28,7 @@ from workers.compute.blocks.trees import Tree
 from workers.compute.device.arrays import Value, are_equal, make_zeros, view_tensor
 from workers.compute.engine.executor import BackwardResult, MicroBatch
 from workers.compute.engine.model import Model
+from workers.compute.internals import autograd
 from workers.numerics.placement import OutputId
 from workers.numerics.state import Array
 
@@ -106,7 +107,7 @@ class BlockExecutor:
             result = stage.run_backward(received)
         del self._in_flight[run, batch.key]
         if not self._in_flight and next(self._drains) % SHAPE_CACHE_INTERVAL == 0:
-            autograd.clear_shape_cache()
+            clear_shape_cache()
         return result
 
     def evaluate(self, batch: MicroBatch, run: int, received: Array | None) -> Array:
@@ -168,7 +169,7 @@ class StagePass(FollowedPass):
     def intercepting(self) -> Iterator[None]:
         """See ForwardPass.intercepting. Buffers change again before the backward pass, so the tape copies them."""
         buffers = self._executor.copied_buffers
-        with super().intercepting(), autograd.copying_saved(buffers) if buffers else nullcontext():
+        with super().intercepting(), copying_saved(buffers) if buffers else nullcontext():
             yield
 
     def run_backward(self, received: Array | None) -> BackwardResult:

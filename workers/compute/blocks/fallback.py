@@ -18,14 +18,17 @@ from mindspore import Parameter, Tensor
 from workers.common.error_text import summarize
 from workers.common.errors import WorkerError
 from workers.common.messages.reason import NOTHING, Reason
-from workers.compute.blocks import autograd
+from workers.compute.blocks.differentiation import make_input
 from workers.compute.blocks.python_state import Change, join_names
 from workers.compute.blocks.reachable import MAX_COPIED_SIZE, is_user_module
 from workers.compute.blocks.source import list_written
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Variable
 from workers.compute.blocks.trees import Tree, flatten, unflatten
-from workers.compute.device.arrays import are_equal, make_tensor, share_memory, to_host, view_tensor
+from workers.compute.device.arrays import are_equal, make_tensor, to_host, view_tensor
+from workers.compute.internals import autograd
+from workers.compute.internals.cells import get_own_parameters
+from workers.compute.internals.runtime import share_memory
 from workers.numerics.state import Array
 
 MAX_ERROR_CHARACTERS = 200
@@ -57,7 +60,7 @@ def try_as_python(
 ) -> Trial:
     """Run a block without effects on its inputs, on `written` or on Python state."""
     state, trial = block.capture_state(MAX_COPIED_SIZE), Trial()
-    given = [autograd.make_input(item.array.copy()) for item in inputs]
+    given = [make_input(item.array.copy()) for item in inputs]
     args, kwargs = arguments = unflatten(tree, given)
     # Some code runs only when it is compiled, such as `mindspore.grad`. The compiler reports real errors again.
     with _copying(written), _noting_assignments(trial, given), autograd.without_gradients(), suppress(Exception):
@@ -108,7 +111,7 @@ def is_unchanged(arguments: Any, given: Sequence[Tensor], tree: Tree) -> bool:
 
 def find_written_state(block: Block) -> Reason:
     """Return the reason if a block's source changes Python state. A trial takes only one of its branches."""
-    parameters = {name for cell in block.cells for name in cell._params}
+    parameters = {name for cell in block.cells for name in get_own_parameters(cell)}
     names = (name for name in list_written(block.initial_state.functions) if name.rpartition(".")[2] not in parameters)
     return next((Reason.of("python_state", name=name.removeprefix("self.")) for name in names), NOTHING)
 

@@ -18,9 +18,9 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Precision
-from workers.compute.blocks import autograd
 from workers.compute.blocks.appends import ArgumentWatcher, Extended, replay_additions, take_appends
 from workers.compute.blocks.compiled import CompiledBlock
+from workers.compute.blocks.differentiation import make_input, needs_gradient, running_eagerly
 from workers.compute.blocks.fallback import (
     Trial,
     compare_outputs,
@@ -29,7 +29,6 @@ from workers.compute.blocks.fallback import (
     is_unchanged,
     try_as_python,
 )
-from workers.compute.blocks.kinds import has_backward_hook
 from workers.compute.blocks.liveness import list_held_tensors, list_live_values
 from workers.compute.blocks.memory import ParameterStore
 from workers.compute.blocks.partitions import run_partitions
@@ -44,6 +43,8 @@ from workers.compute.device.arrays import view_tensor
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.network import Network
 from workers.compute.engine.side_effects import Snapshot, has_changed, refuse_undeclared, take_snapshot
+from workers.compute.internals import autograd
+from workers.compute.internals.cells import has_backward_hook
 from workers.compute.rng.dropout import Hashing
 from workers.compute.rng.eager_checks import find_draws, read_generators, refusing_random_operators
 from workers.compute.tensor_parallel.sums import Sum
@@ -99,10 +100,10 @@ class ForwardPass:
     def run(self) -> None:
         """Run the network and its loss, or in an evaluation the user's sums."""
         program, store, structure = self.blocks.network.program, self.blocks.store, self.blocks.structure
-        columns = [autograd.make_input(array.copy()) for array in self.batch.arrays]
+        columns = [make_input(array.copy()) for array in self.batch.arrays]
         inputs, labels = (columns, []) if self._sums is program.loss is None else (columns[:-1], columns[-1:])
         small = (store.parameters[name] for name, array in store.arrays.items() if array.size <= MAX_WATCHED_SIZE)
-        self.watch([item for item in small if not autograd.needs_gradient(item)])
+        self.watch([item for item in small if not needs_gradient(item)])
         # A pipeline stage ends before user code can undo its own changes.
         with structure.state.isolating(), self.intercepting(), restoring_modes(structure.cells):
             self._reseed()
@@ -139,7 +140,7 @@ class ForwardPass:
         nn.Cell.__call__ = lambda cell, /, *args, **kwargs: self._dispatch(cell, args, kwargs)
         try:
             with (
-                autograd.running_eagerly(records=self.is_training),
+                running_eagerly(records=self.is_training),
                 autograd.replacing_recompute(self.blocks.structure.mark_recomputed),
                 refusing_random_operators(Reason.of("who_both")),
                 autograd.noting_assignments(self._watch_assigned),
@@ -236,7 +237,7 @@ class ForwardPass:
         graph = self._find_graph(block, inputs, tree, records=records)
         if isinstance(graph, CompiledBlock) and autograd.is_recording() and not records:
             # The block may capture a trained parameter of another.
-            records = any(map(autograd.needs_gradient, graph.select_parameters(block)))
+            records = any(map(needs_gradient, graph.select_parameters(block)))
             graph = self._find_graph(block, inputs, tree, records=records)
         if isinstance(graph, Reason):
             self.blocks.fallbacks.setdefault(block.path, graph)

@@ -13,13 +13,12 @@ import numpy as np
 import xxhash
 from mindspore import Parameter, Tensor, nn, ops
 
-from workers.compute.blocks.autograd import needs_gradient
+from workers.compute.blocks.differentiation import needs_gradient
 from workers.compute.blocks.trees import PLAIN
+from workers.compute.internals.cells import CONTENTS, HOOKS
 from workers.compute.rng.dropout import Hashing
 from workers.program import Context
 
-HOOKS = ("_lazy_forward_pre_hook", "_lazy_forward_hook", "_lazy_backward_pre_hook", "_lazy_backward_hook")
-CONTENTS = {"_params", "_cells", "_buffers", "_params_list", "_primitives"}
 BOOKKEEPING = frozenset(vars(nn.Cell())) - {*CONTENTS, *HOOKS, "training", "mixed_precision_type", "has_bprop"}
 """The attributes of every cell that do not affect what it computes."""
 
@@ -96,13 +95,3 @@ def _list_globals(function: Any) -> list[Any]:
     if not hasattr(function, "__globals__") or function.__module__.startswith("mindspore."):
         return []
     return [function.__globals__[name] for name in function.__code__.co_names if name in function.__globals__]
-
-
-def has_hooks(cell: nn.Cell) -> bool:
-    """Return whether hooks are registered on the cell itself."""
-    return any(vars(cell).get(name) for name in HOOKS)
-
-
-def has_backward_hook(cell: nn.Cell) -> bool:
-    """Return whether a hook needs the gradients of the cell's inputs and outputs, which a cut would separate."""
-    return bool(vars(cell).get("_lazy_backward_hook"))

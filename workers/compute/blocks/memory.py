@@ -16,9 +16,10 @@ from typing import Any
 import numpy as np
 from mindspore import Parameter
 
-from workers.compute.blocks import autograd
+from workers.compute.blocks.differentiation import needs_gradient
 from workers.compute.device.arrays import LINK, BorrowedArray, Value, borrow, make_tensor, to_numpy_type, view_tensor
-from workers.compute.device.linking import LIBC
+from workers.compute.internals import autograd
+from workers.compute.internals.linking import LIBC
 from workers.compute.optimizers.eager.memory import allocate_like
 from workers.numerics.state import Array
 
@@ -163,5 +164,5 @@ class ParameterStore:
 
     def _bind(self, name: str, array: Value) -> None:
         item = self.parameters[name]
-        autograd.track(item.assign_value(make_tensor(array)), autograd.needs_gradient(item))
+        autograd.track(item.assign_value(make_tensor(array)), needs_gradient(item))
         self._addresses[name] = item.data_ptr()

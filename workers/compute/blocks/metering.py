@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from workers.compute.device.arrays import LINK
-from workers.compute.device.memory_pool import PEAK, RESET_PEAK, USED, read_pool
 from workers.compute.device.runtime import read_clock
+from workers.compute.internals.memory_pool import PEAK, RESET_PEAK, USED, read_pool
 from workers.numerics.placement import CallCost
 
 

@@ -12,12 +12,12 @@ import numpy as np
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.blocks import autograd
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable, add
 from workers.compute.blocks.trees import Tree
 from workers.compute.device.arithmetic import adds_like_host
 from workers.compute.device.arrays import LINK, Value, make_zeros, to_host
+from workers.compute.internals import autograd
 from workers.numerics.reduction import combine_below, cover
 
 AllReduce = Callable[[Mapping[int, Value]], Value]

@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 from mindspore import Parameter, Tensor, nn
 
-from workers.compute.blocks.kinds import BOOKKEEPING, CONTENTS, HOOKS
+from workers.compute.blocks.kinds import BOOKKEEPING
 from workers.compute.blocks.python_state import (
     MAX_ITEMS,
     MISSING,
@@ -32,10 +32,11 @@ from workers.compute.blocks.python_state import (
     Variables,
     Watcher,
 )
+from workers.compute.internals.cells import CONTENTS, GRAPH_FLAGS, HOOKS, get_buffers, get_children, get_hook_tables
 
 MAX_COPIED_SIZE = 1 << 24
 """At startup, tensors and arrays up to this many elements are copied to find writes in place."""
-IGNORED = BOOKKEEPING | CONTENTS | {*HOOKS, "_func_graph_flags", "training"}
+IGNORED = BOOKKEEPING | {*CONTENTS, *HOOKS, GRAPH_FLAGS, "training"}
 RECORDS = SimpleNamespace, argparse.Namespace, threading.local
 """The classes of the standard library in which programs keep attributes."""
 MEMO = type(cache(len))
@@ -121,7 +122,7 @@ class _Traversal:
             self._visit_array(name, value)
         elif isinstance(value, nn.Cell):
             self._add_namespace(name, vars(value))
-            self._add_namespace(name, value._cells)
+            self._add_namespace(name, get_children(value))
             self._pending.append((name, type(value)))
         elif isinstance(value, ModuleType):
             if is_user_module(value.__name__):
@@ -145,9 +146,9 @@ class _Traversal:
 
     def _visit_cell(self, path: str, cell: nn.Cell) -> None:
         self._watch(path, vars(cell), _is_attribute)
-        self._watch(path, cell._buffers, _is_attribute)
-        tables = (name.removeprefix("_lazy") for name in HOOKS)  # reading one creates it
-        self._pending += [(path, type(cell)), *((f"{path}.{name}", getattr(cell, name)) for name in tables)]
+        self._watch(path, get_buffers(cell), _is_attribute)
+        tables = get_hook_tables(cell).items()
+        self._pending += [(path, type(cell)), *((f"{path}.{name}", table) for name, table in tables)]
 
     def _visit_class(self, kind: type) -> None:
         if not is_user_module(kind.__module__):

@@ -13,13 +13,14 @@ from mindspore import Parameter, nn
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import NOTHING, Reason
-from workers.compute.blocks.autograd import needs_gradient
 from workers.compute.blocks.carried_state import CarriedState
-from workers.compute.blocks.kinds import Signature, has_backward_hook, has_hooks
+from workers.compute.blocks.differentiation import needs_gradient
+from workers.compute.blocks.kinds import Signature
 from workers.compute.blocks.python_state import Change, PythonState
 from workers.compute.blocks.reachable import capture_state
 from workers.compute.blocks.trees import Tree
 from workers.compute.engine.network import Network
+from workers.compute.internals.cells import clear_wrappers, get_own_parameters, has_backward_hook, has_hooks
 from workers.compute.rng.dropout import Hashing
 from workers.compute.tensor_parallel.sums import Sum
 from workers.numerics.placement import Partition
@@ -48,7 +49,7 @@ class Block:
     @cached_property
     def parameters(self) -> list[Parameter]:
         """The registered parameters, including RNG keys."""
-        found = (item for cell in self.cells for item in cell._params.values() if item is not None)
+        found = (item for cell in self.cells for item in get_own_parameters(cell).values() if item is not None)
         return list({id(item): item for item in found}.values())
 
     @cached_property
@@ -139,7 +140,7 @@ class Structure:
         for block in (self.blocks[id(cell)] for cell in self.cells if has_backward_hook(cell)):
             if any(isinstance(cell, Sum) for cell in block.cells):
                 raise ProgramError(Reason.of("blocks_backward_hook", block=block.path))
-        marked = [*(cell for cell in self.cells if _clear_wrappers(cell)), *(recomputed or ())]
+        marked = [*(cell for cell in self.cells if clear_wrappers(cell)), *(recomputed or ())]
         self._recomputed = {id(each) for cell in marked for each in list_cells(cell)}
         if recomputed is None:
             self._recomputed.update(map(id, self.cells))
@@ -161,7 +162,8 @@ class Structure:
         """Yield a block's registered parameters, each with the partition that registers it."""
         for cell in block.cells:
             partitions = self._partitions.get(id(cell), {None})
-            yield from ((item.name, each) for item in cell._params.values() if item is not None for each in partitions)
+            own = get_own_parameters(cell).values()
+            yield from ((item.name, each) for item in own if item is not None for each in partitions)
 
     @cached_property
     def _partitions(self) -> dict[int, set[Partition | None]]:
@@ -211,13 +213,3 @@ def _has_container(cell: nn.Cell) -> bool:
 
 def _count_bytes(cell: nn.Cell) -> int:
     return sum(item.nbytes for item in cell.get_parameters())
-
-
-def _clear_wrappers(cell: Any) -> bool:
-    """Turn off PyNative mode's own differentiation and recomputation of a cell. Return whether it asked for the last.
-
-    MindSpore would recompute dropout with other random numbers.
-    """
-    recomputes = bool(cell._recompute_cell is not None or cell._has_config_recompute)
-    vars(cell).update(_recompute_cell=None, _dynamic_shape_inputs=None, requires_grad=False, _is_check_and_refresh=True)
-    return recomputes

@@ -16,8 +16,9 @@ from mindspore import Parameter, Tensor
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.blocks import autograd
+from workers.compute.blocks.differentiation import backpropagate, make_input, needs_gradient
 from workers.compute.device.arrays import Value, add_values, is_floating, may_share_memory, to_device, view_tensor
+from workers.compute.internals import autograd
 from workers.numerics.placement import OutputId, Partition
 
 
@@ -36,7 +37,7 @@ class Variable:
 
     def make_leaf(self) -> Tensor:
         """Return a new tensor that aliases the value."""
-        return autograd.make_input(self.array, self.requires_grad)
+        return make_input(self.array, self.requires_grad)
 
     def compress(self) -> None:
         """Round a float32 value, and its gradient from now on, so that both can be sent in float16."""
@@ -102,7 +103,7 @@ class Tape:
         variables, computed, sources = [], dict[Variable, Tensor](), dict[int, Source]()
         for tensor in tensors:
             found = self._find_sources(tensor)
-            requires_grad = autograd.is_recording() and any(map(autograd.needs_gradient, found))
+            requires_grad = autograd.is_recording() and any(map(needs_gradient, found))
             variables.append(variable := Variable(view_tensor(tensor), requires_grad))
             self.shared.append((tensor, autograd.get_version(tensor), variable.array))
             if variable.requires_grad:
@@ -121,7 +122,7 @@ class Tape:
         bind: Callable[[], AbstractContextManager[None]] | None = None,
     ) -> None:
         """Record a segment of MindSpore's tape. `bind` gives a compiled block its weights."""
-        wanted, totals = [(source, leaf) for source, leaf in leaves if autograd.needs_gradient(source)], self.gradients
+        wanted, totals = [(source, leaf) for source, leaf in leaves if needs_gradient(source)], self.gradients
 
         def differentiate() -> None:
             pairs = zip(tensors, map(Variable.take_gradient, outputs), strict=True)
@@ -129,7 +130,7 @@ class Tape:
             if not (seeds and wanted):
                 return
             with (bind or nullcontext)():  # user code can be part of several segments, so its tape is kept
-                gradients = autograd.backpropagate(seeds, [leaf for _, leaf in wanted], keeps_tape=bind is None)
+                gradients = backpropagate(seeds, [leaf for _, leaf in wanted], keeps_tape=bind is None)
             for (source, _), gradient in zip(wanted, gradients, strict=True):
                 if isinstance(source, Variable):
                     source.add_gradient(gradient)

@@ -16,7 +16,6 @@ from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason, kind_of
 from workers.common.wire.progress import STARTUP
-from workers.compute.blocks import autograd
 from workers.compute.blocks.carried_state import (
     DISTANT_PASS,
     extrapolate,
@@ -24,6 +23,7 @@ from workers.compute.blocks.carried_state import (
     is_model_state,
     refuse_carried,
 )
+from workers.compute.blocks.differentiation import needs_gradient
 from workers.compute.blocks.forward import MAX_WATCHED_SIZE, BlockNetwork, ForwardPass, Outputs
 from workers.compute.blocks.memory import generate_values, get_noise
 from workers.compute.blocks.metering import CallMeter
@@ -33,10 +33,11 @@ from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree
 from workers.compute.device.arrays import Value, borrow, is_floating, to_device, to_host
-from workers.compute.device.memory_pool import USED, read_pool
 from workers.compute.device.runtime import read_clock
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.side_effects import digest_arrays
+from workers.compute.internals import autograd
+from workers.compute.internals.memory_pool import USED, read_pool
 from workers.compute.tensor_parallel.sums import Sum
 from workers.numerics.placement import Call, CallCost, ParameterInfo, Partition, Trace
 from workers.numerics.state import Array
@@ -320,7 +321,7 @@ def _perturb(
 ) -> tuple[MicroBatch, Mapping[str, Array]]:
     """Return a batch and weights in which all that changes between steps differs, except for integers."""
     arrays = [np.asarray(array / 2) if array.dtype.kind == "f" else array for array in batch.arrays]
-    changing = (name for name, item in blocks.store.parameters.items() if autograd.needs_gradient(item))
+    changing = (name for name, item in blocks.store.parameters.items() if needs_gradient(item))
     others = {
         name: generate_values(weights[name].shape, weights[name].dtype, -at) for at, name in enumerate(changing, 1)
     }

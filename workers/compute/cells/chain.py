@@ -8,6 +8,7 @@ from mindspore import Tensor, nn
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.cells.repeats import note_repeats
+from workers.compute.internals.cells import get_children
 from workers.program import Program
 
 
@@ -45,4 +46,4 @@ def chain_of(program: Program, field: str) -> dict[str, nn.Cell]:
     if program.loss is None:
         raise ProgramError(Reason.of("refused_inner_loss", wish=field))
     note_repeats(program.network)
-    return dict(program.network._cells)  # `name_cells` would omit a cell's second use
+    return dict(get_children(program.network))

@@ -7,12 +7,14 @@ from collections.abc import Sequence
 
 from mindspore import nn
 
+from workers.compute.internals.cells import get_children
+
 MARK = "__muster_repeated"
 
 
 def note_repeats(container: nn.Cell, before: str | None = None) -> None:
     """Record that Muster relies on the positions of a container's cells, or of those `before` the named one."""
-    names, distinct = list(container._cells), container.name_cells()
+    names, distinct = list(get_children(container)), container.name_cells()
     if repeated := [name for name in names[: None if before is None else names.index(before)] if name not in distinct]:
         vars(container)[MARK] = repeated[0]
 

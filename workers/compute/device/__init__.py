@@ -1,1 +1,1 @@
-"""Device selection, thread pools and host-device transfer."""
+"""Device selection and host-device transfer."""

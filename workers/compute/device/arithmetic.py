@@ -15,7 +15,7 @@ from mindspore import ops
 
 from workers.common.wire.findings import Finding
 from workers.compute.device.arrays import DeviceArray, to_host, upload
-from workers.compute.device.cpu import flush_subnormals
+from workers.compute.internals.thread_pools import flush_subnormals
 from workers.numerics.rounding import rounded
 from workers.numerics.state import Array
 

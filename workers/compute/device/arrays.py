@@ -19,7 +19,8 @@ from mindspore import Tensor, mint, ops
 
 from workers.compute.device.interface import get_target
 from workers.compute.device.runtime import is_cpu_target, is_graph_mode
-from workers.compute.device.scalar_leak import patch_scalar_leak
+from workers.compute.internals.runtime import share_memory
+from workers.compute.internals.scalar_leak import patch_scalar_leak
 from workers.numerics.state import Array
 
 log = logging.getLogger(__name__)
@@ -294,11 +295,6 @@ def may_share_memory(tensor: Tensor, value: Value) -> bool:
 def is_floating(dtype: np.dtype[Any]) -> bool:
     """Return whether a type is a real floating-point type. NumPy does not know that of bfloat16."""
     return dtype.kind == "f" or dtype.name == "bfloat16"
-
-
-def share_memory(tensor: Tensor) -> Tensor:
-    """Return an untracked tensor that keeps and aliases a tensor's present memory. It needs MindSpore 2.10."""
-    return ms._c_expression.TensorPy.data.__get__(tensor)
 
 
 @cache

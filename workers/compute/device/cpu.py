@@ -1,9 +1,8 @@
-"""The CPU properties that affect bitwise results: model, instruction sets, ISA overrides and subnormal handling."""
+"""The CPU properties that affect bitwise results: model, instruction sets and ISA overrides."""
 
-import ctypes
 import os
 import platform
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 FLAGS = ("sse4_2", "avx", "avx2", "fma", "avx512f", "avx512bw", "avx512vl", "avx512_bf16", "amx_tile")
@@ -14,8 +13,6 @@ LIMITS = ("ONEDNN_MAX_CPU_ISA", "DNNL_MAX_CPU_ISA", "OPENBLAS_CORETYPE")
 """Environment variables that override the instruction set used by oneDNN and OpenBLAS."""
 NUMPY_LIMITS = ("NPY_DISABLE_CPU_FEATURES", "NPY_ENABLE_CPU_FEATURES")
 """The same for NumPy. They have their own entry, which the jobs of earlier releases do not compare."""
-FLUSH_FLAGS = {"x86_64": (7, 0x8040), "aarch64": (0, 1 << 24)}
-"""The word of glibc's fenv_t that holds the control register, and the flags that flush subnormals, by machine."""
 
 
 def cpu_class(cpuinfo: str, machine: str) -> dict[str, str]:
@@ -62,13 +59,3 @@ def cpu_model(entries: Mapping[str, str]) -> str:
     """Return the model name in a CPU's numeric class entries. On ARM it includes the implementer and part ids."""
     parts = [word for word in entries.get("cores", "").split() if "/" in word]
     return " ".join([entries["device"].removeprefix("CPU "), *parts])
-
-
-def flush_subnormals() -> Callable[[], object]:
-    """Make this thread, and those that it starts later, treat subnormals as zero. Return a function that undoes it."""
-    libm, saved = ctypes.CDLL("libm.so.6"), (ctypes.c_uint32 * 8)()
-    libm.fegetenv(saved)
-    flushing, (word, flags) = (ctypes.c_uint32 * 8)(*saved), FLUSH_FLAGS.get(platform.machine(), (0, 0))
-    flushing[word] |= flags
-    libm.fesetenv(flushing)
-    return lambda: libm.fesetenv(saved)

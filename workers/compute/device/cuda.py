@@ -8,7 +8,8 @@ import mindspore as ms
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import DeviceKind
-from workers.compute.device.interface import Accelerator, read_plugin_error
+from workers.compute.device.interface import Accelerator
+from workers.compute.internals.runtime import read_plugin_error
 
 DRIVER, RUNTIME, CUBLAS, CUDNN = "libcuda.so.1", "libcudart.so.11.0", "libcublas.so.11", "libcudnn.so.8"
 NVRTC, NVRTC_11_1 = "libnvrtc.so.11.2", "libnvrtc.so.11.1"

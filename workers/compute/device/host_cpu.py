@@ -6,7 +6,7 @@ from workers.common.wire.devices import DeviceKind
 from workers.common.wire.protocol import THREAD_POOL
 from workers.compute.device.cpu import numeric_cpu
 from workers.compute.device.interface import Device, set_thread_count
-from workers.compute.device.thread_pools import pin_thread_pools
+from workers.compute.internals.thread_pools import pin_thread_pools
 from workers.memory.system import read_node_memory
 
 

@@ -6,7 +6,6 @@ from typing import Any
 
 import mindspore as ms
 from mindspore import Tensor, ops
-from mindspore._c_expression import MSContext
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
@@ -109,9 +108,3 @@ def set_thread_count(threads: int) -> None:
     """Size MindSpore's thread pools without pinning them."""
     ms.device_context.cpu.op_tuning.threads_num(threads)
     ms.runtime.dispatch_threads_num(threads)
-
-
-def read_plugin_error(library: str) -> str:
-    """Return MindSpore's first error from loading the backend plugins whose names contain `library`, or ""."""
-    lines = str(MSContext.get_instance().load_plugin_error()).splitlines()
-    return next((line for line in lines if library in line), "")

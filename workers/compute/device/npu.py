@@ -9,7 +9,8 @@ import mindspore as ms
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import DeviceKind, read_cann_version
-from workers.compute.device.interface import Accelerator, read_plugin_error
+from workers.compute.device.interface import Accelerator
+from workers.compute.internals.runtime import read_plugin_error
 
 WITHOUT_BF16 = re.compile(r"Ascend(310.*|910(A|B|Pro[AB]|PremiumA)?)$")
 """A chip named 910B without a digit belongs to the first generation, the 910A."""

@@ -19,7 +19,8 @@ from workers.compute.device.cuda import Cuda
 from workers.compute.device.host_cpu import Cpu, SimulatedAccelerator
 from workers.compute.device.interface import Device, get_target
 from workers.compute.device.npu import Ascend
-from workers.compute.device.scalar_leak import patch_scalar_leak
+from workers.compute.internals.runtime import dispatch_inline
+from workers.compute.internals.scalar_leak import patch_scalar_leak
 
 
 def get_device(kind: DeviceKind) -> Device:
@@ -57,7 +58,7 @@ def set_mode(execution: Execution) -> None:
     set_graph_mode(execution == "graph")
     if execution != "graph" and is_cpu_target():
         ms.runtime.launch_blocking()  # or the dispatch threads spin, and operators are several times slower
-        _dispatch_inline()
+        dispatch_inline()
         patch_scalar_leak()
 
 
@@ -82,15 +83,6 @@ def read_clock() -> float:
         return time.process_time()
     ms.runtime.synchronize()
     return time.perf_counter()
-
-
-def _dispatch_inline() -> None:
-    """Run PyNative's queued tasks on the calling thread, if this MindSpore build can. Results are unaffected.
-
-    Otherwise each graph call on the tape waits for a queue thread, and both threads spin.
-    """
-    if disable_queues := getattr(ms._c_expression, "disable_multi_thread", None):
-        disable_queues()
 
 
 def reset_modes(execution: Execution) -> tuple[str, ...]:

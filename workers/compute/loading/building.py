@@ -16,6 +16,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Layout, Work
 from workers.compute.device.transfer import configure_transfer
+from workers.compute.internals.transforms import seed_transforms
 from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.tensor_parallel import vocabulary
@@ -67,6 +68,7 @@ def build(entry: str, code: Path, context: Context, make_sum: Callable[[Sequence
     """Import and call the user's `build`. Raise ProgramError from any exception that it raises."""
     configure_transfer()
     install_seeding(context.aside)
+    seed_transforms()
     seed_everything(context.seed)  # the module may sample when it is imported
     function = load(entry, code)
     seed_everything(context.seed)

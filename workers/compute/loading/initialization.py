@@ -11,7 +11,7 @@ from mindspore import Parameter
 
 from workers.common.wire.progress import STARTUP
 from workers.compute.device.arrays import DeviceArray, Value
-from workers.compute.loading.deferral import DeferredValues, defer_initialization, is_deferred
+from workers.compute.internals.deferral import DeferredValues, defer_initialization, is_deferred
 from workers.compute.loading.pretrained import FileSource, find_file_sources, list_parameters
 from workers.numerics.state import Array
 from workers.program import Program

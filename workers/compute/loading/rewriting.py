@@ -12,6 +12,7 @@ from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.cells.parameters import discarding_buffer_updates
+from workers.compute.internals.cells import get_children, get_own_parameters
 from workers.compute.rng.substitution import replace_cell
 from workers.compute.tensor_parallel.sliced_layers import (
     ColumnParallelDense,
@@ -77,7 +78,11 @@ def _find_shared(program: Program, layers: Layers) -> set[str]:
     """Return the layers with tied weights or declared buffers. Slices are copies, which other references would miss."""
     roots = [root for root in (program.network, program.loss) if isinstance(root, nn.Cell)]
     cells = {id(cell): cell for root in roots for _, cell in root.cells_and_names()}
-    uses = Counter(id(item) for cell in cells.values() for item in (*cell._cells.values(), *cell._params.values()))
+    uses = Counter(
+        id(item)
+        for cell in cells.values()
+        for item in (*get_children(cell).values(), *get_own_parameters(cell).values())
+    )
     return {
         path
         for path, layer in layers.items()

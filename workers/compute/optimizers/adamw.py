@@ -15,7 +15,7 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import LINK, read_tensor, upload, view_tensor
 from workers.compute.device.runtime import is_graph_mode
-from workers.compute.optimizers.adam_kernel import Coefficients, load_kernel, update_in_place
+from workers.compute.internals.adam_kernel import Coefficients, load_kernel, update_in_place
 
 _adam, _assign, _mul = ops.Adam(), ops.Assign(), ops.Mul()
 

@@ -10,11 +10,10 @@ from dataclasses import dataclass
 
 import numpy as np
 from mindspore import Parameter, nn
-from mindspore.nn.cell import _cell_graph_executor
 
 from workers.common.messages.reason import Reason
-from workers.compute.cells.serialization import export_mindir
 from workers.compute.device.arrays import wrap_array
+from workers.compute.internals.compiler import compile_for_export, export_mindir
 from workers.compute.optimizers.dataflow import trace_update
 from workers.compute.optimizers.eager.deferred import start_equal
 from workers.compute.optimizers.expressions import Expression, Shape, digest_of, find_variables
@@ -55,7 +54,7 @@ def compile_update(graph: nn.Cell, optimizer: nn.Optimizer, *, is_runnable: bool
     if is_runnable:
         graph.compile(*gradients)
     else:
-        _cell_graph_executor.compile(graph, *gradients, phase="export.mindir", do_convert=False)
+        compile_for_export(graph, gradients)
     if (mindir := export_mindir(graph)) is None:
         raise UntraceableGraph(Reason.of("heard_optimizer_python"))
     return mindir

@@ -4,10 +4,10 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 from mindspore import Parameter, nn
-from mindspore.nn.optim.optimizer import _IteratorLearningRate
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.internals.optimizers import is_rate_list
 
 
 def make(optimizer: Callable[[Sequence[Any]], Any], trainable: Sequence[Parameter]) -> nn.Optimizer:
@@ -69,9 +69,7 @@ def loss_scale(optimizer: nn.Optimizer) -> float:
 
 def compare_schedule(optimizer: nn.Optimizer, steps: int) -> tuple[str, ...]:
     """Return a note if the list of learning rates is longer than the job. Raise ProgramError if it is shorter."""
-    rates = [
-        len(cell.learning_rate) for _, cell in optimizer.cells_and_names() if isinstance(cell, _IteratorLearningRate)
-    ]
+    rates = [len(cell.learning_rate) for _, cell in optimizer.cells_and_names() if is_rate_list(cell)]
     if min(rates, default=steps) < steps:
         raise ProgramError(Reason.of("refused_rates", rates=min(rates), steps=steps))
     if max(rates, default=steps) == steps:

@@ -5,10 +5,10 @@ from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 
 from mindspore import Parameter, Tensor, nn
-from mindspore.nn.optim.optimizer import _ConvertToCell, _IteratorLearningRate
 
 from workers.compute.device.runtime import is_graph_mode
 from workers.compute.device.transfer import Transfer
+from workers.compute.internals.optimizers import is_constant_rate, is_rate_list
 from workers.compute.optimizers.eager.fingerprint import Fingerprint
 from workers.compute.optimizers.eager.update import without_jit
 from workers.compute.optimizers.restriction import get_user_name
@@ -27,14 +27,14 @@ def create_rate_reader(update: RankOptimizer, state: Mapping[str, Parameter], tr
     """
     keys = {id(item): key for key, item in state.items()}
     rate, counter = _find_rate(update)
-    if isinstance(rate, _ConvertToCell):
+    if is_constant_rate(rate):
         rate = rate.learning_rate
     if id(rate) in keys and rate.size == 1:
         return lambda is_sampled: float(transfer.read(keys[id(rate)]).item())
     if id(counter) not in keys or not isinstance(rate, nn.Cell):
         return lambda is_sampled: None
     step = keys[id(counter)]
-    if isinstance(rate, _IteratorLearningRate):
+    if is_rate_list(rate):
         table, last = keys[id(rate.learning_rate)], rate.learning_rate.size - 1
         return lambda is_sampled: float(transfer.get_value(table)[min(transfer.read(step).item(), last)].item())
     schedule = _Schedule(rate, {*keys, *map(id, update.scratch)})

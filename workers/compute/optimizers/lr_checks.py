@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 
 from mindspore import nn
-from mindspore.nn.optim.optimizer import _IteratorLearningRate
 
 from workers.common.messages.reason import Reason
+from workers.compute.internals.optimizers import is_rate_list
 
 USUAL_BATCH = 256
 PLAIN, ADAPTIVE = 0.1, 0.001
@@ -34,6 +34,6 @@ def _rates(optimizer: nn.Optimizer) -> Iterator[float]:
     """Yield the learning rates that are plain numbers."""
     given = optimizer.learning_rate
     for each in given if isinstance(given, tuple | list | nn.CellList) else [given]:
-        value = each.learning_rate if isinstance(each, _IteratorLearningRate) else each
+        value = each.learning_rate if is_rate_list(each) else each
         if hasattr(value, "asnumpy"):
             yield float(value.asnumpy().max())

@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 from mindspore import Parameter, nn
 
+from workers.compute.internals.optimizers import allowing_empty_groups
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 
 
@@ -47,7 +48,7 @@ class Restriction:
         Groups that become empty are kept, because the names of learning rates in checkpoints contain group numbers.
         """
         with ExitStack() as stack:
-            stack.enter_context(patch.object(nn.Optimizer, "_parameters_base_check", staticmethod(_allow_empty)))
+            stack.enter_context(allowing_empty_groups())  # the unsharded optimizer has passed the check
             for each in classes:
                 stack.enter_context(patch.object(each, "__init__", self._wrap(each)))
             yield
@@ -72,8 +73,3 @@ class Restriction:
             return self.select(argument)
         is_groups = all(isinstance(item, dict) for item in argument)
         return [self._restrict(dict(group)) for group in argument] if is_groups else argument
-
-
-def _allow_empty(parameters: Iterable[Any], argument: str) -> list[Any]:
-    """Replace MindSpore's check of a parameter list, which the unsharded optimizer has already passed."""
-    return list(parameters) or ([{"params": []}] if argument == "parameters" else [])

@@ -4,8 +4,8 @@ from collections.abc import Collection
 
 import numpy as np
 from mindspore import Parameter, nn
-from mindspore.nn.optim.optimizer import _IteratorLearningRate
 
+from workers.compute.internals.optimizers import is_rate_list
 from workers.compute.optimizers.adamw import AdamW
 from workers.numerics.optimizer_state import HYPERPARAMETER
 from workers.numerics.state import Setting
@@ -14,7 +14,7 @@ from workers.numerics.state import Setting
 def read_settings(optimizer: nn.Optimizer, weights: Collection[str]) -> dict[str, Setting]:
     """Return the learning rate lists and the scalars of an unsharded optimizer that has not run yet, by state key."""
     cells = [cell for _, cell in optimizer.cells_and_names()]
-    lists = {id(cell.learning_rate) for cell in cells if isinstance(cell, _IteratorLearningRate)}
+    lists = {id(cell.learning_rate) for cell in cells if is_rate_list(cell)}
     classes = {type(cell) for cell in cells if isinstance(cell, nn.Optimizer)}
     is_builtin = all(each is AdamW or each.__module__.startswith("mindspore.") for each in classes)
     settings, suffixes = {}, tuple(f"{mark}{name}" for name in weights for mark in "._")

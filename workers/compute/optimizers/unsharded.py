@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from mindspore import nn
 
 from workers.compute.cells.parameters import find_trainable, get_root_cells
+from workers.compute.internals.cells import get_children
 from workers.compute.tensor_parallel.sums import Sum
 from workers.program import Program
 
@@ -22,13 +23,13 @@ class UnshardedNetwork:
         self.parameters = {item.name: item for root in roots for item in root.get_parameters()}
         self._requires_grad = {name: item.requires_grad for name, item in self.parameters.items()}
         self._cells = [cell for root in roots for _, cell in root.cells_and_names()]
-        self._children = [dict(cell._cells) for cell in self._cells]
+        self._children = [dict(get_children(cell)) for cell in self._cells]
         self._sums = [[*cell.parts.values()] for cell in self._cells if isinstance(cell, Sum)]
 
     @contextmanager
     def restored(self) -> Iterator[None]:
         """Restore the cells and `requires_grad` temporarily, for a factory that calls `network.trainable_params()`."""
-        current = [dict(cell._cells) for cell in self._cells]
+        current = [dict(get_children(cell)) for cell in self._cells]
         flags = {name: item.requires_grad for name, item in self.parameters.items()}
         self._set_children(self._children)
         self._set_requires_grad(self._requires_grad)
@@ -55,5 +56,5 @@ class UnshardedNetwork:
 
     def _set_children(self, children: Sequence[Mapping[str, nn.Cell]]) -> None:
         for cell, each in zip(self._cells, children, strict=True):
-            cell._cells.clear()
-            cell._cells.update(each)
+            get_children(cell).clear()
+            get_children(cell).update(each)

@@ -1,17 +1,15 @@
 """Detection of stateful random number generators in code that is not compiled."""
 
 import random
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any, TypeVar
-from unittest.mock import patch
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import TypeVar
 
-import mindspore as ms
 import numpy as np
-from mindspore.ops import primitive
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.internals.runtime import refusing_random
 from workers.compute.rng.graph_checks import STATEFUL
 
 Result = TypeVar("Result")
@@ -35,22 +33,10 @@ def find_draws(run: Callable[[], Result]) -> tuple[Result, bool]:
     return result, True
 
 
-@contextmanager
-def refusing_random_operators(what: str) -> Iterator[None]:
+def refusing_random_operators(what: str) -> AbstractContextManager[None]:
     """Raise ProgramError if the enclosed code runs a stateful random operator of MindSpore."""
-    run = primitive._run_op
 
     def refuse(name: str) -> None:
         raise ProgramError(Reason.of("refused_random", what=what, found=name))
 
-    def run_checked(operator: Any, name: str, arguments: Any) -> Any:
-        if name in STATEFUL:
-            refuse(name)
-        return run(operator, name, arguments)
-
-    # Operators with a C++ entry point bypass `_run_op`, but take their seed from a Generator.
-    with (
-        patch.object(primitive, "_run_op", run_checked),
-        patch.object(ms.Generator, "_step", lambda *_: refuse("Generator")),
-    ):
-        yield
+    return refusing_random(STATEFUL, refuse)

@@ -10,7 +10,8 @@ from mindspore.train.anf_ir_pb2 import ModelProto
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.cells.serialization import export_mindir
+from workers.compute.internals.cells import get_primitives
+from workers.compute.internals.compiler import export_mindir
 
 INPUT = re.compile(r"(batch|gradients)\d+")
 """MindSpore's names for the inputs of Muster's graphs: all other parameters of a graph are real ones."""
@@ -52,7 +53,7 @@ def _users(network: nn.Cell, operators: Sequence[str]) -> Iterator[str]:
     names = "|".join(f"{name}|{re.sub(r'(?<=[a-z])(?=[A-Z])', '_', name).lower()}" for name in operators)
     for path, cell in network.cells_and_names():
         source = inspect.getsource(type(cell)) if type(cell).__module__ in sys.modules else ""
-        held = {type(item).__name__ for item in cell._primitives.values()}
+        held = {type(item).__name__ for item in get_primitives(cell).values()}
         if held & set(operators) or re.search(rf"\b({names})\(", source):
             yield f"{path or 'the network'} (a {type(cell).__name__})"
 

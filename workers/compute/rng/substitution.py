@@ -9,18 +9,14 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from mindspore import nn
-from mindspore.ops.function import random_func
 from mindspore.ops.operations.nn_ops import PadV3
 
 from workers.compute.cells.repeats import note_repeats
+from workers.compute.internals.cells import get_children, get_primitives
+from workers.compute.internals.compiler import substitute_in_graphs
 from workers.compute.rng.dropout import HashDropout, HashDropoutOf, Hashing, HashNormal, HashUniform
 from workers.compute.rng.replacements import Maker, make_replacements
 from workers.compute.tensor_parallel.sums import Sum
-
-try:
-    from mindspore.graph._parse.resources import convert_object_map
-except ImportError:  # MindSpore before 2.9
-    from mindspore._extends.parse.resources import convert_object_map
 
 FUNCTIONS = 3
 """Number of generators shared by functional operators: dropout, uniform and normal."""
@@ -54,9 +50,7 @@ def replace_random_operators(parts: Sequence[nn.Cell]) -> tuple[Hashing, ...]:
     makers = make_replacements(dropout, uniform, normal)
     for part in parts:
         _swap_primitives(part, makers)
-    # MindSpore's parser consults this map wherever user or library code refers to the original.
-    convert_object_map.update(makers)
-    convert_object_map[random_func._set_prim_op_user_data] = _unchanged
+    substitute_in_graphs(makers)
     for cell in (*found, dropout, uniform, normal):
         cell.key.name = f"dropout_key_{cell.layer}"
     return (*found, dropout, uniform, normal)
@@ -108,7 +102,7 @@ def replace_cell(owner: nn.Cell, name: str, cell: nn.Cell) -> None:
     names = [(item, item.name) for item in cell.get_parameters()]
     if isinstance(owner, nn.SequentialCell):
         note_repeats(owner, name)
-        owner[list(owner._cells).index(name)] = cell
+        owner[list(get_children(owner)).index(name)] = cell
     elif isinstance(owner, nn.CellList):
         owner[int(name)] = cell
     else:
@@ -119,10 +113,10 @@ def replace_cell(owner: nn.Cell, name: str, cell: nn.Cell) -> None:
 
 def _swap_primitives(network: nn.Cell, makers: dict[Any, Maker]) -> None:
     for _, owner in list(network.cells_and_names()):
-        for name, primitive in list(owner._primitives.items()):
+        for name, primitive in list(get_primitives(owner).items()):
             maker = makers.get(type(primitive))
             if maker is not None:
-                del owner._primitives[name]
+                del get_primitives(owner)[name]
                 setattr(owner, name, PrimitiveReplacement(_replace_primitive(maker, primitive)))
 
 
@@ -135,8 +129,3 @@ def replace_eager_operators(shared_generators: Sequence[Any]) -> None:
     for kind, maker in make_replacements(*shared_generators).items():
         if kind is not PadV3:
             kind.__call__ = lambda primitive, *args, maker=maker: _replace_primitive(maker, primitive)(*args)
-
-
-def _unchanged(primitive: Any, key: str, value: Any) -> Any:
-    """Replace MindSpore's hook that annotates random primitives, which the replacements do not need."""
-    return primitive

@@ -6,18 +6,17 @@ A rank sees one accelerator, numbered 0. Tested with simulated accelerators; not
 import functools
 import os
 import sys
-from collections.abc import Callable
 from typing import Any
 
 import mindspore as ms
-from mindspore import context, device_manager
-from mindspore._c_expression import MSContext
-from mindspore.communication import GlobalComm, management
+from mindspore import device_manager
 
 from workers.common.messages.reason import Reason
 from workers.common.wire.devices import VISIBLE_VARIABLES, DeviceKind
 from workers.compute.device.interface import Accelerator
 from workers.compute.device.runtime import get_device
+from workers.compute.internals.communication import restore_local_rank
+from workers.compute.internals.runtime import map_context_value
 from workers.compute.script.errors import DeviceRefused
 
 KINDS: dict[str, DeviceKind] = {"CPU": "cpu", "Ascend": "npu", "Davinci": "npu", "GPU": "gpu"}
@@ -37,18 +36,12 @@ def bind_device(kind: DeviceKind, local_rank: int) -> None:
     _guard_target(kind, device.target)
     _pin_visible_devices()
     if kind != "cpu":
-        _restore_local_rank(local_rank)
-
-
-def read_chip_family() -> str:
-    """Return the NPU family, such as `ascend910b`, without initializing the device. Empty on other devices."""
-    return str(MSContext.get_instance().get_ascend_soc_version())
+        restore_local_rank(local_rank)
 
 
 def _guard_target(kind: DeviceKind, own_target: str) -> None:
     """Make `set_device` and `set_context` refuse another kind of device, and map every accelerator number to 0."""
-    rank_pid, settings = os.getpid(), context._Context
-    set_device, set_target, set_id = ms.set_device, settings.set_device_target, settings.set_device_id
+    rank_pid, set_device = os.getpid(), ms.set_device
 
     def resolve_target(target: str) -> str:
         is_cpu_child = target == "CPU" and os.getpid() != rank_pid  # such as a data loading worker
@@ -69,13 +62,8 @@ def _guard_target(kind: DeviceKind, own_target: str) -> None:
         set_device(resolve_target(device_target), resolve_id(device_id))
 
     ms.set_device = device_manager.set_device = guarded_set_device
-    _replace_setter("device_target", lambda self, target: set_target(self, resolve_target(target)))
-    _replace_setter("device_id", lambda self, number: set_id(self, resolve_id(number)))
-
-
-def _replace_setter(key: str, setter: Callable[[Any, Any], None]) -> None:
-    setattr(context._Context, f"set_{key}", setter)
-    context._Context.setters[key] = setter
+    map_context_value("device_target", resolve_target)
+    map_context_value("device_id", resolve_id)
 
 
 def _explain_mismatch(target: str, kind: DeviceKind) -> Reason:
@@ -102,17 +90,6 @@ def _pin_visible_devices() -> None:
 
     os._Environ.__setitem__ = guarded_set_item  # type: ignore[method-assign]
     os._Environ.__delitem__ = guarded_delete_item  # type: ignore[method-assign]
-
-
-def _restore_local_rank(local_rank: int) -> None:
-    """Make `get_local_rank()` return the rank within the node. MindSpore would return the device number, always 0."""
-    read_local_rank = management._get_local_rank_helper
-
-    def get_local_rank(group: str) -> int:
-        is_world = GlobalComm.INITED and group == GlobalComm.WORLD_COMM_GROUP
-        return local_rank if is_world else int(read_local_rank(group=group))
-
-    management._get_local_rank_helper = get_local_rank
 
 
 @functools.cache

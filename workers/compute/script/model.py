@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 
 from mindspore import nn
-from mindspore.train import Model
 
 from workers.compute.device.runtime import is_graph_mode
+from workers.compute.internals import training_loop
 from workers.compute.script.cells import loss_of
 from workers.compute.script.pipeline import Pipeline, Remainder, read_shard, replay, seek
 from workers.compute.script.rng import RandomOperators
@@ -84,12 +84,12 @@ class Loop:
         """Run MindSpore's loop, from a checkpoint if there is one to resume."""
         if not self._is_sink:
             self._inspect_pipeline()
-            self._model._exec_preprocess = self._start_iterator
+            training_loop.intercept_iterator(self._model, self._share_iterator)
         try:
             if (resumption := self._run_from_start(process)) is not None:
                 self._resume(process, resumption)
         finally:
-            vars(self._model).pop("_exec_preprocess", None)
+            training_loop.restore_iterator(self._model)
             self._batches = ()  # stops the pipeline's workers, as the end of MindSpore's loop would
             if self._context is not None and not self._has_left:
                 self._training.leave(is_complete=False)
@@ -107,18 +107,17 @@ class Loop:
             return signal.resumption
         return None
 
-    def _start_iterator(self, *args: Any, **kwargs: Any) -> tuple[Any, Any]:
-        """Replace `Model._exec_preprocess` once, to share the iterator between both entries of the loop."""
-        del self._model._exec_preprocess
+    def _share_iterator(self, start: Callable[[], Iterable[Any]]) -> Iterable[Any]:
+        """Return the same iterator for both entries of the loop."""
         if self._context is None:
-            self._batches, _ = self._model._exec_preprocess(*args, **kwargs)
-        return self._batches, self._model._train_network
+            self._batches = start()
+        return self._batches
 
     def _resume(self, process: Callable[..., None], resumption: Resumption) -> None:
         place = self._place = resumption.place
         self._steps = resumption.steps
         is_epoch_over = self._fast_forward(resumption)
-        modes = _read_modes(self._model._train_network)
+        modes = _read_modes(training_loop.get_train_network(self._model))
         step_number = self._params.cur_step_num + resumption.steps
         # A generator that the pipeline draws from is ahead by the prefetched batches, and the replay has restored it.
         is_prefetching = resumption.replays and not place.is_over
@@ -134,12 +133,12 @@ class Loop:
             return
         self._batches = Remainder(self._batches, is_epoch_over or self._context.get_stop_requested())
         self._is_inside_epoch = resumption.has_state
-        self._model._exec_preprocess = self._start_iterator
+        training_loop.intercept_iterator(self._model, self._share_iterator)
         process(**self._arguments | {"list_callback": self, "initial_epoch": place.epoch})
 
     def _compile_skipped_steps(self, initial_modes: list[tuple[nn.Cell, bool]]) -> None:
         """Compile the graph as the skipped steps did: later calls reuse it, with the constants that it has now."""
-        network, batch = self._model._train_network, self._params.train_dataset_element
+        network, batch = training_loop.get_train_network(self._model), self._params.train_dataset_element
         if is_graph_mode() and batch is not None:
             restored_modes = _read_modes(network)
             _write_modes(initial_modes)
@@ -164,7 +163,8 @@ class Loop:
         if isinstance(self._pipeline, Exception):
             raise self._pipeline
         assert self._pipeline is not None, "the state is inspected only if it is wanted"
-        roots = {f"{type(item).__name__}[{index}]": item for index, item in enumerate(self._manager._callbacks)}
+        callbacks = training_loop.list_callbacks(self._manager)
+        roots = {f"{type(item).__name__}[{index}]": item for index, item in enumerate(callbacks)}
         roots |= {"model": self._model, "run_context": self._context, "validation": self._arguments["valid_infos"]}
         return CallState(roots, self._pipeline, self._operators, checkpointed)
 
@@ -181,8 +181,7 @@ class Loop:
         self._manager.on_train_begin(context)
         self._context, self._rngs, self._last_step_number = context, read_rngs(), self._params.cur_step_num
         self._operators.reset()
-        model = self._model
-        cells = tuple(cell for cell in (model._network, model._optimizer, model._train_network) if cell is not None)
+        cells = training_loop.list_trained_cells(self._model)
         call = Call(cells, self._epochs, self._place, self._inspect_state, self._is_sink, read_shard(self._data))
         if (resumption := self._training.enter(call)) is not None:
             raise _Reenter(resumption)
@@ -248,5 +247,4 @@ def watch(training: Training) -> None:
 
         return intercepted
 
-    Model._train_process = intercept(Model._train_process, is_sink=False)
-    Model._train_dataset_sink_process = intercept(Model._train_dataset_sink_process, is_sink=True)
+    training_loop.wrap_loops(intercept)

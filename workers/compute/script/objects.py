@@ -1,7 +1,5 @@
 """Rules for saving MindSpore cells, tensors, models and datasets in the snapshot from which a script resumes."""
 
-import dis
-import functools
 import pickle
 import random
 from collections.abc import Collection
@@ -13,25 +11,23 @@ import numpy as np
 from mindspore import dataset as ds
 from mindspore import nn, ops
 from mindspore.train import Model, ModelCheckpoint
-from mindspore.train.callback import _InternalCallbackParam
 
 from workers.compute.device.runtime import is_graph_mode
+from workers.compute.internals.cells import CONTENTS, HOOKS, list_state_attributes
+from workers.compute.internals.training_loop import (
+    CHECKPOINT_PREFIX,
+    MODEL_PARTS,
+    STATELESS_MODULES,
+    is_callback_parameters,
+)
 from workers.compute.script.cells import to_array
 from workers.snapshot import nodes
 from workers.snapshot.nodes import Node, State, attributes
 
 GLOBAL_RNGS: dict[str, Any] = {"numpy.random": np.random.mtrand._rand, "random": vars(random)["_inst"]}
-MODEL_PARTS = ("_network", "_optimizer", "_loss_fn", "_train_network", "_eval_network", "_loss_scale_manager")
 DATASET_PARTS = (
     "children", "source", "sampler", "batch_sampler", "collate_fn", "operations", "per_batch_map", "batch_size",
     "predicate", "element_length_function", "dataset_dir", "dataset_files",
-)  # fmt: skip
-CELL_CONTENTS = ("_params", "_cells", "_buffers", "_params_list", "_primitives")
-CELL_HOOKS = ("_lazy_forward_pre_hook", "_lazy_forward_hook", "_lazy_backward_pre_hook", "_lazy_backward_hook")
-COMPILER_ATTRIBUTES = {"broadcast_flag", "_mutable_flags", "sequence_modified", "current_phase"}
-STATELESS_MODULES = (
-    "mindspore._c_", "mindspore.ops.", "mindspore.common.dtype", "mindspore.common.initializer", "mindspore.profiler",
-    "mindspore.train.summary", "mindspore.train.callback._summary_collector",
 )  # fmt: skip
 
 
@@ -48,17 +44,17 @@ def describe(item: Any, checkpointed: Collection[int] = ()) -> Node:
         return Node()
     if isinstance(item, Model):
         own = attributes(vars(item), lambda name: not name.startswith("_"))
-        return Node((own,), {name.lstrip("_"): vars(item).get(name) for name in (*MODEL_PARTS, "_metric_fns")})
+        return Node((own,), {name.lstrip("_"): vars(item).get(name) for name in MODEL_PARTS})
     if isinstance(item, ds.Dataset):
         return Node((State(attributes(vars(item), DATASET_PARTS.__contains__).read),))
     return _describe_callback_state(item)
 
 
 def _describe_callback_state(item: Any) -> Node:
-    if isinstance(item, _InternalCallbackParam):
+    if is_callback_parameters(item):
         return Node((attributes(item, lambda name: name != "train_dataset"),))
     if isinstance(item, ModelCheckpoint):  # it picks a new prefix when it finds the files of an earlier attempt
-        return Node((replace(attributes(vars(item)), pinned=("_prefix",)),), {"__class__": type(item)})
+        return Node((replace(attributes(vars(item)), pinned=(CHECKPOINT_PREFIX,)),), {"__class__": type(item)})
     return nodes.describe(item)
 
 
@@ -78,27 +74,17 @@ def _describe_tensor(tensor: ms.Tensor, is_checkpointed: bool) -> Node:
 
 
 def _describe_cell(cell: nn.Cell) -> Node:
-    namespace, internal = vars(cell), _cell_internals()
+    namespace, internal = vars(cell), list_state_attributes()
     own = attributes(namespace, lambda name: name not in internal and not name.startswith("__"))
     if is_graph_mode() or hasattr(cell.construct, "__wrapped__"):
         own = State(own.read)  # compiled as constants: a restarted script would compile other values
 
     def read_contents() -> dict[str, Any]:
-        return {name: value for part in CELL_CONTENTS for name, value in (namespace.get(part) or {}).items()}
+        return {name: value for part in CONTENTS for name, value in (namespace.get(part) or {}).items()}
 
     if isinstance(cell, nn.Dropout) and (cell.p == 0 or cell.keep_prob == 1):
         return Node((State(lambda: [cell.p, cell.keep_prob]),))  # its random operator never runs
-    return Node((own, State(read_contents)), {"__class__": type(cell)} | {n: namespace.get(n) for n in CELL_HOOKS})
-
-
-@functools.cache
-def _cell_internals() -> frozenset[str]:
-    """Return the attributes in which MindSpore keeps a cell's mode and compilation state."""
-    methods = [getattr(value, "fset", None) or value for value in vars(nn.Cell).values()]
-    code = [each for method in methods if hasattr(method, "__code__") for each in dis.get_instructions(method)]
-    assigned = {each.argval for each in code if each.opname == "STORE_ATTR"}
-    initialized = {name for name in nn.Cell.__init__.__code__.co_consts if isinstance(name, str)}
-    return frozenset((assigned | initialized | COMPILER_ATTRIBUTES) - {"name"})
+    return Node((own, State(read_contents)), {"__class__": type(cell)} | {n: namespace.get(n) for n in HOOKS})
 
 
 def reduce(item: Any) -> Any:

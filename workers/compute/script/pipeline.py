@@ -11,6 +11,7 @@ import xxhash
 from mindspore import dataset as ds
 from mindspore.train import DatasetHelper
 
+from workers.compute.internals.training_loop import get_initial_step
 from workers.compute.script.objects import describe
 from workers.snapshot.graph import ObjectGraph
 
@@ -72,7 +73,7 @@ def replay(batches: Iterable[Any], steps: int, epochs: int, report: Callable[[in
 
 def seek(data: ds.Dataset, steps: int, epochs: int) -> Iterable[Any]:
     """Return a new iterator that starts `steps` batches after the script's own initial step."""
-    own = data._global_step
+    own = get_initial_step(data)
     data.set_init_step(data.get_init_step() + steps)
     try:
         batches: Iterable[Any] = DatasetHelper(data, False, -1, epochs)

@@ -23,6 +23,7 @@ from mindspore.train import Model
 
 from workers.common.messages.compact import compact
 from workers.compute.device.runtime import is_graph_mode
+from workers.compute.internals.training_loop import get_operator_seeds, is_model_training, set_model_training
 from workers.compute.script.objects import GLOBAL_RNGS, describe, reduce
 from workers.compute.script.pipeline import Pipeline
 from workers.compute.script.rng import RandomOperators
@@ -56,8 +57,7 @@ class CallState:
         self, roots: dict[str, Any], pipeline: Pipeline, operators: RandomOperators, checkpointed: Collection[int]
     ) -> None:
         self._pipeline, self._operators, self._rngs = pipeline, operators, read_rngs()
-        op_seeds = sys.modules["mindspore.common.seed"]._KERNEL_SEED  # a function shadows this module's name
-        roots = roots | {"default_generator": default_generator, "op_seeds": op_seeds}
+        roots = roots | {"default_generator": default_generator, "op_seeds": get_operator_seeds()}
         inspect = functools.partial(describe, checkpointed=checkpointed)
         self._graph = ObjectGraph(roots, inspect)
         names = _names_in_code(self._graph, pipeline.graph.paths)
@@ -104,7 +104,7 @@ class CallState:
         if self._pipeline.is_synchronized:
             problems.insert(0, compact("heard_resume_synchronized_dataset"))
         modes = {
-            path: bool(item.training if isinstance(item, nn.Cell) else item._backbone_is_train)
+            path: bool(item.training if isinstance(item, nn.Cell) else is_model_training(item))
             for path, item in self._graph.objects.items()
             if isinstance(item, nn.Cell | Model)
         }
@@ -134,7 +134,7 @@ class CallState:
         for path, is_training in modes.items():
             item = self._graph.objects.get(path)
             if isinstance(item, Model):
-                item._backbone_is_train = is_training
+                set_model_training(item, is_training)
             elif isinstance(item, nn.Cell) and item.training != is_training:
                 item.add_flags(training=is_training)
 

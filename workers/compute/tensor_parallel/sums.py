@@ -14,6 +14,7 @@ from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import LINK
+from workers.compute.internals.cells import get_children
 from workers.numerics.reduction import Subtree, cover, split
 from workers.program import Program
 
@@ -126,7 +127,7 @@ class Sum(nn.Cell):  # type: ignore[misc]
     @property
     def parts(self) -> dict[int, nn.Cell]:
         """This rank's partitions by index."""
-        return {int(name): cell for name, cell in self._cells.items() if name.isdigit()}
+        return {int(name): cell for name, cell in get_children(self).items() if name.isdigit()}
 
     def construct(self, x: Tensor) -> Tensor:
         """Return the sum of all partitions' outputs."""
@@ -145,7 +146,7 @@ def drop_remote_partitions(program: Program) -> Program:
     dropped = set[str]()
     for each in [cell for root in roots for _, cell in root.cells_and_names() if isinstance(cell, Sum)]:
         for number in each.parts.keys() - range(*each.local_span):
-            dropped.update(item.name for item in each._cells.pop(str(number)).get_parameters())
+            dropped.update(item.name for item in get_children(each).pop(str(number)).get_parameters())
     return replace(program, buffers={name: kind for name, kind in program.buffers.items() if name not in dropped})
 
 

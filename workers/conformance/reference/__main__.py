@@ -15,9 +15,9 @@ from workers.common.error_text import summarize
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import decode
 from workers.common.wire.reports import Verdict
+from workers.compute.internals.lazy_imports import deferring_scipy
 from workers.conformance.evidence import Request, get_layout, skip
 from workers.conformance.process import VERDICT_FILE
-from workers.lazy_imports import deferring_scipy
 
 PR_SET_PDEATHSIG = 1
 NICENESS = 5

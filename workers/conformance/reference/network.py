@@ -17,7 +17,8 @@ from workers.common.messages.reason import Reason
 from workers.compute.cells.modes import capture_modes
 from workers.compute.device.arrays import to_numpy_type
 from workers.compute.device.runtime import choose_device, reset_modes, set_mode
-from workers.compute.device.thread_pools import run_kernels_inline
+from workers.compute.internals.cells import has_custom_gradient
+from workers.compute.internals.thread_pools import run_kernels_inline
 from workers.compute.loading.building import build, create_context
 from workers.compute.loading.initialization import InitialWeights, defer_initialization
 from workers.compute.loading.pretrained import list_parameters
@@ -89,7 +90,7 @@ class PlainNetwork:
     @property
     def alters_gradients(self) -> bool:
         """Whether hooks or `bprop` may make the gradients differ from the loss's derivatives on purpose."""
-        is_custom = (x.has_bprop or x._backward_hook or x._backward_pre_hook for _, x in self.cells)
+        is_custom = (has_custom_gradient(cell) for _, cell in self.cells)
         return self._has_tensor_hooks or any(is_custom) or any(item.hooks() for item in self.parameters)
 
     def get_values(self, index: int) -> Array:

@@ -25,9 +25,9 @@ from workers.compute.device.runtime import (
     reset_modes,
     set_mode,
 )
-from workers.compute.device.thread_pools import describe_thread_limit, run_kernels_inline
 from workers.compute.engine.executor import Executor
 from workers.compute.engine.step import Step
+from workers.compute.internals.thread_pools import describe_thread_limit, run_kernels_inline
 from workers.compute.loading.building import build, create_context
 from workers.compute.loading.error_hints import Given, of_build, of_graph
 from workers.compute.loading.export_checks import resolve_export

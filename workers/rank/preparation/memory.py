@@ -12,8 +12,8 @@ from workers.common.storage.lineage import folder
 from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.protocol import Layout, MemoryBudget, Work
 from workers.compute.blocks.construction import BlockProgram
-from workers.compute.device.memory_pool import HIGH_WATER_MARK, read_pool
 from workers.compute.device.runtime import get_device, is_cpu_target
+from workers.compute.internals.memory_pool import HIGH_WATER_MARK, read_pool
 from workers.memory.admission import check_device_layout, check_layout, check_resharding
 from workers.memory.estimate import BlockProfile, ProcessMemory
 from workers.memory.fitting import fit_stages

@@ -5,15 +5,13 @@ Until it is allocated, a state tensor records its initial value and takes no mem
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from functools import cache
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 from mindspore import Parameter, Tensor
 from mindspore.common.initializer import Constant, Initializer, One, Zero, initializer
-from mindspore.ops.operations import other_ops
 
+from workers.compute.internals.optimizers import creating_state_with
 from workers.compute.optimizers.eager.memory import unbind
 from workers.numerics.state import Array
 
@@ -44,10 +42,7 @@ def deferring_state(weights: Collection[Parameter]) -> Iterator[None]:
         value = source if is_copy else initializer(init, source.shape, source.dtype)
         return Parameter(value, source.name, source.requires_grad)
 
-    with (
-        patch.multiple(Parameter, create=True, __new__=staticmethod(create_deferred), clone=clone, init_param=False),
-        patch.object(other_ops, "Load", cache(other_ops.Load)),  # creating one for each parameter is slow
-    ):
+    with creating_state_with(create_deferred, clone):
         yield
 
 

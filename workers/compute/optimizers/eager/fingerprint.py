@@ -19,6 +19,8 @@ import numpy as np
 import xxhash
 from mindspore import Parameter, Tensor, nn
 
+from workers.compute.internals.cells import get_buffers, get_children, get_own_parameters
+
 SCALARS = (str, int, float, complex, bytes, type(None), np.generic, itertools.count)
 FLOATS = frozenset({float, np.float32, np.float64})
 SEQUENCES = (tuple, list, deque, set, frozenset, nn.CellList)
@@ -85,7 +87,13 @@ def list_members(value: Any) -> Mapping[str, Any]:
     """Return the named values that an object refers to."""
     if isinstance(value, nn.Cell):
         own = {name: item for name, item in vars(value).items() if name not in _list_cell_internals()}
-        return {**value._params, **value._cells, **value._buffers, **own, "__class__": type(value)}
+        return {
+            **get_own_parameters(value),
+            **get_children(value),
+            **get_buffers(value),
+            **own,
+            "__class__": type(value),
+        }
     if isinstance(value, partial | MethodType | staticmethod | classmethod | property):
         names = ("func", "args", "keywords", "__self__", "__func__", "fget")
         return {name: getattr(value, name, None) for name in names}

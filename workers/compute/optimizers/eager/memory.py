@@ -21,7 +21,7 @@ from workers.compute.device.arrays import (
     to_numpy_type,
     wrap_array,
 )
-from workers.compute.device.linking import LIBC
+from workers.compute.internals.linking import LIBC
 from workers.numerics.state import Array
 
 MIN_MAPPED_BYTES = 1 << 16

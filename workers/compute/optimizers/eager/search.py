@@ -16,7 +16,7 @@ import numpy as np
 from mindspore import Parameter, nn
 
 from workers.common.messages.reason import Reason
-from workers.compute.device.linking import LIBC
+from workers.compute.internals.linking import LIBC
 from workers.compute.optimizers.eager.deferred import deferring_state, record_initial_value
 from workers.compute.optimizers.eager.memory import watch_access
 from workers.compute.optimizers.eager.stock import is_restriction, is_stock

@@ -10,6 +10,7 @@ from typing import Any
 
 from mindspore import nn
 
+from workers.compute.internals.cells import has_forward_hooks
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.optimizers.eager.deferred import start_equal
 from workers.compute.optimizers.eager.fingerprint import Fingerprint, is_builtin, list_members
@@ -26,7 +27,7 @@ SUMMARIES = frozenset({"init_params", "lens", "param_length"})
 def is_stock(optimizer: nn.Cell, known: Collection[int]) -> bool:
     """Return whether an optimizer is an unmodified stock one, whose user-defined schedules use no parameters."""
     kind = type(optimizer)
-    if kind not in STOCK or optimizer._forward_pre_hook or optimizer._forward_hook:
+    if kind not in STOCK or has_forward_hooks(optimizer):
         return False
     methods = [(name, item) for base in kind.mro() for name, item in vars(base).items() if type(item) is FunctionType]
     if any(name in vars(optimizer) or not is_builtin(item) for name, item in methods):

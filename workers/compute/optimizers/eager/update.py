@@ -13,7 +13,7 @@ from mindspore import Tensor, nn
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.cells.graphs import Apply
-from workers.compute.device.arrays import share_memory
+from workers.compute.internals.runtime import share_memory
 from workers.compute.optimizers.eager.fingerprint import Fingerprint
 from workers.compute.optimizers.eager.in_place import writing_in_place
 from workers.compute.rng.eager_checks import read_generators, refusing_random_operators

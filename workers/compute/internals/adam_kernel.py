@@ -55,3 +55,11 @@ def update_in_place(weight: Floats, mean: Floats, square: Floats, gradient: Floa
         if step.decay_factor != 1:
             chunk *= factor
         kernel(*arguments, begin, begin + chunk.size, False)
+
+
+def probe_kernel() -> bool:
+    """Return whether the routine exists and computes a known update."""
+    weight, mean, square, gradient = (np.full(64, value, np.float32) for value in (3, 0, 0, 4))
+    if load_kernel() is not None:
+        update_in_place(weight, mean, square, gradient, Coefficients(0.5, 0.25, 0.75, 1.0, 1.0))
+    return np.allclose([weight, mean, square], [[2.5], [3.0], [4.0]])

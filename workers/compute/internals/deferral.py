@@ -71,6 +71,13 @@ def defer_initialization() -> Iterator[None]:
             raise
 
 
+def probe_deferral() -> bool:
+    """Return whether a parameter stays unallocated until it is read."""
+    with defer_initialization():
+        weight = nn.Dense(2, 2, weight_init="ones").weight
+        return is_deferred(weight) and (weight + 1).asnumpy().tolist() == [[2, 2], [2, 2]]
+
+
 def _list_patches() -> Iterator[tuple[type, str, Any]]:
     concrete, new_args = Parameter._get_base_class(Tensor), Parameter._get_parameter_new_args
     # The flag of `no_init_parameters` would be reset by a library that uses that context manager too.

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import mindspore as ms
 
-from workers.compute.device.linking import open_loaded, rebind_import
+from workers.compute.internals.linking import open_loaded, rebind_import
 
 AUDITED_VERSION = "2.10.0"
 """In this release, LIBRARIES call SET_PERSISTENT only on new addresses, so no custom deleter is overwritten."""

@@ -13,8 +13,7 @@ from functools import cache
 import mindspore as ms
 from mindspore import Tensor
 
-from workers.compute.device.linking import Region, list_regions, open_loaded
-from workers.compute.device.runtime import is_cpu_target
+from workers.compute.internals.linking import Region, list_regions, open_loaded
 
 LIBRARY, TYPE_NAME = "libmindspore_cpu.so", b"N9mindspore6device3cpu13CPUMemoryPoolE\0"
 USED = "_ZNK9mindspore6device21DynamicMemPoolBestFit22TotalUsedMemStatisticsEv"
@@ -31,11 +30,18 @@ PT_LOAD, PF_X, PF_W = 1, 1, 2
 
 def read_pool(accessor: str) -> int:
     """Call one of the accessors above. Return bytes, or 0 if this build of MindSpore has a different pool."""
-    if not is_cpu_target():
+    if ms.get_current_device().device_target != "CPU":
         return int(getattr(ms.runtime, ON_ACCELERATORS[accessor])() or 0)
     if (found := _find_pool()) is None or not hasattr(found[0], accessor):
         return 0
     return int(ctypes.CFUNCTYPE(ctypes.c_size_t, ctypes.c_void_p)((accessor, found[0]))(found[1]))
+
+
+def probe_pool() -> bool:
+    """Return whether the accessors count a tensor that is allocated."""
+    read_pool(RESET_PEAK)
+    before, tensor = read_pool(USED), Tensor([1.0] * 1024) + 1
+    return int(tensor.asnumpy().nbytes) + before <= min(map(read_pool, (USED, PEAK, HIGH_WATER_MARK)))
 
 
 @cache

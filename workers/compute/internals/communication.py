@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 
 import mindspore as ms
-from mindspore.communication import management
+from mindspore.communication import GlobalComm, management
 from mindspore.mint.distributed import TCPStore
 
 ARRIVALS_KEY = "come"
@@ -29,6 +29,17 @@ def intercept_init(join: Callable[[Callable[[], None]], None]) -> None:
     for name in NATIVE_INITS:
         native = getattr(management, name)
         setattr(management, name, lambda native=native: join(native))
+
+
+def restore_local_rank(local_rank: int) -> None:
+    """Make `get_local_rank()` return the rank within the node. MindSpore would return the device number, always 0."""
+    read_local_rank = management._get_local_rank_helper
+
+    def get_local_rank(group: str) -> int:
+        is_world = GlobalComm.INITED and group == GlobalComm.WORLD_COMM_GROUP
+        return local_rank if is_world else int(read_local_rank(group=group))
+
+    management._get_local_rank_helper = get_local_rank
 
 
 def supports_store() -> bool:

@@ -6,12 +6,13 @@ core count, the affinity mask and timing measurements; see docs/decisions/thread
 
 import ctypes
 import os
+import platform
+from collections.abc import Callable
 
 import mindspore as ms
 
 from workers.common.messages.reason import Reason
-from workers.compute.device.cpu import flush_subnormals
-from workers.compute.device.linking import LIBC, rebind_import
+from workers.compute.internals.linking import LIBC, rebind_import
 
 MAX_THREADS = 4
 """In a larger pool, MindSpore chooses the thread count of each oneDNN kernel by timing it."""
@@ -21,6 +22,8 @@ CORE_COUNT_SYMBOLS = {
 }
 """The function by which libraries count cores, by the prefix of their file names."""
 ACTIVATE_POOL = b"_ZN4dnnl4impl16threadpool_utils19activate_threadpoolEPNS_18threadpool_interop16threadpool_ifaceE"
+FLUSH_FLAGS = {"x86_64": (7, 0x8040), "aarch64": (0, 1 << 24)}
+"""The word of glibc's fenv_t that holds the control register, and the flags that flush subnormals, by machine."""
 
 
 def pin_thread_pools(threads: int) -> str:
@@ -36,10 +39,20 @@ def pin_thread_pools(threads: int) -> str:
     ms.runtime.dispatch_threads_num(threads)
     cores = f"{len(os.sched_getaffinity(0))} of {os.cpu_count()} cores"
     try:
-        rebound = [_rebind_core_count(prefix, symbol, threads) for prefix, symbol in CORE_COUNT_SYMBOLS.items()]
+        rebound = [rebind_core_count(prefix, threads) for prefix in CORE_COUNT_SYMBOLS]
     except OSError as error:
         return f"{cores} ({error})"
     return "pinned" if all(rebound) else cores
+
+
+def flush_subnormals() -> Callable[[], object]:
+    """Make this thread, and those that it starts later, treat subnormals as zero. Return a function that undoes it."""
+    libm, saved = ctypes.CDLL("libm.so.6"), (ctypes.c_uint32 * 8)()
+    libm.fegetenv(saved)
+    flushing, (word, flags) = (ctypes.c_uint32 * 8)(*saved), FLUSH_FLAGS.get(platform.machine(), (0, 0))
+    flushing[word] |= flags
+    libm.fesetenv(flushing)
+    return lambda: libm.fesetenv(saved)
 
 
 def run_kernels_inline() -> bool:
@@ -60,11 +73,11 @@ def describe_thread_limit(threads: int) -> tuple[str, ...]:
     return (Reason.of("heard_thread_limit", threads=threads, limit=MAX_THREADS),)
 
 
-def _rebind_core_count(prefix: str, symbol: bytes, cores: int) -> bool:
+def rebind_core_count(prefix: str, cores: int = 1) -> bool:
     """Make a family of libraries count this number of cores. False if it is loaded and does not import the symbol."""
     # On Linux this pair only stores and returns an integer. A Python callback would need the GIL in kernel threads.
     LIBC.pthread_setconcurrency(cores)
-    return _rebind(prefix, symbol)
+    return _rebind(prefix, CORE_COUNT_SYMBOLS[prefix])
 
 
 def _rebind(prefix: str, symbol: bytes) -> bool:

@@ -1,0 +1,107 @@
+"""Differentiation of uncompiled code on MindSpore's autograd tape, with Muster's arrays as inputs and gradients."""
+
+import inspect
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+import mindspore as ms
+from mindspore import Parameter, Tensor, nn
+
+from workers.compute.blocks.trees import flatten, unflatten
+from workers.compute.device.arrays import Value, make_tensor, view_tensor
+from workers.compute.internals import autograd
+from workers.compute.internals.runtime import share_memory
+from workers.compute.optimizers.eager.update import without_jit
+
+
+@contextmanager
+def running_eagerly(*, records: bool) -> Iterator[None]:
+    """Run user code in the context, on the tape if it `records`.
+
+    `@jit` is off, because such a graph would keep the memory that its parameters had during the trace.
+    """
+    with autograd.replacing_grad(_call_custom_bprop), without_jit(), autograd.recording(records):
+        yield
+
+
+@contextmanager
+def copying_saved(parameters: Sequence[Parameter]) -> Iterator[None]:
+    """Make the tape save copies of these parameters, and of their views, instead of referring to their memory."""
+
+    def pack(tensor: Tensor) -> Tensor:
+        addresses = map(autograd.get_address, parameters)  # `set_data` moves a parameter
+        is_shared = autograd.get_address(tensor) in addresses
+        return make_tensor(view_tensor(share_memory(tensor)).copy()) if is_shared else tensor
+
+    with ms.saved_tensors_hooks(pack, lambda tensor: tensor):
+        yield
+
+
+def make_input(array: Value, is_tracked: bool = False) -> Tensor:
+    """Return a tensor that aliases an array whose values change between passes.
+
+    MindSpore treats a tensor that was never tracked as a constant, and caches a backward kernel for each of its values.
+    """
+    return autograd.track(autograd.track(make_tensor(array)), is_tracked)
+
+
+def set_trained(parameter: Parameter, is_trained: bool) -> None:
+    """Record whether a parameter is trained. The trace tracks frozen ones too, which sets their `requires_grad`."""
+    parameter.requires_grad = parameter.muster_trained = is_trained
+
+
+def needs_gradient(source: Any) -> bool:
+    """Return whether a parameter is trained, or whether a variable depends on one that is."""
+    return bool(getattr(source, "muster_trained", source.requires_grad))
+
+
+def backpropagate(
+    seeds: Sequence[tuple[Tensor, Value]], leaves: Sequence[Tensor], *, keeps_tape: bool
+) -> list[Value | None]:
+    """Return the gradients of `leaves`, given those of some outputs."""
+    outputs, gradients = tuple(tensor for tensor, _ in seeds), tuple(make_tensor(array) for _, array in seeds)
+    found = autograd.differentiate(outputs, gradients, tuple(leaves), keeps_tape)
+    return [None if gradient is None else view_tensor(gradient) for gradient in found]
+
+
+def clear_shape_cache() -> None:
+    """Free the shapes that many uncompiled operators cache per tensor. Call it while no tape is in use.
+
+    MindSpore clears this cache within `mindspore.grad`, which `backpropagate` bypasses.
+    """
+    ms.grad(lambda x: x)(Tensor(0.0))
+
+
+class CustomGradient(autograd.Function):  # type: ignore[misc]
+    """Runs a cell that defines `bprop`. MindSpore's own support works only within `mindspore.grad`."""
+
+    @staticmethod
+    def forward(ctx: Any, call: tuple[nn.Cell, Sequence[Any]], *tensors: Tensor) -> Any:
+        """Run `construct`. `tensors` are those among the arguments, followed by the cell's `internal_params`."""
+        ctx.cell, ctx.args = call
+        ctx.needs_input_grad = _intern(ctx.needs_input_grad)
+        outputs, ctx.tree = flatten(ctx.cell.construct(*ctx.args))
+        ctx.outputs = [share_memory(item) for item in outputs]
+        return unflatten(ctx.tree, map(share_memory, outputs))
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> Any:
+        """Run `bprop`."""
+        found = ctx.cell.bprop(*ctx.args, unflatten(ctx.tree, ctx.outputs), unflatten(ctx.tree, gradients))
+        weights = getattr(ctx.cell, "internal_params", ())
+        found, of_weights = found if weights else (found, {})
+        pairs = zip(ctx.args, (found,) if isinstance(found, Tensor) else found, strict=False)
+        of_args = [x for arg, each in pairs if (n := len(flatten(arg)[0])) for x in flatten(each)[0] or [None] * n]
+        return None, *of_args, *(of_weights[item] for item in weights)
+
+
+@cache
+def _intern(flags: tuple[bool, ...]) -> tuple[bool, ...]:
+    return flags
+
+
+def _call_custom_bprop(cell: nn.Cell, /, *args: Any, **kwargs: Any) -> Any:
+    (bound := inspect.signature(cell.construct).bind(*args, **kwargs)).apply_defaults()
+    return CustomGradient.apply((cell, bound.args), *flatten(bound.args)[0], *getattr(cell, "internal_params", ()))

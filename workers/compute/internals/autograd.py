@@ -1,0 +1,253 @@
+"""MindSpore's private autograd and JIT interfaces, on which blocks and eager mode run."""
+
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import cache, partial
+from typing import Any, Never
+from unittest.mock import patch
+
+import mindspore as ms
+from mindspore import Parameter, Tensor, nn, ops
+
+from workers.common.errors import ProgramError
+from workers.common.messages.reason import Reason
+from workers.compute.internals.runtime import share_memory
+
+CAN_TRACK_INTEGERS = ms.__version__.startswith("2.10.")
+"""Later releases refuse it. Their integer inputs stay constants, which costs memory for cached backward kernels."""
+UNSUPPORTED = Reason.of("blocks_mindspore", version=ms.__version__)
+try:
+    from mindspore import _Function
+    from mindspore._c_expression import TensorPy, run_backward
+    from mindspore._c_expression.amp import get_curr_amp_strategy
+    from mindspore.graph._parse import resources
+    from mindspore.graph.api import _JitExecutor, _pynative_executor
+except ImportError as error:
+    raise ProgramError(UNSUPPORTED) from error
+
+Function: Any = _Function
+"""The base class of an operation with its own `forward` and `backward`."""
+
+
+def get_address(tensor: Tensor) -> int:
+    """Return the address of a tensor's storage, which its views share."""
+    return int(TensorPy.untyped_storage(tensor).data_ptr())  # the method of Tensor may be intercepted
+
+
+class Alias(_Function):  # type: ignore[misc]
+    """A zero-copy identity. User code gets aliases, because MindSpore refuses item assignment to a leaf."""
+
+    @staticmethod
+    def forward(ctx: Any, leaf: Tensor) -> Tensor:
+        """Return a tensor with the leaf's memory."""
+        ctx.needs_input_grad = (True,)  # MindSpore never frees this tuple, so all calls share one
+        return share_memory(leaf)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> Tensor:
+        """Return the gradient."""
+        return gradient
+
+
+class Graph:
+    """A function compiled for its example arguments. While the tape records, a run saves its activations."""
+
+    def __init__(self, function: Callable[..., Any], examples: Sequence[Tensor]) -> None:
+        function.amp_strategy = get_curr_amp_strategy()  # type: ignore[attr-defined]
+        self._compiler = _JitExecutor(function, time.time_ns())
+        _pynative_executor.set_jit_compile_phase("")
+        with patch.dict(resources.parse_augassign_object_map, {} if _adds_in_place() else resources.parse_object_map):
+            self._phase = self._compiler.compile(function.__name__, *examples)
+        self.executor = self._compiler._graph_executor
+
+    def __call__(self, *tensors: Tensor) -> Any:
+        """Run the graph."""
+        _pynative_executor.set_jit_compile_phase(self._phase)
+        return _pynative_executor.grad_jit(*tensors)
+
+    def serialize(self, kind: str) -> bytes:
+        """Return the forward graph as "anf_ir", which omits branches, or as "mind_ir"."""
+        return bytes(self.executor.get_func_graph_proto(self._phase, kind, True))
+
+
+@cache
+def _adds_in_place() -> bool:
+    """Return whether `+=` modifies a tensor in PyNative mode. It does not on CPUs, but by default the compiler does."""
+    total = first = Tensor([0.0])
+    total += first
+    return total is first
+
+
+@contextmanager
+def replacing_grad(call_bprop: Callable[..., Any]) -> Iterator[None]:
+    """Refuse `mindspore.grad`, and call the cells that define `bprop` through `call_bprop`."""
+    _pynative_executor.grad = _refuse_nested_gradient
+    custom, nn.Cell._call_custom_bprop = nn.Cell._call_custom_bprop, call_bprop
+    try:
+        yield
+    finally:
+        nn.Cell._call_custom_bprop = custom
+        del _pynative_executor.grad
+
+
+@contextmanager
+def replacing_recompute(mark: Callable[[Any], None]) -> Iterator[None]:
+    """Make `mindspore.recompute` a plain call after `mark`. Its own backward pass needs `mindspore.grad`."""
+
+    def call(function: Any, /, *args: Any, save_rng_state: bool = True, **kwargs: Any) -> Any:
+        mark(function)
+        return function(*args, **kwargs)
+
+    with patch.multiple(
+        sys.modules[ms.recompute.__module__],
+        # MindSpore's containers pass this name to isinstance.
+        _RecomputeCell=type("RecomputeCall", (), {"__new__": lambda _, cell: partial(call, cell)}),
+        recompute_without_reentrant=lambda function, *args, **kwargs: call(function, *args[3:], **kwargs),
+    ):
+        yield
+
+
+@contextmanager
+def without_gradients() -> Iterator[None]:
+    """Pause the tape, and stop `mindspore.grad` before it changes the state of MindSpore's autograd engine."""
+    with recording(False), patch.object(_pynative_executor, "check_run", _refuse_nested_gradient):
+        yield
+
+
+@contextmanager
+def noting_assignments(note: Callable[[Tensor], None]) -> Iterator[None]:
+    """Pass the target of `ops.assign`, `assign_add` and `assign_sub` to `note` before it is written."""
+
+    def wrap(run: Callable[..., Any]) -> Callable[..., Any]:
+        def assign(primitive: Any, variable: Tensor, *args: Any, **kwargs: Any) -> Any:
+            note(variable)
+            return run(primitive, variable, *args, **kwargs)
+
+        return assign
+
+    originals = {kind: kind.__call__ for kind in (ops.Assign, ops.AssignAdd, ops.AssignSub)}
+    try:
+        for kind, run in originals.items():
+            kind.__call__ = wrap(run)
+        yield
+    finally:
+        for kind, run in originals.items():
+            kind.__call__ = run
+
+
+def _refuse_nested_gradient(*args: Any, **kwargs: Any) -> Never:
+    raise ProgramError(Reason.of("blocks_nested_gradient"))
+
+
+@contextmanager
+def recording(is_enabled: bool) -> Iterator[None]:
+    """Pause the tape within the context unless `is_enabled`."""
+    flag = _pynative_executor.grad_flag()
+    _pynative_executor.set_grad_flag(is_enabled)
+    try:
+        yield
+    finally:
+        _pynative_executor.set_grad_flag(flag)
+
+
+def pausing_gradients() -> AbstractContextManager[None]:
+    """Return a context in which no operator is recorded for differentiation."""
+    return ms._no_grad()  # type: ignore[no-any-return]
+
+
+def is_recording() -> bool:
+    """Return whether operators are recorded on the tape."""
+    return bool(_pynative_executor.requires_grad())
+
+
+def is_forward() -> bool:
+    """Return whether the tape is on, even if user code has paused it."""
+    return bool(_pynative_executor.grad_flag())
+
+
+def is_autocasting() -> bool:
+    """Return whether automatic mixed precision is active."""
+    return get_curr_amp_strategy() is not None
+
+
+def track(tensor: Tensor, is_tracked: bool = True) -> Tensor:
+    """Make a tensor a leaf of the tape, and return it. MindSpore 2.11 refuses that for integers and Booleans."""
+    if tensor._requires_grad != is_tracked and (not is_tracked or _can_track(tensor)):
+        tensor._requires_grad = is_tracked
+    return tensor
+
+
+def _can_track(tensor: Tensor) -> bool:
+    return CAN_TRACK_INTEGERS or not str(tensor.dtype).startswith(("Bool", "Int", "UInt"))
+
+
+def get_node(tensor: Tensor) -> tuple[int, object]:
+    """Return the id of a tensor's node on the tape, or 0, and an object that keeps the id valid."""
+    node = tensor._grad_node if tensor._requires_grad else None
+    return (0 if node is None else node._unique_id()), node
+
+
+def find_leaves(tensor: Tensor) -> dict[int, str]:
+    """Return the leaves from which a tensor was computed: the names of their nodes by id."""
+    leaves, seen, pending = {}, set[int](), [tensor._grad_node if tensor._requires_grad else None]
+    while pending:
+        node = pending.pop()
+        if node is not None and (key := node._unique_id()) not in seen:
+            seen.add(key)
+            if node.is_leaf():
+                leaves[key] = node.name()
+            pending += [edge[0] for edge in node.next_functions]
+    return leaves
+
+
+def differentiate(
+    outputs: tuple[Tensor, ...], gradients: tuple[Tensor, ...], leaves: tuple[Tensor, ...], keeps_tape: bool
+) -> Any:
+    """Return each leaf's gradient, or None if the outputs do not depend on it."""
+    return run_backward(outputs, gradients, keeps_tape, False, leaves, allow_unreachable=True, accumulate_grad=False)
+
+
+def rebind(parameter: Parameter, memory: Tensor) -> None:
+    """Make a parameter alias another tensor's memory. It stays the same leaf of the tape."""
+    parameter._update_data(memory)
+
+
+def get_version(tensor: Tensor) -> int:
+    """Return a counter that in-place operators increment."""
+    return int(tensor._version)
+
+
+def probe_gradients() -> bool:
+    """Return whether x * w[ids] is differentiated correctly after w is rebound."""
+    weight, x = Parameter(Tensor([1.0, 1.0]), "w"), track(Tensor([2.0]))
+    ids = track(track(Tensor([1], ms.int32)), False)
+    rebind(weight, Tensor([5.0, 3.0]))
+    with replacing_grad(_refuse_nested_gradient), recording(True):
+        y = Alias.apply(x) * ops.gather(weight, ids, 0)
+    leaves, gradients = find_leaves(y), differentiate((y,), (Tensor([1.0]),), (x, weight), keeps_tape=False)
+    values = [None if item is None else item.asnumpy().tolist() for item in gradients]
+    return values == [[3], [0, 2]] and leaves.keys() == {get_node(x)[0], get_node(weight)[0]}
+
+
+def probe_graph() -> bool:
+    """Return whether a compiled function can be exported, and is differentiated on the tape."""
+
+    def square(x: Tensor) -> Tensor:
+        return x * x
+
+    with recording(True):
+        y = (graph := Graph(square, [x := track(Tensor([3.0]))]))(x)
+    (gradient,) = differentiate((y,), (Tensor([1.0]),), (x,), keeps_tape=False)
+    return gradient.asnumpy().tolist() == [6] and b"Mul" in graph.serialize("anf_ir")
+
+
+def check_autograd() -> None:
+    """Raise ProgramError unless `probe_gradients` passes."""
+    try:
+        is_correct = probe_gradients()
+    except (AttributeError, RuntimeError, TypeError) as error:
+        raise ProgramError(UNSUPPORTED) from error
+    if not is_correct:
+        raise ProgramError(UNSUPPORTED)

@@ -1,0 +1,87 @@
+"""MindSpore's private compiler interfaces: progress reports, MindIR export and operator substitution."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import count
+from typing import Any
+
+from mindspore import Tensor, _c_expression, nn, ops
+from mindspore.nn.cell import _cell_graph_executor
+from mindspore.ops.function import random_func
+
+from workers.common.wire.progress import STARTUP
+
+try:
+    from mindspore.graph._parse.resources import convert_object_map
+except ImportError:  # MindSpore before 2.9
+    from mindspore._extends.parse.resources import convert_object_map
+
+COMPILERS = "GraphExecutor_", "JitExecutor_"
+"""The compilers of graph mode and of `ms.jit`. Older versions of MindSpore have only the first."""
+
+
+@contextmanager
+def report_compilations() -> Iterator[None]:
+    """Report each compilation within the context as startup progress. Only cache misses reach the compiler."""
+    compilers = [getattr(_c_expression, name) for name in COMPILERS if hasattr(_c_expression, name)]
+    originals = {compiler: vars(compiler)["compile"] for compiler in compilers if "compile" in vars(compiler)}
+    numbers = count(1)
+    for compiler in originals:
+        compiler.compile = _add_report(compiler.compile, numbers)
+    try:
+        yield
+    finally:
+        for compiler, original in originals.items():
+            compiler.compile = original
+
+
+def _add_report(compile_graph: Callable[..., Any], numbers: Iterator[int]) -> Callable[..., Any]:
+    def compile_and_report(*args: Any, **kwargs: Any) -> Any:
+        with STARTUP.track("compiling", done=next(numbers)):
+            return compile_graph(*args, **kwargs)
+
+    return compile_and_report
+
+
+def compile_for_export(graph: nn.Cell, inputs: Sequence[Tensor]) -> None:
+    """Compile a cell for `export_mindir` only, without selecting kernels."""
+    _cell_graph_executor.compile(graph, *inputs, phase="export.mindir", do_convert=False)
+
+
+def export_mindir(graph: nn.Cell) -> bytes | None:
+    """Return the last compilation without parameter values, or None if it calls Python, which MindIR cannot express."""
+    export = _cell_graph_executor._get_func_graph_proto
+    return try_export(lambda: export(graph, graph.current_phase, "mind_ir", incremental=True))
+
+
+def try_export(export: Callable[[], bytes]) -> bytes | None:
+    """Run a MindIR export, and return None if the graph calls Python."""
+    try:
+        return bytes(export())
+    except RuntimeError as error:
+        if "Cannot export a PyExecute" in str(error):
+            return None
+        raise
+
+
+def substitute_in_graphs(replacements: Mapping[Any, Any]) -> None:
+    """Make the compiler use a replacement wherever user or library code refers to a random primitive or a function."""
+    convert_object_map.update(replacements)
+    convert_object_map[random_func._set_prim_op_user_data] = _unchanged
+
+
+def _unchanged(primitive: Any, key: str, value: Any) -> Any:
+    """Replace MindSpore's hook that annotates random primitives, which the replacements do not need."""
+    return primitive
+
+
+def probe_export() -> bool:
+    """Return whether an exported graph has the operator that was substituted in it."""
+    substitute_in_graphs({ops.tanh: ops.erf})
+    compile_for_export(graph := _Tanh(), [Tensor([1.0])])
+    return b"Erf" in (export_mindir(graph) or b"")
+
+
+class _Tanh(nn.Cell):  # type: ignore[misc]
+    def construct(self, x: Tensor) -> Tensor:
+        return ops.tanh(x)

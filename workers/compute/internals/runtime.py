@@ -1,0 +1,69 @@
+"""MindSpore's private runtime interfaces: the context, operator dispatch and tensor memory."""
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+import mindspore as ms
+from mindspore import Tensor, context, ops
+from mindspore._c_expression import MSContext
+from mindspore.ops import primitive
+
+
+def read_plugin_error(library: str) -> str:
+    """Return MindSpore's first error from loading the backend plugins whose names contain `library`, or ""."""
+    lines = str(MSContext.get_instance().load_plugin_error()).splitlines()
+    return next((line for line in lines if library in line), "")
+
+
+def read_chip_family() -> str:
+    """Return the NPU family, such as `ascend910b`, without initializing the device. Empty on other devices."""
+    return str(MSContext.get_instance().get_ascend_soc_version())
+
+
+def map_context_value(key: str, resolve: Callable[[Any], Any]) -> None:
+    """Pass each value that `set_context` gets for `key` through `resolve`, for the rest of the process."""
+    original = getattr(context._Context, f"set_{key}")
+    setter = context._Context.setters[key] = lambda self, value: original(self, resolve(value))
+    setattr(context._Context, f"set_{key}", setter)
+
+
+def dispatch_inline() -> None:
+    """Run PyNative's queued tasks on the calling thread, if this MindSpore build can. Results are unaffected.
+
+    Otherwise each graph call on the tape waits for a queue thread, and both threads spin.
+    """
+    if disable_queues := getattr(ms._c_expression, "disable_multi_thread", None):
+        disable_queues()
+
+
+def share_memory(tensor: Tensor) -> Tensor:
+    """Return an untracked tensor that keeps and aliases a tensor's present memory. It needs MindSpore 2.10."""
+    return ms._c_expression.TensorPy.data.__get__(tensor)
+
+
+@contextmanager
+def refusing_random(operators: Collection[str], refuse: Callable[[str], None]) -> Iterator[None]:
+    """Call `refuse` with the name of any of these operators, or of a Generator, that uncompiled code uses."""
+    run = primitive._run_op
+
+    def run_checked(operator: Any, name: str, arguments: Any) -> Any:
+        if name in operators:
+            refuse(name)
+        return run(operator, name, arguments)
+
+    # Operators with a C++ entry point bypass `_run_op`, but take their seed from a Generator.
+    with (
+        patch.object(primitive, "_run_op", run_checked),
+        patch.object(ms.Generator, "_step", lambda *_: refuse("Generator")),
+    ):
+        yield
+
+
+def probe_refusal() -> bool:
+    """Return whether `refusing_random` sees a random operator."""
+    seen = list[str]()
+    with refusing_random({"StandardNormal"}, seen.append):
+        ops.StandardNormal()((1,))
+    return bool(seen)

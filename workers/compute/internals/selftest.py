@@ -1,0 +1,161 @@
+"""A self-test of MindSpore's private interfaces, which names what a release broke and the feature that needs it.
+
+`python -m workers.compute.internals.selftest` prints findings for `muster doctor --device`. Everything is imported by
+name when it is probed, so one missing interface hides no other. The probes patch the process that runs them.
+"""
+
+import faulthandler
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from operator import attrgetter
+from pkgutil import resolve_name
+from typing import Any
+
+from workers.common.wire.findings import Finding, write_finding
+
+
+@dataclass(frozen=True, slots=True)
+class Feature:
+    """A feature of Muster, and the interfaces that it needs."""
+
+    name: str
+    names: Mapping[str, str] = field(default_factory=dict)
+    """Attributes that must exist, by their owner within `mindspore`: a module, or `module:Class` for an instance."""
+    probes: Mapping[str, str] = field(default_factory=dict)
+    """By interface, a function of this package and its arguments. It returns whether the interface behaves."""
+    is_required: bool = True
+    """False if jobs run without it, with the same results."""
+
+
+FEATURES = (
+    Feature("identical results on any number of cores", probes={
+        "libmindspore: std::thread::hardware_concurrency": "thread_pools:rebind_core_count libmindspore",
+        "libdnnl: get_max_threads_to_use": "thread_pools:rebind_core_count libdnnl",
+    }),
+    Feature("building and compiling a program", {
+        ".nn:Cell": "_cells _params _buffers _primitives _forward_pre_hook _forward_hook",
+        ".nn.cell": "_cell_graph_executor.compile _cell_graph_executor._get_func_graph_proto",
+        ".ops.function.random_func": "_set_prim_op_user_data",
+        ".train.anf_ir_pb2": "ModelProto",
+    }, {"graph._parse or _extends.parse: convert_object_map, and MindIR export": "compiler:probe_export"}),
+    Feature("the conformance check", {".nn:Cell": "has_bprop _backward_hook _backward_pre_hook"}),
+    Feature("diagnosing accelerators", {
+        "._c_expression": "MSContext.load_plugin_error MSContext.get_ascend_soc_version",
+    }),
+    Feature("seeding mindspore.dataset transforms", {
+        ".dataset.core.config": "_config.set_seed",
+        ".dataset.transforms.transforms": "TensorOperation Implementation.PY Compose._execute_py",
+        ".dataset.transforms.py_transforms_util": "random_order",
+    }),
+    Feature("optimizer sharding and the learning_rate metric", {
+        ".nn.optim.optimizer": "_IteratorLearningRate _ConvertToCell Optimizer._parameters_base_check",
+        ".ops.operations.other_ops": "Load",
+        ".train.mind_ir_pb2": "ModelProto AttributeProto",
+    }),
+    Feature("deferred initialization of weights", {
+        "": "Tensor._data_ptr Parameter._get_base_class Parameter._get_parameter_new_args",
+    }, {"Parameter: lazy allocation": "deferral:probe_deferral"}),
+    Feature("refusing random operators in uncompiled code", {
+        "": "ops.primitive._run_op Generator._step",
+    }, {"_run_op: operator calls": "runtime:probe_refusal"}),
+    Feature("`execution: blocks` and `eager`", {
+        "": "_Function _no_grad Tensor._requires_grad Tensor._grad_node Tensor._version Tensor._update_data",
+        "._c_expression": "run_backward TensorPy.data TensorPy.untyped_storage amp.get_curr_amp_strategy",
+        ".common.recompute": "_RecomputeCell recompute_without_reentrant",
+        ".graph._parse.resources": "parse_augassign_object_map parse_object_map",
+        ".graph.api": "_JitExecutor _pynative_executor.grad_jit _pynative_executor.check_run",
+        ".nn:Cell": """_call_custom_bprop _recompute_cell _has_config_recompute _dynamic_shape_inputs _params_list
+            _is_check_and_refresh _lazy_forward_pre_hook _lazy_forward_hook _lazy_backward_pre_hook
+            _lazy_backward_hook""",
+    }, {
+        "run_backward and _unique_id: gradients": "autograd:probe_gradients",
+        "_JitExecutor and its _graph_executor: compiled blocks": "autograd:probe_graph",
+    }),
+    Feature("data-flow tracing in blocks and eager mode", {
+        "": "MsDispatchMode Tensor._set_user_data Tensor._get_user_data Tensor._item Tensor._tolist",
+        "._c_expression": "_DispatchGuardStack",
+        ".ops.auto_generate": "Contiguous",
+        ".ops.auto_generate.pyboost_inner_prim": "concat_impl meshgrid_impl stack_ext_impl",
+    }, {"_DispatchGuardStack: operator dispatch": "dispatch:probe_dispatch"}),
+    Feature("starting a script", {
+        ".context": "_Context.setters _Context.set_device_target _Context.set_device_id",
+        ".communication.management": "init_cluster init_hccl _get_local_rank_helper",
+    }),
+    Feature("resuming a script's Model.train", {
+        ".train:Model": """_train_process _train_dataset_sink_process _exec_preprocess _network _optimizer _loss_fn
+            _train_network _eval_network _loss_scale_manager _metric_fns _backbone_is_train""",
+        ".train.callback": "_InternalCallbackParam",
+        ".train.callback:_CallbackManager": "_callbacks",
+        ".train:ModelCheckpoint": "_prefix",
+        ".dataset:Dataset": "_global_step",
+        ".common.seed": "_KERNEL_SEED",
+    }),
+    Feature("the fast rendezvous of scripts", {".communication.management": "_init_cluster_with_store"}, {
+        "TCPStore: an audited release": "communication:supports_store",
+    }, is_required=False),
+    Feature("compilation progress", {"._c_expression": "GraphExecutor_.compile"}, is_required=False),
+    Feature("single-threaded operator dispatch", {"._c_expression": "disable_multi_thread"}, {
+        "libdnnl: activate_threadpool": "thread_pools:run_kernels_inline",
+    }, is_required=False),
+    Feature("measuring activation memory on CPUs", probes={
+        "libmindspore_cpu: CPUMemoryPool": "memory_pool:probe_pool",
+    }, is_required=False),
+    Feature("the fix for leaked scalar arguments", probes={
+        "libmindspore_core: SetDevicePtrDeleter in an audited release": "scalar_leak:patch_scalar_leak",
+    }, is_required=False),
+    Feature("ctx.AdamW's CPU kernel", probes={"libnnacl: AdamFp32": "adam_kernel:probe_kernel"}),
+)  # fmt: skip
+ARGUMENTS: Mapping[str, Callable[[], list[Any]]] = {
+    "Model": lambda: [resolve_name("mindspore.nn:Cell")()],
+    "_CallbackManager": lambda: [[]],
+}
+"""The arguments of the classes that need some."""
+
+
+def check_feature(feature: Feature) -> Iterator[Finding]:
+    """Yield a finding for each missing interface, or if none is missing, for each that misbehaves."""
+    names = {
+        f"mindspore{owner.replace(':', '.')}.{name}": partial(_look_up, owner, name)
+        for owner, listed in feature.names.items()
+        for name in listed.split()
+    }
+    probes = {interface: partial(_call_probe, *call.split()) for interface, call in feature.probes.items()}
+    for interface, problem in [*_find_problems(names)] or _find_problems(probes):
+        if feature.is_required:
+            yield interface, False, f"{problem}; needed for {feature.name}"
+        else:
+            yield interface, None, f"{problem}; jobs run without {feature.name}"
+
+
+def _find_problems(probes: Mapping[str, Callable[[], bool]]) -> Iterator[tuple[str, str]]:
+    for interface, probe in probes.items():
+        try:
+            if not probe():
+                yield interface, "absent or changed"
+        except Exception as error:  # noqa: BLE001 - any failure is a finding
+            yield interface, " ".join(f"{type(error).__name__}: {error.__cause__ or error}".split())[:200]
+
+
+def _look_up(owner: str, name: str) -> bool:
+    module, _, kind = owner.partition(":")
+    found = resolve_name(f"mindspore{module}:{kind}")
+    attrgetter(name)(found(*ARGUMENTS.get(kind, list)()) if kind else found)
+    return True
+
+
+def _call_probe(function: str, *arguments: str) -> bool:
+    return bool(resolve_name(f"{__package__}.{function}")(*arguments))
+
+
+def main() -> None:
+    """Print the findings of all features, probed on the CPU."""
+    faulthandler.enable()  # the traceback of a crash names the probe
+    resolve_name("mindspore:set_device")("CPU")
+    for feature in FEATURES:
+        for finding in check_feature(feature):
+            write_finding(*finding)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,81 @@
+"""The private parts of `Model.train`, its callbacks and its datasets, through which a script resumes."""
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from mindspore import dataset as ds
+from mindspore import nn
+from mindspore.train import Model
+from mindspore.train.callback import _InternalCallbackParam
+
+MODEL_PARTS = (
+    "_network", "_optimizer", "_loss_fn", "_train_network", "_eval_network", "_loss_scale_manager", "_metric_fns",
+)  # fmt: skip
+CHECKPOINT_PREFIX = "_prefix"
+"""The attribute of `ModelCheckpoint` that has the start of its file names."""
+STATELESS_MODULES = (
+    "mindspore._c_", "mindspore.ops.", "mindspore.common.dtype", "mindspore.common.initializer", "mindspore.profiler",
+    "mindspore.train.summary", "mindspore.train.callback._summary_collector",
+)  # fmt: skip
+
+
+def wrap_loops(wrap: Callable[..., Callable[..., None]]) -> None:
+    """Replace both training loops of `Model` with `wrap(loop, is_sink=...)`, for the rest of the process."""
+    Model._train_process = wrap(Model._train_process, is_sink=False)
+    Model._train_dataset_sink_process = wrap(Model._train_dataset_sink_process, is_sink=True)
+
+
+def intercept_iterator(model: Model, choose: Callable[[Callable[[], Any]], Any]) -> None:
+    """Make the model's next loop iterate over `choose(start)`, where `start()` creates MindSpore's own iterator."""
+
+    def preprocess(*args: Any, **kwargs: Any) -> tuple[Any, nn.Cell]:
+        restore_iterator(model)
+        return choose(lambda: model._exec_preprocess(*args, **kwargs)[0]), model._train_network
+
+    model._exec_preprocess = preprocess
+
+
+def restore_iterator(model: Model) -> None:
+    """Undo `intercept_iterator`, unless a loop has already done so."""
+    vars(model).pop("_exec_preprocess", None)
+
+
+def get_train_network(model: Model) -> nn.Cell:
+    """Return the cell that a training step calls."""
+    return model._train_network
+
+
+def list_trained_cells(model: Model) -> tuple[nn.Cell, ...]:
+    """Return a model's network, its optimizer if it has one, and the cell that a training step calls."""
+    return tuple(cell for cell in (model._network, model._optimizer, model._train_network) if cell is not None)
+
+
+def is_model_training(model: Model) -> bool:
+    """Return the mode that the model last gave its network."""
+    return bool(model._backbone_is_train)
+
+
+def set_model_training(model: Model, is_training: bool) -> None:
+    """Restore the result of `is_model_training`."""
+    model._backbone_is_train = is_training
+
+
+def list_callbacks(manager: Any) -> list[Any]:
+    """Return the callbacks of a loop's callback manager."""
+    return list(manager._callbacks)
+
+
+def is_callback_parameters(item: Any) -> bool:
+    """Return whether this is the dict that `RunContext.original_args` returns."""
+    return isinstance(item, _InternalCallbackParam)
+
+
+def get_initial_step(data: ds.Dataset) -> Any:
+    """Return what was passed to this dataset's `set_init_step`. `get_init_step` also looks at its inputs."""
+    return data._global_step
+
+
+def get_operator_seeds() -> Any:
+    """Return the table from which MindSpore derives the seeds of new random operators."""
+    return sys.modules["mindspore.common.seed"]._KERNEL_SEED  # a function shadows this module's name
