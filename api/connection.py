@@ -36,11 +36,21 @@ PROXY_REMEDIES = {
 
 
 class MusterError(Exception):
-    """An error response: the HTTP `status`, a `detail` message and one entry in `errors` per invalid field."""
+    """An error response: the HTTP `status`, a `detail` message and one entry in `errors` per invalid field.
+
+    `code` identifies the message and `params` has its arguments. `errors_parts` has both for each entry of `errors`, as
+    `kind` and `values`. All three are empty if the response comes from a proxy or an older server.
+    """
 
     def __init__(self, status: int, detail: str, errors: list[dict[str, Any]]) -> None:
         super().__init__(detail)
         self.status, self.detail, self.errors = status, detail, errors
+        self.code = ""
+        self.params: dict[str, Any] = {}
+        self.errors_parts: list[dict[str, Any]] = []
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.status, self.detail, self.errors), vars(self)
 
 
 class NotReachable(Exception):
@@ -189,14 +199,20 @@ def _read_download(answer: httpx.Response) -> Iterator[bytes]:
     except httpx.HTTPError as error:
         with suppress(ValueError, IndexError):  # the cause has not arrived
             problem = json.loads(tail.rsplit(ABORT_MARKER, 1)[1])
-            raise MusterError(problem["status"], problem["detail"], []) from error
+            raise _convert_problem(problem["status"], problem) from error
         text = f"the download was interrupted after {answer.num_bytes_downloaded} bytes: {error}"
         raise NotReachable(f"{text}; try again, and check the logs of the API and of any proxy") from error
 
 
 def _parse_error(answer: httpx.Response) -> MusterError:
     try:
-        body = answer.json()
-        return MusterError(answer.status_code, body["detail"], body.get("errors", []))
-    except (ValueError, KeyError):
+        return _convert_problem(answer.status_code, answer.json())
+    except (ValueError, KeyError, TypeError):
         return MusterError(answer.status_code, PROXY_REMEDIES.get(answer.status_code, answer.text[:300]), [])
+
+
+def _convert_problem(status: int, problem: dict[str, Any]) -> MusterError:
+    error = MusterError(status, problem["detail"], problem.get("errors", []))
+    if parts := problem.get("detail_parts"):
+        error.code, error.params, error.errors_parts = parts["kind"], parts["values"], problem.get("errors_parts", [])
+    return error

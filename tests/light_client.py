@@ -22,6 +22,9 @@ class Laptop:
     def python(self, program, code=0):
         return self._run("python", ("-c", program), code)
 
+    def run_script(self, name):
+        return self._run("python", (name,), 0)
+
     def _run(self, executable, argv, code, stdin=""):
         environment = {"PATH": os.environ["PATH"], "HOME": str(self.folder), "COLUMNS": "200", "PYTHONUTF8": "1"}
         if self.url:

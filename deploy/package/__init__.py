@@ -7,7 +7,7 @@ User programs load them through `bring`, which leaves their own modules of the s
 import sys
 from importlib import import_module
 from pathlib import Path
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -36,6 +36,18 @@ def bring(name: str) -> ModuleType:
         sys.path.remove(str(ROOT))
         _ours.update(_pop_modules())
         sys.modules.update(theirs)
+
+
+def publish_modules(parent: str) -> None:
+    """Register the internal modules below the module `parent`, so that pickle and inspect find their definitions.
+
+    As with `os.path`, importing such a name in a new process works because it imports `parent` first.
+    """
+    for name, module in _ours.items():
+        sys.modules[f"{parent}.{name}"] = module
+        for item in vars(module).values():
+            if isinstance(item, type | FunctionType) and item.__module__ == name:
+                item.__module__ = f"{parent}.{name}"
 
 
 def find_version_conflict() -> str:

@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-import threading
 import tomllib
 import venv
 from dataclasses import replace
@@ -11,14 +10,11 @@ from importlib.metadata import distribution
 from pathlib import Path
 
 import pytest
-import uvicorn
 from packaging.requirements import Requirement
 
-from service.install.home import free_port
 from service.settings import ROOT
-from tests.eventually import eventually
+from tests.deploy.wheels import check_sdk_contract, serve_bench
 from tests.light_client import Laptop
-from tests.unit.api.bench import Bench
 
 pytestmark = pytest.mark.slow
 SDK = """
@@ -62,17 +58,12 @@ def installed(tmp_path_factory):
 
 @pytest.fixture
 def url(tmp_path):
-    port = free_port()
-    (tmp_path / "service").mkdir()
-    bench = Bench(tmp_path / "service", host=f"127.0.0.1:{port}")
-    server = uvicorn.Server(uvicorn.Config(bench.app, port=port, log_level="warning"))
-    thread = threading.Thread(target=server.run, daemon=True)
-    thread.start()
-    eventually(lambda: server.started, 20)
-    yield f"http://{bench.host}"
-    server.should_exit = True
-    thread.join()
-    bench.close()
+    with serve_bench(tmp_path / "service") as bench:
+        yield f"http://{bench.host}"
+
+
+def test_the_wheel_keeps_the_sdk_contract(installed, tmp_path):
+    check_sdk_contract(installed, tmp_path)
 
 
 def test_cli_and_sdk_work_without_the_heavy_libraries(installed, url, tmp_path):

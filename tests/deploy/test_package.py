@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from service.settings import ROOT
+from tests.deploy.wheels import check_sdk_contract
 from tests.tiny_chat_model import write_chats, write_model
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
@@ -55,6 +56,10 @@ def test_the_package_has_every_example(installed):
 
     (package,) = installed.glob("venv/lib/*/site-packages/muster")
     assert list_files(package) == list_files(ROOT) != set()
+
+
+def test_the_wheel_keeps_the_sdk_contract(installed, tmp_path):
+    check_sdk_contract(installed / "venv", tmp_path)
 
 
 def test_a_job_of_an_installed_muster_in_a_path_with_a_space(installed: Path, tmp_path: Path) -> None:

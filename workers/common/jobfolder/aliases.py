@@ -30,6 +30,9 @@ class AliasError(ValueError):
         super().__init__(f"{field} is {value!r}: {problem}")
         self.field, self.value, self.problem = field, value, problem
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.field, self.value, self.problem)
+
 
 def parse_duration(value: Any) -> Any:
     """Convert a duration such as `90s`, `2h` or `1h30m` to seconds. Other values are returned unchanged."""
