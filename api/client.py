@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 import httpx
 
 from service.settings import load_settings, read_token
+from service.trust import pin_certificate
 from workers.common.jobfolder.data_files import name_files, open_sources, parse_data_field, split_folder
 from workers.common.jobfolder.jobfile import changed, of_script, read_spec, with_field
 from workers.common.jobfolder.packing import Selection, select_files
@@ -77,7 +78,6 @@ from .sdk.webhooks import (
     WebhookLanguage,
     WebhooksMethods,
 )
-from .trust import pin_certificate
 from .uploading import Uploader, UploadProgress
 
 if TYPE_CHECKING:

@@ -15,8 +15,7 @@ from urllib.parse import quote
 import httpx
 
 from service.proxies import is_local_url
-
-from .trust import CA_VARIABLE, explain_tls_error, find_tls_error, read_certificates, trust_ca
+from service.trust import CA_VARIABLE, explain_tls_error, find_tls_error, read_certificates, trust_ca
 
 if TYPE_CHECKING:
     from typing_extensions import Self

@@ -1,20 +1,18 @@
 """Lookup of the service URL and token that the CLI and SDK use, and the login that `muster login` stores."""
 
 import json
+import ssl
 from collections.abc import Mapping
 from pathlib import Path
 
 from service.settings import write_private
-
-from .trust import CA_VARIABLE
+from service.trust import CA_VARIABLE, trust_ca
 
 URL, TOKEN = "MUSTER_URL", "MUSTER_TOKEN"
 """Environment variables that select a remote service."""
 HOME = "MUSTER_HOME"
-CA_FILE = "ca.pem"
-"""The copy of the service's private CA, beside the stored login."""
-Credentials = tuple[str, str] | tuple[str, str, Path]
-"""The arguments of `Client`: the URL, the token, and the file of a private CA if one is stored."""
+Credentials = tuple[str, str] | tuple[str, str, ssl.SSLContext]
+"""The arguments of `Client`: the URL, the token, and a context that trusts the private CA if one is stored."""
 
 
 def find_credentials(environment: Mapping[str, str]) -> Credentials | None:
@@ -44,11 +42,11 @@ def load_login(environment: Mapping[str, str]) -> Credentials | None:
     path = locate_login(environment)
     try:
         stored = json.loads(path.read_text(encoding="utf-8"))
-        url, token, ca = str(stored["url"]), str(stored["token"]), path.with_name(CA_FILE)
-        return (url, token, ca) if ca.exists() and not environment.get(CA_VARIABLE) else (url, token)
+        url, token, ca = str(stored["url"]), str(stored["token"]), stored.get("ca")
+        return (url, token, trust_ca(ca)) if ca and not environment.get(CA_VARIABLE) else (url, token)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    except (ValueError, KeyError, TypeError) as error:
+    except (ValueError, KeyError, TypeError, ssl.SSLError) as error:
         raise ValueError(f"{path} is damaged; run `muster login URL` or `muster logout`") from error
 
 
@@ -56,15 +54,5 @@ def save_login(environment: Mapping[str, str], url: str, token: str, ca: str = "
     """Store a login with mode 0600, and return its path. `ca` holds the PEM certificates of a private CA."""
     path = locate_login(environment)
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    delete_login(environment)  # an earlier CA must not vouch for this service
-    if ca:
-        write_private(path.with_name(CA_FILE), ca)
-    write_private(path, json.dumps({"url": url.rstrip("/"), "token": token}))
+    write_private(path, json.dumps({"url": url.rstrip("/"), "token": token, "ca": ca}))
     return path
-
-
-def delete_login(environment: Mapping[str, str]) -> None:
-    """Delete the stored login and its CA, if they exist."""
-    path = locate_login(environment)
-    path.unlink(missing_ok=True)
-    path.with_name(CA_FILE).unlink(missing_ok=True)

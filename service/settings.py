@@ -180,10 +180,14 @@ def load_settings(home: Path) -> Settings:
     return Settings.model_validate(json.loads((home / "settings.json").read_text()))
 
 
+def decode_text(data: bytes) -> str:
+    """Decode a credential or a PEM file without its byte-order mark. PowerShell's `>` writes UTF-16."""
+    return data.decode(json.detect_encoding(data), "replace")
+
+
 def read_credential(path: Path) -> str:
-    """Return a one-line file without whitespace or a byte-order mark. PowerShell's `>` writes UTF-16."""
-    data = path.read_bytes()
-    return data.decode(json.detect_encoding(data), "replace").strip()
+    """Return the content of a one-line file without surrounding whitespace."""
+    return decode_text(path.read_bytes()).strip()
 
 
 def read_token(home: Path, role: str) -> str:

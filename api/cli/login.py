@@ -14,13 +14,14 @@ import typer
 from api.cli.render import format_cell, sanitize
 from api.cli.shell import AsJson, app, command, connect, err, home, out, show, subcommand
 from api.client import Client
-from api.credentials import HOME, URL, delete_login, find_credentials, load_login, locate_login, save_login
-from api.trust import CA_VARIABLE, read_certificates
+from api.credentials import HOME, URL, find_credentials, load_login, locate_login, save_login
 from service.proxies import is_local_url
+from service.settings import decode_text
+from service.trust import CA_VARIABLE, read_certificates
 
 token_app = typer.Typer(no_args_is_help=True, help="Create, list and revoke personal tokens.")
 app.add_typer(token_app, name="token")
-MAX_TOKEN_CHARACTERS = 4096
+MAX_SECRET_BYTES = 4096
 Ca = Annotated[
     Path | None, typer.Option(envvar=CA_VARIABLE, metavar="FILE", help="certificate of the service's private CA")
 ]
@@ -33,7 +34,7 @@ def login(
     """Verify a token and store it for later commands. The token is read from a hidden prompt or from stdin."""
     url = url.rstrip("/")
     if not re.fullmatch(r"https?://[^\s/@?#]+(/[^\s?#]*)?", url) or urlsplit(url).port == 0:
-        raise ValueError(f"URL is {url!r}; it must be https://HOST[:PORT] or http://HOST[:PORT]")
+        raise ValueError(f"URL is {url!r}; it must be https://HOST[:PORT][/PATH] or http://..., without ? or #")
     if url.startswith("http://") and not is_local_url(url):
         err.print("warning: http:// sends the token unencrypted; use https:// or an SSH tunnel", soft_wrap=True)
     certificates = "" if ca is None else "".join(read_certificates(ca))
@@ -58,7 +59,7 @@ def logout(revoke: Annotated[bool, typer.Option("--revoke", help="also revoke th
             if (token_id := client.whoami()["token_id"]) is None:
                 raise ValueError("a shared token cannot be revoked; run `muster logout` without --revoke")
             client.revoke_token(token_id)
-    delete_login(os.environ)
+    path.unlink()
     out.print("logged out, and the token is revoked" if revoke else "logged out")
 
 
@@ -122,7 +123,10 @@ def find_credentials_source() -> str:
 
 def read_secret(label: str) -> str:
     """Read a secret from a hidden prompt or from stdin, so that it stays out of `ps` and the shell history."""
-    text = (getpass(f"{label}: ") if sys.stdin.isatty() else sys.stdin.readline(MAX_TOKEN_CHARACTERS)).strip()
+    if sys.stdin.isatty():
+        text = getpass(f"{label}: ").strip()
+    else:  # in UTF-16, the line ends in the middle of its newline
+        text = decode_text(sys.stdin.buffer.readline(MAX_SECRET_BYTES).removesuffix(b"\n")).strip()
     if not (text and text.isascii() and text.isprintable()):
         raise ValueError(f"the {label.lower()} is empty or not printable ASCII; paste it, or pipe it to stdin")
     return text

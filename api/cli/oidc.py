@@ -9,7 +9,7 @@ import typer
 from api.cli.login import read_secret
 from api.cli.render import sanitize
 from api.cli.shell import app, connect, out, subcommand
-from api.trust import read_certificates
+from service.trust import read_certificates
 
 oidc_app = typer.Typer(no_args_is_help=True, help="Configure OIDC sign-in for the web UI (operators only).")
 app.add_typer(oidc_app, name="oidc")

@@ -1,13 +1,12 @@
 """Commands for webhooks and the operator's URL allowlist."""
 
-import getpass
 import json
-import sys
 import time
 from typing import Annotated, Any
 
 import typer
 
+from api.cli.login import read_secret
 from api.cli.render import sanitize
 from api.cli.shell import JOB_FAILED, AsJson, app, connect, err, out, show, subcommand
 from api.client import Client
@@ -21,7 +20,6 @@ Prefix = Annotated[str, typer.Argument(help="URL prefix, such as https://ci.exam
 WebhookId = Annotated[str, typer.Argument(help="webhook id, from `muster webhook list`")]
 POLL_SECONDS = 0.25
 MAX_DELIVERIES = 1000
-MAX_INPUT_BYTES = 4096
 
 
 @subcommand(webhook_app, "allow")
@@ -67,7 +65,7 @@ def add_webhook(
     """Add a webhook, and print its signing secret once."""
     events: list[Any] = [name.strip().lower() for name in on.split(",")]  # validated by the server
     with connect() as client:
-        secret = _read_secret() if ask_secret else None
+        secret = read_secret("Signing secret") if ask_secret else None
         added = client.add_webhook(url, events, team, format=format, language=language, secret=secret)
     if as_json:
         print(json.dumps(added, indent=2))
@@ -126,13 +124,6 @@ def list_deliveries(
         rows = client.webhook_deliveries(webhook, limit, team)
     columns = "webhook job type state attempts next_attempt reason"
     show(rows if as_json else [{**row, "reason": row["outcome"] or None} for row in rows], columns, as_json)
-
-
-def _read_secret() -> str:
-    """Read a secret that is not an argument, which shell history and `ps` would show."""
-    if sys.stdin.isatty():
-        return getpass.getpass("Signing secret: ")
-    return sys.stdin.buffer.read(MAX_INPUT_BYTES).decode("utf-8-sig", "replace")
 
 
 def _print_allowlist(entries: list[Any]) -> None:

@@ -8,9 +8,9 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
-from api.trust import explain_tls_error, find_tls_error, parse_certificates, trust_ca
 from service.proxies import DIRECT, is_local_url
 from service.store.tokens import TeamRole
+from service.trust import explain_tls_error, find_tls_error, parse_certificates, trust_ca
 from workers.common.spec.coercion import Name
 
 TIMEOUT_SECONDS = 10

@@ -12,7 +12,8 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 
-from api.trust import DER_PREFIX, decode_pem, read_certificates, read_small_file
+from service.settings import decode_text
+from service.trust import DER_PREFIX, read_certificates, read_small_file
 
 log = structlog.get_logger()
 
@@ -52,7 +53,7 @@ def _parse(certificate: str) -> x509.Certificate:
 
 def _read_key(path: Path) -> PrivateKeyTypes:
     data = read_small_file(path)
-    lines = "\n".join(line.strip() for line in decode_pem(data).splitlines())
+    lines = "\n".join(line.strip() for line in decode_text(data).splitlines())
     try:
         with suppress(ValueError, UnsupportedAlgorithm):
             if data.startswith(DER_PREFIX[:1]) and "-----BEGIN" not in lines:

@@ -10,6 +10,7 @@ from typing import Any
 import structlog
 
 from service.errors import Unsupported
+from service.trust import parse_certificates, read_small_file
 from workers.common.errors import StorageError, StorageUnavailable
 from workers.common.messages.reason import Reason
 from workers.common.storage.backends import open_home_storage, open_storage
@@ -55,7 +56,7 @@ def build_config(options: StorageOptions, environment: Mapping[str, str], stored
     if options.region:
         fields["region"] = options.region
     if options.ca is not None:
-        fields["ca_certificate"] = options.ca.read_text("ascii", "ignore") or "empty"
+        fields["ca_certificate"] = "".join(parse_certificates(read_small_file(options.ca))) or "invalid"
     if options.virtual_hosted:
         fields["virtual_hosted"] = True
     keys = read_keys({} if options.instance_credentials else environment)

@@ -11,6 +11,7 @@ from functools import cache
 import httpx
 
 from service.proxies import is_local_url
+from service.trust import find_tls_error
 from workers.common.messages.reason import Reason
 
 TIMEOUT_SECONDS = 15.0
@@ -45,7 +46,7 @@ def send_request(request: Request, timeout: float) -> Response | Reason:
     except TimeoutError:
         return Reason.of("webhook_timeout", seconds=f"{timeout:g}")
     except (httpx.ConnectError, ssl.SSLError) as error:
-        return Reason.of("webhook_tls" if _is_tls_error(error) else "webhook_unreachable")
+        return Reason.of("webhook_unreachable" if find_tls_error(error) is None else "webhook_tls")
     except Exception as error:  # noqa: BLE001 - a malformed response or an unusable proxy is a failed attempt
         return Reason.of("webhook_request_error", error=type(error).__name__)
 
@@ -82,9 +83,3 @@ async def _read_body(response: httpx.Response, deadline: float) -> bytes:
 @cache
 def _load_tls_context() -> ssl.SSLContext:
     return httpx.create_ssl_context()
-
-
-def _is_tls_error(error: BaseException | None) -> bool:
-    while error is not None and not isinstance(error, ssl.SSLError):
-        error = error.__cause__ or error.__context__
-    return error is not None

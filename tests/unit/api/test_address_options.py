@@ -1,11 +1,14 @@
 """The public URL, the API's certificate files, and the refusal of other addresses."""
 
+import ssl
+
 import pytest
 import typer
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from fastapi.routing import iter_route_contexts
 
 from api.cli.full.address_options import apply_tls_options, parse_public_url
+from service.install.storage_setup import StorageOptions, build_config
 from service.settings import Settings
 from tests.certificates import issue
 
@@ -52,3 +55,11 @@ def test_a_combined_file_from_windows_is_accepted(tmp_path, encoding):
     text = "".join((tmp_path / name).read_text() for name in ("tls.key", "tls.crt", "ca.pem"))
     (tmp_path / "all.pem").write_text(text, encoding, newline="\r\n")
     assert apply_tls_options(Settings(home=tmp_path), str(tmp_path / "all.pem"), None).url.startswith("https:")
+
+
+def test_the_storage_ca_is_read_like_other_certificates(tmp_path):
+    pem, keys = issue(tmp_path).read_text(), {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
+    options = StorageOptions("s3://bucket/muster", "https://localhost", ca=tmp_path / "given")
+    for data in (ssl.PEM_cert_to_DER_cert(pem), (tmp_path / "tls.key").read_bytes() + pem.encode()):
+        options.ca.write_bytes(data)
+        assert build_config(options, keys).ca_certificate == pem

@@ -1,6 +1,8 @@
 """The CLI and SDK for logins, users, tokens and the audit log."""
 
 import json
+import os
+import ssl
 
 import pytest
 import sqlalchemy as sa
@@ -12,6 +14,7 @@ from api.connection import Connection
 from api.credentials import find_credentials, locate_login, save_login
 from service.store import tables
 from service.store.engine import writing
+from tests.certificates import issue
 
 
 def test_credentials_precedence(tmp_path):
@@ -35,7 +38,9 @@ def muster(bench, tmp_path, monkeypatch):
     for name in ("MUSTER_HOME", "MUSTER_URL", "MUSTER_TOKEN"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.setattr(Connection, "__init__", lambda self, url, token: setattr(self, "_http", bench.client(token)))
+    monkeypatch.setattr(
+        Connection, "__init__", lambda self, url, token, ca=None: setattr(self, "_http", bench.client(token))
+    )
 
     def run(line, stdin=None, code=0):
         result = CliRunner().invoke(app, line.split(), input=stdin, catch_exceptions=False)
@@ -92,3 +97,21 @@ def test_disabling_a_user_lists_its_unfinished_jobs(bench, muster):
     assert "muster cancel JOB" in result.stderr
     assert alice.get("/v1/whoami").status_code == 401
     assert muster("user disable bob").output == "disabled user bob\n"
+
+
+def test_a_login_stores_its_ca_and_leaves_other_files_alone(muster, tmp_path, monkeypatch):
+    monkeypatch.setattr("httpx.create_ssl_context", lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))  # no public CAs
+    (folder := tmp_path / "config/muster").mkdir(parents=True)
+    ca = issue(folder)
+    muster(f"login https://muster.example --ca {ca}", "o" * 64)
+    assert [item["subject"] for item in find_credentials(os.environ)[2].get_ca_certs()] == [((("commonName", "ca"),),)]
+    muster("login https://other.example", "o" * 64)
+    assert find_credentials(os.environ) == ("https://other.example", "o" * 64)
+    muster("logout")
+    assert sorted(path.name for path in folder.iterdir()) == ["ca.pem", "tls.crt", "tls.key"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_token_file_from_windows_can_be_piped(muster, encoding):
+    muster("login https://muster.example", ("o" * 64 + "\r\n").encode(encoding))
+    assert find_credentials(os.environ)[1] == "o" * 64

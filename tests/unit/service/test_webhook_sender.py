@@ -70,6 +70,8 @@ def test_a_malformed_response_is_not_quoted(receiver):
 def test_tls_and_connection_errors_are_distinguished(receiver):
     receiver.finish_request = lambda connection, _: connection.recv(65536) and connection.sendall(b"not TLS\r\n")
     assert post(receiver.url.replace("http", "https")) == (False, "webhook_tls")
+    receiver.finish_request = lambda connection, _: connection.recv(65536)  # as a load balancer without a back end
+    assert post(receiver.url.replace("http", "https")) == (False, "webhook_unreachable")
     with Receiver() as closed:
         pass
     assert post(closed.url) == (False, "webhook_unreachable")

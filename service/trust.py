@@ -1,13 +1,14 @@
 """Verification of TLS servers: private CAs, the certificate of the local API, and remedies for failed handshakes."""
 
 import base64
-import json
 import re
 import ssl
 from contextlib import suppress
 from pathlib import Path
 
 import httpx
+
+from service.settings import decode_text
 
 CA_VARIABLE = "MUSTER_CA_FILE"
 MAX_FILE_BYTES = 1 << 20
@@ -27,15 +28,10 @@ def read_small_file(path: Path) -> bytes:
     return data
 
 
-def decode_pem(data: bytes) -> str:
-    """Decode a PEM file, which may have a byte-order mark. PowerShell's `>` writes UTF-16."""
-    return data.decode(json.detect_encoding(data), "replace")
-
-
 def parse_certificates(data: bytes) -> list[str]:
     """Return each certificate of a PEM or DER file as PEM, or an empty list if there is none or one is damaged."""
     with suppress(ValueError, ssl.SSLError):
-        bodies = CERTIFICATE.findall(text := decode_pem(data))
+        bodies = CERTIFICATE.findall(text := decode_text(data))
         if len(bodies) != text.count("BEGIN CERTIFICATE-"):
             return []
         encoded = [data] if not bodies and data.startswith(DER_PREFIX) else map(base64.b64decode, bodies)
