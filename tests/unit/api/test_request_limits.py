@@ -155,11 +155,12 @@ def test_checks_stop_decompressing_at_their_time_limit(bench, monkeypatch):
         bundle.unpack(bench.storage, digest, bench.backend.home / "unpacked")
 
 
-def test_extra_fields_of_an_archive_are_limited():
+def test_extra_fields_of_an_archive_are_limited_only_at_upload():
     files, field = {"a": b"1", "b": b"2"}, b"\x09\x00\x01\x00x"
-    assert bundle.files(large_requests.pack(files, extra=field * 32)) == files
+    bundle.check_archive(large_requests.pack(files, extra=field * 32))
     with pytest.raises(bundle.BundleError, match="32 zip extra fields"):
-        bundle.files(large_requests.pack(files, extra=field * 33))
+        bundle.check_archive(stored := large_requests.pack(files, extra=field * 33))
+    assert (bundle.files(stored), bundle.has_file(stored, "a")) == (files, True)
 
 
 def test_the_openapi_schema_is_built_off_the_event_loop(bench, monkeypatch):

@@ -40,6 +40,7 @@ END = b"PK\x05\x06"
 """Signature of the end of central directory record (APPNOTE 4.3.16)."""
 ENTRY = b"PK\x01\x02"
 """Signature of a central directory entry (APPNOTE 4.3.12)."""
+ENTRY_BYTES = 46
 END_64 = b"PK\x06\x07"
 MAX_BYTES = 64 << 20
 MAX_ARCHIVE = MAX_BYTES + (8 << 20)
@@ -115,6 +116,8 @@ def files(data: bytes) -> dict[str, bytes]:
 
 def check_archive(data: bytes) -> None:
     """Raise BundleError for an unsafe path, or for corruption that is found within MAX_CHECK_SECONDS."""
+    for extra in _check_directory(data):  # only for an upload, because earlier releases stored such bundles
+        _check_extra_fields(extra)
     # Files that are not reached in time are accepted. `unpack` verifies all of them.
     with contextlib.suppress(SlowArchive), _open_archive(data, MAX_CHECK_SECONDS) as readers:
         for read in readers.values():
@@ -239,21 +242,22 @@ def _check_sizes(count: int, size: int) -> None:
         raise BundleError(f"{size} bytes, at most {MAX_BYTES}; keep datasets outside the code folder")
 
 
-def _check_directory(data: bytes) -> None:
-    """Reject an oversized central directory before zipfile allocates an object per entry."""
+def _check_directory(data: bytes) -> list[bytes]:
+    """Reject an oversized central directory before zipfile parses it, and return each entry's extra fields."""
     end = data.rfind(END)
     if end >= 20 and data[end - 20 : end - 16] == END_64:
         raise BundleError("ZIP64 archives are not supported; pack the folder again")
     size = int.from_bytes(data[end + 12 : end + 16], "little") if end >= 0 else 0
     if size > MAX_FILES * MAX_ENTRY:
         raise BundleError(f"it has more than {MAX_FILES} files; keep datasets outside the code folder")
-    count, offset = 0, end - size
-    while 0 <= offset < end and data.startswith(ENTRY, offset):
+    extras, offset = [], end - size
+    while 0 <= offset <= end - ENTRY_BYTES and data.startswith(ENTRY, offset):
         name, extra, comment = struct.unpack_from("<HHH", data, offset + 28)
-        offset += 46 + name + extra
-        _check_extra_fields(data[offset - extra : offset])
-        count, offset = count + 1, offset + comment
-    _check_sizes(count, 0)
+        offset += ENTRY_BYTES + name + extra
+        extras.append(data[offset - extra : offset])
+        offset += comment
+    _check_sizes(len(extras), 0)
+    return extras
 
 
 def _check_extra_fields(extra: bytes) -> None:
