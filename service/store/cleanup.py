@@ -96,10 +96,10 @@ class CleanupStore:
             connection.execute(sa.delete(table).where(table.c.job == job, is_in_batch))
         return end is not None
 
-    def measure_log(self, job: str) -> int:
-        """Return the size of a job's log in bytes."""
+    def measure_log(self, job: str, prefix_bytes: int = 0) -> int:
+        """Return the size of a job's log in bytes, with `prefix_bytes` before each line."""
         with reading(self._bulk) as connection:
-            return measure_lines(connection, job)
+            return measure_lines(connection, job, prefix_bytes)
 
     def expire_audit(self, before: datetime) -> None:
         """Delete the audit entries before a moment, in short transactions."""

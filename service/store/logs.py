@@ -65,9 +65,9 @@ def find_lines(connection: Connection, job: str, wanted: Wanted) -> Rows:
     return rows[::-1] if wanted.is_newest else rows
 
 
-def measure_lines(connection: Connection, job: str) -> int:
-    """Return the size of a job's log as UTF-8 text, in bytes."""
+def measure_lines(connection: Connection, job: str, prefix_bytes: int = 0) -> int:
+    """Return the size of a job's log as UTF-8 text in bytes, with `prefix_bytes` before each line."""
     text = lines.c.text
     is_sqlite = connection.dialect.name == "sqlite"
     size = sa.func.length(sa.cast(text, sa.LargeBinary)) if is_sqlite else sa.func.octet_length(text)
-    return int(connection.scalar(sa.select(sa.func.sum(size + 1)).where(lines.c.job == job)) or 0)
+    return int(connection.scalar(sa.select(sa.func.sum(prefix_bytes + size + 1)).where(lines.c.job == job)) or 0)

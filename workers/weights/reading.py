@@ -10,7 +10,7 @@ import msgspec
 
 from workers.common.errors import ExportError, StorageError
 from workers.common.messages.reason import Reason
-from workers.common.storage.index import StoredTensor, locate_tensors
+from workers.common.storage.index import StoredTensor, TensorSpec, locate_tensors
 from workers.common.storage.interface import Chunk, Storage
 from workers.common.storage.lineage import Checkpoint, Json
 from workers.numerics.state import encode_hash_prefix
@@ -79,6 +79,13 @@ def read_weights(storage: Storage, checkpoint: Checkpoint, *, raw: bool = False)
             if key in wanted and tensors.setdefault(key, tensor) is not tensor and not raw:
                 check_equal(key, [open_tensor(storage, tensors[key]), open_tensor(storage, tensor)])
     return Weights(storage, index, tensors, {"job": manifest["job"], "step": str(checkpoint.step)})
+
+
+def measure_weights(checkpoint: Checkpoint) -> int:
+    """Return an upper bound on the bytes of tensor data in any weight file of a checkpoint."""
+    tensors = {key: entry for shard in checkpoint.manifest["pieces"] for key, entry in shard["tensors"].items()}
+    kept = {key for key in tensors if not key.startswith("optimizer/")} | _read_origins(checkpoint.manifest).keys()
+    return sum(TensorSpec(tensors[key]["dtype"], tuple(tensors[key]["shape"])).nbytes for key in kept)
 
 
 def hash_weights(storage: Storage, checkpoint: Checkpoint) -> str:

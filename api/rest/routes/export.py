@@ -7,6 +7,7 @@ slow download. Whatever can be checked without reading the weights is checked be
 import json
 import time
 import zipfile
+import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -31,10 +32,12 @@ from workers.common.storage.interface import Chunk
 from workers.script.outputs import OutputFile, find_lost_output, list_output_files
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.huggingface.metadata import ModelFormat, load_metadata
-from workers.weights.reading import Weights, read_weights
+from workers.weights.reading import Weights, measure_weights, read_weights
 
 router = APIRouter()
 PAGE, LOG_PAGE = 50_000, 2000
+MAX_ROW_OVERHEAD_BYTES = 80
+"""What a line of metrics.csv or logs.txt has besides its name or text."""
 BINARY = "application/octet-stream"
 FILES_REMEDY = "restore the job's files from a copy of the storage, or export with --no-files (SDK and REST: files)"
 DESCRIBED = describe_response("application/zip", "A zip archive")
@@ -77,10 +80,12 @@ def export(
             tensors = (
                 {} if entry is None else _encode_weights(read_weights(back.storage, entry, raw=raw), has_ckpt=ckpt)
             )
-            write = partial(_write_archive, back, shown, tensors, _find_output_files(back, shown) if files else ())
+            outputs = _find_output_files(back, shown) if files else ()
+            write = partial(_write_archive, back, shown, tensors, measure_weights(entry) if entry else 0, outputs)
         else:
             entry = require_checkpoint(back, shown, checkpoint)
-            write = partial(_write_folder, encode_folder(back.storage, entry, shown["spec"], format))
+            folder = encode_folder(back.storage, entry, shown["spec"], format)
+            write = partial(_write_folder, folder, measure_weights(entry))
         name = "-".join(filter(None, (shown["name"], job, format))) + ".zip"
         parameter = f'filename="{name}"' if quote(name) == name else f"filename*=utf-8''{quote(name)}"
         headers = {"Content-Disposition": f"attachment; {parameter}", "Muster-Weights": "included" if entry else "none"}
@@ -143,35 +148,47 @@ def _write_chunks(chunks: Iterable[Chunk], target: Spool) -> None:
         target.write(chunk)
 
 
-def _write_archive(back: Backend, shown: Any, tensors: Files, outputs: Iterable[OutputFile], target: Spool) -> None:
+def _write_archive(
+    back: Backend, shown: Any, tensors: Files, weight_bytes: int, outputs: Iterable[OutputFile], target: Spool
+) -> None:
     job = shown["id"]
-    with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED) as archive:
-        archive.writestr("job.json", json.dumps(shown, indent=2))
-        for part in ("generations", "events", "epochs", "checkpoints"):
-            archive.writestr(f"{part}.json", json.dumps(jsonable_encoder(_rows(back, job, part)), indent=2))
-        _add_stream(archive, "metrics.csv", _encode_metrics(back, job), zipfile.ZIP_DEFLATED)
-        _add_stream(archive, "logs.txt", _encode_logs(back, job), zipfile.ZIP_DEFLATED)
+    with zipfile.ZipFile(target, "w") as archive:
+        for part in ("job", "generations", "events", "epochs", "checkpoints"):
+            data = json.dumps(shown if part == "job" else jsonable_encoder(_rows(back, job, part)), indent=2).encode()
+            _add_stream(archive, f"{part}.json", [data], len(data))
+        series = back.queries.metrics(job, Series(buckets=1))
+        size = sum(row["count"] * (2 * len(row["name"].encode()) + MAX_ROW_OVERHEAD_BYTES) for row in series)
+        _add_stream(archive, "metrics.csv", _encode_metrics(back, job, {row["name"] for row in series}), size)
+        _add_stream(archive, "logs.txt", _encode_logs(back, job), back.cleanup.measure_log(job, MAX_ROW_OVERHEAD_BYTES))
         for name, chunks in tensors.items():  # floating-point weights barely compress
-            _add_stream(archive, name, chunks, zipfile.ZIP_STORED)
+            _add_stream(archive, name, chunks, weight_bytes, zlib.Z_NO_COMPRESSION)
         for name, file, chunks in outputs:
-            _add_stream(archive, f"files/{name}", chunks, zipfile.ZIP_DEFLATED, file.mode, file.mtime_ns / 1e9)
+            _add_stream(archive, f"files/{name}", chunks, file.size, mode=file.mode, modified=file.mtime_ns / 1e9)
 
 
-def _write_folder(files: Files, target: Spool) -> None:
+def _write_folder(files: Files, weight_bytes: int, target: Spool) -> None:
     with zipfile.ZipFile(target, "w") as archive:
         for name, chunks in files.items():
-            _add_stream(archive, name, chunks, zipfile.ZIP_STORED)
+            _add_stream(
+                archive, name, chunks, weight_bytes if name.endswith(".safetensors") else 0, zlib.Z_NO_COMPRESSION
+            )
 
 
 def _add_stream(
-    archive: zipfile.ZipFile, name: str, chunks: Iterable[Chunk], compression: int, mode: int = 0o644,
-    modified: float | None = None,
+    archive: zipfile.ZipFile, name: str, chunks: Iterable[Chunk], expected_bytes: int,
+    level: int = zlib.Z_DEFAULT_COMPRESSION, *, mode: int = 0o644, modified: float | None = None,
 ) -> None:  # fmt: skip
+    """Add a file whose size follows its data, in a form that streaming readers such as Java's accept.
+
+    They find the end only of deflated data, and expect ZIP64 sizes only for a large file. zipfile selects ZIP64 if
+    `expected_bytes` is within 5% of 2 GiB or above.
+    """
     # ZIP stores only the years 1980 to 2107.
     date = min(max(time.localtime(modified)[:6], (1980, 1, 1, 0, 0, 0)), (2107, 12, 31, 0, 0, 0))
     entry = zipfile.ZipInfo(name, date)
-    entry.compress_type, entry.external_attr = compression, mode << 16
-    with archive.open(entry, "w", force_zip64=True) as file:
+    entry.compress_type, entry.external_attr, entry.file_size = zipfile.ZIP_DEFLATED, mode << 16, expected_bytes
+    entry._compresslevel = level  # type: ignore[attr-defined]  # noqa: SLF001 - public from Python 3.13
+    with archive.open(entry, "w") as file:
         file.writelines(chunks)
 
 
@@ -196,10 +213,10 @@ def _rows(back: Backend, job: str, part: str) -> list[dict[str, Any]]:
     return rows
 
 
-def _encode_metrics(back: Backend, job: str) -> Iterator[bytes]:
+def _encode_metrics(back: Backend, job: str, names: Iterable[str]) -> Iterator[bytes]:
     """Yield every point as lines of CSV, metric after metric."""
     yield format_csv([("name", "step", "value", "generation")]).encode()
-    for name in sorted({row["name"] for row in back.queries.metrics(job, Series(buckets=1))}):
+    for name in sorted(names):
         after = -1
         while rows := back.queries.metrics(job, Series(name, after, limit=PAGE)):
             yield format_csv((name, row["step"], row["value"], row["generation"]) for row in rows).encode()

@@ -135,3 +135,19 @@ def test_an_ambiguous_legacy_checkpoint_is_refused_with_a_remedy(bench, run, rea
         assert reason in answer.json()["detail"]
         assert "--raw" in answer.json()["detail"]
     assert export(bench, job, raw=True)["weights"]
+
+
+def test_entries_are_deflated_and_use_zip64_only_if_they_are_large(bench, monkeypatch):
+    """Java's ZipInputStream refuses a data descriptor after stored data, and a ZIP64 one after a small file."""
+    job = save(bench, {"w": np.zeros(10_000), "optimizer/moment": np.zeros(50_000)})
+    write_lines(bench, job, *["x"] * 2000)
+    for limit, large in ((200_000, set()), (50_000, {"weights.safetensors", "weights.ckpt", "logs.txt"})):
+        monkeypatch.setattr(zipfile, "ZIP64_LIMIT", limit)
+        data = bench.user.get(f"/v1/jobs/{job}/export?ckpt=true").content
+        archive = zipfile.ZipFile(io.BytesIO(data))
+        assert (archive.testzip(), {item.compress_type for item in archive.infolist()}) == (
+            None,
+            {zipfile.ZIP_DEFLATED},
+        )
+        assert {item.filename for item in archive.infolist() if data[item.header_offset + 4] == 45} == large
+        assert archive.getinfo("weights.safetensors").compress_size > 80_000, "no time is spent on compression"
