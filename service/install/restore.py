@@ -176,8 +176,12 @@ def _describe_withdrawals(carried: CarryOver) -> Iterator[Section]:
         remedies = {"deleted jobs": "to bring one back, restore again with --undelete ID"}
         listings = [Listing(kind, names, remedies.get(kind, "")) for kind, names in carried.withdrawn.items()]
         yield Section("These changes since the backup remain in effect:", listings)
-    if carried.later_jobs:
-        yield Section("Not in the backup:", [Listing("jobs of the previous database", carried.later_jobs)])
+    if carried.lost:
+        listings = [Listing(f"{kind} of the previous database", names) for kind, names in carried.lost.items()]
+        yield Section("Not in the backup:", listings)
+    if carried.reverted:
+        heading = "These settings differ from the previous database; set them again after you start Muster:"
+        yield Section(heading, [Listing(kind, names) for kind, names in carried.reverted.items()])
     if carried.revivable:
         yield Section(
             f"Warning: {carried.gap}. The following are active again, even if they were withdrawn after the backup:",

@@ -22,6 +22,8 @@ DAMAGE_REMEDY = "copy it again, or use another backup"
 
 def write_archive(folder: Path, target: Path) -> None:
     """Pack a folder's files into a new archive with mode 0600. A failure leaves no archive."""
+    if target.exists():
+        raise Unsupported(f"{target} exists, and a backup replaces no file; give another name, or a directory")
     handle = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(handle, "wb") as file:
@@ -55,7 +57,7 @@ def _unpack(source: Path, folder: Path) -> None:
             raise Unsupported(f"{source} is empty; {DAMAGE_REMEDY}")
         stream = cast(IO[bytes], gzip.GzipFile(fileobj=file)) if head.startswith(GZIP_SIGNATURE) else file
         try:
-            _copy_members(stream, folder)
+            nested = _copy_members(stream, folder)
         except EOFError as error:
             raise Unsupported(f"{source} is truncated; {DAMAGE_REMEDY}") from error
         except (gzip.BadGzipFile, zlib.error) as error:
@@ -64,15 +66,23 @@ def _unpack(source: Path, folder: Path) -> None:
             if any(folder.iterdir()):
                 raise Unsupported(f"{source} is truncated or corrupt ({error}); {DAMAGE_REMEDY}") from error
             kind = next((name for start, name in OTHER_FORMATS.items() if head.startswith(start)), "not a tar archive")
-            raise Unsupported(f"{source} is {kind}; give a .tar.gz archive from `muster backup`") from error
+            remedy = "give a .tar.gz archive from `muster backup`, or a directory with its unpacked files"
+            raise Unsupported(f"{source} is {kind}; {remedy}") from error
+    if nested and not any(folder.iterdir()):
+        raise Unsupported(f"{source} has its files in the directory {nested}; unpack it, and give that directory")
 
 
-def _copy_members(stream: IO[bytes], folder: Path) -> None:
+def _copy_members(stream: IO[bytes], folder: Path) -> str:
+    """Copy the known files at the top level. Return the outermost directory that has a database instead, if any."""
+    nested = []
     with tarfile.open(fileobj=stream, mode="r|*") as archive:
         for item in archive:
             name = os.path.normpath(item.name)  # tar may prefix names with ./
             if name in MEMBERS and item.isfile() and (member := archive.extractfile(item)) is not None:
                 with (folder / name).open("wb") as file:
                     shutil.copyfileobj(member, file, CHUNK_BYTES)
+            elif os.path.basename(name) in (MAIN, DUMP):
+                nested.append(os.path.dirname(name))
     while stream.read(CHUNK_BYTES):  # gzip verifies its checksum at the end of the stream
         pass
+    return min(nested, key=len, default="")

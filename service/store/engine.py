@@ -29,6 +29,7 @@ Durability = Literal["FULL", "NORMAL", "OFF"]
 Schema = Literal["truth", "bulk"]
 """Also the name of its folder of migrations."""
 RETRY_SECONDS = 1.0
+SQLITE_PREFIX = "sqlite:///"
 VERSION_TABLES: Mapping[str, str] = {"truth": "alembic_version", "bulk": "alembic_version_bulk"}
 """The tables in which alembic keeps each schema's version."""
 MIGRATION_LOCK = 0x6D757374
@@ -50,11 +51,11 @@ Prepared statements are disabled, because they break under PgBouncer's transacti
 
 def open_engine(url: str, durability: Durability = "FULL") -> Engine:
     """Open a database by SQLAlchemy URL. Raises Unsupported for an SQLite file on a network file system."""
-    # pool_pre_ping replaces a connection that broke while it was idle.
     is_local = url.startswith("sqlite")
+    path = url.removeprefix(SQLITE_PREFIX)  # taken literally, because a directory's name may contain ? or %
     engine = sa.create_engine(
-        url,
-        pool_pre_ping=not is_local,
+        url if path == url else sa.URL.create("sqlite", database=path),
+        pool_pre_ping=not is_local,  # replaces a connection that broke while it was idle
         connect_args={} if is_local else POSTGRES_OPTIONS,
         json_serializer=to_json,
         json_deserializer=from_json,

@@ -1,4 +1,4 @@
-"""The rows of a main database that grant access or keep a job running, read so that two databases can be compared.
+"""The rows of a main database that grant access, set limits or keep a job running, read for a comparison.
 
 Tables are read one at a time, because the database that a restore replaces may be damaged or have another schema.
 """
@@ -22,7 +22,7 @@ Row = Mapping[str, Any]
 COLUMNS = {
     "jobs": "id name team phase desired_run desired_paused",
     "tombstones": "job name deleted idempotency_key hosts",
-    "teams": "name",
+    "teams": "name quota limits weight max_priority",
     "users": "name is_operator is_disabled issuer subject",
     "memberships": "user team role",
     "tokens": "id user name expires revoked",
@@ -34,6 +34,9 @@ COLUMNS = {
     "webhook_allowlist": "prefix",
     "housekeeping": "id default_rule",
     "retention_rules": "team rule",
+    "scheduler": "id policy min_runtime half_life",
+    "autoscaling": "id min_workers max_workers",
+    "cordons": "id name kind lifted",
     "audit": "id at user action target team status count",
 }
 """The columns that are read, by table. All of them exist in the baseline schema (backup.py)."""

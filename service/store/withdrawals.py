@@ -31,6 +31,7 @@ from service.store.grants import (
 )
 from service.store.inputs import hold_inputs
 from service.store.requests import add_event
+from service.store.reverted import list_lost, list_reverted
 from service.store.tables.identity import audit
 from workers.common.messages.reason import Reason
 
@@ -51,7 +52,8 @@ class CarryOver:
     gap: str
     """Why some withdrawals may be unknown. If this is empty, so is `revivable`."""
     revivable: Mapping[tuple[str, str], list[str]]
-    later_jobs: list[str]
+    lost: Mapping[str, list[str]]
+    reverted: Mapping[str, list[str]]
     unfinished_jobs: list[str]
     has_oidc: bool
 
@@ -71,7 +73,8 @@ def carry_over(
         withdrawn,
         gap,
         list_revivable(restored, now) if gap else {},
-        sorted(name_job(row) for job, row in newer["jobs"].items() if job not in backup["jobs"]),
+        list_lost(backup, restored, newer),
+        list_reverted(restored, newer),
         sorted(name_job(row) for row in restored["jobs"].values() if is_unfinished(row)),
         bool(restored["oidc"]),
     )

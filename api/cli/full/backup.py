@@ -29,13 +29,14 @@ Database = Annotated[
 @command
 def backup(
     target: Annotated[
-        Path | None, typer.Argument(help="the archive to write (default: muster-DATE-TIME.tar.gz)")
+        Path | None, typer.Argument(help="the archive to write, or a directory for muster-DATE-TIME.tar.gz")
     ] = None,
 ) -> None:
     """Back up jobs, events and metrics while the service runs. Checkpoints are not included."""
     from service.store.backup import back_up
 
-    target = target or Path(f"muster-{utc_now():%Y%m%d-%H%M%S}.tar.gz")
+    if (target := target or Path()).is_dir():
+        target /= f"muster-{utc_now():%Y%m%d-%H%M%S}.tar.gz"
     with report_as_unsupported():
         back_up(load_home_settings(), target)
     out.print(str(target), soft_wrap=True)

@@ -95,7 +95,7 @@ def both(tmp_path, database):
 def test_every_table_is_compared_or_known_to_grant_nothing():
     history = {"generations", "hosts", "events", "checkpoints", "epochs", "drills", "strikes", "profiles", "ranks"}
     history |= {"usage_records", "usage_totals", "deleted_job_totals", "webhook_deliveries", "bundles", "pruned_jobs"}
-    operation = {"lease", "nodes", "cordons", "scheduler", "queue", "autoscaling", "unused_inputs"}
+    operation = {"lease", "nodes", "queue", "unused_inputs"}
     assert t.metadata.tables.keys() - COLUMNS.keys() <= history | operation | {"job_storage", "team_storage"}
 
 
@@ -158,6 +158,32 @@ def test_every_kind_of_withdrawal_stays_in_effect(both):
         assert report["deleted jobs"] == [f"{deleted} (job)", f"{expired} (job)"]
         assert (report["disabled users"], "Warning" in report[""]) == (["bob", "late"], False)
         both.now += timedelta(minutes=1)
+
+
+def test_the_report_lists_reverted_settings_and_lost_additions(both):
+    both.member("ann", "vision")
+    cordon = {"node": "1", "kind": "cordon", "why": "", "at": both.now}
+    execute(both.engine, sa.insert(t.cordons).values(name="repaired", **cordon))
+    archive = both.back_up()
+    assert "settings" not in both.restore(archive)[""]
+
+    execute(both.engine, sa.update(t.teams).filter_by(name="vision").values(quota={"NPU": 8}))
+    execute(both.engine, sa.update(t.scheduler).values(min_runtime=5))
+    execute(both.engine, sa.update(t.cordons).values(lifted=both.now))
+    execute(both.engine, sa.insert(t.cordons).values(name="faulty", **cordon))
+    both.backend.cleanup.retention.set_rule(None, ClusterRule(log_mib_per_hour=64))
+    both.backend.identity.add_user("bob")
+    both.add_secrets("LATE")
+    expected = {
+        "team settings": ["vision quota is unset (was {NPU: 8})"],
+        "cluster settings": ["scheduler min_runtime is 120.0 (was 5.0)"],
+        "cordons": ["node faulty is unset (was cordon)", "node repaired is cordon (was unset)"],
+        "retention periods and limits": ["cluster log_mib_per_hour is unset (was 64)"],
+        "users of the previous database": ["bob"],
+        "secrets of the previous database": ["default/LATE"],
+    }
+    report = both.restore(archive)
+    assert {kind: report.get(kind) for kind in expected} == expected
 
 
 def test_without_the_newer_database_the_report_lists_what_may_be_revived(site, tmp_path):

@@ -140,6 +140,7 @@ def zipped(data):
         (lambda data: gzip.compress(b"select 1;" * 100), "is not a tar archive"),
         (zipped, "is a ZIP file"),
         (lambda data: b"SQLite format 3\0" + bytes(range(256)) * 4, "is an SQLite database"),
+        (lambda data: pack({"my/before-1/muster.db": b"", "my/muster.db": b""}), "in the directory my;"),
         (lambda data: pack({"something": b""}), "has no muster.db"),
         (lambda data: pack({"muster.db": b"x" * 200, "metrics.db": b""}), "muster.db is damaged"),
         (lambda data: pack({"muster.db": b"", "metrics.db": b""}), "none of Muster's tables"),
@@ -199,6 +200,16 @@ def test_backups_of_earlier_releases_restore_into_an_empty_home(release, tmp_pat
     assert len(ReferenceStore(engines[0]).load().jobs) == 5
     for engine in engines:
         engine.dispose()
+
+
+@slow
+def test_a_home_directory_may_have_url_syntax_in_its_name(shared, tmp_path, monkeypatch):
+    shared.restore(home=(home := tmp_path / "训练 a%20b?c#d"))
+    monkeypatch.setenv("MUSTER_HOME", str(home))
+    assert CliRunner().invoke(app, ["backup", str(tmp_path)]).exit_code == 0
+    (archive,) = set(tmp_path.iterdir()) - {home}
+    assert archive.match("muster-*.tar.gz")
+    assert "give another name" in CliRunner().invoke(app, ["backup", str(archive)]).output
 
 
 @slow
@@ -276,7 +287,7 @@ def test_a_backup_of_a_newer_release_is_refused(tmp_path):
 
 def test_a_failed_backup_leaves_no_archive_and_overwrites_none(shared, tmp_path):
     (tmp_path / "archive").write_text("mine")
-    with pytest.raises(FileExistsError):
+    with pytest.raises(Unsupported, match="exists"):
         back_up(shared.settings, tmp_path / "archive")
     assert (tmp_path / "archive").read_text() == "mine"
     with pytest.raises(Unsupported, match=r"muster\.db does not exist"):
