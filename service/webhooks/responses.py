@@ -66,7 +66,9 @@ def classify_response(response: Response, format: str, url: str, secret: str, no
             retry_after = retry_after or RATE_LIMIT_WINDOW
         is_final = not result.is_transient and (codes.is_success(status) or _is_refusal(status, service))
     elif codes.is_success(status):
-        if result is not None or service in (STANDARD, "slack"):
+        # Relays of Slack's format reply in various ways, but not with a page such as a proxy's sign-in form.
+        is_page = response.body.lstrip().startswith(b"<")
+        if result is not None or service == STANDARD or (service == "slack" and not is_page):
             return Verdict("accepted", reason)
         reason = Reason.of("webhook_unconfirmed", status=status, format=service)
     elif service == "slack" and SLACK_ERROR.fullmatch(response.body):

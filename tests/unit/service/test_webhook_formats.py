@@ -100,6 +100,7 @@ def test_the_default_format_follows_the_url(url, format):
         (200, {"errcode": -1, "errmsg": "busy"}, "wecom", "transient", "webhook_rejected"),
         (200, {"errcode": 130101, "errmsg": "send too fast"}, "dingtalk", "transient", "webhook_rejected"),
         (200, b"<html>Sign in</html>", "dingtalk", "transient", "webhook_unconfirmed"),
+        (200, b"\n<html>Sign in</html>", "slack", "transient", "webhook_unconfirmed"),
         (404, b"no_service", "slack", "rejected", "webhook_slack_error"),
         (500, b"rollup_error", "slack", "transient", "webhook_slack_error"),
         (410, b"channel_is_archived", "slack", "gone", "webhook_slack_error"),
