@@ -38,6 +38,7 @@ from api.responses import TERMINAL_PHASES
 JOB_COLUMNS = "id name {ownership} phase ranks step loss age reason"
 TOP_COLUMNS = "id name phase ranks step steps/s left loss reason"
 CSV_COLUMNS = ("name", "step", "value", "generation")
+LOG_TAIL_LINES = 100
 LOG_POLL_SECONDS = 0.5
 MAX_LINES = 10_000
 """The API's maximum page size."""
@@ -140,7 +141,7 @@ def logs(
     rank: Annotated[int | None, typer.Option(help="filter by rank")] = None,
     generation: Annotated[int | None, typer.Option(help="filter by generation")] = None,
     search: Annotated[str, typer.Option(help="filter by substring")] = "",
-    tail: Annotated[int, typer.Option("--tail", "-n", min=1, help="number of most recent lines")] = 100,
+    tail: Annotated[int, typer.Option("--tail", "-n", min=1, help="number of most recent lines")] = LOG_TAIL_LINES,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="stream logs until the job ends")] = False,
     as_json: AsJson = False,
 ) -> None:
@@ -155,6 +156,8 @@ def logs(
         _print_lines(rows, as_json)
         if not rows:
             err.print("no matching log lines yet", soft_wrap=True)
+        elif len(rows) == tail == LOG_TAIL_LINES and not follow:
+            err.print(f"these are the last {tail} lines; use --tail N for more, or `muster export`", soft_wrap=True)
         last = rows[-1]["id"] if rows else 0
         is_over = not follow
         while not is_over:

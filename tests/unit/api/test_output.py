@@ -49,6 +49,11 @@ def test_log_line_limit_is_respected(count: int) -> None:
     assert [line.rpartition(" ")[2] for line in lines] == [str(number) for number in there]
 
 
+def test_the_default_log_line_limit_is_stated() -> None:
+    result = CliRunner().invoke(app, ["logs", "j1"])
+    assert (len(result.stdout.splitlines()), "--tail" in result.stderr) == (100, True)
+
+
 def test_a_metric_may_have_a_comma_in_its_name() -> None:
     rows = csv.reader(CliRunner().invoke(app, ["metrics", "j1", "--csv"]).output.splitlines())
     assert list(rows) == [["name", "step", "value", "generation"], ['top,"5"', "0", "0.5", "1"]]
