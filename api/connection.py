@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
 import ssl
 from collections.abc import Iterator
@@ -207,7 +208,9 @@ def _parse_error(answer: httpx.Response) -> MusterError:
     try:
         return _convert_problem(answer.status_code, answer.json())
     except (ValueError, KeyError, TypeError):
-        return MusterError(answer.status_code, PROXY_REMEDIES.get(answer.status_code, answer.text[:300]), [])
+        title = re.search(r"<title>([^<]+)</title>", answer.text)  # of a proxy's error page
+        text = title[1].strip() if title else answer.text
+        return MusterError(answer.status_code, PROXY_REMEDIES.get(answer.status_code, text[:300]), [])
 
 
 def _convert_problem(status: int, problem: dict[str, Any]) -> MusterError:

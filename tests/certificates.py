@@ -10,14 +10,15 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from service.clock import utc_now
 
 
-def issue(folder, days=1, encryption=None):
-    """Write ca.pem, and tls.crt and tls.key for localhost. Returns the CA's path."""
+def issue(folder, days=1, encryption=None, host="localhost"):
+    """Write ca.pem, and tls.crt and tls.key for a host, if there is one. Returns the CA's path."""
     ca_key, key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     ca_name, name = map(x509.Name.from_rfc4514_string, ("CN=ca", "CN=server"))
     period = utc_now() - timedelta(days=2), utc_now() + timedelta(days=days)
+    names = x509.SubjectAlternativeName([x509.DNSName(host)]) if host else x509.BasicConstraints(False, None)
     for file, subject, owner, extension in (
         ("ca.pem", ca_name, ca_key, x509.BasicConstraints(ca=True, path_length=None)),
-        ("tls.crt", name, key, x509.SubjectAlternativeName([x509.DNSName("localhost")])),
+        ("tls.crt", name, key, names),
     ):
         builder = x509.CertificateBuilder(ca_name, subject, owner.public_key(), x509.random_serial_number(), *period)
         certificate = builder.add_extension(extension, critical=False).sign(ca_key, SHA256())

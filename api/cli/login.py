@@ -5,6 +5,7 @@ import os
 import re
 import sys
 from getpass import getpass
+from http import HTTPStatus
 from pathlib import Path
 from typing import Annotated
 from urllib.parse import urlsplit
@@ -13,7 +14,7 @@ import typer
 
 from api.cli.render import format_cell, sanitize
 from api.cli.shell import AsJson, app, command, connect, err, home, out, show, subcommand
-from api.client import Client
+from api.client import Client, MusterError
 from api.credentials import HOME, URL, find_credentials, load_login, locate_login, save_login
 from service.proxies import is_local_url
 from service.settings import decode_text
@@ -40,7 +41,12 @@ def login(
     certificates = "" if ca is None else "".join(read_certificates(ca))
     token = read_secret("Token")
     with Client(url, token) if ca is None else Client(url, token, ca) as client:
-        name = client.whoami()["name"]
+        try:
+            name = client.whoami()["name"]
+        except MusterError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            raise ValueError(f"no Muster API is at {url}; give the URL of the web UI's start page") from error
     path = save_login(os.environ, url, token, certificates)
     out.print(sanitize(f"logged in to {url} as {name}; the token is stored in {path}"), soft_wrap=True)
     if find_credentials_source() != "stored login":

@@ -33,6 +33,8 @@ class PublicUrlMiddleware:
 
         if scope["type"] == "http":
             scope.setdefault("state", {})["root"] = self._root
+            if self._root:  # nginx leaves two slashes if it replaces `location /muster` with `proxy_pass URL/`
+                scope["path"] = re.sub("^/+", "/", scope["path"])
             if f"{scope['path']}/".startswith(f"{self._root}/"):
                 scope["path"] = scope["path"].removeprefix(self._root) or "/"
             if Headers(scope=scope).get("host") in self._tls_hosts:

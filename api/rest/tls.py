@@ -2,6 +2,7 @@
 
 import os
 import ssl
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -45,6 +46,19 @@ def check_validity(cert: Path, now: datetime) -> None:
         raise ValueError(f"{cert} expired on {leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC; renew the certificate")
     if now < leaf.not_valid_before_utc:
         raise ValueError(f"{cert} is not valid before {leaf.not_valid_before_utc:%Y-%m-%d %H:%M} UTC; check the clock")
+
+
+def find_name_problem(cert: Path, hosts: Iterable[str]) -> str:
+    """Return why clients would reject the certificate for its names, or an empty string."""
+    try:
+        listed = _parse(read_certificates(cert)[0]).extensions.get_extension_for_class(x509.SubjectAlternativeName)
+    except x509.ExtensionNotFound:
+        return f"{cert} has no subject alternative name, which browsers require; issue it with one"
+    names = [str(item.value).lower() for item in listed.value]
+    for host in hosts:
+        if host not in names and f"*.{host.partition('.')[2]}" not in names:
+            return f"{cert} is for {', '.join(names)}, so clients that use {host} reject it; issue it for that name"
+    return ""
 
 
 def _parse(certificate: str) -> x509.Certificate:

@@ -3,9 +3,12 @@
 import re
 from pathlib import Path
 from typing import Annotated
+from urllib.parse import urlsplit
 
 import typer
 
+from api.cli.render import sanitize
+from api.cli.shell import err
 from service.clock import utc_now
 from service.settings import Settings
 
@@ -55,8 +58,11 @@ def apply_tls_options(settings: Settings, cert: str | None, key: Path | None) ->
             raise ValueError(f"--tls-key {key} needs a certificate; add --tls-cert FILE")
         settings = settings.model_copy(update={"tls_key": key.absolute()})
     if settings.tls_cert is not None:
-        from api.rest.tls import check_validity, load_server_context  # noqa: PLC0415 - would slow down every command
+        from api.rest import tls  # noqa: PLC0415 - would slow down every command
 
-        load_server_context(settings.tls_cert, settings.tls_key or settings.tls_cert)
-        check_validity(settings.tls_cert, utc_now())
+        tls.load_server_context(settings.tls_cert, settings.tls_key or settings.tls_cert)
+        tls.check_validity(settings.tls_cert, utc_now())
+        hosts = [urlsplit(url).hostname for url in (settings.public_url, *(f"//{name}" for name in settings.names))]
+        if problem := tls.find_name_problem(settings.tls_cert, filter(None, hosts)):  # a proxy may have its own
+            err.print(sanitize(f"warning: {problem}"), soft_wrap=True)
     return settings

@@ -2,12 +2,15 @@
 
 import ssl
 
+import httpx
 import pytest
 import typer
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from fastapi.routing import iter_route_contexts
 
 from api.cli.full.address_options import apply_tls_options, parse_public_url
+from api.client import Client, MusterError
+from api.rest.public_url import PublicUrlMiddleware
 from service.install.storage_setup import StorageOptions, build_config
 from service.settings import Settings
 from tests.certificates import issue
@@ -63,3 +66,29 @@ def test_the_storage_ca_is_read_like_other_certificates(tmp_path):
     for data in (ssl.PEM_cert_to_DER_cert(pem), (tmp_path / "tls.key").read_bytes() + pem.encode()):
         options.ca.write_bytes(data)
         assert build_config(options, keys).ca_certificate == pem
+
+
+@pytest.mark.parametrize(
+    ("listed", "fields", "words"),
+    [
+        ("*.example.org", {"names": ("Muster.example.org:8443",)}, ""),
+        ("*.example.org", {"public_url": "https://a.b.example.org/muster"}, "clients that use a.b.example.org"),
+        (None, {}, "no subject alternative name"),
+    ],
+)
+def test_a_certificate_for_other_names_gets_a_warning(tmp_path, capsys, listed, fields, words):
+    issue(tmp_path, host=listed)
+    apply_tls_options(Settings(home=tmp_path, **fields), str(tmp_path / "tls.crt"), tmp_path / "tls.key")
+    warning = capsys.readouterr().err
+    assert (words in warning, bool(warning)) == (True, bool(words))
+
+
+def test_a_proxy_may_replace_the_sub_path_with_a_slash(bench):
+    bench.app = PublicUrlMiddleware(bench.app, "http://muster/muster")
+    assert [bench.client(token * 64).get("http://muster:80//v1/jobs").status_code for token in "ux"] == [200, 401]
+
+
+def test_the_error_page_of_a_proxy_is_reduced_to_its_title():
+    title = "400 The plain HTTP request was sent to HTTPS port"
+    with Client("http://127.0.0.1:1", "token") as client, pytest.raises(MusterError, match=f"^{title}$"):
+        client._check_status(httpx.Response(400, text=f"<html>\r\n<head><title>{title}</title></head>\r\n</html>"))

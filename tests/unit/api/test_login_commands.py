@@ -115,3 +115,8 @@ def test_a_login_stores_its_ca_and_leaves_other_files_alone(muster, tmp_path, mo
 def test_a_token_file_from_windows_can_be_piped(muster, encoding):
     muster("login https://muster.example", ("o" * 64 + "\r\n").encode(encoding))
     assert find_credentials(os.environ)[1] == "o" * 64
+
+
+def test_the_url_of_a_page_is_refused_with_the_remedy(muster, monkeypatch):
+    monkeypatch.setattr(Client, "whoami", lambda self: self._call("GET", "/login/v1/whoami"))
+    assert "start page" in muster("login https://muster.example/login", "o" * 64, code=3).stderr
