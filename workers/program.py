@@ -7,7 +7,6 @@ across rescaling.
 import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -19,10 +18,11 @@ from .asset import Asset
 from .common.errors import ProgramError
 from .common.messages.reason import Reason
 from .numerics.lr_schedule import check_warmup, compute_learning_rates
+from .rank_hooks import RankHooks
 from .weights.huggingface.declaration import HuggingFace
 
 if TYPE_CHECKING:
-    from .weights.pretrained.hub import ModelSource, PretrainedModel
+    from .weights.pretrained.hub import PretrainedModel
 
 BufferKind = Literal["mean", "sum", "max"]
 Files = str | Path | Sequence[str | Path]
@@ -111,35 +111,13 @@ class Context:
     HuggingFace = HuggingFace
 
     def __init__(
-        self, seed: int, params: Mapping[str, Any], code: Path, steps: int | None = None, batch: int = 1
+        self, seed: int, params: Mapping[str, Any], code: Path, hooks: RankHooks | None = None, batch: int = 1
     ) -> None:
         self.seed = seed
         self.batch = batch
         """The global batch size: shards × shard_batch."""
         self.params = dict(params)
-        self._code = code
-        self._steps = steps
-        self.make_sum: Callable[[Sequence[Any]], Any] | None = None
-        """The factory behind `Sum`, set by the rank."""
-        self.make_adamw: Callable[..., Any] | None = None
-        """The factory behind `AdamW`, set by the rank."""
-        self.make_binding: Callable[[str, Sequence[Any], int], None] | None = None
-        self.make_digest: Callable[[Sequence[Path]], str] | None = None
-        self.make_cache: Callable[..., Path] | None = None
-        self.data_paths: Mapping[str, str] = {}
-        """In a local run, the paths of the spec's `data` by name. On the service, the files are in the code folder."""
-        self.vocabulary: Any = None
-        """The module that implements the vocabulary-parallel layers, set by the rank."""
-        self.models: ModelSource | None = None
-        """The source behind `pretrained`, set by the rank."""
-        self.text_loader: Any = None
-        """The module behind `text_dataset` and `records`, set by the rank."""
-        self.notes: list[str] = []
-        """Messages from `build` that become job events."""
-        self.marked: list[tuple[Any, int]] = []
-        """The cells passed to `slice`, with their partition counts."""
-        self._metrics: dict[str, tuple[float, float]] = {}
-        self._of_build: dict[str, tuple[float, float]] = {}
+        self._code, self._hooks = code, hooks or RankHooks()
 
     @property
     def steps(self) -> int:
@@ -148,13 +126,9 @@ class Context:
         If the job specifies epochs, this depends on the dataset. It then raises ProgramError in `build` and is
         available in the optimizer factory.
         """
-        if self._steps is None:
+        if self._hooks.steps is None:
             raise ProgramError(Reason.of("refused_steps"))
-        return self._steps
-
-    @steps.setter
-    def steps(self, steps: int) -> None:
-        self._steps = steps
+        return self._hooks.steps
 
     def rate(self, base: float, per_batch: int = 256, warmup: int = 0) -> list[float]:
         """Return per-step learning rates with linear batch size scaling and `warmup` steps of linear warmup.
@@ -172,7 +146,7 @@ class Context:
         `warmup` is a number of steps, or a fraction of `steps` if below 1. `decay` is cosine, linear or constant.
         """
         rates = compute_learning_rates(self.steps, peak, warmup, decay, floor)
-        self.notes += [note for note in check_warmup(self.steps, warmup) if note not in self.notes]
+        self._hooks.notes += [note for note in check_warmup(self.steps, warmup) if note not in self._hooks.notes]
         return rates
 
     def AdamW(  # noqa: N802 - it makes an optimizer, as MindSpore's classes do
@@ -188,16 +162,14 @@ class Context:
         Unlike `nn.AdamWeightDecay`, it corrects the bias of both moments and decays every parameter. Parameter groups
         (`lr`, `weight_decay`) and schedules work as in MindSpore's optimizers.
         """
-        assert self.make_adamw is not None, "only a rank calls `build`"
-        return self.make_adamw(parameters, learning_rate, betas, eps, weight_decay)
+        return self._hooks.make_adamw(parameters, learning_rate, betas, eps, weight_decay)
 
     def Sum(self, parts: Sequence[Any]) -> Any:  # noqa: N802 - it makes a cell, as MindSpore's classes do
         """Return a tensor-parallel cell that passes its input to every cell in `parts` and sums their outputs.
 
         The partitions are distributed over `layout.tensor` ranks. The result is bitwise identical for any degree.
         """
-        assert self.make_sum is not None, "only a rank calls `build`"
-        return self.make_sum(parts)
+        return self._hooks.make_sum(parts)
 
     def slice(self, cell: Any, parts: int) -> Any:
         """Mark an existing cell for automatic tensor parallelism with `parts` partitions, and return it.
@@ -207,26 +179,26 @@ class Context:
         """
         if parts < 1:
             raise ProgramError(Reason.of("refused_no_parts", parts=parts))
-        self.marked.append((cell, parts))
+        self._hooks.marked.append((cell, parts))
         return cell
 
     def vocab_table(self, vocab_size: int, width: int, parts: int, init: Any = "normal") -> list[Any]:
         """Return a (vocab_size, width) table as `parts` parameters, each a range of rows initialized by `init`."""
-        return list(self.vocabulary.create_tables(vocab_size, width, parts, init))
+        return list(self._hooks.vocabulary.create_tables(vocab_size, width, parts, init))
 
     def VocabEmbedding(self, table: Sequence[Any], padding_idx: int | None = None) -> Any:  # noqa: N802
         """Return a vocabulary-parallel cell that looks ids up in a `vocab_table`.
 
         Lookups of `padding_idx` do not contribute to the gradient.
         """
-        return self.vocabulary.VocabEmbedding(self.Sum, table, padding_idx)
+        return self._hooks.vocabulary.VocabEmbedding(self.Sum, table, padding_idx)
 
     def VocabCrossEntropy(self, table: Sequence[Any], ignore_index: int = -100) -> Any:  # noqa: N802
         """Return a vocabulary-parallel loss cell that takes hidden states and labels, with `table` as output head.
 
         Pass the embedding's table to tie the weights. Logits are reduced within each partition and never gathered.
         """
-        return self.vocabulary.VocabCrossEntropy(self.Sum, table, ignore_index)
+        return self._hooks.vocabulary.VocabCrossEntropy(self.Sum, table, ignore_index)
 
     def pretrained(self, model: str | Path, revision: str | None = None) -> "PretrainedModel":
         """Return the `folder`, `name` and `revision` of a model, given its Hugging Face id or its folder.
@@ -234,23 +206,21 @@ class Context:
         A relative folder is in the job's code or `data`. A hub model is downloaded once per node. `revision` is a
         branch, tag or commit; the job keeps the commit that it first resolved to, even if the branch moves.
         """
-        assert self.models is not None, "only a rank calls `build`"
-        is_data = any(Path(model).is_relative_to(name) for name in self.data_paths)
-        return self.models.fetch(self.asset(str(model)) if is_data else model, revision)
+        is_data = any(Path(model).is_relative_to(name) for name in self._hooks.data_paths)
+        return self._hooks.fetch_model(self.asset(str(model)) if is_data else model, revision)
 
     def bind_weight(self, name: str, parameters: Any, axis: int = 0) -> None:
         """Declare that tensor `name` is a parameter, or the concatenation of a list of parameters along `axis`.
 
         `Program.weights` is read, and exports are written, under that name and with the whole shape.
         """
-        assert self.make_binding is not None, "only a rank calls `build`"
-        self.make_binding(name, parameters if isinstance(parameters, list | tuple) else [parameters], axis)
+        self._hooks.bind_weight(name, parameters if isinstance(parameters, list | tuple) else [parameters], axis)
 
     def asset(self, name: str) -> Asset:
         """Return the path of a file or folder in the job's code or `data`. Raise ProgramError if there is none."""
         wanted = Path(os.path.normpath(name))
-        for prefix in (item for item in (wanted, *wanted.parents) if str(item) in self.data_paths):
-            if (path := self.data_paths[str(prefix)] / wanted.relative_to(prefix)).exists():
+        for prefix in (item for item in (wanted, *wanted.parents) if str(item) in self._hooks.data_paths):
+            if (path := self._hooks.data_paths[str(prefix)] / wanted.relative_to(prefix)).exists():
                 return Asset(path)
         path = (self._code / name).resolve()
         if not path.is_relative_to(self._code.resolve()) or not path.exists():
@@ -277,7 +247,7 @@ class Context:
         A sample is (ids, positions, labels), with shifted labels and loss on the answers only. `files` are asset names
         or absolute paths, and `tokenizer` is a folder or a pretrained model. See the data format reference.
         """
-        options = self.text_loader.TextOptions(
+        options = self._hooks.text_loader.TextOptions(
             length,
             pack,
             validation,
@@ -288,14 +258,16 @@ class Context:
             group_duplicates,
             strict,
         )
-        return self.text_loader.load_for_program(self, files, tokenizer, options)
+        data = self._hooks.text_loader.load_for_program(self, files, tokenizer, options)
+        self._hooks.notes += data.notes
+        return data
 
     def records(self, files: Files, fields: Sequence[str] = ()) -> Iterator[Any]:
         """Stream the records of JSON Lines, JSON, CSV, TSV, Parquet or text files as dicts.
 
         A record without one of `fields` raises ProgramError with its file and line.
         """
-        return iter(self.text_loader.read_for_program(self, files, fields))
+        return iter(self._hooks.text_loader.read_for_program(self, files, fields))
 
     def cache(
         self,
@@ -309,14 +281,12 @@ class Context:
         It is written again if the contents of `files`, the program's Python files or the JSON values in `options`
         change. `options` defaults to the job's params and seed.
         """
-        assert self.make_cache is not None, "only a rank calls `build`"
         options = {"params": self.params, "seed": self.seed} if options is None else options
-        return Asset(self.make_cache(name, self._locate(files), write, options))
+        return Asset(self._hooks.open_cache(name, self._locate(files), write, options))
 
     def digest(self, files: Files) -> str:
         """Return a SHA-256 of the contents of files or folders. For one file, it equals `sha256sum`."""
-        assert self.make_digest is not None, "only a rank calls `build`"
-        return self.make_digest(self._locate(files))
+        return self._hooks.digest_files(self._locate(files))
 
     def _locate(self, files: Files) -> list[Path]:
         names = map(str, [files] if isinstance(files, str | Path) else files)
@@ -327,39 +297,14 @@ class Context:
 
         Values added during `build` count towards the first step. Raises ProgramError for an invalid name.
         """
-        if name not in self._metrics:
+        if name not in self._hooks.metrics:
             refuse_name(name)
-        total, weights = self._metrics.get(name, (0.0, 0.0))
-        self._metrics[name] = (total + float(value) * weight, weights + weight)
+        total, weights = self._hooks.metrics.get(name, (0.0, 0.0))
+        self._hooks.metrics[name] = (total + float(value) * weight, weights + weight)
 
     def log(self, text: str) -> None:
         """Write one line to the rank's log."""
         logging.getLogger("program").info(text)
-
-    def take_metrics(self, is_first: bool = False) -> dict[str, tuple[float, float]]:
-        """Return and clear the accumulated metrics. With `is_first`, include those from `build`."""
-        taken, self._metrics = self._metrics, {}
-        return self._of_build | taken if is_first else taken
-
-    def merge_metrics(self, metrics: Mapping[str, tuple[float, float]]) -> bool:
-        """Add metrics from `take_metrics`. Return False if a name is in use: its sum would round differently."""
-        if self._metrics.keys() & metrics.keys():
-            return False
-        self._metrics.update(metrics)
-        return True
-
-    @contextmanager
-    def aside(self) -> Iterator[None]:
-        """Discard metrics recorded within the context."""
-        kept = dict(self._metrics)
-        try:
-            yield
-        finally:
-            self._metrics = kept
-
-    def end_build(self) -> None:
-        """Keep the metrics so far for the first step."""
-        self._of_build = self.take_metrics()
 
 
 def refuse_name(name: str) -> None:

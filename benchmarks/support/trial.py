@@ -32,9 +32,10 @@ from workers.numerics.mesh import Mesh
 from workers.numerics.reduction import combine
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import State
-from workers.program import Context, Program
+from workers.program import Program
 from workers.rank.preparation import Prepared
 from workers.rank.preparation.graph import probe_graphs
+from workers.rank_hooks import RankHooks
 
 SEED, SAMPLES, BATCH, STEPS = 1, 16, 4, 3
 ORIGINAL_SUBSTITUTIONS = dict(convert_object_map)
@@ -74,9 +75,7 @@ def attempt(make: Make, plain: Make, compared: Callable[[str], bool]) -> TrialRe
     feed = Feed(program.dataset, program, SEED)
 
     def stepping(shards: int) -> Step:
-        return Step(
-            executor, feed, Sampling(feed.length, shards, BATCH, SEED), Context(SEED, {}, Path(), STEPS), 0.0, tp_group
-        )
+        return Step(executor, feed, Sampling(feed.length, shards, BATCH, SEED), RankHooks(STEPS), 0.0, tp_group)
 
     alone = stepping(1)
     page = ActivityPage(Path(tempfile.mkdtemp()) / "phase")

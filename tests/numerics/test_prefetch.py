@@ -20,6 +20,7 @@ from workers.data import seeding
 from workers.data.prefetch import loader, policy
 from workers.numerics.sampling import Sampling
 from workers.program import Context, Program
+from workers.rank_hooks import RankHooks
 
 pytestmark = pytest.mark.mindspore
 RANK = os.getpid()
@@ -39,9 +40,9 @@ def _always_prefetch(monkeypatch):
 
 def read_steps(dataset, transform, *, prefetch=True, model=lambda: None, memory=1 << 40):
     """Yield what each micro-batch shows to the model, and whether the worker read it. Step 5 is regrouped."""
-    context = Context(0, {}, Path(), 10)
+    context = Context(0, {}, Path(), hooks := RankHooks(10))
 
-    seeding.GENERATOR_MONITOR.aside = context.aside
+    seeding.GENERATOR_MONITOR.aside = hooks.aside
 
     def record(item, rng):
         context.metric("drawn", random.random(), 0.3)
@@ -51,12 +52,12 @@ def read_steps(dataset, transform, *, prefetch=True, model=lambda: None, memory=
     source = feed(dataset, transform=record)
     sampling = Sampling(source.length, 3, 3, 1)
     safeguards = create_safeguards(Program(model, list, (), prefetch=prefetch), None, MemoryBudget(memory))
-    reader = loader.Loader(source, sampling, context, safeguards)
+    reader = loader.Loader(source, sampling, hooks, safeguards)
     try:
         for step, shards in [*((n, range(2)) for n in range(6)), *((n, range(1, 3)) for n in range(5, 10))]:
             reader.begin_step(shards)
             for shard in range(shards.start, min(shards.stop, sampling.occupied(step))):
-                arrays, metrics = reader.fetch(step, shard).arrays, context.take_metrics()
+                arrays, metrics = reader.fetch(step, shard).arrays, hooks.take_metrics()
                 assert all(array.ctypes.data % 64 == 0 for array in arrays)
                 seen = [array.tobytes() for array in arrays], metrics["drawn"], np.random.rand(), random.random()
                 yield (*seen, model()), metrics["in_worker"][0] > 0

@@ -1,4 +1,4 @@
-"""The implementation of `ctx.text_dataset` and `ctx.records`: asset lookup, and reporting of dataset counts."""
+"""The implementation of `ctx.text_dataset` and `ctx.records`, which look files up among a program's assets."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -14,13 +14,11 @@ from workers.text.templates import is_template_file
 
 
 def load_for_program(context: Context, files: Files, tokenizer: Any, options: TextOptions) -> TextData:
-    """Load a dataset, and add its counts to the job's notes."""
+    """Load a dataset from a program's files."""
     if options.template and is_template_file(options.template):
         options = replace(options, template=str(_resolve_path(context, options.template)))
     folder = None if tokenizer is None else _resolve_path(context, getattr(tokenizer, "folder", tokenizer))
-    data = load_dataset(_resolve_paths(context, files), folder, options)
-    context.notes.extend(data.notes)
-    return data
+    return load_dataset(_resolve_paths(context, files), folder, options)
 
 
 def read_for_program(context: Context, files: Files, fields: Sequence[str]) -> Iterator[Record]:

@@ -83,11 +83,10 @@ def test_every_drawing_is_used_and_loads_no_other_file():
     assert [path.name for path in drawings if external.search(path.read_text("utf-8"))] == []
 
 
-def test_the_program_reference_lists_the_whole_api():
+def test_editors_offer_exactly_the_documented_program_api():
     text = (DOCS / "reference" / "program.md").read_text("utf-8")
-    internal = {"take_metrics", "merge_metrics", "aside", "end_build"}
-    members = {name for name in vars(Context) if not name.startswith("_")} - internal - {"Program"}
-    assert (members | {field.name for field in fields(Program)}) - set(re.findall(r"^\| `(\w+)", text, re.M)) == set()
+    members = {name for name in dir(Context(0, {}, DOCS)) if not name.startswith("_")} - {"Program"}
+    assert members | {field.name for field in fields(Program)} == set(re.findall(r"^\| `(\w+)", text, re.M))
 
 
 @pytest.mark.parametrize("page", ["tutorial", "guides/finetune"])

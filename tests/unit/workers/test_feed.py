@@ -16,6 +16,7 @@ from workers.common.errors import ProgramError
 from workers.data.feed import Feed
 from workers.data.seeding import GENERATOR_MONITOR
 from workers.program import Context, Program
+from workers.rank_hooks import RankHooks
 
 X, Y = np.arange(40, dtype=np.float32).reshape(10, 4), np.arange(10, dtype=np.int32)
 LOSS = max
@@ -151,8 +152,8 @@ def test_user_rng_is_refused_if_it_affects_the_result() -> None:
 
 
 def test_hidden_randomness_is_detected_without_side_effects() -> None:
-    context = Context(0, {}, Path())
-    GENERATOR_MONITOR.begin(context.aside)
+    context = Context(0, {}, Path(), hooks := RankHooks())
+    GENERATOR_MONITOR.begin(hooks.aside)
 
     def noted(item: Any, rng: Any) -> Any:
         context.metric("mean", item.mean())
@@ -161,7 +162,7 @@ def test_hidden_randomness_is_detected_without_side_effects() -> None:
     read = feed(X, transform=noted)
     for _ in range(4):
         read.fetch(np.array([0]), 0)
-        assert context.take_metrics() == {"mean": (1.5, 1.0)}
+        assert hooks.take_metrics() == {"mean": (1.5, 1.0)}
     hidden = feed(X, transform=lambda item, rng: item + os.urandom(1)[0])
     with pytest.raises(ProgramError, match=pattern("refused_reread")):  # noqa: PT012
         for _ in range(64):

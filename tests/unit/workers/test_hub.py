@@ -21,6 +21,7 @@ from workers.common.wire.hub_access import read_hub_access
 from workers.common.wire.progress import STARTUP, Progress
 from workers.host.environment import environment
 from workers.program import Context
+from workers.rank_hooks import RankHooks
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import load_metadata, resolve_metadata
 from workers.weights.pretrained.hub import ModelSource
@@ -211,8 +212,8 @@ def test_an_adapter_beside_the_base_weights_is_refused(source, tmp_path):
 
 def test_a_local_run_finds_a_model_in_its_data(hub, source, tmp_path):
     (folder := tmp_path / "elsewhere" / "small").mkdir(parents=True)
-    context = Context(0, {}, tmp_path)
-    context.models, context.data_paths = source(), {"base": str(folder), "models": str(folder.parent)}
+    hooks = RankHooks(fetch_model=source().fetch, data_paths={"base": str(folder), "models": str(folder.parent)})
+    context = Context(0, {}, tmp_path, hooks)
     assert context.pretrained("base").folder == context.pretrained("./models/small").folder == folder
     assert hub.requests == []
 

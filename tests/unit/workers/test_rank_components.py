@@ -29,6 +29,7 @@ from workers.numerics.state import EMPTY, State, ids_digest, sha256_of
 from workers.program import Context, Evaluation, Program
 from workers.rank.host_channel import HostChannel
 from workers.rank.regroup import Continue, LeaveFor, aborts_generation, after_step, committed, start_of
+from workers.rank_hooks import RankHooks
 
 
 @given(st.lists(st.lists(st.integers(1, 9), max_size=3), min_size=1, max_size=9))
@@ -308,9 +309,9 @@ def test_invalid_metric_is_refused_by_name(name: str) -> None:
 
 
 def test_metrics_from_build_go_to_the_first_micro_batch() -> None:
-    context = Context(0, {}, Path())
+    context = Context(0, {}, Path(), hooks := RankHooks())
     context.metric("rows", 600)
-    context.end_build()
+    hooks.build_metrics = hooks.take_metrics()
     context.metric("mean", 1)
-    assert context.take_metrics() == {"mean": (1.0, 1.0)}
-    assert context.take_metrics(is_first=True) == {"rows": (600.0, 1.0)}
+    assert hooks.take_metrics() == {"mean": (1.0, 1.0)}
+    assert hooks.take_metrics(is_first=True) == {"rows": (600.0, 1.0)}

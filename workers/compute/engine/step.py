@@ -38,7 +38,7 @@ from workers.numerics.reduction import Subtree, count_partial_sums, cover
 from workers.numerics.sampling import Sampling
 from workers.numerics.schedules import FORWARD, Backward, Forward, schedule_passes
 from workers.numerics.state import Array, ids_digest
-from workers.program import Context
+from workers.rank_hooks import RankHooks
 
 EVALUATION = -1
 """The micro-batch index of evaluation batches in transfers between stages."""
@@ -112,14 +112,14 @@ class Step:
         executor: Executor,
         feed: Feed,
         sampling: Sampling,
-        context: Context,
+        hooks: RankHooks,
         pace: float,
         tp_group: TensorParallelGroup,
     ) -> None:
         self.executor = executor
         self.model = model = executor.model
         self.feed = feed
-        self.loader = Loader(feed, sampling, context)
+        self.loader = Loader(feed, sampling, hooks)
         self.sampling = sampling
         self.tp_group = tp_group
         self.clock = Clock()
@@ -129,7 +129,7 @@ class Step:
         """The learning rate and gradient norm of the latest update, where known."""
         self._stages, self._last_stage = model.mesh.virtual_stages, model.mesh.stage_count - 1
         self._pace = pace / len(self._stages)
-        self._context = context
+        self._hooks = hooks
         self._pool = Pool(model.layout, model.flat, model.reduced)
         self._copy_stream = open_copy_stream() if LINK.is_copying else None
         self._pipe = StageChannel(tp_group.zeros, np.float16 if model.precision.activations == "fp16" else np.float32)
@@ -148,7 +148,7 @@ class Step:
         """
         occupied = self.sampling.occupied(step)
         self.loader.begin_step(range(*shards))
-        if (step + 1) % DATA_CHECK_STEPS == 0 or step + 1 == self._context.steps:
+        if (step + 1) % DATA_CHECK_STEPS == 0 or step + 1 == self._hooks.steps:
             page.enter(Activity.FETCH, step)
             self.feed.verify_first_batch()
         sums = self._create_accumulator(cover(occupied, *shards))
@@ -237,7 +237,7 @@ class Step:
 
     def drop_metrics(self) -> None:
         """Discard metrics that user code recorded outside a step, such as during evaluation."""
-        self._context.take_metrics()
+        self._hooks.take_metrics()
 
     def measure_update(self, *, is_sampled: bool = False) -> UpdateStats:
         """Return this rank's statistics for the next update. `is_sampled` adds those that only metrics need."""
@@ -371,7 +371,7 @@ class Step:
     def _make_record(self, batch: MicroBatch, result: BackwardResult) -> ShardRecord:
         _, step, shard = batch.key
         ids, tokens = ids_digest(self.sampling.ids(step, shard)), self._count_tokens(batch)
-        metrics = self._context.take_metrics(is_first=(step, shard) == (0, 0))
+        metrics = self._hooks.take_metrics(is_first=(step, shard) == (0, 0))
         return ShardRecord(shard, batch.samples, result.loss, result.weight, ids, metrics, tokens)
 
     def _count_tokens(self, batch: MicroBatch) -> int | None:

@@ -25,6 +25,7 @@ from workers.data.dataset import as_indexable
 from workers.data.seeding import install_seeding
 from workers.data.user_cache import open_user_cache
 from workers.program import Context, Program
+from workers.rank_hooks import RankHooks
 from workers.text import loader
 from workers.weights.pretrained.binding import bind_weight
 from workers.weights.pretrained.hub import ModelSource
@@ -55,32 +56,23 @@ def seed_everything(seed: int) -> None:
     ms.set_seed(seed % (1 << 31))
 
 
-def create_context(work: Work) -> Context:
-    """Return the argument for a job's `build`."""
-    code = Path(work.code)
-    context = Context(work.seed, work.params, code, work.steps, work.shards * work.shard_batch)
-    context.models = ModelSource(work.hub, code.absolute(), open_job_storage(work.storage), work.job)
-    context.data_paths = work.data_paths
-    return context
-
-
-def build(entry: str, code: Path, context: Context, make_sum: Callable[[Sequence[Any]], Any]) -> Program:
+def build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Program, RankHooks]:
     """Import and call the user's `build`. Raise ProgramError from any exception that it raises."""
+    entry, code = work.entry, Path(work.code)
+    models = ModelSource(work.hub, code.absolute(), open_job_storage(work.storage), work.job)
+    hooks = RankHooks(
+        steps=work.steps, data_paths=work.data_paths, make_sum=make_sum, make_adamw=AdamW, bind_weight=bind_weight,
+        digest_files=digest_files, open_cache=partial(open_user_cache, code), fetch_model=models.fetch,
+        vocabulary=vocabulary, text_loader=loader,
+    )  # fmt: skip
     configure_transfer()
-    install_seeding(context.aside)
+    install_seeding(hooks.aside)
     seed_transforms()
-    seed_everything(context.seed)  # the module may sample when it is imported
+    seed_everything(work.seed)  # the module may sample when it is imported
     function = load(entry, code)
-    seed_everything(context.seed)
-    context.make_binding = bind_weight
-    context.text_loader = loader
-    context.make_digest = digest_files
-    context.make_cache = partial(open_user_cache, code)
-    context.vocabulary = vocabulary
-    context.make_adamw = AdamW
-    context.make_sum = make_sum
+    seed_everything(work.seed)
     try:
-        program = function(context)
+        program = function(Context(work.seed, work.params, code, hooks, work.shards * work.shard_batch))
     except StorageError:
         raise  # not the program's fault
     except Exception as error:
@@ -88,8 +80,8 @@ def build(entry: str, code: Path, context: Context, make_sum: Callable[[Sequence
     if not isinstance(program, Program):
         raise ProgramError(Reason.of("refused_returned", entry=entry, type=type(program).__name__))
     refuse_lambdas(program)
-    context.end_build()
-    return with_samples(program)
+    hooks.build_metrics = hooks.take_metrics()
+    return with_samples(program), hooks
 
 
 def with_samples(program: Program) -> Program:

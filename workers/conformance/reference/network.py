@@ -6,7 +6,6 @@ import shutil
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from pathlib import Path
 from typing import Any
 
 import mindspore as ms
@@ -19,7 +18,7 @@ from workers.compute.device.arrays import to_numpy_type
 from workers.compute.device.runtime import choose_device, reset_modes, set_mode
 from workers.compute.internals.cells import has_custom_gradient
 from workers.compute.internals.thread_pools import run_kernels_inline
-from workers.compute.loading.building import build, create_context
+from workers.compute.loading.building import build
 from workers.compute.loading.initialization import InitialWeights, defer_initialization
 from workers.compute.loading.pretrained import list_parameters
 from workers.conformance.evidence import Request, list_cells
@@ -63,17 +62,17 @@ class PlainNetwork:
     def __init__(self, request: Request) -> None:
         work, self._method = request.work, request.method
         mode = _configure_mindspore(is_graph=request.method == "graph")
-        context = create_context(work)
         # The job's own initialization, because `build` may derive constants and samples from the global generators.
         with nullcontext() if work.execution == "graph" else defer_initialization():
-            self._program = program = build(work.entry, Path(work.code), context, PlainSum)
+            program, hooks = build(work, PlainSum)
+        self._program = program
         reset_modes(mode)
         self.parameters, self.cells = list_parameters(program), list_cells(program)
         self.feed = Feed(program.dataset, program, work.seed)
         self.sampling = MappedSampling(
             self.feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder
         )
-        context.steps = self.sampling.steps_total(work.steps, work.epochs)
+        hooks.steps = self.sampling.steps_total(work.steps, work.epochs)
         self._initial = InitialWeights(program, work.seed)
         self.names = _name_parameters(self.cells, self.parameters)
         self._allocate()

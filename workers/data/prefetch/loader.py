@@ -18,7 +18,7 @@ from workers.data.prefetch.policy import StepTime, is_input_bound, is_slower, su
 from workers.data.prefetch.worker import Key, Worker
 from workers.data.seeding import capture_generators, restore_generators
 from workers.numerics.sampling import Sampling
-from workers.program import Context
+from workers.rank_hooks import RankHooks
 
 DEPTH = 3
 """The number of micro-batches read ahead."""
@@ -51,8 +51,8 @@ class Prefetched:
 class Loader:
     """Reads a rank's training micro-batches. Without `safeguards`, it never prefetches."""
 
-    def __init__(self, feed: Feed, sampling: Sampling, context: Context, safeguards: Safeguards | None = None) -> None:
-        self._feed, self._sampling, self._context, self._safeguards = feed, sampling, context, safeguards
+    def __init__(self, feed: Feed, sampling: Sampling, hooks: RankHooks, safeguards: Safeguards | None = None) -> None:
+        self._feed, self._sampling, self._hooks, self._safeguards = feed, sampling, hooks, safeguards
         self._worker: Worker | None = None
         self._shards, self._latest = range(0), -1
         self._received = 0
@@ -119,7 +119,7 @@ class Loader:
         return self._feed.fetch(self._sampling.ids(*key), self._sampling.epoch_of(key[0]))
 
     def _receive(self, worker: Worker, key: Key) -> Prefetched | None:
-        steps = range(key[0], min(key[0] + DEPTH + 1, self._context.steps))
+        steps = range(key[0], min(key[0] + DEPTH + 1, self._hooks.steps))
         keys = ((step, shard) for step in steps for shard in self._shards if (step, shard) > key)
         upcoming = ((step, shard) for step, shard in keys if shard < self._sampling.occupied(step))
         try:
@@ -134,7 +134,7 @@ class Loader:
         """Apply a prefetched micro-batch. The 1st, 2nd, 4th, 8th, ... are compared with the rank's own read."""
         self._received += 1
         # An evaluation may have changed state of the model that this read would set back.
-        if self._received.bit_count() > 1 and self._is_model_unchanged() and self._context.merge_metrics(found.metrics):
+        if self._received.bit_count() > 1 and self._is_model_unchanged() and self._hooks.merge_metrics(found.metrics):
             if found.generators is not None:
                 restore_generators(found.generators)
             return LoadedBatch(found.batch.ids, tuple(map(to_aligned, found.batch.arrays)))
@@ -147,8 +147,8 @@ class Loader:
         return own
 
     def _read_in_worker(self, key: Key) -> Prefetched:
-        self._context.take_metrics()  # those that the rank had recorded before the fork
+        self._hooks.take_metrics()  # those that the rank had recorded before the fork
         batch = self._read(key)
         if not self._is_model_unchanged():
             raise SystemExit
-        return Prefetched(batch, self._context.take_metrics(), None if self._feed.is_plain else capture_generators())
+        return Prefetched(batch, self._hooks.take_metrics(), None if self._feed.is_plain else capture_generators())

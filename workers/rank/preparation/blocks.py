@@ -34,7 +34,7 @@ def prepare_blocks(work: Work, zeros: Callable[[int], Floats]) -> Prepared:
     partitioner, mesh = BlockPartitioner(work, zeros), Mesh(work.layout, work.seat)
     if work.device != "cpu":  # `layout: auto` may be requested at any time, and no other process can use the device
         partitioner.admit(mesh)  # a layout that cannot fit is refused without waiting for the profile
-        with STARTUP.track("checking"), partitioner.loaded.context.aside():
+        with STARTUP.track("checking"), partitioner.loaded.hooks.aside():
             store_cost_profile(work, partitioner.program, partitioner.memory)
     return partitioner.prepare(mesh)
 
@@ -45,11 +45,11 @@ class BlockPartitioner:
     def __init__(self, work: Work, zeros: Callable[[int], Floats]) -> None:
         self._work, self._zeros = work, zeros
         self.loaded = load_program(work, TensorParallelGroup())
-        if self.loaded.context.marked:
+        if self.loaded.hooks.marked:
             raise ProgramError(Reason.of("blocks_slice", execution=work.execution))
         freeze_objects()  # MindSpore's compiler allocates enough objects to trigger full collections
         self.program = BlockProgram(self.loaded.program, work)
-        with STARTUP.track("checking"), self.loaded.context.aside():
+        with STARTUP.track("checking"), self.loaded.hooks.aside():
             self._trace_training()
             self._trace_evaluation()
             self._numeric_class = self.loaded.read_numeric_class()

@@ -41,7 +41,7 @@ def prepare_graph(work: Work, zeros: Callable[[int], Floats], *, for_planning: b
     placement = Placement(UnshardedNetwork(program), mesh)
     program = drop_remote_partitions(program)
     load_parameters(program, pretrained)
-    if marked := loaded.context.marked:
+    if marked := loaded.hooks.marked:
         batch = feed.fetch(sampling.ids(0, 0), 0).arrays
         loaded.notes.extend(slice_marked(program, marked, batch, tp_group, unties=work.legacy_numerics))
     recompute(program.network, work.recompute)

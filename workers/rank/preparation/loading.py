@@ -28,7 +28,7 @@ from workers.compute.device.runtime import (
 from workers.compute.engine.executor import Executor
 from workers.compute.engine.step import Step
 from workers.compute.internals.thread_pools import describe_thread_limit, run_kernels_inline
-from workers.compute.loading.building import build, create_context
+from workers.compute.loading.building import build
 from workers.compute.loading.error_hints import Given, of_build, of_graph
 from workers.compute.loading.export_checks import resolve_export
 from workers.compute.loading.initialization import defer_initialization
@@ -49,8 +49,9 @@ from workers.numerics.metrics import EVALUATION_PREFIX
 from workers.numerics.numeric_class import REPEATED_CELL
 from workers.numerics.sampling import Sampling
 from workers.numerics.state import Array, State
-from workers.program import Context, Program
+from workers.program import Program
 from workers.rank.resharding import Partitioner
+from workers.rank_hooks import RankHooks
 from workers.weights.huggingface.metadata import PendingMetadata
 from workers.weights.index import Origins
 
@@ -61,7 +62,7 @@ class LoadedProgram:
 
     work: Work
     program: Program
-    context: Context
+    hooks: RankHooks
     feed: Feed
     sampling: Sampling
     device: Mapping[str, str]
@@ -114,9 +115,9 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     set_mode(work.execution)
     if work.precision.compute == "bf16":
         get_device(work.device).require_bf16()
-    code, context = Path(work.code), create_context(work)
+    code = Path(work.code)
     with nullcontext() if work.execution == "graph" else defer_initialization():
-        program = build(work.entry, code, context, partial(Sum, tp_group=tp_group))
+        program, hooks = build(work, partial(Sum, tp_group=tp_group))
     inventory = Inventory(program)
     get_device(work.device).require_selected()
     if work.execution == "graph":
@@ -133,9 +134,9 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
         notes.append(Reason.of("device_simulated", kind=work.device.upper(), variable=SIMULATION_VARIABLE))
     feed = Feed(program.dataset, program, work.seed)
     sampling = MappedSampling(feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder)
-    context.steps = sampling.steps_total(work.steps, work.epochs)
+    hooks.steps = sampling.steps_total(work.steps, work.epochs)
     export, loss_names = resolve_export(program, code), record_loss_names(program)
-    return LoadedProgram(work, program, context, feed, sampling, device, loss_names, notes, export, inventory)
+    return LoadedProgram(work, program, hooks, feed, sampling, device, loss_names, notes, export, inventory)
 
 
 def assemble(
@@ -146,15 +147,16 @@ def assemble(
     probe: Callable[[Prepared, ActivityPage], dict[str, str]],
 ) -> Prepared:
     """Create the step loop and the training state around an executor."""
-    model, context = executor.model, loaded.context
-    notes = [*context.notes, *loaded.notes]  # the optimizer factory, which runs after `build`, also adds notes
-    pace = loaded.work.pace_seconds / model.mesh.layout.network
-    step = Step(executor, loaded.feed, loaded.sampling, context, pace, tp_group)
-    safeguards = create_safeguards(loaded.program, model.optimizer, loaded.work.memory)
-    step.loader = Loader(loaded.feed, loaded.sampling, context, safeguards)
+    model, work, hooks = executor.model, loaded.work, loaded.hooks
+    notes = [*hooks.notes, *loaded.notes]  # the optimizer factory, which runs after `build`, also adds notes
+    pace = work.pace_seconds / model.mesh.layout.network
+    step = Step(executor, loaded.feed, loaded.sampling, hooks, pace, tp_group)
+    safeguards = create_safeguards(loaded.program, model.optimizer, work.memory)
+    step.loader = Loader(loaded.feed, loaded.sampling, hooks, safeguards)
     if tp_group.ranks > tp_group.most == 1:
         notes.append(Reason.of("heard_note_alike", ranks=tp_group.ranks))
-    notes += [*compare_schedule(model.optimizer, context.steps), *compare_rate(model.optimizer, context.batch)]
+    notes += compare_schedule(model.optimizer, loaded.sampling.steps_total(work.steps, work.epochs))
+    notes += compare_rate(model.optimizer, work.shards * work.shard_batch)
     state = State(
         model.views,
         model.weight_names(),

@@ -1,0 +1,65 @@
+"""The rank's side of a program's `Context`: the implementations that it provides, and what it collects."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
+
+if TYPE_CHECKING:
+    from .weights.pretrained.hub import PretrainedModel
+
+Metrics = dict[str, tuple[float, float]]
+"""The weighted sum and the total weight of each metric."""
+
+
+def _require_rank(*arguments: object) -> NoReturn:
+    raise AssertionError("only a rank calls `build`")
+
+
+@dataclass(slots=True, eq=False)
+class RankHooks:
+    """Injected by workers/compute/loading/building.py, so that importing `Context` does not import MindSpore."""
+
+    steps: int | None = None
+    """The job's total steps. With `epochs`, the rank sets it once it knows the dataset."""
+    data_paths: Mapping[str, str] = field(default_factory=dict)
+    """In a local run, the paths of the spec's `data` by name. On the service, the files are in the code folder."""
+    make_sum: Callable[..., Any] = _require_rank
+    make_adamw: Callable[..., Any] = _require_rank
+    bind_weight: Callable[..., None] = _require_rank
+    digest_files: Callable[..., str] = _require_rank
+    open_cache: Callable[..., Path] = _require_rank
+    fetch_model: Callable[..., "PretrainedModel"] = _require_rank
+    vocabulary: Any = None
+    """The module of the vocabulary-parallel layers."""
+    text_loader: Any = None
+    """The module behind `text_dataset` and `records`."""
+    notes: list[str] = field(default_factory=list)
+    """Messages from `build` that become job events."""
+    marked: list[tuple[Any, int]] = field(default_factory=list)
+    """The cells passed to `slice`, with their partition counts."""
+    metrics: Metrics = field(default_factory=dict)
+    build_metrics: Metrics = field(default_factory=dict)
+    """The metrics recorded during `build`, which count towards the first step."""
+
+    def take_metrics(self, is_first: bool = False) -> Metrics:
+        """Return and clear the accumulated metrics. With `is_first`, include those from `build`."""
+        taken, self.metrics = self.metrics, {}
+        return self.build_metrics | taken if is_first else taken
+
+    def merge_metrics(self, metrics: Metrics) -> bool:
+        """Add metrics from `take_metrics`. Return False if a name is in use: its sum would round differently."""
+        if self.metrics.keys() & metrics.keys():
+            return False
+        self.metrics.update(metrics)
+        return True
+
+    @contextmanager
+    def aside(self) -> Iterator[None]:
+        """Discard metrics recorded within the context."""
+        kept = dict(self.metrics)
+        try:
+            yield
+        finally:
+            self.metrics = kept
