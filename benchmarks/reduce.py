@@ -10,6 +10,8 @@ import sys
 import time
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import numpy as np
 
@@ -18,7 +20,6 @@ from benchmarks.peers.msrun import run_with_retries
 from benchmarks.peers.torch_run import python, run_torch
 from benchmarks.report import Report, median, options, p95
 from workers.collectives import tree
-from workers.collectives.buckets import BucketedReduce
 from workers.collectives.exchange import HostGroup
 from workers.collectives.reduce import create_all_reduce
 from workers.common.wire.headers import Header, ShardRecord
@@ -89,13 +90,12 @@ def time_backward(group: HostGroup, plan: Plan, size: int, overlaps: bool, repea
     for _ in range(repeats + 1):
         reduce.gather_headers(header)
         began = time.perf_counter()
-        if isinstance(reduce, BucketedReduce):
-            reduce.begin(group.size, mine, flat)
+        sums: Any = SimpleNamespace(sums=mine, on_ready=lambda name: None)
+        reduce.begin((0, 0), group.size, flat, sums)
         for slot in reversed(layout.slots):
             compute_for(size / CABLE / LAYERS)
             slot.cut(flat)[:] = group.rank + 1
-            if isinstance(reduce, BucketedReduce):
-                reduce.mark_ready(slot.name)
+            sums.on_ready(slot.name)
         reduce.finish(reduce.collect(header, group.size, mine), flat)
         seconds.append(time.perf_counter() - began)
         if not np.all(flat == (group.size + 1) / 2):

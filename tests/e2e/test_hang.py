@@ -51,7 +51,7 @@ def test_stopped_ranks_are_replaced(muster, tmp_path, size, stops):
     assert all(row["is_in_place"] for row in lived(muster, job)[1:])
     causes = [row["cause"] for row in lived(muster, job) if row["outcome"] == "HANG"]
     assert has_code(causes[0], "hangs", rank=0, how=pattern("hangs_stopped"))
-    assert "_one_step" in evidence(muster, job)[0], "the stack is reported"
+    assert "_run_step" in evidence(muster, job)[0], "the stack is reported"
     alone = undisturbed(TINY, epochs=125)
     assert {name: ended["result"][name] for name in alone} == alone
 

@@ -20,7 +20,7 @@ import msgspec
 
 from workers.collectives.grid_reduce import GridReduce, slice_layout
 from workers.collectives.group import Group
-from workers.collectives.tree import Totals, TreeReduce
+from workers.collectives.tree import Accumulator, Totals, TreeReduce
 from workers.common.wire.headers import Header
 from workers.numerics.flat_buffer import FlatLayout, Floats, average
 from workers.numerics.reduction import Subtree
@@ -35,10 +35,7 @@ def split_buckets(size: int) -> list[slice]:
 
 
 class BucketedReduce:
-    """Bucketed all-reduce for one generation. `create` returns the all-reduce for a bucket's layout.
-
-    Each step calls `begin`, then `mark_ready` for any of the slots, then `collect` and `finish`.
-    """
+    """Bucketed all-reduce for one generation. `create` returns the all-reduce for a bucket's layout."""
 
     def __init__(
         self,
@@ -63,9 +60,9 @@ class BucketedReduce:
         self.adding = 0.0
         """Seconds of summation and normalization that computation did not hide."""
 
-    def begin(self, shards: int, mine: Mapping[Subtree, Floats], result: Floats) -> None:
-        """Start a step whose partial sums will be accumulated in `mine`."""
-        self._step = shards, mine, result
+    def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
+        """Start a step, in which `sums` reports each complete slot to `mark_ready`."""
+        self._step, sums.on_ready = (shards, sums.sums, result), self.mark_ready
         self._pending_slots = self._slot_counts.copy()
         self._ready = list[int]()
         self._started = 0

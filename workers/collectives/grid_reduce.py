@@ -14,7 +14,7 @@ from msgspec import Raw
 
 from workers.collectives.buffers import GradientCodec, copy_received
 from workers.collectives.group import Group, Outgoing, Received
-from workers.collectives.tree import CHUNK, Totals, TreeReduce, sum_subtree, totals_of
+from workers.collectives.tree import CHUNK, Accumulator, Totals, TreeReduce, sum_subtree, totals_of
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import decode, encode
 from workers.numerics.flat_buffer import FlatLayout, Floats, Section, slices
@@ -75,6 +75,9 @@ class GridReduce:
     def adding(self) -> float:
         """Seconds spent adding along the tree."""
         return self._adding + (self._lane.adding if self._lane is not None else 0.0)
+
+    def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
+        """Do nothing: the all-reduce starts in `collect`."""
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""

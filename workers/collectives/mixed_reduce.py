@@ -13,7 +13,7 @@ import numpy as np
 from workers.collectives.buffers import GradientCodec, copy_received
 from workers.collectives.grid_reduce import SharedBuffers
 from workers.collectives.group import Group, Outgoing, Received
-from workers.collectives.tree import Totals, TreeReduce, sum_subtree, totals_of
+from workers.collectives.tree import Accumulator, Totals, TreeReduce, sum_subtree, totals_of
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan, decode, encode
 from workers.numerics.flat_buffer import FlatLayout, Floats, Slot, average
@@ -67,6 +67,9 @@ class MixedReduce:
     def exchanging(self) -> float:
         """Seconds spent in exchanges: sending, receiving, and waiting for peers."""
         return self._exchanging + self._headers.exchanging
+
+    def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
+        """Do nothing: the all-reduce starts in `collect`."""
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""

@@ -18,7 +18,7 @@ from workers.collectives.buffers import as_bytes
 from workers.collectives.grid_reduce import GridReduce
 from workers.collectives.group import Group, Outgoing
 from workers.collectives.mixed_reduce import MixedReduce, agree_on_routes
-from workers.collectives.tree import Totals, TreeReduce
+from workers.collectives.tree import Accumulator, Totals, TreeReduce
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan
 from workers.numerics import one_bit
@@ -53,10 +53,7 @@ class CodeStore:
 
 
 class OneBitReduce:
-    """1-bit all-reduce for one generation. `create` returns the all-reduce for the slots that are not quantized.
-
-    Each step calls `begin`, then `push` for each micro-batch of each slot in `names`, then `collect` and `finish`.
-    """
+    """1-bit all-reduce for one generation. `create` returns the all-reduce for the slots that are not quantized."""
 
     def __init__(
         self,
@@ -83,7 +80,7 @@ class OneBitReduce:
         for shard in (*self._shards, MEAN):
             self._codes.get(shard, range(len(self._identities)))
         self._exchanging = self._adding = 0.0
-        self.begin(0, 0)
+        self._key, self._pushed = (0, 0), 0
 
     @property
     def exchanging(self) -> float:
@@ -95,9 +92,10 @@ class OneBitReduce:
         """Seconds spent decoding, adding and quantizing the mean."""
         return self._adding + self._inner.adding
 
-    def begin(self, seed: int, step: int) -> None:
-        """Start a step."""
-        self._key, self._pushed = (seed, step), 0
+    def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
+        """Start a step, in which `sums` passes each micro-batch of the quantized slots to `push`."""
+        self._key, self._pushed = key, 0
+        sums.divert(self.names, self.push)
 
     def push(self, shard: int, name: str, value: NDArray[Any]) -> None:
         """Quantize one micro-batch's gradient of a slot."""

@@ -8,7 +8,7 @@ from workers.collectives.grid_reduce import GridReduce, SharedBuffers
 from workers.collectives.group import Group
 from workers.collectives.mixed_reduce import MixedReduce
 from workers.collectives.one_bit_reduce import OneBitReduce
-from workers.collectives.tree import Totals, TreeReduce
+from workers.collectives.tree import Accumulator, Totals, TreeReduce
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan
 from workers.numerics.flat_buffer import LINE, FlatLayout, Floats
@@ -27,6 +27,13 @@ class Reduce(Protocol):
     @property
     def adding(self) -> float:
         """Seconds spent adding along the tree."""
+        ...
+
+    def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
+        """Start a step of `shards` micro-batches, before `sums` gets a gradient. `key` is (seed, step).
+
+        The all-reduce may subscribe to `sums` and write to `result` from now on. `collect` and `finish` follow.
+        """
         ...
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:

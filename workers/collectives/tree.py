@@ -6,8 +6,9 @@ so the result does not depend on the slice boundaries.
 """
 
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -26,6 +27,16 @@ PIECE = 1 << 19
 
 Load = Mapping[int, tuple[Sequence[memoryview], Sequence[memoryview]]]
 """By peer: the buffers to send to it, and those to receive into."""
+
+
+class Accumulator(Protocol):
+    """What an all-reduce uses of a step's GradientAccumulator (workers/compute/engine/accumulation.py)."""
+
+    sums: dict[Subtree, Floats]
+    on_ready: Callable[[str], None]
+
+    def divert(self, names: Collection[str], consume: Callable[[int, str, Any], None]) -> None:
+        """Pass each micro-batch of these slots to `consume` instead of accumulating it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +95,9 @@ class TreeReduce:
         """Seconds spent in exchanges: sending, receiving, and waiting for peers."""
         self.adding = 0.0
         """Seconds spent adding along the tree."""
+
+    def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
+        """Do nothing: the all-reduce starts in `collect`."""
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""

@@ -8,6 +8,7 @@ sender. A rank that reshards within its process (resharding.py) is both.
 import hmac
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import msgspec
 import numpy as np
@@ -15,11 +16,18 @@ import xxhash
 
 from workers.collectives.buffers import as_bytes, copy_received
 from workers.collectives.group import Group, Outgoing
+from workers.collectives.tree import TreeReduce
 from workers.common.errors import DivergenceError
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Member, Plan, decode, encode
+from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.state import Array, State
+from workers.rank.generation import Generation
+from workers.rank.reconciliation import follow_reconciliation, reconcile
 from workers.rank.state_sync import StateExtras
+
+if TYPE_CHECKING:  # it imports MindSpore
+    from workers.rank.rank_state import RankState
 
 
 class Inventory(msgspec.Struct, frozen=True, array_like=True):
@@ -61,6 +69,30 @@ def plan_transfer(plan: Plan, *, is_in_process: bool) -> Transfer:
     secret = hmac.digest(bytes.fromhex(plan.secret), b"handover", "sha256").hex()
     group_plan = msgspec.structs.replace(plan, members=members, secret=secret, is_grid=False, smaller=None)
     return Transfer(group_plan, range(len(plan.givers)), receivers)
+
+
+def hand_over(local: "RankState", transfer: Transfer, group: Group, target: State) -> None:
+    """Take part in a state transfer. A receiver fills `target`, which may be its current state."""
+    state, is_sender = local.state, group.rank in transfer.senders
+    applied = state.step if local.holds_state else -1
+    headers_only = TreeReduce(group, local.step.model.layout, ((0, 0),), aligned_zeros(0), (group.rank,))
+    generation = Generation(local, transfer.source_plan if is_sender else transfer.plan, group, headers_only)
+    if not is_sender or target is not state:
+        generation.fence()
+    if is_sender:
+        reconcile(generation)
+        current = dict(state.arrays)
+    else:
+        latest = follow_reconciliation(generation)
+        # An outdated state is overwritten in place, so it must not be used again if the transfer fails.
+        local.holds_state &= state.step == latest
+        current = {name: state.arrays[name] for name in state.arrays.keys() - state.others if local.holds_state}
+    if target is not state:
+        local.step.free_buffers()
+    extras = transfer_state(transfer, group, current, local.export_extras(), target)
+    if not is_sender:
+        local.adopt_extras(extras, state.step if current else applied)
+    local.holds_state = True
 
 
 def transfer_state(

@@ -46,22 +46,22 @@ class Chunk:
     rounds: Rounds
 
 
-def spans_classes(tree: Reduce, header: Header, properties: Mapping[str, str]) -> bool:
+def spans_classes(reduce: Reduce, header: Header, properties: Mapping[str, str]) -> bool:
     """Return to all members whether any two differ in `properties`: their numeric class and probe digests."""
     first: dict[str, str] = {}
-    members = (decode(dict[str, str], data) for data in _all_gather(tree, header, encode(dict(properties))))
+    members = (decode(dict[str, str], data) for data in _all_gather(reduce, header, encode(dict(properties))))
     return any(first.setdefault(key, value) != value for member in members for key, value in member.items())
 
 
 class ReplicaSync:
     """Makes the replicated tensors of one process group identical. All members must make the same calls."""
 
-    def __init__(self, plan: Plan, group: Group, tree: Reduce, header: Header, sizes: Mapping[str, int]) -> None:
+    def __init__(self, plan: Plan, group: Group, reduce: Reduce, header: Header, sizes: Mapping[str, int]) -> None:
         """Find the holders of each tensor. `sizes` gives the bytes of those for which this rank takes part."""
-        self._group, self._tree, self._header = group, tree, header
+        self._group, self._reduce, self._header = group, reduce, header
         self._peers = cache(partial(peers_of, plan)) if plan.is_grid else lambda _: range(group.size)
         self._holders = find_holders(
-            decode(dict[str, int], data) for data in _all_gather(tree, header, encode(dict(sizes)))
+            decode(dict[str, int], data) for data in _all_gather(reduce, header, encode(dict(sizes)))
         )
         self._names = [name for (name, _), ranks in self._holders.items() if group.rank in ranks]
         _check_connected(self._holders, self._peers)
@@ -69,7 +69,7 @@ class ReplicaSync:
     def synchronize(self, state: State, before_write: Callable[[], None]) -> bool:
         """Copy each tensor to the ranks on which it differs. Return to all members whether there was any."""
         mine = b"".join(xxhash.xxh3_64_digest(as_bytes(state.read(name))) for name in self._names)
-        chunks = list(plan_chunks(self._holders, _all_gather(self._tree, self._header, mine), self._peers))
+        chunks = list(plan_chunks(self._holders, _all_gather(self._reduce, self._header, mine), self._peers))
         if any(self._group.rank in turn for chunk in chunks for turn in chunk.rounds):
             before_write()
         read = lru_cache(maxsize=1)(state.read)  # downloads an accelerator's tensor once, not for each chunk
@@ -145,5 +145,5 @@ def _batch(chunks: Iterable[Chunk]) -> Iterator[list[Chunk]]:
         yield batch
 
 
-def _all_gather(tree: Reduce, header: Header, data: bytes) -> list[bytes]:
-    return [each.state for each in tree.gather_headers(msgspec.structs.replace(header, state=data))]
+def _all_gather(reduce: Reduce, header: Header, data: bytes) -> list[bytes]:
+    return [each.state for each in reduce.gather_headers(msgspec.structs.replace(header, state=data))]

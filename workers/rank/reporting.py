@@ -51,6 +51,7 @@ class Reporting:
         """Enter a generation and discard the records of steps later than `after`, which were not applied."""
         self._pending = [item for item in self._pending if item[0] <= after]
         self._is_reporter = is_reporter(rank, size)
+        self.times.begin()
 
     def commit(self, headers: tuple[Header, ...], generation: int, applied: int) -> None:
         """Report the steps that all members have applied, and release the records of those steps."""

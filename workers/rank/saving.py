@@ -1,11 +1,15 @@
 """Checkpointing on a rank: scheduling, manifest metadata, and recovery from writers lost during a save.
 
 Each rank writes one shard, and rank 0 publishes the manifest once all are complete. A save can span generations.
+
+A replicated tensor is written only by the first position in the layout that holds it. A rank of an earlier release
+announces no tensors and skips none, so a mixed generation may write duplicates but never omits a tensor.
 """
 
 import time
+import zlib
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 
 import msgspec
@@ -15,7 +19,8 @@ from workers.common.storage.checkpoint import Save, Saver
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json
 from workers.common.wire.activity import Activity, ActivityPage
-from workers.common.wire.protocol import Cadence, Plan, Work
+from workers.common.wire.headers import Header
+from workers.common.wire.protocol import Cadence, Layout, Plan, Work, decode, encode
 from workers.common.wire.reports import Record
 from workers.numerics.mesh import find_groups
 from workers.numerics.sampling import Sampling
@@ -259,3 +264,14 @@ class Checkpointing:
         """Report a published checkpoint. Called by the saver's thread."""
         self.saving.note_published(save.step)
         self._channel.report_checkpoint(save.generation, save.step, number)
+
+
+def announce_keys(keys: Iterable[str], layout: Layout, rank: int) -> bytes:
+    """Return a rank's `Header.tensor_keys`; empty if no other rank needs them."""
+    return zlib.compress(encode(sorted(keys))) if rank < layout.ranks - 1 else b""
+
+
+def find_duplicates(keys: Iterable[str], headers: Sequence[Header], layout: Layout, rank: int) -> frozenset[str]:
+    """Return those of a rank's keys that an earlier position in the layout writes."""
+    announced = filter(None, (header.tensor_keys for header in headers[: rank % layout.ranks]))
+    return frozenset(keys).intersection(key for data in announced for key in decode(list[str], zlib.decompress(data)))

@@ -2,7 +2,7 @@
 
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
@@ -22,9 +22,10 @@ from workers.common.wire.protocol import Plan, Prepare, Work
 from workers.common.wire.reports import Failure, RankReport, Result, Standby
 from workers.numerics.mesh import Mesh, find_mesh
 from workers.numerics.state import State
-from workers.rank.handover import plan_transfer
+from workers.rank.handover import hand_over, plan_transfer
 from workers.rank.host_channel import HostChannel
 from workers.rank.preparation import Prepared
+from workers.rank.rank_state import RankState
 from workers.rank.regroup import Finished, Left, Stopped, aborts_generation
 from workers.rank.resharding import Partitions
 from workers.rank.trainer import Trainer
@@ -39,12 +40,8 @@ class Session:
     def __init__(
         self, work: Work, prepared: Prepared, channel: HostChannel, storage: Storage, page: ActivityPage
     ) -> None:
-        self.work = work
-        self._channel = channel
-        self._storage = storage
-        self._trainer = Trainer(work, prepared, channel, storage, page)
-        self._trainer.checkpointing.numeric_class = prepared.numeric_class
-        self._trainer.checkpointing.origins = prepared.origins
+        self.work, self._channel, self._storage = work, channel, storage
+        self._local = RankState(work, prepared, channel, storage, page)
         self._left_at: float | None = None
         self._partitions: Partitions[Prepared] | None = None
         if prepared.partitioner is not None:
@@ -77,17 +74,19 @@ class Session:
         rank = next(member.rank for member in plan.members if member.host == self.work.host)
         if not plan.givers:
             self._select_partition(find_mesh(plan, rank))
-        self._trainer.restore(plan)
+        if plan.restore is not None and not self._local.holds_state:
+            # Ranks of earlier releases verify the whole checkpoint, and do not repeat the restore if ranks disagree.
+            self._local.load(plan, verify_all=self.work.legacy_numerics)
         if self._left_at is not None:
             # detect: from the last applied step to leaving the generation, including the discarded step. decide: from
             # then to receiving this plan.
-            self._report_durations(
-                detect=self._left_at - self._trainer.moved_at, decide=time.monotonic() - self._left_at
+            self._channel.report_durations(
+                detect=self._left_at - self._local.moved_at, decide=time.monotonic() - self._left_at
             )
         with self._connected(plan, rank, listener) as group:
-            outcome = self._trainer.run(plan, group, self._before_step)
+            outcome = Trainer(self._local, plan, group).run(self._before_step)
         if not isinstance(outcome, Left):
-            self._trainer.profiling.end()
+            self._local.profiling.end()
         match outcome:
             case Finished(result):
                 self._end(plan, result)
@@ -107,14 +106,14 @@ class Session:
         if rank in transfer.senders:
             self._select_partition(find_mesh(transfer.source_plan, rank))
         with self._reshard(plan) as target, self._connected(transfer.plan, rank, listener, is_short=True) as group:
-            self._trainer.hand_over(transfer, group, target)
+            hand_over(self._local, transfer, group, target)
 
     @contextmanager
     def _reshard(self, plan: Plan) -> Iterator[State]:
         """Yield the state that this rank needs in the plan, and switch to it once the context has filled it."""
         member = plan.member(self.work.host)
         if self._partitions is None or member is None:
-            yield self._trainer.state
+            yield self._local.state
             return
         with self._partitions.reshard(find_mesh(plan, member.rank)) as target:
             yield target.state
@@ -126,10 +125,8 @@ class Session:
             self._activate(self._partitions.active)
 
     def _activate(self, partition: Prepared) -> None:
-        if partition.step is not self._trainer.step:
-            self._trainer.switch(partition.step, partition.state)
-            self._trainer.checkpointing.origins = partition.origins
-            self._channel.update_report(load=partition.step.load)
+        if partition.step is not self._local.step:
+            self._local.switch(partition)
 
     def _before_step(self) -> None:
         if self._partitions is not None:
@@ -154,8 +151,7 @@ class Session:
 
     def _park(self, plan: Plan) -> None:
         """Park and keep the state, in case the ranks that received it fail."""
-        self._trainer.end(plan, partial(self._refuse_newer, plan))
-        self._trainer.profiling.end()
+        self._finish_writing(plan, partial(self._refuse_newer, plan))
         # A host that is no member of the plan is done.
         state = "stopped" if plan.member(self.work.host) is None else "parked"
         self._channel.update_report(state=state, generation=plan.generation)
@@ -167,7 +163,7 @@ class Session:
         self._channel.interrupt_by(lambda newer: _abort_if(abort_signal, aborts_generation(plan, False, newer), newer))
         try:
             group = form_group(plan, rank, listener, RENDEZVOUS_TIMEOUT, abort_signal)
-            self._report_durations(form=time.monotonic() - began)
+            self._channel.report_durations(form=time.monotonic() - began)
             self._channel.interrupt_by(
                 lambda newer: _abort_if(abort_signal, aborts_generation(plan, not is_short, newer), newer)
             )
@@ -177,8 +173,8 @@ class Session:
                 group.close()
         finally:
             # The generation may have ended in the middle of a step; from now on the rank waits for a plan.
-            self._trainer.page.enter(Activity.IDLE, self._trainer.state.step)
-            self._trainer.conformance.publish()
+            self._local.page.enter(Activity.IDLE, self._local.state.step)
+            self._local.conformance.publish()
             self._channel.interrupt_by(None)
             self._left_at = time.monotonic()
 
@@ -188,12 +184,14 @@ class Session:
 
     def leave(self, plan: Plan) -> None:
         """Stop gracefully, because the plan does not include this rank."""
-        self._trainer.end(plan)
-        self._trainer.profiling.end()
+        self._finish_writing(plan)
         self._channel.update_report(state="stopped", generation=plan.generation)
 
-    def _report_durations(self, **seconds: float) -> None:
-        self._channel.report_durations(**seconds)
+    def _finish_writing(self, plan: Plan, poll: Callable[[], None] = lambda: None) -> None:
+        """Finish this rank's checkpoint shard and profile before leaving. `poll` is polled and may raise."""
+        self._local.saving.enter(plan, self._local.state.step + 1)
+        self._local.saving.wait(self._local.state.step, poll)
+        self._local.profiling.end()
 
     def _end(self, plan: Plan, result: Result) -> None:
         """Write the end record, then report the end. All ranks write the same record; the first write counts."""

@@ -49,7 +49,7 @@ class StateExtras(msgspec.Struct, frozen=True, array_like=True):
 def synchronize_state(
     state: State,
     group: Group,
-    tree: Reduce,
+    reduce: Reduce,
     headers: Sequence[Header],
     extras: StateExtras,
     plan: Plan,
@@ -71,7 +71,7 @@ def synchronize_state(
             _send_state(state, group, receivers, received or extras)
     digest = b"" if len(state_peers) == 1 else state.digest()
     after = msgspec.structs.replace(header, step=state.step, applied=state.step, state=digest)
-    if start_of(tree.gather_headers(after), state_peers).behind:
+    if start_of(reduce.gather_headers(after), state_peers).behind:
         raise DivergenceError(Reason.of("refused_copy"))
     return received
 

@@ -27,10 +27,10 @@ class StepCommit:
         self.stats = UpdateStats({})
         """The statistics of all partitions."""
 
-    def agree(self, header: Header, tree: Reduce, records: tuple[ShardRecord, ...], local: UpdateStats) -> None:
+    def agree(self, header: Header, reduce: Reduce, records: tuple[ShardRecord, ...], local: UpdateStats) -> None:
         """Wait until all members have their reduced gradients."""
         self.records, self._local_stats, self._index = records, local, header.applied
-        self._merge_stats(tree.gather_headers(self.annotate_header(header)))
+        self._merge_stats(reduce.gather_headers(self.annotate_header(header)))
 
     def annotate_header(self, header: Header) -> Header:
         """Add this rank's commit status and statistics to a header."""

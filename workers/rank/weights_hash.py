@@ -24,7 +24,7 @@ Named = tuple[str, str, tuple[int, ...]]
 """A weight's name, type and shape."""
 
 
-def weights_sha256(state: State, group: Group, tree: Reduce, header: Header, ranks: int, *, is_legacy: bool) -> str:
+def weights_sha256(state: State, group: Group, reduce: Reduce, header: Header, ranks: int, *, is_legacy: bool) -> str:
     """Return to every member of the group the hash of the weights, which the first `ranks` members hold together.
 
     `is_legacy`: some members may run an earlier release, which expects one message per tensor.
@@ -41,7 +41,7 @@ def weights_sha256(state: State, group: Group, tree: Reduce, header: Header, ran
             data = as_bytes(state.read(name))
             for begin in range(0, max(len(data), 1), limit):
                 group.exchange({0: Outgoing(b"", [data[begin : begin + limit]])}, {})
-    return tree.gather_headers(msgspec.structs.replace(header, state=total.hexdigest().encode()))[0].state.decode()
+    return reduce.gather_headers(msgspec.structs.replace(header, state=total.hexdigest().encode()))[0].state.decode()
 
 
 def _stream_weights(state: State, group: Group, holders: list[tuple[int, Named]], limit: int) -> Iterator[Chunk]:

@@ -22,17 +22,17 @@ from workers.rank.trainer import Trainer
 
 def observe(folder):
     one_step, apply, synchronize, exchange = (
-        Trainer._one_step, Step.apply, Trainer._synchronize_step, ReplicaSync._exchange
+        Trainer._run_step, Step.apply, Trainer._synchronize_replicas, ReplicaSync._exchange
     )  # fmt: skip
 
-    def record_and_step(trainer, plan, *arguments):
-        arrays = trainer.state.arrays
-        digests = {name: hashlib.sha256(arrays[name].tobytes()).hexdigest()[:16] for name in trainer.state.names}
+    def record_and_step(trainer):
+        state = trainer.local.state
+        digests = {name: hashlib.sha256(state.arrays[name].tobytes()).hexdigest()[:16] for name in state.names}
         with Path(folder, f"state-{os.getpid()}").open("a") as file:
-            file.write(json.dumps([plan.generation, trainer.state.step, digests]) + "\n")
+            file.write(json.dumps([trainer.generation.plan.generation, state.step, digests]) + "\n")
         with suppress(FileNotFoundError):
             time.sleep(float(Path(folder, "slow").read_text() or 0.1))
-        return one_step(trainer, plan, *arguments)
+        return one_step(trainer)
 
     def apply_and_round(step, *arguments):
         apply(step, *arguments)
@@ -50,5 +50,5 @@ def observe(folder):
             os.kill(os.getpid(), signal.SIGKILL)
         exchange(*arguments)
 
-    Trainer._one_step, Step.apply = record_and_step, apply_and_round
-    Trainer._synchronize_step, ReplicaSync._exchange = synchronize_unless_disabled, exchange_or_die
+    Trainer._run_step, Step.apply = record_and_step, apply_and_round
+    Trainer._synchronize_replicas, ReplicaSync._exchange = synchronize_unless_disabled, exchange_or_die

@@ -6,31 +6,33 @@ import time
 from pathlib import Path
 
 from workers.common.errors import StepAborted
-from workers.rank import trainer
-from workers.rank.trainer import Trainer
 from workers.common.storage import checkpoint
+from workers.rank import evaluating
+from workers.rank.generation import Generation
+from workers.rank.rank_state import RankState
+from workers.rank.trainer import Trainer
 
 POINTS = {
-    "apply": (Trainer, "_apply"),
-    "evaluate": (trainer, "evaluate"),
-    "observe": (trainer, "observe"),
-    "save": (Trainer, "_begin_save"),
+    "apply": (RankState, "update_weights"),
+    "evaluate": (evaluating, "evaluate"),
+    "observe": (evaluating, "observe"),
+    "save": (Generation, "begin_save"),
     "write": (checkpoint, "write_piece"),
     "publish": (checkpoint, "publish_manifest"),
-    "step": (Trainer, "_one_step"),
+    "step": (Trainer, "_run_step"),
 }
 current = {}
 
 
 def install_faults(faults):
-    add_hook(Trainer, "run", lambda self, plan, *_: current.update(trainer=self, plan=plan))
+    add_hook(Trainer, "run", lambda self, _: current.update(rank=self.local, plan=self.generation.plan))
     for action, point, step, hosts in faults:
         add_hook(*POINTS[point], make_fault(action, step, set(hosts)))
 
 
 def make_fault(action, step, hosts):
     def strike(*_):
-        rank = current["trainer"]
+        rank = current["rank"]
         if rank.state.step != step or rank.work.host not in hosts:
             return
         hosts.clear()

@@ -18,7 +18,7 @@ POINTS = {
     "prepare": (Partitions, "prepare_standby"),
     "transfer": (handover, "_exchange_tensors"),
     "rendezvous": (Session, "_train"),
-    "entered": (Trainer, "_agree"),
+    "entered": (Trainer, "_enter"),
 }
 
 
@@ -27,7 +27,7 @@ def install_faults(folder):
         trigger = Path(folder, f"{point}-{os.getpid()}")
         add_hook(owner, name, lambda trigger=trigger: send_signal(trigger), is_after=point == "entered")
     delays = count(0.05, 0.02)
-    add_hook(Trainer, "_one_step", lambda: time.sleep(next(delays) * Path(folder, "slow").exists()), is_after=False)
+    add_hook(Trainer, "_run_step", lambda: time.sleep(next(delays) * Path(folder, "slow").exists()), is_after=False)
 
 
 def send_signal(trigger):

@@ -1,6 +1,7 @@
 """The bucketed all-reduce overlaps the backward pass, works in place, and keeps the summation order."""
 
 import threading
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -67,7 +68,7 @@ class Worker:
     """A rank whose first accumulation buffer is also its result."""
 
     def __init__(self, rank, group, shards, *, overlaps=True):
-        self.groups, self.shards, self.overlaps = find_groups(rank.plan, rank.rank), shards, overlaps
+        self.groups, self.shards = find_groups(rank.plan, rank.rank), shards
         zeros = group.memory.floats if group.memory else aligned_zeros
         self.reduce = create_all_reduce(rank.plan, group, self.groups, LAYOUT, zeros, overlaps=overlaps)
         self.mine = {node: LAYOUT.empty(zeros) for node in cover(shards, *self.groups.shards)}
@@ -77,15 +78,15 @@ class Worker:
         self.step = step
         for slot in LAYOUT.slots:
             slot.cut(self.result)[:] = np.nan  # as an optimizer may, while a peer is still in the previous step
-        if self.overlaps:
-            self.reduce.begin(self.shards, self.mine, self.result)
+        self.sums = SimpleNamespace(sums=self.mine, on_ready=lambda name: None)
+        self.reduce.begin((0, step), self.shards, self.result, self.sums)
 
     def produce(self, names):
         for name in names:
             for node, flat in self.mine.items():
                 SLOTS[name].cut(flat)[:] = partial_sum(SLOTS[name], self.step, *node)
-            if self.overlaps and self.mine:
-                self.reduce.mark_ready(name)
+            if self.mine:
+                self.sums.on_ready(name)
 
     def finish(self):
         records = tuple(ShardRecord(shard, 5, 0.0, 3.0, b"", {}) for node in self.mine for shard in range(*node))

@@ -5,7 +5,6 @@ import os
 import pytest
 
 from tests.unit.workers.test_collectives import members, together
-from workers.collectives.buckets import BucketedReduce
 from workers.collectives.footprint import estimate_gradient_memory
 from workers.collectives.reduce import create_all_reduce
 from workers.common.wire.headers import Header, ShardRecord
@@ -24,9 +23,7 @@ def allocated_bytes(memory):
 
 def run_step(pool, reduce, reduced, shards, mine):
     sums = GradientAccumulator(pool, cover(shards, *mine))
-    if isinstance(reduce, BucketedReduce):
-        reduce.begin(shards, sums.sums, reduced)
-        sums.on_ready = reduce.mark_ready
+    reduce.begin((0, 0), shards, reduced, sums)
     for shard in range(*mine):
         sums.push(shard, "weight", 1.0 + shard)
     header = Header(0, 0, 1, False, b"", tuple(ShardRecord(shard, 1, 0.0, 1.0, b"", {}) for shard in range(*mine)))

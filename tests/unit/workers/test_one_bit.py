@@ -2,6 +2,7 @@
 
 import socket
 import struct
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
@@ -125,15 +126,15 @@ def compute_mean(name, step, occupied):
 def run_step(reduce, layout, groups, step, occupied):
     """All-reduce one step in place, as training does."""
     shards, mine = range(groups.shards[0], min(groups.shards[1], occupied)), {}
-    names = getattr(reduce, "names", ())
-    if names:
-        reduce.begin(SEED, step)
+    diverted = {}
+    sums = SimpleNamespace(divert=lambda names, consume: diverted.update(dict.fromkeys(names, consume)))
+    reduce.begin((SEED, step), occupied, None, sums)
     for node in cover(occupied, *groups.shards):
         mine[node] = np.full(layout.size, np.nan, np.float32)
         for slot in layout.slots:
-            if slot.name in names:
+            if slot.name in diverted:
                 for shard in range(*node):
-                    reduce.push(shard, slot.name, compute_gradient(slot, shard).reshape(slot.shape))
+                    diverted[slot.name](shard, slot.name, compute_gradient(slot, shard).reshape(slot.shape))
             else:
                 slot.cut(mine[node])[:] = sum_subtree(slot, node)
     records = tuple(ShardRecord(shard, 2, 0.5, WEIGHT, bytes(16), {}) for shard in shards if groups.reports_loss)

@@ -45,7 +45,7 @@ class Header(msgspec.Struct, frozen=True, array_like=True, gc=False):
     profile: tuple[int, int] = (0, 0)
     """The latest known profile request: its number and last step."""
     tensor_keys: bytes = b""
-    """The tensors that it can checkpoint, when a generation begins (workers/rank/deduplication.py)."""
+    """The tensors that it can checkpoint, when a generation begins (workers/rank/saving.py)."""
     bucket_order: tuple[int, ...] = ()
     """The order in which its gradient buckets became ready, in a generation's first step (collectives/buckets.py)."""
     learning_rate: float | None = None

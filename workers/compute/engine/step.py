@@ -14,11 +14,8 @@ from numbers import Real
 import numpy as np
 
 from workers.collectives.all_gather import all_gather_weights
-from workers.collectives.buckets import BucketedReduce
 from workers.collectives.group import Group
-from workers.collectives.one_bit_reduce import OneBitReduce
 from workers.collectives.pipe import StageChannel
-from workers.collectives.reduce import Reduce
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.collectives.tied import sum_tied_gradients
 from workers.common.errors import ProgramError
@@ -140,11 +137,11 @@ class Step:
         shards: tuple[int, int],
         page: ActivityPage,
         poll: Callable[[], None],
-        reduce: Reduce | None = None,
+        on_begin: Callable[[GradientAccumulator], None] = lambda sums: None,
     ) -> Computed:
         """Compute and accumulate this rank's micro-batches. `poll` is polled between them and may raise to abort.
 
-        This overwrites `model.reduced`. A bucketed `reduce` starts during the last backward pass.
+        This overwrites `model.reduced`. `on_begin` receives the accumulator before the first micro-batch.
         """
         occupied = self.sampling.occupied(step)
         self.loader.begin_step(range(*shards))
@@ -152,12 +149,7 @@ class Step:
             page.enter(Activity.FETCH, step)
             self.feed.verify_first_batch()
         sums = self._create_accumulator(cover(occupied, *shards))
-        if isinstance(reduce, BucketedReduce):
-            reduce.begin(occupied, sums.sums, self.model.reduced)
-            sums.on_ready = reduce.mark_ready
-        if isinstance(reduce, OneBitReduce):
-            reduce.begin(self.sampling.seed, step)
-            sums.divert(reduce.names, reduce.push)
+        on_begin(sums)
         try:
             load = partial(self._load, step, sums, page)
             records = tuple(self._run_schedule(range(shards[0], min(shards[1], occupied)), load, poll))

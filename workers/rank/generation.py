@@ -1,0 +1,78 @@
+"""A rank's membership in one process group, and the collective operations that all phases of a generation use.
+
+Ranks of two releases may share a group, so the order of collective operations is part of the wire format.
+"""
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from workers.collectives.group import Group
+from workers.collectives.reduce import Reduce
+from workers.common.wire.activity import Activity
+from workers.common.wire.headers import Header, ShardRecord
+from workers.common.wire.protocol import Plan
+from workers.numerics.mesh import RankGroups, find_groups
+from workers.rank.weights_hash import weights_sha256
+
+if TYPE_CHECKING:  # it imports MindSpore
+    from workers.rank.rank_state import RankState
+
+
+@dataclass(frozen=True)
+class Generation:
+    """This rank in the process group of a plan. All members must make the same calls."""
+
+    local: "RankState"
+    plan: Plan
+    group: Group
+    reduce: Reduce
+
+    @cached_property
+    def groups(self) -> RankGroups:
+        """This rank's data-, tensor- and pipeline-parallel groups."""
+        return find_groups(self.plan, self.group.rank)
+
+    def make_header(self, records: tuple[ShardRecord, ...] = ()) -> Header:
+        """Return this rank's header. Only one with the `records` of a step requests scheduled checkpoints."""
+        local, saving, step = self.local, self.local.saving, self.local.state.step
+        is_due = bool(records) and records[0].shard == 0 and saving.is_due()
+        save = is_due or (bool(records) and saving.is_outstanding(local.channel.wanted_save, step + 1))
+        save |= local.checkpointing.needs_new_save
+        newest = max(self.plan.generation, local.channel.newest_plan())
+        return Header(step, step, newest, save, b"", records, saving.published, profile=local.profiling.announced)
+
+    def gather_headers(self, **fields: Any) -> tuple[Header, ...]:
+        """All-gather the headers outside an all-reduce. The SEND activity lets hang detection blame a peer."""
+        self.local.page.enter(Activity.SEND, self.local.state.step)
+        headers = self.reduce.gather_headers(replace(self.make_header(), **fields))
+        self.local.page.enter(Activity.IDLE, self.local.state.step)
+        return headers
+
+    def commit(self, headers: tuple[Header, ...]) -> None:
+        """Report the steps that all members have applied, and read their profile requests."""
+        self.local.profiling.read_requests(headers)
+        self.local.reporting.commit(headers, self.plan.generation, self.local.state.step)
+
+    def share_weights(self) -> None:
+        """All-gather the updated weights if the optimizer is sharded."""
+        self.local.step.share(self.group, self.groups, self.local.page)
+
+    def hash_weights(self) -> str:
+        """Return the SHA-256 of the whole model's weights."""
+        header, ranks, is_legacy = self.make_header(), self.plan.layout.network, self.local.work.legacy_numerics
+        return weights_sha256(self.local.state, self.group, self.reduce, header, ranks, is_legacy=is_legacy)
+
+    def begin_save(self) -> None:
+        """Begin a checkpoint of the current step."""
+        self.local.checkpointing.begin(self.local.state, *self.local.describe_checkpoint(), self.plan, self.group)
+
+    def wait_saved(self) -> None:
+        """Wait until this rank's part of the current checkpoint is done."""
+        self.local.saving.wait(self.local.state.step, self.group.poll)
+
+    def fence(self) -> None:
+        """Wait until the current checkpoint no longer reads the state."""
+        self.local.checkpointing.fence(self.group.poll)
