@@ -17,7 +17,8 @@ from workers.common.errors import ProgramError
 from workers.common.wire.protocol import MemoryBudget
 from workers.compute.loading.prefetching import create_safeguards
 from workers.data import seeding
-from workers.data.prefetch import loader, policy
+from workers.data.prefetch import loader
+from workers.data.prefetch.loader import is_input_bound
 from workers.numerics.sampling import Sampling
 from workers.program import Context, Program
 from workers.rank_hooks import RankHooks
@@ -162,5 +163,5 @@ def test_no_worker_without_memory_or_benefit(monkeypatch):
     assert count_prefetched(X, memory=1 << 20) == 0
     monkeypatch.setattr(loader, "is_slower", lambda *_: True)
     assert count_prefetched(X) == 0
-    times = [policy.StepTime(0.1, 0.02), policy.StepTime(1, 0.02), policy.StepTime(0.004, 0.002)]
-    assert [policy.is_input_bound(each, 4) for each in times] == [True, False, False]
+    times = [loader.StepTime(0.1, 0.02), loader.StepTime(1, 0.02), loader.StepTime(0.004, 0.002)]
+    assert [is_input_bound(each, 4) for each in times] == [True, False, False]

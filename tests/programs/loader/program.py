@@ -7,10 +7,10 @@ import time
 import numpy as np
 from mindspore import nn, ops
 
-from workers.data.prefetch import loader, policy
+from workers.data.prefetch import loader
 
 loader.WINDOW_STEPS, loader.WINDOW_SECONDS = 2, 0.01
-policy.MIN_READ_SHARE, policy.MAX_SLOWDOWN = 0, float("inf")
+loader.MIN_READ_SHARE, loader.MAX_SLOWDOWN = 0, float("inf")
 
 
 class Samples:

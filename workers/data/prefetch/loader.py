@@ -6,15 +6,15 @@ leaves the global RNGs. Whenever the worker cannot provide one, the rank reads i
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import islice
+from statistics import median
 from typing import Any
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.data.feed import Feed, LoadedBatch, are_equal, to_aligned
-from workers.data.prefetch.policy import StepTime, is_input_bound, is_slower, summarize_steps
 from workers.data.prefetch.worker import Key, Worker
 from workers.data.seeding import capture_generators, restore_generators
 from workers.numerics.sampling import Sampling
@@ -27,7 +27,35 @@ WINDOW_STEPS, WINDOW_SECONDS = 8, 1.0
 BACKOFF = 4
 """The factor by which measurements get longer each time a worker is stopped."""
 MIN_TIMEOUT_SECONDS, TIMEOUT_STEPS = 2.0, 3
+MIN_BATCH_SECONDS = 1e-3
+"""Reading a micro-batch must take this long to outweigh its transfer between processes."""
+MIN_READ_SHARE = 0.05
+MAX_SLOWDOWN = 1.03
+"""Equal step times keep the worker: the gain appears only once the slowest peer prefetches too."""
 log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class StepTime:
+    """The seconds that one step took, and spent reading samples."""
+
+    total: float
+    reading: float
+
+
+def summarize_steps(steps: Sequence[StepTime]) -> StepTime:
+    """Return the medians, which ignore compilations and evaluations."""
+    return StepTime(median(step.total for step in steps), median(step.reading for step in steps))
+
+
+def is_input_bound(step: StepTime, batches: int) -> bool:
+    """Return whether reading is slow enough to try a worker."""
+    return batches > 0 and step.reading >= max(MIN_BATCH_SECONDS * batches, MIN_READ_SHARE * step.total)
+
+
+def is_slower(trial: StepTime, baseline: StepTime) -> bool:
+    """Return whether the worker slows training down, as it can on a node without a free core."""
+    return trial.total > MAX_SLOWDOWN * baseline.total
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,19 +4,22 @@ A step that runs user code is checked for randomness and for changes to state th
 """
 
 import os
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Any
+from unittest.mock import patch
 
-from mindspore import Tensor, nn
+from mindspore import Parameter, Tensor, nn
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.cells.graphs import Apply
 from workers.compute.internals.runtime import share_memory
 from workers.compute.optimizers.eager.fingerprint import Fingerprint
-from workers.compute.optimizers.eager.in_place import writing_in_place
 from workers.compute.rng.eager_checks import read_generators, refusing_random_operators
+
+METHODS = ("add_", "sub_", "mul_", "div_", "exp_", "floor_divide_", "remainder_")
+OPERATORS = ("__iadd__", "__isub__", "__imul__", "__itruediv__")
 
 
 class EagerUpdate(nn.Cell):  # type: ignore[misc]
@@ -32,7 +35,7 @@ class EagerUpdate(nn.Cell):  # type: ignore[misc]
     def construct(self, *gradients: Tensor) -> Any:
         """Apply the gradients. Raise ProgramError if that changes anything that checkpoints would miss."""
         # Stock optimizers also assign to parameters, as nn.Adam does with its beta powers.
-        with without_jit(), writing_in_place(), self._checking() if self._user_code else nullcontext():
+        with without_jit(), _writing_in_place(), self._checking() if self._user_code else nullcontext():
             return self._update(gradients)
 
     def take_fingerprint(self) -> Fingerprint:
@@ -66,3 +69,33 @@ def without_jit() -> Iterator[None]:
         yield
     finally:
         os.environ["MS_JIT"] = before
+
+
+@contextmanager
+def _writing_in_place() -> Iterator[None]:
+    """Make in-place methods and `set_data` write to the tensor's memory.
+
+    On CPUs, MindSpore's `x.mul_(y)` and `x -= y` leave `x` unchanged, although compiled code modifies it. `set_data`
+    replaces a parameter's memory, which would detach it from the training state.
+    """
+    methods: Any = {
+        name: _write_back(getattr(Tensor, name)) for name in (*METHODS, *OPERATORS) if hasattr(Tensor, name)
+    }
+    with patch.multiple(Tensor, **methods), patch.object(Parameter, "assign_value", _assign, create=True):
+        yield
+
+
+def _write_back(method: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    def run(tensor: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        result = method(tensor, *args, **kwargs)
+        if result.shape != tensor.shape or result.is_floating_point() != tensor.is_floating_point():
+            return result
+        return _assign(tensor, result)
+
+    return run
+
+
+def _assign(tensor: Tensor, value: Tensor) -> Tensor:
+    if value is not tensor:
+        tensor.copy_(value.to(tensor.dtype))
+    return tensor
