@@ -18,6 +18,7 @@ from tests.numerics.runs import train
 from workers.common.local_spec import LocalFailed, read_spec, validate, work_of
 from workers.common.messages.reason import kinds_in
 from workers.common.wire.protocol import Layout
+from workers.common.wire.reports import Verdict
 from workers.conformance.checker import EXAMPLES, VERIFIED, find_exemption
 from workers.local import LocalRun
 
@@ -106,6 +107,14 @@ def test_muster_check_stops_at_the_verdict():
     ended = CliRunner().invoke(app, ["check", str(TWO_FACED), "--json", *changes])
     verdict = json.loads(ended.stdout)
     assert (ended.exit_code, verdict["outcome"], verdict["text_parts"]["kind"]) == (1, "failed", "conformance_mismatch")
+
+
+def test_muster_check_prints_a_verdict_if_the_program_raises(tmp_path):
+    (tmp_path / "job.yaml").write_text("{name: raises, program: 'program:build', steps: 1, shards: 1, shard_batch: 1}")
+    (tmp_path / "program.py").write_text("def build(ctx):\n    raise KeyError('no such layer')\n")
+    ended = CliRunner().invoke(app, ["check", str(tmp_path), "--json"])
+    verdict = msgspec.json.decode(ended.stdout, type=Verdict)
+    assert (ended.exit_code, verdict.outcome, "no such layer" in verdict.text) == (1, "failed", True)
 
 
 @pytest.mark.parametrize("name", VERIFIED)

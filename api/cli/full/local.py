@@ -49,7 +49,7 @@ def check(
     from workers import local  # deferred to keep CLI startup fast
 
     os.environ.update(read_hub_variables())
-    with _reporting_failure():
+    with _reporting_failure(prints_verdict=as_json):
         verdict = local.check(folder, changes or ())
     if as_json:
         print(msgspec.json.format(msgspec.json.encode(verdict)).decode())
@@ -60,7 +60,7 @@ def check(
 
 
 @contextmanager
-def _reporting_failure() -> Iterator[None]:
+def _reporting_failure(*, prints_verdict: bool = False) -> Iterator[None]:
     from workers.local import told
 
     try:
@@ -69,6 +69,8 @@ def _reporting_failure() -> Iterator[None]:
         raise ValueError(str(error)) from error
     except LocalFailed as error:
         err.print(sanitize(f"failed: {told(error)}"), soft_wrap=True)
+        if prints_verdict:
+            print(json.dumps({"layout": "", "outcome": "failed", "text": told(error), "text_parts": None}, indent=2))
         raise typer.Exit(JOB_FAILED) from error
 
 
