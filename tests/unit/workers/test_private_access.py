@@ -21,6 +21,17 @@ PRIVATE = re.compile(r"_[A-Za-z]\w*")
 PRIVATE_TEXT = re.compile(r"mindspore[\w.]*\._[A-Za-z][\w.]*|lib(mindspore|nnacl|dnnl)[\w.]*|N9mindspore.*", re.DOTALL)
 
 
+def list_nodes(source):
+    """Return the nodes, parents first. `ast.walk` takes longer than parsing."""
+    nodes = [ast.parse(source)]
+    for node in nodes:
+        if isinstance(node, ast.AST) and type(node) not in (ast.Name, ast.Constant):
+            for value in vars(node).values():
+                if type(value) is not int:
+                    nodes += value if type(value) is list else [value]
+    return nodes
+
+
 class Module:
     """The private names that a source file defines, and those that it uses."""
 
@@ -28,7 +39,7 @@ class Module:
         self.defined, self.classes, self.bases = set(), set(), set()
         self.inherited, self.attributes, self.named = set(), set(), set()
         fragments = set()
-        for node in ast.walk(ast.parse(source)):
+        for node in list_nodes(source):
             kind = type(node)
             if kind is ast.Attribute and PRIVATE.fullmatch(node.attr):
                 self._add_attribute(node)
