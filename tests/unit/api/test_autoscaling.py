@@ -11,8 +11,8 @@ from api.sdk.autoscaling import Autoscaling
 from service.control.state.observation import Node
 from service.control.state.workers import Provider, WorkerCounts, WorkerGroup, WorkerStatus
 from tests.builders import NOW
+from tests.sdk_contract import misfits
 from tests.unit.api.bench import Bench
-from tests.unit.api.test_response_types import misfits
 from tests.unit.api.test_teams import sdk, wrong_fields
 from workers.common.messages.reason import Reason
 

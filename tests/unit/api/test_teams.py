@@ -30,8 +30,8 @@ from service.store.jobs import JobStore
 from service.store.lease import new_term
 from service.store.summary import carry_over_counters
 from tests.builders import NOW, at
+from tests.sdk_contract import misfits
 from tests.unit.api.bench import Bench
-from tests.unit.api.test_response_types import misfits
 from tests.unit.service.test_usage import Ledger, add_job
 from workers.common.wire.devices import DeviceStatus
 
