@@ -147,7 +147,8 @@ class Loader:
         return self._feed.fetch(self._sampling.ids(*key), self._sampling.epoch_of(key[0]))
 
     def _receive(self, worker: Worker, key: Key) -> Prefetched | None:
-        steps = range(key[0], min(key[0] + DEPTH + 1, self._hooks.steps))
+        horizon = key[0] + DEPTH + 1
+        steps = range(key[0], horizon if self._hooks.steps is None else min(horizon, self._hooks.steps))
         keys = ((step, shard) for step in steps for shard in self._shards if (step, shard) > key)
         upcoming = ((step, shard) for step, shard in keys if shard < self._sampling.occupied(step))
         try:
