@@ -1,5 +1,7 @@
 """The control plane's exception hierarchy."""
 
+from workers.common.spec.errors import Json, format_errors
+
 
 class ServiceError(Exception):
     """Base class of control plane errors."""
@@ -11,6 +13,17 @@ class NotFound(ServiceError):
 
 class Conflict(ServiceError):
     """The request conflicts with the resource's current state."""
+
+
+class InvalidFields(ServiceError):
+    """Fields of a request have invalid values. `errors` holds an entry of `field_error` for each."""
+
+    def __init__(self, *errors: Json) -> None:
+        super().__init__(*errors)
+        self.errors = list(errors)
+
+    def __str__(self) -> str:
+        return format_errors(self.errors)
 
 
 class Fenced(ServiceError):

@@ -5,10 +5,10 @@ from typing import Annotated
 
 import typer
 
-from api.amounts import format_amounts
 from api.cli.render import format_duration, sanitize
 from api.cli.shell import AsJson, command, connect, err, out, show
 from api.sdk.autoscaling import Autoscaling, WorkerBound
+from workers.common.spec.quantities import format_amounts
 
 COLUMNS = "group resources min max ready pending draining"
 DEFAULT = "`default` restores the bound of the provider config"

@@ -5,11 +5,11 @@ from typing import Annotated, Any
 
 import typer
 
-from api.amounts import format_amounts
 from api.cli.render import sanitize
 from api.cli.shell import AsJson, command, connect, err, out, show, subcommand, team_app
 from api.sdk.queue import Priority
 from api.sdk.teams import AmountChanges, Policy, Team
+from workers.common.spec.quantities import format_amounts
 
 COLUMNS = "name quota limit in_use borrowed waiting weight max_priority"
 AMOUNT_COLUMNS = {"quota": "quota", "limit": "limits", "in_use": "allocated", "borrowed": "borrowed"}

@@ -9,7 +9,6 @@ from api.rest.access import guard_job
 from api.rest.audit import AuditMiddleware
 from api.rest.auth import AuthConfig, Authenticator
 from api.rest.auth_middleware import AuthMiddleware
-from api.rest.backend import Backend
 from api.rest.batching import BatchedLookup
 from api.rest.body_limits import BodyLimitMiddleware
 from api.rest.not_modified import NotModifiedMiddleware
@@ -45,6 +44,7 @@ from api.rest.routes import (
     users,
     webhooks,
 )
+from service.backend import Backend
 
 RESOURCES = (
     submit, finetune, uploads, examples, jobs, job_parts, layouts, nodes, autoscaling, join, drills, profiles, stream,

@@ -8,7 +8,7 @@ from fastapi import Request
 from starlette.concurrency import run_in_threadpool
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from api.rest.backend import Backend
+from service.backend import Backend
 from service.errors import StoreUnavailable
 from service.store.audit import AuditEntry
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from api.rest.backend import Backend
 from api.rest.problems import Problem
+from service.backend import Backend
 from workers.common.errors import CorruptFile
 from workers.common.storage.index import is_indexed
 from workers.common.storage.interface import Storage

@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from starlette.exceptions import HTTPException
 
 from api.rest.body_limits import BodyRefused
-from service.errors import Conflict, NotFound, ServiceError, StoreUnavailable
+from service.errors import Conflict, InvalidFields, NotFound, ServiceError, StoreUnavailable
 from workers.common.errors import StorageError
 from workers.common.jobfolder.aliases import AliasError
 from workers.common.jobfolder.bundle import BundleError
@@ -66,11 +66,6 @@ class Problem(Exception):
         self.status, self.detail, self.errors = status, detail, list(errors)
 
 
-def validation_problem(*errors: dict[str, Any]) -> Problem:
-    """Build a 422 error from field errors."""
-    return Problem(422, format_errors(errors), errors)
-
-
 def problem_response(status: int, detail: str, errors: Sequence[dict[str, Any]] = ()) -> JSONResponse:
     """Build a problem details response of bounded size."""
     body: dict[str, Any] = {
@@ -103,6 +98,8 @@ async def handle_error(request: Request, error: Exception) -> JSONResponse:
     match error:
         case Problem() | BodyRefused():
             return problem_response(error.status, error.detail, error.errors)
+        case InvalidFields():
+            return problem_response(422, str(error), error.errors)
         case RequestValidationError():
             # The first element of a location is "body", "query" or "path", and not a field name.
             items: list[Any] = [item | {"loc": item["loc"][1:]} for item in error.errors()[: MAX_ERRORS + 1]]
@@ -118,10 +115,8 @@ async def handle_error(request: Request, error: Exception) -> JSONResponse:
             return problem_response(422, str(error), [field_error("bundle", None, str(error))])
         case StorageError():
             return problem_response(503, f"{error}; nothing was changed, try again")
-        case NotFound():
-            return problem_response(404, str(error))
-        case Conflict():
-            return problem_response(409, str(error))
+        case NotFound() | Conflict():
+            return problem_response(404 if isinstance(error, NotFound) else 409, str(error))
         case StoreUnavailable():
             log.warning("the database is unavailable", why=str(error))  # host and user names stay out of the response
             return problem_response(503, "the database is unavailable; nothing was changed, try again")

@@ -4,7 +4,7 @@ from fastapi import Request
 from fastapi.routing import APIRoute
 
 from api.rest.body_limits import BODY_METHODS, read_media_type
-from api.rest.problems import validation_problem
+from service.errors import InvalidFields
 from workers.common.jobfolder.names import did_you_mean
 from workers.common.spec.errors import field_error
 
@@ -49,4 +49,4 @@ async def known_parameters(request: Request) -> None:
         if name not in known:
             text = f"{did_you_mean(name, known)}this endpoint accepts {', '.join(known) or 'none'}"
             problem = f"unknown query parameter; {text}"
-            raise validation_problem(field_error(name, request.query_params[name], problem))
+            raise InvalidFields(field_error(name, request.query_params[name], problem))

@@ -11,10 +11,10 @@ from fastapi.routing import iter_route_contexts
 
 from api.rest.app import create_app
 from api.rest.auth import AuthConfig, Role
-from api.rest.backend import Backend
-from api.rest.housekeeping import start_housekeeping
 from api.rest.tls import CertificateReloader, check_validity
+from service.backend import Backend
 from service.clock import utc_now
+from service.housekeeping.tasks import start_housekeeping
 from service.install.storage_setup import SERVICE_TIMEOUTS, verify_at_startup
 from service.settings import Settings, read_token
 from service.store.engine import open_databases

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime, timedelta
 
-from api.rest.problems import validation_problem
+from service.errors import InvalidFields
 from workers.common.jobfolder.aliases import parse_duration
 from workers.common.spec.errors import field_error
 
@@ -15,4 +15,4 @@ def parse_time(field: str, text: str, now: datetime, formats: str) -> datetime:
         time = datetime.fromisoformat(text)
         return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
     except (ValueError, OverflowError) as error:
-        raise validation_problem(field_error(field, text, f"must be {formats}")) from error
+        raise InvalidFields(field_error(field, text, f"must be {formats}")) from error

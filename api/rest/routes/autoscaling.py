@@ -10,12 +10,11 @@ from pydantic import BaseModel, ConfigDict
 from api.rest.audit import annotate_audit
 from api.rest.auth import operators_only
 from api.rest.backend import Back
-from api.rest.problems import validation_problem
 from api.rest.schemas import derive_model
 from api.sdk import autoscaling as sdk
 from service.autoscaling.config import Count
 from service.control.state.workers import Bounds, Provider, WorkerStatus
-from service.errors import Conflict
+from service.errors import Conflict, InvalidFields
 from workers.common.spec.errors import field_error
 
 router = APIRouter()
@@ -69,12 +68,12 @@ def configure_autoscaling(body: BoundChanges, back: Back, request: Request) -> A
 def _apply_changes(bounds: Bounds, changes: Mapping[str, int | None], provider: Provider) -> Bounds:
     bounds = replace(bounds, **changes)
     if errors := list(_check_range(changes, provider)):
-        raise validation_problem(*errors)
+        raise InvalidFields(*errors)
     least, most = bounds.min_workers, bounds.max_workers
     if least is not None and most is not None and least > most:
         if "min_workers" in changes:
-            raise validation_problem(field_error("min_workers", least, f"exceeds max_workers ({most}); raise that too"))
-        raise validation_problem(field_error("max_workers", most, f"is below min_workers ({least}); lower that too"))
+            raise InvalidFields(field_error("min_workers", least, f"exceeds max_workers ({most}); raise that too"))
+        raise InvalidFields(field_error("max_workers", most, f"is below min_workers ({least}); lower that too"))
     return bounds
 
 

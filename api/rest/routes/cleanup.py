@@ -10,13 +10,14 @@ from pydantic import BaseModel, ConfigDict, Field
 from api.rest.access import Caller
 from api.rest.audit import skip_audit
 from api.rest.auth import operators_only
-from api.rest.backend import Back, Backend
+from api.rest.backend import Back
 from api.rest.problems import Problem
-from api.rest.retention import find_due
 from api.rest.schemas import derive_model
-from api.rest.storage_usage import measure_usage
 from api.sdk import cleanup as sdk
+from service.backend import Backend
 from service.control.lifecycle.retention import ClusterRule, Rule
+from service.housekeeping.retention import find_due
+from service.housekeeping.storage_usage import measure_usage
 from service.store.retention import Rules
 
 router = APIRouter()

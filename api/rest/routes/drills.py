@@ -9,10 +9,11 @@ from typing import Any
 from fastapi import APIRouter, Depends, Response
 
 from api.rest.auth import operators_only
-from api.rest.backend import Back, Backend
+from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.routes.submit import Submitter, Submitting, clone
 from api.rest.schemas import DrillList, DrillView, DrillWish
+from service.backend import Backend
 from service.control.health.drill import NODE_FAULTS, Drill, FaultOutcome, has_passed, outcomes
 from service.control.state.job import TERMINAL, Generation, Phase
 from service.errors import Conflict

@@ -20,11 +20,12 @@ from fastapi.encoders import jsonable_encoder
 
 from api.csv_text import format_csv
 from api.responses import TERMINAL_PHASES
-from api.rest.backend import Back, Backend
+from api.rest.backend import Back
 from api.rest.export_checkpoint import REMEDY, require_checkpoint, select_checkpoint
 from api.rest.problems import Problem, describe_response
 from api.rest.schemas import Rows
 from api.rest.spooling import Spool, start_download
+from service.backend import Backend
 from service.store.logs import Wanted
 from service.store.metrics import Series
 from workers.common.errors import CorruptFile, ExportError, StorageError

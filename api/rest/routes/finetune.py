@@ -9,10 +9,11 @@ from api.finetune.isolation import report_skipped, run_isolated
 from api.finetune.report import Refusal, Report
 from api.finetune.request import PROGRAM, FinetuneRequest, build_spec
 from api.rest.audit import skip_audit
-from api.rest.backend import Back, Backend
+from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.routes.submit import NO_NEW_JOB, IdempotencyKey, Submitting, store_bundle, submit_draft
 from api.rest.schemas import Submitted
+from service.backend import Backend
 from workers.common.jobfolder import packing
 from workers.common.jobfolder.aliases import AliasError
 from workers.common.messages.reason import Reason, kinds_in

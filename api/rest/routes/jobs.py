@@ -16,10 +16,11 @@ from pydantic import ValidationError
 from api.rest.access import Caller
 from api.rest.auth import operators_only, reauthorize
 from api.rest.backend import Back
-from api.rest.hints import check_layout_request, check_scale_request
-from api.rest.problems import Problem, validation_problem
+from api.rest.problems import Problem
 from api.rest.schemas import JobList, JobView, Scale, Status
+from service.admission.sizing import check_layout_request, check_scale_request
 from service.control.state.job import Phase
+from service.errors import InvalidFields
 from service.store.listing import Listing, Sort
 from workers.common.messages.legacy import LEGACY_TEMPLATES
 from workers.common.messages.reason import MESSAGES
@@ -84,7 +85,7 @@ def jobs(
     try:
         rows, following = back.queries.jobs(listing)
     except ValueError as error:
-        raise validation_problem(field_error("cursor", cursor, str(error))) from error
+        raise InvalidFields(field_error("cursor", cursor, str(error))) from error
     for row in rows:
         row["spec"].pop("params", None)
     return JobList(jobs=[JobView(**row) for row in rows], next=following)
@@ -127,7 +128,7 @@ def scale(job: str, body: Scale, back: Back) -> JobView:
     if ranks is not None:
         spec = _effective_spec(JobView(**back.queries.job(job)))
         if problem := check_scale_request(job, spec, ranks):
-            raise validation_problem(field_error("ranks", ranks, problem))
+            raise InvalidFields(field_error("ranks", ranks, problem))
     back.requests.scale(job, ranks, back.now())
     return JobView(**back.queries.job(job))
 
@@ -137,7 +138,7 @@ def layout(job: str, body: Layout, back: Back) -> JobView:
     """Change a running job's parallelism. Omitted degrees are 1. The final weights are unaffected."""
     shown = JobView(**back.queries.job(job))
     if problem := check_layout_request(job, _effective_spec(shown), body, shown.desired_ranks):
-        raise validation_problem(field_error("layout", body.model_dump(exclude_defaults=True), problem))
+        raise InvalidFields(field_error("layout", body.model_dump(exclude_defaults=True), problem))
     back.requests.set_layout(job, body, back.now())
     return JobView(**back.queries.job(job))
 
@@ -187,7 +188,7 @@ def _parse_label(text: str) -> tuple[str, str]:
     name, separator, value = text.partition("=")
     if not separator or not name or '"' in name:  # SQLAlchemy does not escape the name in the JSON path
         problem = "must be NAME=VALUE, without quotes in the name"
-        raise validation_problem(field_error("label", text, problem))
+        raise InvalidFields(field_error("label", text, problem))
     return name, value
 
 

@@ -8,10 +8,12 @@ from typing import Annotated, Any
 import msgspec
 from fastapi import APIRouter, Query
 
-from api.rest.backend import Back, Backend
-from api.rest.problems import Problem, validation_problem
+from api.rest.backend import Back
+from api.rest.problems import Problem
 from api.rest.schemas import Rows
+from service.backend import Backend
 from service.control.scheduling.placement import FreeCapacity, needs_of, pack_ranks
+from service.errors import InvalidFields
 from service.planning.layouts import choices, listed
 from workers.common.spec.coercion import parse_memory_limit
 from workers.common.spec.errors import field_error
@@ -39,7 +41,7 @@ def layouts(
     try:
         limit = parse_memory_limit(memory)
     except ValueError as error:
-        raise validation_problem(field_error("memory", memory, str(error))) from error
+        raise InvalidFields(field_error("memory", memory, str(error))) from error
     count = ranks or status["ranks"] or _initial_ranks(status["spec"])
     return Rows(
         items=listed(choices(survey, count, nodes=_count_nodes(back, status["spec"], count), limit=limit), limit)

@@ -12,11 +12,12 @@ from fastapi.responses import RedirectResponse
 from api.rest.access import Caller, Principal
 from api.rest.audit import annotate_audit
 from api.rest.auth import LINK_LIFETIME, SESSION_LIFETIME, Auth, Authenticator, Role, session_cookie_name
-from api.rest.backend import Back, Backend
+from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.public_url import get_root
 from api.rest.routes.pages import render_page
 from api.rest.schemas import Link
+from service.backend import Backend
 
 MAX_FORM_BYTES = 10_000
 LOCAL_PATH = re.compile(r"/(\w[^\\\s]*)?")

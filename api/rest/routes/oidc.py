@@ -17,12 +17,14 @@ from api.rest.access import Principal
 from api.rest.audit import annotate_audit
 from api.rest.auth import SESSION_LIFETIME, Auth, AuthConfig, Role, operators_only, session_cookie_name
 from api.rest.auth_middleware import OIDC_CALLBACK_PATH, OIDC_PATH
-from api.rest.backend import Back, Backend
+from api.rest.backend import Back
 from api.rest.oidc import Claims, OidcConfig, Provider, ProviderUnavailable, SignInRejected
 from api.rest.oidc_claims import GroupsOmitted, map_groups, may_create_user, propose_names, read_domain, read_groups
-from api.rest.problems import Problem, validation_problem
+from api.rest.problems import Problem
 from api.rest.public_url import get_root
 from api.rest.routes.login import Destination, enter_from_other_site, render_login
+from service.backend import Backend
+from service.errors import InvalidFields
 from service.install.secret_files import OIDC_SECRET, is_mounted, read_optional
 from service.settings import write_private
 from service.store.identity import is_oidc_open
@@ -64,7 +66,7 @@ def set_oidc(body: OidcRequest, request: Request, back: Back) -> OidcStatus:
     """Turn OIDC sign-in on, replacing any earlier configuration."""
     annotate_audit(request, target=body.issuer)
     if missing := sorted({item.team for item in body.groups if not back.identity.has_team(item.team)}):
-        raise validation_problem(*[field_error("groups", team, "there is no such team; create it") for team in missing])
+        raise InvalidFields(*[field_error("groups", team, "there is no such team; create it") for team in missing])
     config = body.model_dump(exclude={"client_secret"}, exclude_defaults=True)  # older replicas reject new fields
     if body.create_users:
         config["allow_everyone"] = _decide_openness(body, back.identity.load_oidc())
@@ -143,7 +145,7 @@ def _decide_openness(body: OidcConfig, stored: dict[str, Any] | None) -> bool:
     """Return whether a configuration that creates users admits everyone. Responds with 422 if that is unclear."""
     if body.allow_everyone and (body.allowed_groups or body.allowed_domains):
         problem = "contradicts allowed_groups and allowed_domains; remove one or the other"
-        raise validation_problem(field_error("allow_everyone", body.allow_everyone, problem))
+        raise InvalidFields(field_error("allow_everyone", body.allow_everyone, problem))
     if body.allow_everyone or body.uses_groups or body.allowed_domains:
         return body.allow_everyone
     # A deployment script from before this field existed may repeat its request.
@@ -154,7 +156,7 @@ def _decide_openness(body: OidcConfig, stored: dict[str, Any] | None) -> bool:
         "specify who may become a user, with --member, --allow-group, --allow-domain or --allow-everyone "
         "(API: groups, allowed_groups, allowed_domains or allow_everyone)"
     )
-    raise validation_problem(field_error("create_users", body.create_users, problem))
+    raise InvalidFields(field_error("create_users", body.create_users, problem))
 
 
 def _save_client_secret(path: Path, secret: str) -> None:
@@ -163,7 +165,7 @@ def _save_client_secret(path: Path, secret: str) -> None:
         write_private(path, secret)
     elif read_optional(path) != secret.strip():
         problem = f"differs from the mounted file {path.readlink()}; update that file on every API replica first"
-        raise validation_problem(field_error("client_secret", None, problem))
+        raise InvalidFields(field_error("client_secret", None, problem))
 
 
 def _load_config(back: Backend) -> OidcConfig | None:

@@ -12,13 +12,14 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.openmetrics.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.registry import CollectorRegistry
 
-from api.amounts import format_resource
 from api.rest.access import Caller
-from api.rest.backend import Back, Backend
+from api.rest.backend import Back
 from api.rest.problems import describe_response
 from api.rest.routes.teams import describe_teams
+from service.backend import Backend
 from service.control.state.job import Phase
 from service.store.summary import Summary
+from workers.common.spec.quantities import format_resource
 from workers.common.wire.devices import DeviceHealth
 
 router = APIRouter()

@@ -6,11 +6,11 @@ from fastapi import APIRouter, Query
 from pydantic import BaseModel, ConfigDict
 
 from api.rest.access import Caller
-from api.rest.admission import check_priority
 from api.rest.backend import Back
-from api.rest.problems import validation_problem
 from api.rest.schemas import JobView, derive_model
 from api.sdk import queue as sdk
+from service.admission.teams import check_priority
+from service.errors import InvalidFields
 from workers.common.spec.model import Priority
 
 router = APIRouter()
@@ -58,6 +58,6 @@ def set_priority(job: str, body: PriorityChange, back: Back, caller: Caller) -> 
     """Change a job's priority. Only an operator can exceed the team's `max_priority`."""
     team = back.teams.get(back.queries.job(job)["team"])
     if not caller.is_operator and (errors := check_priority(body.priority, team)):
-        raise validation_problem(*errors)
+        raise InvalidFields(*errors)
     back.queue.set_priority(job, body.priority, caller.name, back.now())
     return JobView(**back.queries.job(job))

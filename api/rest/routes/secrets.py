@@ -9,9 +9,10 @@ from pydantic import create_model
 
 from api.rest.access import Caller
 from api.rest.backend import Back
-from api.rest.problems import Problem, validation_problem
+from api.rest.problems import Problem
 from api.rest.schemas import derive_model
 from api.sdk.secrets import MAX_SECRET_BYTES, Secret
+from service.errors import InvalidFields
 from service.store.secrets import NotSecretOwner
 from workers.common.spec.errors import field_error
 from workers.common.spec.secret_names import find_name_problem
@@ -68,7 +69,7 @@ def delete_secret(team: str, name: str, caller: Caller, back: Back) -> None:
 
 def _check_name(name: str) -> None:
     if problem := find_name_problem(name):
-        raise validation_problem(field_error("name", None, problem))
+        raise InvalidFields(field_error("name", None, problem))
 
 
 def _parse_value(body: bytes) -> str:
@@ -77,10 +78,10 @@ def _parse_value(body: bytes) -> str:
     except (ValueError, RecursionError):
         raise Problem(400, 'the body is not JSON; send {"value": "..."}') from None
     if not isinstance(fields, dict) or fields.keys() != {"value"} or not isinstance(fields["value"], str):
-        raise validation_problem(field_error("value", None, 'send exactly one field, a string: {"value": "..."}'))
+        raise InvalidFields(field_error("value", None, 'send exactly one field, a string: {"value": "..."}'))
     value: str = fields["value"]
     if problem := _find_value_problem(value):
-        raise validation_problem(field_error("value", None, problem))
+        raise InvalidFields(field_error("value", None, problem))
     return value
 
 

@@ -18,9 +18,10 @@ from fastapi.encoders import jsonable_encoder
 from fastapi.responses import StreamingResponse
 
 from api.rest.auth import reauthorize
-from api.rest.backend import Back, Backend
+from api.rest.backend import Back
 from api.rest.problems import Problem, describe_response
 from api.rest.schemas import JobView
+from service.backend import Backend
 from service.control.state.job import Phase
 from service.errors import NotFound
 from service.store.logs import Wanted

@@ -2,6 +2,7 @@
 
 import io
 import json
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -11,25 +12,27 @@ import yaml
 from fastapi import APIRouter, Body, Depends, Header, Request, Response
 from fastapi.concurrency import run_in_threadpool
 
-from api.rest.acceptance import check_submission, check_team
-from api.rest.access import Caller, Principal
+from api.finetune.resuming import list_changed_options
+from api.rest.access import Caller, Principal, resolve_team
 from api.rest.audit import annotate_audit, skip_audit
-from api.rest.backend import Back, Backend
+from api.rest.backend import Back
 from api.rest.body_limits import MAX_STRING_CHARACTERS
-from api.rest.problems import Problem, validation_problem
+from api.rest.problems import Problem
 from api.rest.schemas import Bundle, Submitted, Written
+from service.admission.submission import check_steps_remain, check_submission, check_team, read_bundle
+from service.backend import Backend
 from service.control.provisioning.plan import count_fitting_at_maximum
 from service.control.scheduling.claims import Claim, constraint_of
 from service.control.scheduling.constraints import matches_placement
 from service.control.scheduling.placement import count_fitting_ranks, needs_of
 from service.control.state.observation import Capacity
 from service.control.state.workers import Bounds, Provider
-from service.errors import StoreUnavailable
+from service.errors import InvalidFields, StoreUnavailable
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
 from workers.common.jobfolder.jobfile import parse_job_file
 from workers.common.spec.coercion import MAX_NESTING, MIN_MEMORY_BYTES, check_storable, find_param_warnings, list_levels
-from workers.common.spec.errors import MAX_ERRORS
+from workers.common.spec.errors import MAX_ERRORS, Json, field_error
 from workers.common.spec.model import DIGEST, JobSpec
 from workers.common.spec.validation import Draft, SentSpec
 from workers.common.storage.lineage import Checkpoint, abandon, branch
@@ -153,18 +156,41 @@ def submit_draft(
         return _describe_job(known, spec, back, by, 200)
     if isinstance(spec, JobSpec):
         back.cleanup.inputs.keep([spec.bundle, *spec.data.values()], back.now())
-    team, team_errors = check_team(draft, by.caller, back, default_team)
-    start, errors = check_submission(draft, by.caller, back)
+    team, team_errors = _choose_team(draft, by.caller, back, default_team)
+    start, errors = check_submission(draft, by.caller.can_see, back)
+    if start is not None:  # with other fine-tuning data, the step count would be wrong
+        errors += [*_check_finetune_options(draft, start, back)] or check_steps_remain(draft, start)
     if team is not None:
         annotate_audit(by.request, team=team)
     if errors or team_errors or team is None or not isinstance(spec, JobSpec):
-        raise validation_problem(*errors, *team_errors)
+        raise InvalidFields(*errors, *team_errors)
     if dry_run:
         by.response.status_code = 200
         return Submitted(id=None, spec=spec, warnings=_collect_warnings(spec, back))
     for digest in set(spec.data.values()):
         back.uploads.retain(digest)
     return _create_job(spec, back, by, key, start, team)
+
+
+def _choose_team(draft: Draft, caller: Principal, back: Backend, default: str | None) -> tuple[str | None, list[Json]]:
+    """Return the job's team, if it can be resolved, and the errors that depend on it."""
+    if not draft.knows("team"):
+        return None, []
+    try:
+        team = resolve_team(caller, draft.fields.team or default)
+    except Problem as problem:
+        return None, [field_error("team", draft.fields.team, problem.detail)]
+    if team not in caller.teams and not back.identity.has_team(team):
+        return None, [field_error("team", team, "there is no such team; `muster team list` shows the teams")]
+    return team, check_team(draft, team, back)
+
+
+def _check_finetune_options(draft: Draft, start: Checkpoint, back: Backend) -> Iterator[Json]:
+    if draft.knows("bundle", "params", "data") and (code := read_bundle(draft.fields.bundle, back)):
+        job, spec = start.manifest["job"], draft.fields.model_dump(include={"params", "data"})
+        text = f"must match the source job; to change it, run `muster export {job} DIR --format hf` and fine-tune DIR"
+        for name in list_changed_options(back.queries.job(job)["spec"], spec, code):
+            yield field_error(f"params.{name}", None, text)
 
 
 def _create_job(

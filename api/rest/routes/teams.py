@@ -8,10 +8,11 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
 from api.rest.access import Caller
 from api.rest.auth import operators_only
-from api.rest.backend import Back, Backend
+from api.rest.backend import Back
 from api.rest.schemas import derive_model
-from api.rest.team_settings import TeamSettings, apply_settings, check_team_name, find_warnings
 from api.sdk import teams as sdk
+from service.admission.teams import TeamSettings, apply_settings, check_team_name, find_warnings
+from service.backend import Backend
 from service.control.provisioning.templates import estimate_largest_capacity
 from service.control.state.teams import Policy, Team
 from service.errors import Conflict, NotFound

@@ -10,10 +10,11 @@ from pydantic import AfterValidator, BaseModel, ConfigDict
 from api.rest.access import Caller, Principal
 from api.rest.audit import annotate_audit
 from api.rest.backend import Back
-from api.rest.problems import Problem, validation_problem
+from api.rest.problems import Problem
 from api.rest.schemas import derive_model
 from api.rest.user_names import UserName
 from api.sdk import users as responses
+from service.errors import InvalidFields
 from workers.common.spec.coercion import Name, Timeout
 from workers.common.spec.errors import field_error
 
@@ -65,7 +66,7 @@ def create_token(body: TokenRequest, request: Request, response: Response, calle
     annotate_audit(request, target=body.user or caller.name)
     user, now = _resolve_user(caller, body.user) or caller.name, back.now()
     if body.user is None and caller.token_id is None:
-        raise validation_problem(field_error("user", None, "is required with the shared operator token; name a user"))
+        raise InvalidFields(field_error("user", None, "is required with the shared operator token; name a user"))
     row = back.identity.tokens.create(user, body.name, now, timedelta(seconds=body.expires_in))
     annotate_audit(request, target=f"{user}/{row['id']}")
     response.headers["Cache-Control"] = "no-store"

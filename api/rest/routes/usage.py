@@ -6,17 +6,19 @@ from typing import Annotated, Literal
 from fastapi import APIRouter, Query, Response
 from pydantic import BaseModel
 
-from api.amounts import STANDARD_RESOURCES
 from api.csv_text import format_csv
 from api.rest.access import Caller, Principal
-from api.rest.backend import Back, Backend
-from api.rest.problems import describe_response, validation_problem
+from api.rest.backend import Back
+from api.rest.problems import describe_response
 from api.rest.schemas import derive_model
 from api.rest.times import parse_time
 from api.sdk import usage as sdk
+from service.backend import Backend
 from service.control.state.teams import Amounts
+from service.errors import InvalidFields
 from service.store.usage import GROUP_COLUMNS, Grouping
 from workers.common.spec.errors import field_error
+from workers.common.spec.quantities import STANDARD_RESOURCES
 
 router = APIRouter()
 EPOCH = datetime.fromtimestamp(0, UTC)
@@ -54,7 +56,7 @@ def get_usage(
     end = now if until is None else parse_time("until", until, now, TIME_FORMATS)
     if start is not None and start >= end:
         problem = f"must be before {'now' if until is None else 'until'} ({end:%Y-%m-%d %H:%M:%S} UTC)"
-        raise validation_problem(field_error("since", since, problem))
+        raise InvalidFields(field_error("since", since, problem))
     usage = back.usage.sum_usage(by, start or EPOCH, end, now, _select_teams(back, caller, team))
     report = UsageView(since=start, until=end, by=by, items=[_build_row(key, usage[key]) for key in sorted(usage)])
     if format == "json":

@@ -8,12 +8,14 @@ from pydantic import BaseModel, ConfigDict, Field
 from api.rest.access import Caller, Principal
 from api.rest.audit import annotate_audit
 from api.rest.auth import Auth, operators_only
-from api.rest.backend import Back, Backend
-from api.rest.problems import Problem, validation_problem
+from api.rest.backend import Back
+from api.rest.problems import Problem
 from api.rest.schemas import derive_model
 from api.rest.user_names import UserName
 from api.sdk import users as responses
+from service.backend import Backend
 from service.control.state.teams import DEFAULT_TEAM
+from service.errors import InvalidFields
 from service.store.identity import SHARED_USER
 from service.store.tokens import TeamRole
 from workers.common.spec.coercion import Name
@@ -145,7 +147,7 @@ def _resolve_subject(subject: str | None, back: Backend) -> dict[str, str | None
     if not subject:
         return {} if subject is None else {"issuer": None, "subject": None}
     if (config := back.identity.load_oidc()) is None:
-        raise validation_problem(field_error("subject", subject, "OIDC sign-in is off; run `muster oidc set` first"))
+        raise InvalidFields(field_error("subject", subject, "OIDC sign-in is off; run `muster oidc set` first"))
     return {"issuer": config["issuer"], "subject": subject}
 
 

@@ -11,9 +11,9 @@ from pydantic import BaseModel, ConfigDict, Field
 from api.rest.access import Caller
 from api.rest.auth import operators_only
 from api.rest.backend import Back
-from api.rest.problems import validation_problem
 from api.rest.schemas import derive_model
 from api.sdk import webhooks as responses
+from service.errors import InvalidFields
 from service.store.webhooks import Webhook
 from service.webhooks.encryption import Endpoint, decrypt_endpoint, encrypt_endpoint
 from service.webhooks.formats import STANDARD, choose_secret, detect_format
@@ -118,7 +118,7 @@ def add_webhook(team: str, body: WebhookRequest, caller: Caller, back: Back) -> 
     prefixes = _list_prefixes(back)
     if not is_allowed(body.url, prefixes):
         problem = f"is not on the allowlist; ask an operator to run `muster webhook allow {origin}[/PATH]`"
-        raise validation_problem(field_error("url", None, problem))
+        raise InvalidFields(field_error("url", None, problem))
     format = body.format or detect_format(body.url)
     secret = _parse_field("secret", body.secret, partial(choose_secret, format))
     webhook_id, endpoint = f"wh_{secrets.token_hex(6)}", Endpoint(body.url, secret)
@@ -173,7 +173,7 @@ def _parse_field(field: str, text: Text, parse: Callable[[Text], T]) -> T:
     try:
         return parse(text)
     except ValueError as error:
-        raise validation_problem(field_error(field, None, str(error))) from error
+        raise InvalidFields(field_error(field, None, str(error))) from error
 
 
 def _list_prefixes(back: Back) -> list[str]:

@@ -10,7 +10,7 @@ from starlette.testclient import TestClient
 
 from api.rest.app import create_app
 from api.rest.auth import AuthConfig, Role
-from api.rest.backend import Backend
+from service.backend import Backend
 from service.controller.stores import Stores
 from service.store import tables
 from service.store.engine import writing

@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import sqlalchemy as sa
 
-from api.rest.housekeeping import sweep
 from service.control.lifecycle.retention import MAX_INTERVAL
+from service.housekeeping.tasks import sweep
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.logs import put_lines

@@ -8,10 +8,10 @@ from unittest.mock import Mock
 import pytest
 import sqlalchemy as sa
 
-from api.rest.housekeeping import purge_deleted_jobs, sweep
 from api.rest.routes import export, stream
 from service.control.state.job import Event
 from service.controller.retention import Retention
+from service.housekeeping.tasks import purge_deleted_jobs, sweep
 from service.store import cleanup
 from service.store import tables as t
 from service.store.bulk_tables import bulk_metadata

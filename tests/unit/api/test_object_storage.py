@@ -14,10 +14,10 @@ import sqlalchemy as sa
 from structlog.testing import capture_logs
 
 from api.rest import server as api_server
-from api.rest.housekeeping import purge_deleted_jobs, sweep
 from service.clock import utc_now
 from service.controller import process
 from service.errors import Unsupported
+from service.housekeeping.tasks import purge_deleted_jobs, sweep
 from service.install import storage_setup
 from service.install.storage_migration import migrate_storage
 from service.install.storage_setup import StorageOptions, configure_storage

@@ -10,9 +10,9 @@ from itertools import count
 import pytest
 import sqlalchemy as sa
 
-from api.rest.housekeeping import purge_deleted_jobs
 from service.control.lifecycle.retention import ClusterRule
 from service.errors import Unsupported
+from service.housekeeping.tasks import purge_deleted_jobs
 from service.install import doctor, reconciliation
 from service.install.restore import RestoreOptions, reconcile, restore_backup
 from service.install.storage_setup import StorageOptions

@@ -13,10 +13,10 @@ from typer.testing import CliRunner
 from api.cli import cleanup as commands
 from api.cli import shell
 from api.client import Client
-from api.rest import retention
-from api.rest.housekeeping import purge_deleted_jobs, sweep
 from service.control.lifecycle.retention import MAX_INTERVAL, EndedJob, RetentionClock, Rule, decide_retention
 from service.control.state.job import Phase
+from service.housekeeping import retention
+from service.housekeeping.tasks import purge_deleted_jobs, sweep
 from service.store import tables as t
 from service.store.audit import AuditFilter
 from tests.builders import NOW

@@ -16,13 +16,13 @@ from typer.testing import CliRunner
 import api.cli.__main__  # noqa: F401 - registers the commands
 from api.cli import queue, shell, teams, usage
 from api.client import Client
-from api.rest.problems import Problem
-from api.rest.team_settings import TeamSettings, apply_settings, check_team_name
 from api.sdk.queue import Queue
 from api.sdk.teams import Team as TeamResponse
 from api.sdk.usage import UsageReport
+from service.admission.teams import TeamSettings, apply_settings, check_team_name
 from service.control.state.observation import Node
 from service.control.state.teams import Team
+from service.errors import InvalidFields
 from service.settings import ROOT
 from service.store import tables as t
 from service.store.engine import writing
@@ -86,7 +86,7 @@ def scrape(http):
 
 @pytest.mark.parametrize("name", ["", ".", "..", "-x", "a b", "a/b", "a\\b", "a%2F", "a\x1b", "x" * 64, "e\u0301"])
 def test_unsafe_team_names_are_refused(name):
-    with pytest.raises(Problem, match="team is"):
+    with pytest.raises(InvalidFields, match="team is"):
         check_team_name(name)
 
 
@@ -99,7 +99,7 @@ def test_unsafe_team_names_are_refused(name):
     ],
 )  # fmt: skip
 def test_invalid_amounts_are_refused_with_their_field(quota):
-    with pytest.raises(Problem) as caught:
+    with pytest.raises(InvalidFields) as caught:
         apply_settings(Team("a", limits={"CPU": 8}), TeamSettings(quota=quota))
     assert [error["field"] for error in caught.value.errors] == [f"quota.{list(quota)[-1]}"]
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from pydantic import ValidationError
 
-from api.rest.hints import check_scale_request
+from service.admission.sizing import check_scale_request
 from service.control.decide import decide
 from service.control.effects import plan_of
 from service.control.lifecycle.draft import Decision

@@ -1,9 +1,11 @@
-"""Parsing of numbers, durations and sizes. The light client imports this module, so it needs no pydantic.
+"""Parsing of numbers, durations and sizes, and formatting of resource amounts in the syntax of `--quota`.
 
-A coercion returns the canonical value, or its input unchanged for the field's type to reject.
+A coercion returns the canonical value, or its input unchanged for the field's type to reject. The light client imports
+this module, so it needs no pydantic.
 """
 
 import re
+from collections.abc import Mapping
 from decimal import Decimal, InvalidOperation
 from typing import Any
 
@@ -13,6 +15,9 @@ SIZE = r"[0-9]+(\.[0-9]+)? ?([kKmMgGtT][iI]?)?[bB]?"
 POWERS = {"k": 1, "m": 2, "g": 3, "t": 4}
 MIN_MEMORY_BYTES = 1 << 20
 """A smaller size probably lacks its unit."""
+STANDARD_RESOURCES = {"npu": "NPU", "gpu": "GPU", "cpu": "CPU", "memory": "memory"}
+"""Ray resource names by the name that users write. Any other name is a custom resource."""
+BYTE_UNITS = {"TiB": 1 << 40, "GiB": 1 << 30, "MiB": 1 << 20}
 
 
 def to_float(value: Any) -> Any:
@@ -61,3 +66,22 @@ def parse_memory_limit(value: str) -> int:
     if not isinstance(found, int) or found < 0 or (value.isdecimal() and 0 < found < MIN_MEMORY_BYTES):
         raise ValueError("write a size with its unit: 2GB, 500MiB")
     return found
+
+
+def format_resource(resource: str) -> str:
+    """Return the name that users write for a Ray resource."""
+    return resource.lower() if resource in STANDARD_RESOURCES.values() else resource
+
+
+def format_amount(resource: str, amount: float) -> str:
+    """Format one amount, such as npu=8 or memory=512GiB."""
+    units = BYTE_UNITS.items() if resource == "memory" else ()
+    unit, size = next(((unit, size) for unit, size in units if amount >= size), ("", 1))
+    number = f"{amount / size:.{2 if unit else 4}f}".rstrip("0").removesuffix(".")
+    return f"{format_resource(resource)}={number}{unit}"
+
+
+def format_amounts(amounts: Mapping[str, float], separator: str = ",") -> str:
+    """Format amounts, with the standard resources first."""
+    names = dict.fromkeys([*STANDARD_RESOURCES.values(), *sorted(amounts)])
+    return separator.join(format_amount(name, amounts[name]) for name in names if name in amounts)

@@ -1,4 +1,4 @@
-"""Validation of team names, quotas and limits. All functions are pure."""
+"""Validation of team names, quotas and limits, and of jobs against them. All functions are pure."""
 
 import math
 import unicodedata
@@ -9,15 +9,21 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field, WithJsonSchema
 
-from api.amounts import STANDARD_RESOURCES, format_amount, format_resource
-from api.rest.problems import validation_problem
 from service.control.state.observation import Capacity
 from service.control.state.teams import Amounts, Team
+from service.errors import InvalidFields
 from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS
 from workers.common.spec.coercion import MAX_NAME_BYTES
 from workers.common.spec.errors import field_error, to_json_scalar
-from workers.common.spec.model import UNIT, Priority
-from workers.common.spec.quantities import MIN_MEMORY_BYTES, to_bytes, to_float
+from workers.common.spec.model import PRIORITIES, UNIT, JobFields, Priority
+from workers.common.spec.quantities import (
+    MIN_MEMORY_BYTES,
+    STANDARD_RESOURCES,
+    format_amount,
+    format_resource,
+    to_bytes,
+    to_float,
+)
 
 Json = dict[str, Any]
 MAX_RESOURCES, MAX_RESOURCE_CHARACTERS = 64, 128
@@ -46,7 +52,7 @@ class TeamSettings(BaseModel):
 
 
 def check_team_name(name: str) -> None:
-    """Respond with 422 unless the name is safe in URLs, file names and commands."""
+    """Raise InvalidFields unless the name is safe in URLs, file names and commands."""
     if not 1 <= len(name) <= MAX_NAME_CHARACTERS or len(name.encode("utf-8", "replace")) > MAX_NAME_BYTES:
         problem = f"must have 1 to {MAX_NAME_CHARACTERS} characters, and at most {MAX_NAME_BYTES} bytes"
     elif not name[0].isalnum() or not all(each in "-_." or unicodedata.category(each)[0] in "LMN" for each in name):
@@ -55,11 +61,11 @@ def check_team_name(name: str) -> None:
         problem = "must be in Unicode normal form C; write accented letters as single characters"
     else:
         return
-    raise validation_problem(field_error("team", name[: MAX_NAME_CHARACTERS + 1], problem))
+    raise InvalidFields(field_error("team", name[: MAX_NAME_CHARACTERS + 1], problem))
 
 
 def apply_settings(team: Team, settings: TeamSettings) -> Team:
-    """Return the team with the settings that the request names. Responds with 422 and all errors."""
+    """Return the team with the settings that the request names. Raises InvalidFields with all errors."""
     changes = {name: getattr(settings, name) for name in settings.model_fields_set}
     errors: list[Json] = []
     for field in ("quota", "limits"):
@@ -68,7 +74,7 @@ def apply_settings(team: Team, settings: TeamSettings) -> Team:
             errors += found
     changed = replace(team, **changes)
     if errors := errors or list(_check_quota_within_limits(changed)):
-        raise validation_problem(*errors)
+        raise InvalidFields(*errors)
     return changed
 
 
@@ -137,3 +143,26 @@ def find_warnings(team: Team, teams: Mapping[str, Team], capacity: Capacity) -> 
                 f"the quotas of all teams add up to {format_amount(resource, promised)}, but the cluster has "
                 f"{format_amount(resource, total)}, so they cannot all be guaranteed"
             )
+
+
+def check_priority(priority: Priority, team: Team) -> list[Json]:
+    """Return a field error if the priority exceeds the team's maximum."""
+    if PRIORITIES.index(priority) <= PRIORITIES.index(team.max_priority):
+        return []
+    remedy = f"set priority to {team.max_priority}, or ask an operator to raise it with `muster priority`"
+    return [field_error("priority", priority, f"exceeds the maximum priority of team {team.name}; {remedy}")]
+
+
+def check_minimum_size(spec: JobFields, team: Team) -> Iterator[Json]:
+    """Yield an error for each resource of which the job's smallest size exceeds the team's limit."""
+    ranks = spec.least_ranks
+    for resource, each in spec.resources.wanted().items():
+        limit = team.limits.get(resource)
+        if limit is not None and round(each * UNIT) * ranks > round(limit * UNIT):
+            field = f"custom.{resource}" if resource in spec.resources.custom else format_resource(resource)
+            problem = (
+                f"the job needs at least {ranks} × {format_amount(resource, each)}, but team {team.name} is limited to "
+                f"{format_amount(resource, limit)}; lower this amount, ranks.min or the layout's size, or ask an "
+                "operator to raise the limit"
+            )
+            yield field_error(f"resources.{field}", each if each % 1 else int(each), problem)

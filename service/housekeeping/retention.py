@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 import structlog
 
-from api.rest.backend import Backend
+from service.backend import Backend
 from service.control.lifecycle.retention import EndedJob, Limits, RetentionClock, Verdict, decide_retention
 from service.errors import Conflict, NotFound
 from service.store.retention import Rules

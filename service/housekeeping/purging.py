@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 from functools import partial
 
-from api.rest.backend import Backend
+from service.backend import Backend
 from service.control.lifecycle.retention import RetentionClock
 from service.settings import Settings
 from service.store.cleanup import Tombstone

@@ -3,21 +3,20 @@
 The checks are read-only and report all errors together.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
 from typing import Any
 
-from api.finetune.resuming import list_changed_options
-from api.rest.access import Principal, resolve_team
-from api.rest.admission import check_team_limits
-from api.rest.backend import Backend
-from api.rest.hints import check_script_devices, find_device_conflicts
-from api.rest.problems import Problem
-from api.rest.secret_checks import check_secrets
+from service.admission.sizing import check_script_devices, find_device_conflicts
+from service.admission.teams import check_minimum_size, check_priority
+from service.backend import Backend
 from workers.common.errors import ProgramError
 from workers.common.jobfolder import bundle
+from workers.common.jobfolder.names import did_you_mean
+from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error, limit_errors
 from workers.common.spec.model import StartFrom
+from workers.common.spec.secret_names import check_clashes
 from workers.common.spec.validation import Draft, check_labels, check_resources
 from workers.common.storage.lineage import Checkpoint
 from workers.common.storage.verifying import find
@@ -26,21 +25,19 @@ from workers.numerics.sampling import Sampling
 Json = dict[str, Any]
 
 
-def check_team(draft: Draft, caller: Principal, back: Backend, default: str | None) -> tuple[str | None, list[Json]]:
-    """Return the job's team, if it can be resolved, and the errors that depend on it."""
-    if not draft.knows("team"):
-        return None, []
-    try:
-        team = resolve_team(caller, draft.fields.team or default)
-    except Problem as problem:
-        return None, [field_error("team", draft.fields.team, problem.detail)]
-    if team not in caller.teams and not back.identity.has_team(team):
-        return None, [field_error("team", team, "there is no such team; `muster team list` shows the teams")]
-    return team, [*check_team_limits(draft, team, back), *check_secrets(draft, team, back)]
+def check_team(draft: Draft, team: str, back: Backend) -> list[Json]:
+    """Return errors for a priority, a size or a secret that the team may not use. The team must exist."""
+    entitlement = back.teams.get(team)
+    errors = check_priority(draft.fields.priority, entitlement) if draft.knows("priority") else []
+    if draft.knows("ranks", "layout", "resources", "goal"):
+        errors += check_minimum_size(draft.fields, entitlement)
+    return [*errors, *_check_secrets(draft, team, back)]
 
 
-def check_submission(draft: Draft, caller: Principal, back: Backend) -> tuple[Checkpoint | None, list[Json]]:
-    """Return the checkpoint to resume from, if any, and all validation errors."""
+def check_submission(
+    draft: Draft, can_see: Callable[[str], bool], back: Backend
+) -> tuple[Checkpoint | None, list[Json]]:
+    """Return the checkpoint to resume from, if any, and the errors. `can_see` tests access to a team's jobs."""
     errors = [*draft.errors, *_check_bundle(draft, back), *limit_errors(_check_data(draft, back))]
     errors += [*_check_devices(draft), *check_labels(draft.fields.labels)]
     if "mlflow" in draft.fields.track and not back.has_mlflow:
@@ -48,25 +45,24 @@ def check_submission(draft: Draft, caller: Principal, back: Backend) -> tuple[Ch
         errors.append(field_error("track", draft.fields.track, text))
     if draft.fields.start_from is None:
         return None, errors
-    checkpoint = _find_source_checkpoint(draft.fields.start_from, caller, back)
+    checkpoint = _find_source_checkpoint(draft.fields.start_from, can_see, back)
     if not isinstance(checkpoint, Checkpoint):
         return None, [*errors, checkpoint]
-    fixed = [*_check_finetune_options(draft, checkpoint, back)]  # with other data, the step count would be wrong
-    steps = fixed or _check_steps_remain(draft, checkpoint)
-    return checkpoint, [*errors, *_check_sampling_matches(draft, checkpoint), *steps]
+    return checkpoint, [*errors, *_check_sampling_matches(draft, checkpoint)]
 
 
 def _check_bundle(draft: Draft, back: Backend) -> Iterator[Json]:
     if not draft.knows("bundle"):
         return
     digest = draft.fields.bundle
-    if (data := _read_bundle(digest, back)) is None:
+    if (data := read_bundle(digest, back)) is None:
         yield field_error("bundle", digest, f"was not uploaded; PUT it to /v1/bundles/{digest} first")
     else:
         yield from _check_bundle_files(draft, data)
 
 
-def _read_bundle(digest: str, back: Backend) -> bytes | None:
+def read_bundle(digest: str, back: Backend) -> bytes | None:
+    """Return an uploaded bundle, or None."""
     return back.storage.read(bundle.key(digest)) if back.requests.has_bundle(digest) else None
 
 
@@ -108,10 +104,10 @@ def _check_devices(draft: Draft) -> Iterator[Json]:
     yield from (field_error(*conflict) for conflict in find_device_conflicts(draft.fields, layout))
 
 
-def _find_source_checkpoint(start: StartFrom, caller: Principal, back: Backend) -> Checkpoint | Json:
+def _find_source_checkpoint(start: StartFrom, can_see: Callable[[str], bool], back: Backend) -> Checkpoint | Json:
     """Return the checkpoint that `start_from` names, or a field error."""
     source = back.queries.heads([start.job]).get(start.job)
-    if source is None or not caller.can_see(source.team):
+    if source is None or not can_see(source.team):
         return field_error("start_from.job", start.job, "there is no such job")
     checkpoint = find(back.storage, start.job, start.step)
     there = "`muster checkpoints` lists the available steps"
@@ -138,15 +134,7 @@ def _check_sampling_matches(draft: Draft, start: Checkpoint) -> Iterator[Json]:
             yield field_error(field, value, text)
 
 
-def _check_finetune_options(draft: Draft, start: Checkpoint, back: Backend) -> Iterator[Json]:
-    if draft.knows("bundle", "params", "data") and (code := _read_bundle(draft.fields.bundle, back)):
-        job, spec = start.manifest["job"], draft.fields.model_dump(include={"params", "data"})
-        text = f"must match the source job; to change it, run `muster export {job} DIR --format hf` and fine-tune DIR"
-        for name in list_changed_options(back.queries.job(job)["spec"], spec, code):
-            yield field_error(f"params.{name}", None, text)
-
-
-def _check_steps_remain(draft: Draft, start: Checkpoint) -> Iterator[Json]:
+def check_steps_remain(draft: Draft, start: Checkpoint) -> Iterator[Json]:
     """Yield an error if no steps remain after the checkpoint."""
     spec = draft.fields
     if (spec.steps is None) == (spec.epochs is None) or not draft.knows("steps", "epochs", "start_from"):
@@ -165,3 +153,19 @@ def _check_steps_remain(draft: Draft, start: Checkpoint) -> Iterator[Json]:
                 "To train on a dataset of another size, start from an export instead"
             )
         yield field_error(field, getattr(spec, field), text)
+
+
+def _check_secrets(draft: Draft, team: str, back: Backend) -> list[Json]:
+    """Return a field error for each secret that the team does not have, or that the job could not use."""
+    names = draft.fields.secrets
+    if not names:
+        return []
+    errors = list(check_clashes(names, draft.fields.environment))
+    known = {secret.name: secret for secret in back.secrets.describe(team)}
+    for name in names:
+        if name not in known:
+            remedy = f"{did_you_mean(name, known)}create it with `muster secret set {name} --team {team}`"
+            errors.append(field_error("secrets", name, f"team {team} has no such secret; {remedy}"))
+        elif not known[name].is_usable:
+            errors.append(field_error("secrets", name, str(Reason.of("secret_undecryptable", name=name))))
+    return errors

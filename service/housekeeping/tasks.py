@@ -9,10 +9,10 @@ from collections.abc import Callable
 
 import structlog
 
-from api.rest.backend import Backend
-from api.rest.purging import collect_inputs, purge_job, remove_abandoned_writes, revisit_deletion
-from api.rest.retention import apply_retention, expire_records, find_due
-from api.rest.storage_usage import publish_totals
+from service.backend import Backend
+from service.housekeeping.purging import collect_inputs, purge_job, remove_abandoned_writes, revisit_deletion
+from service.housekeeping.retention import apply_retention, expire_records, find_due
+from service.housekeeping.storage_usage import publish_totals
 
 PURGE_SECONDS, SWEEP_SECONDS, RETRY_SECONDS = 2, 3600, 60
 

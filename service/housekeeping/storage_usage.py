@@ -7,10 +7,10 @@ oldest of them. Teams are counted independently, so one team's total reveals not
 from collections import Counter
 from collections.abc import Collection, Sequence
 from datetime import timedelta
+from typing import Any
 
-from api.rest.backend import Backend
-from api.rest.purging import locate_tensorboard
-from api.sdk.cleanup import JobStorage, StorageUsage, TeamStorage
+from service.backend import Backend
+from service.housekeeping.purging import locate_tensorboard
 from service.store.storage_usage import Sizes, StoredJob
 from workers.common.jobfolder import bundle
 from workers.common.storage.lineage import checkpoint_folders, folder
@@ -21,22 +21,21 @@ SETTLING_TIME = timedelta(minutes=1)
 """The time after a job's end during which the controller may still be deleting its surplus checkpoints."""
 
 
-def measure_usage(back: Backend, teams: Collection[str] | None, limit: int) -> StorageUsage:
+def measure_usage(back: Backend, teams: Collection[str] | None, limit: int) -> dict[str, list[dict[str, Any]]]:
     """Return the storage use of these teams, or of all for None, and their `limit` largest jobs."""
     names, jobs = back.cleanup.usage.list_jobs(teams)
     totals = {team: Counter[str]() for team in names}
     counted: dict[str, set[tuple[str, str]]] = {team: set() for team in names}
-    rows = []
+    rows: list[dict[str, Any]] = []
     for job, sizes in zip(jobs, _measure_jobs(back, jobs), strict=True):
         used = _charge_job(sizes, counted[job.team])
         totals[job.team].update(used, jobs=1)
-        rows.append(JobStorage(id=job.id, name=job.name, team=job.team, phase=job.phase.value, **used))  # type: ignore[typeddict-item]
-    by_team = [
-        TeamStorage(team=team, **{name: used[name] for name in ("jobs", *CATEGORIES, "total")})  # type: ignore[typeddict-item]
-        for team, used in totals.items()
+        rows.append({"id": job.id, "name": job.name, "team": job.team, "phase": job.phase.value, **used})
+    by_team: list[dict[str, Any]] = [
+        {"team": team, **{name: used[name] for name in ("jobs", *CATEGORIES, "total")}} for team, used in totals.items()
     ]
     by_team.sort(key=lambda row: (-row["total"], row["team"]))
-    return StorageUsage(teams=by_team, jobs=sorted(rows, key=lambda row: -row["total"])[:limit])
+    return {"teams": by_team, "jobs": sorted(rows, key=lambda row: -row["total"])[:limit]}
 
 
 def publish_totals(back: Backend) -> None:

@@ -1,0 +1,1 @@
+"""Admission checks of submitted jobs, scale and layout requests, and team settings."""

@@ -1,0 +1,85 @@
+"""The services of the API process: databases, checkpoint storage, clock and id generator."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import datetime
+from pathlib import Path
+from threading import Lock
+from typing import Any, Self
+
+from service.control.state.observation import Capacity, Node
+from service.store.audit import AuditStore
+from service.store.autoscaling import AutoscalingStore
+from service.store.cleanup import CleanupStore
+from service.store.cordons import CordonStore
+from service.store.drills import DrillStore
+from service.store.engine import Engines
+from service.store.identity import IdentityStore
+from service.store.profiles import ProfileStore
+from service.store.queries import Queries
+from service.store.queue import QueueStore
+from service.store.requests import RequestStore
+from service.store.secrets import SecretStore
+from service.store.teams import TeamStore
+from service.store.usage import UsageStore
+from service.store.webhook_outbox import Outbox
+from service.store.webhooks import WebhookStore
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.interface import Storage
+from workers.common.storage.object_uploads import ObjectUploads
+from workers.common.storage.uploads import FolderUploads, UploadStore
+from workers.common.wire.hub_access import HubAccess
+
+
+@dataclass(frozen=True, slots=True)
+class Backend:
+    """Services shared by all requests. Tests inject `now` and `new_id`.
+
+    The `exporting` lock allows one export at a time, because each needs several times the model's size in memory.
+    """
+
+    queries: Queries
+    requests: RequestStore
+    cordons: CordonStore
+    autoscaling: AutoscalingStore
+    drills: DrillStore
+    profiles: ProfileStore
+    teams: TeamStore
+    queue: QueueStore
+    usage: UsageStore
+    identity: IdentityStore
+    audit: AuditStore
+    secrets: SecretStore
+    webhooks: WebhookStore
+    outbox: Outbox
+    cleanup: CleanupStore
+    home: Path
+    storage: Storage
+    now: Callable[[], datetime]
+    new_id: Callable[[], str]
+    has_mlflow: bool = False
+    hub: HubAccess = field(default_factory=lambda: HubAccess({"HF_HUB_OFFLINE": "1"}))
+    is_one_machine: bool = True
+    exporting: Lock = field(default_factory=Lock)
+
+    @classmethod
+    def open(cls, engines: Engines, home: Path, **others: Any) -> Self:
+        """Create the stores. `others` sets the remaining fields."""
+        truth = engines[0]
+        return cls(
+            Queries(*engines), RequestStore(truth), CordonStore(truth), AutoscalingStore(truth), DrillStore(truth),
+            ProfileStore(truth), TeamStore(truth), QueueStore(truth), UsageStore(truth), IdentityStore(truth),
+            AuditStore(truth), SecretStore(truth, home), WebhookStore(truth), Outbox(truth), CleanupStore(engines),
+            home, **others,
+        )  # fmt: skip
+
+    @property
+    def uploads(self) -> UploadStore:
+        """The data uploads in the storage."""
+        return FolderUploads(self.storage) if isinstance(self.storage, FolderStorage) else ObjectUploads(self.storage)
+
+    def capacity(self) -> Capacity:
+        """Return the cluster capacity that the controller last reported."""
+        rows = self.queries.nodes()
+        names = "id", "name", "total", "is_alive", "closed", "labels"
+        return Capacity(tuple(Node(**{name: row[name] for name in names}) for row in rows))

@@ -1,0 +1,1 @@
+"""Periodic cleanup and storage accounting, which run in the API process."""
