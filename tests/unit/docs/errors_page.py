@@ -1,7 +1,6 @@
 """Generator of the troubleshooting reference, which shows each message fragment within a complete message."""
 
 import re
-from pathlib import Path
 
 from workers.common.messages.reason import CATALOGS, MESSAGES
 
@@ -133,13 +132,16 @@ event kinds. Lowercase names are activities, states, drill faults or health chec
 | `storage` | A read from the shared storage. |
 """
 ERROR_SECTIONS = {
-    "failures.json": "Rank, node and storage failures",
-    "refusals.json": "Program errors",
-    "resume.json": "Resuming scripts",
+    "failures.json": "Rank, node, device and service failures",
+    "programs.json": "Program errors and warnings",
+    "scripts.json": "Running and resuming scripts",
+    "finetuning.json": "Fine-tuning: models, weights and text data",
+    "storage.json": "Storage, uploaded data and export",
+    "requests.json": "Rejected API requests",
     "events.json": "Status and events",
     "fragments.json": "Details within other messages",
 }
-"""Titles of the catalogs whose file name is not a sufficient title."""
+"""The heading of each catalog, in page order."""
 NESTED = {
     "conformance_skipped.why": "conformance_(off|node_off|verified)",
     "conformance_mismatch.difference": "conformance_(difference|missing_parameter)",
@@ -236,13 +238,10 @@ CONTEXTS = {
 def errors_page() -> str:
     """Render one table per message catalog, with errors first."""
     page = ERRORS_HEAD
-    names = dict.fromkeys([*ERROR_SECTIONS, *CATALOGS])
-    for name in sorted(names, key=lambda name: name in ("events.json", "fragments.json")):
+    for name in sorted(CATALOGS, key=list(ERROR_SECTIONS).index):
         codes = sorted(code for code in CATALOGS[name] if not code.startswith("name_"))
         rows = "".join(f'| <a id="{code}"></a>`{code}` | {render_in_context(code)} |\n' for code in codes)
-        page += (
-            f"\n## {ERROR_SECTIONS.get(name, Path(name).stem.capitalize())}\n\n| Code | Message |\n|---|---|\n{rows}"
-        )
+        page += f"\n## {ERROR_SECTIONS[name]}\n\n| Code | Message |\n|---|---|\n{rows}"
     return page
 
 
