@@ -9,7 +9,9 @@ SHELL := /bin/bash
 # Folders without quick tests, skipped because importing MindSpore and MLflow takes seconds.
 SLOW_IMPORTS := tests/numerics tests/e2e tests/nodes
 HEAVY := mindspore or ray or slow or postgres or browser
-SUITE := ($(HEAVY)) and not (endurance or release or arm)
+LONG := cluster or release or endurance or arm
+# Starts the slowest files first; see tests/conftest.py.
+BY_FILE := --dist loadfile --no-loadscope-reorder --durations=25
 .DEFAULT_GOAL := help
 # Without bytecode caching, hundreds of test processes would each recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
@@ -65,7 +67,7 @@ lint:
 	$(BIN)/mypy
 
 quick:
-	$(BIN)/pytest -q -n logical --dist worksteal -m "not ($(HEAVY) or endurance or release or arm)" $(SLOW_IMPORTS:%=--ignore=%)
+	$(BIN)/pytest -q -n logical --dist worksteal -m "not ($(HEAVY) or $(LONG))" $(SLOW_IMPORTS:%=--ignore=%)
 
 one: setup ## run selected tests: make one T="tests/unit/service/test_regroup.py -k second"
 	$(BIN)/pytest -q $(T)
@@ -96,7 +98,10 @@ micromamba create --quiet --yes --always-copy --override-channels -c conda-forge
 endef
 
 test: system check ## run the checks and the test suite
-	$(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder --durations=25 -m "$(SUITE)"
+	$(BIN)/pytest -q -n 3 $(BY_FILE) -m "($(HEAVY)) and not ($(LONG))"
+
+test-cluster: system setup ## test node loss, partitions, S3, upgrades and the tutorial; needs root and the Git history
+	$(BIN)/pytest -q -n 2 $(BY_FILE) -m "(cluster or release) and not endurance"
 
 test-release: system setup ## check that this tree resumes the jobs of release 0.2.0 and reproduces its weights; needs the Git history
 	$(BIN)/pytest -q --durations=5 -m release tests/migrations tests/e2e/test_upgrade.py
@@ -108,8 +113,8 @@ $(TOOLS)/aarch64/.installed: deploy/runtime.txt tests/arm/create_environment.sh 
 	tests/arm/create_environment.sh $(@D) $(BIN)/python
 	@touch $@
 
-endurance: system setup tools test-arm ## run the long tests that make test omits (hours on two cores)
-	$(BIN)/pytest -q -n 2 --dist loadfile --no-loadscope-reorder --durations=25 -m endurance
+endurance: system setup tools test-arm ## run the long tests that CI omits (hours on two cores)
+	$(BIN)/pytest -q -n 2 $(BY_FILE) -m endurance
 	PYTHONPATH=. $(BIN)/python -m benchmarks.false_alarms --check
 	PYTHONPATH=. $(BIN)/python -m benchmarks.environments --check
 	PYTHONPATH=. $(BIN)/python -m benchmarks.conformance --check --only examples operators zoo
@@ -128,4 +133,4 @@ fmt: setup ## format the code and fix lint errors
 clean: ## remove the environments, the documentation site and caches
 	rm -rf $(VENV) $(DOCS_VENV) $(TOOLS) site .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-.PHONY: help setup package lock docs demo check lint quick one system tools test test-release test-arm endurance bench fmt clean
+.PHONY: help setup package lock docs demo check lint quick one system tools test test-cluster test-release test-arm endurance bench fmt clean

@@ -1,8 +1,11 @@
 """Shared pytest configuration: a lazily started PostgreSQL server per session, and the order of test files."""
 
 import gc
+import json
 import os
+from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -14,34 +17,36 @@ os.environ.update(bypass_proxies(os.environ))
 # The conformance check would add a process to each of several hundred jobs. tests/conformance turns it on.
 os.environ.setdefault("MUSTER_CONFORMANCE", "off")
 
-LONGEST = (
-    "e2e/test_service",
-    "e2e/test_page",
-    "e2e/test_faults",
-    "e2e/test_hang",
-    "e2e/test_network_isolation",
-    "e2e/test_scripts",
-    "e2e/test_scaling",
-    "e2e/test_upgrade",
-    "nodes/test_node_faults",
-    "deploy/test_compose_services",
-    "resume/test_differential",
-    "numerics/test_optimizers",
-    "numerics/test_programs",
-    "cluster/test_ray_contract",
-    "conformance/test_jobs",
-    "numerics/test_python_blocks",
-    "numerics/test_patterns",
-    "numerics/test_blocks",
-    "numerics/test_layouts",
-    "numerics/test_regroup",
-    "numerics/test_export",
-    "numerics/test_threads",
-    "numerics/test_cost_profile",
-    "numerics/test_device_check",
-    "numerics/test_reproducibility",
-)
-"""The slowest files. They start first, so that all workers finish at about the same time."""
+DURATIONS = Path(__file__).with_name("durations.json")
+"""The seconds that each slow test took, as written by `pytest --record-durations`."""
+MIN_RECORDED_SECONDS = 3
+
+
+class DurationRecorder:
+    """Updates the recorded durations of the tests that ran, and drops those of deleted files."""
+
+    def __init__(self):
+        self._seconds = Counter()
+
+    def pytest_runtest_logreport(self, report):
+        self._seconds[report.nodeid] += report.duration
+
+    def pytest_sessionfinish(self, session):
+        kept = {
+            test: round(seconds)
+            for test, seconds in (json.loads(DURATIONS.read_text()) | dict(self._seconds)).items()
+            if seconds >= MIN_RECORDED_SECONDS and (session.config.rootpath / test.partition("::")[0]).exists()
+        }
+        DURATIONS.write_text(json.dumps(kept, indent=0, sort_keys=True) + "\n")
+
+
+def pytest_addoption(parser):
+    parser.addoption("--record-durations", action="store_true", help="update tests/durations.json")
+
+
+def pytest_configure(config):
+    if config.getoption("record_durations") and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(DurationRecorder())
 
 
 @pytest.hookimpl(wrapper=True)
@@ -55,10 +60,16 @@ def pytest_collection():
         gc.enable()
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the end-to-end tests first, so that their service can shut down. Within each group, start the slowest."""
-    places = {tuple(f"{name}.py".split("/")): place for place, name in enumerate(LONGEST)}
-    items.sort(key=lambda item: (item.path.parent.name != "e2e", places.get(item.path.parts[-2:], len(places))))
+    """Run the end-to-end tests first, so that their service can shut down.
+
+    Within each group, the slowest files start first, so that all workers finish at about the same time.
+    """
+    recorded, seconds = json.loads(DURATIONS.read_text()), Counter()
+    for item in items:
+        seconds[item.path] += recorded.get(item.nodeid, 0)
+    items.sort(key=lambda item: (item.path.parent.name != "e2e", -seconds[item.path], item.path))
 
 
 @pytest.fixture(scope="session", autouse=True)

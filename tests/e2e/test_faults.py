@@ -11,7 +11,7 @@ import pytest
 
 from service.install.commands import SERVICE
 from service.settings import load_settings, service_mark
-from tests.e2e.jobs import ONE, lived, undisturbed, wait_step
+from tests.e2e.jobs import ONE, held, lived, undisturbed, wait_step
 from tests.eventually import eventually
 from tests.network import needs_root
 from tests.service_fixture import TINY, Muster
@@ -104,8 +104,8 @@ def test_hung_controller_is_replaced(muster: Muster) -> None:
     muster.client.wait(job, 60)
 
 
-def test_api_responds_during_a_ray_outage_and_the_job_resumes(muster: Muster) -> None:
-    job = muster.submit(epochs=40, pace_ms=50, ranks=TWO)
+def test_api_responds_during_a_ray_outage_and_the_job_resumes(muster: Muster, tmp_path: Path) -> None:
+    job = muster.submit(params=held(tmp_path, 0.005), epochs=40, ranks=TWO)
     wait_step(muster, job, 38)  # the save of step 30 is complete
     mark = service_mark(muster.home)
     (head,) = [item for item in marked(mark, name=SERVICE) if item.name() == "gcs_server"]
@@ -115,6 +115,8 @@ def test_api_responds_during_a_ray_outage_and_the_job_resumes(muster: Muster) ->
         assert muster.client.job(job)["step"] >= 30
         assert time.monotonic() - began < 5
         time.sleep(0.2)
+    eventually(lambda: len(lived(muster, job)) > 1, 180)
+    (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     assert lived(muster, job)[-1]["from_step"] >= 30

@@ -59,6 +59,7 @@ def test_stopped_ranks_are_replaced(muster, tmp_path, size, stops):
 @pytest.mark.parametrize(
     ("fault", "code"), [pytest.param("deadlock", "hangs_idle", marks=pytest.mark.endurance), ("spin", "hangs_busy")]
 )
+@pytest.mark.cluster
 def test_a_rank_that_hangs_in_user_code_is_replaced(muster: Muster, tmp_path: Path, fault: str, code: str) -> None:
     job = muster.submit(params={"fault": fault, "folder": str(tmp_path)}, epochs=6, limits={"step": 6}, pace_ms=10)
     ended = muster.client.wait(job, 300)

@@ -104,7 +104,7 @@ def test_archive_contains_events_and_weights(muster: Muster) -> None:
         assert len(archive.read("weights.ckpt")) > sum(value.nbytes for value in weights.values())
 
 
-@pytest.mark.endurance
+@pytest.mark.cluster
 def test_metrics_reach_tensorboard_and_mlflow_after_an_outage(muster: Muster, tmp_path: Path) -> None:
     job = muster.submit(ranks=ONE, pace_ms=20, track=["tensorboard", "mlflow"], params={"rate": 0.5})
     eventually(lambda: "TRACKING" in muster.kinds(job), 60)

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.mindspore]
 STEPS: dict[str, Any] = {"epochs": None, "steps": 100}
 
 
-@pytest.mark.endurance
+@pytest.mark.cluster
 def test_job_continues_in_a_new_layout(muster: Muster) -> None:
     job = muster.submit(SPREAD, **STEPS, ranks=ONE, pace_ms=50)
     wait_step(muster, job, 3)

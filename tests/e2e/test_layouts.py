@@ -12,12 +12,12 @@ from tests.eventually import eventually
 from tests.numerics import layout_page
 from tests.service_fixture import Muster
 
-pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster]
 
 
 @pytest.mark.parametrize(
     ("ranks", "layout"),
-    [(4, {"stages": 2}), (8, {"tensor": 2, "stages": 2})],
+    [(4, {"stages": 2}), pytest.param(8, {"tensor": 2, "stages": 2}, marks=pytest.mark.endurance)],
     ids=str,
 )
 def test_replacement_copies_its_partition_from_a_peer_replica(

@@ -14,7 +14,9 @@ from service.settings import ROOT, load_settings, read_token
 from tests.light_client import Laptop
 from tests.tiny_chat_model import write_chats, write_model
 
-pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster]
+THIS_PYTHON = "{}.{}".format(*sys.version_info)
+OTHERS = sorted({"3.10", "3.11", "3.12", "3.13"} - {THIS_PYTHON})
 MAX_BYTES = 100e6
 LISTS = (
     "jobs --mine", "nodes", "whoami", "queue", "usage", "audit", "team list", "user list", "retention show",
@@ -54,7 +56,7 @@ def find_python(version, folder):
     return next(folder.glob(f"*/bin/{name}"))
 
 
-@pytest.fixture(params=["3.10", "3.11", "3.12", "3.13"])
+@pytest.fixture(params=[THIS_PYTHON, *(pytest.param(version, marks=pytest.mark.endurance) for version in OTHERS)])
 def laptop(request, muster, tmp_path):
     venv = tmp_path / "venv"
     subprocess.run([find_python(request.param, tmp_path / "pythons"), "-m", "venv", venv], check=True)

@@ -6,7 +6,7 @@ from benchmarks.service import Service
 from benchmarks.traceless import SHORT, SHORT_IN_LAYOUTS, Scenario, run_baseline, run_scenario
 from tests.service_fixture import Muster
 
-pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster]
 
 
 @pytest.mark.parametrize("scenario", [SHORT, SHORT_IN_LAYOUTS], ids=["ranks", "layouts"])

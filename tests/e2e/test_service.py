@@ -90,7 +90,7 @@ def test_job_resumes_from_the_latest_checkpoint_when_all_ranks_die(muster: Muste
     assert "DIVERGENCE" not in muster.kinds(job)
 
 
-@pytest.mark.endurance
+@pytest.mark.cluster
 def test_survivors_below_min(muster: Muster) -> None:
     job = muster.submit(ranks=TWO, **SHORT)
     wait_step(muster, job, 20)
@@ -106,7 +106,7 @@ def test_survivors_below_min(muster: Muster) -> None:
     assert {name: ended["result"][name] for name in alone} == alone
 
 
-@pytest.mark.endurance
+@pytest.mark.cluster
 def test_ranks_leave_gracefully_on_request_and_on_sigterm(muster: Muster, tmp_path: Path) -> None:
     job = muster.submit(params=held(tmp_path), ranks=AT_MOST_TWO, **LONG)
     wait_step(muster, job, 10)
@@ -156,7 +156,7 @@ def stands(page: Path) -> bool:
     return read_activity(page) == before
 
 
-@pytest.mark.endurance
+@pytest.mark.cluster
 def test_survivors_wait_through_a_controller_outage(muster: Muster) -> None:
     job = muster.submit(**SHORT)
     wait_step(muster, job, 10)
@@ -259,7 +259,7 @@ def test_user_error_fails_the_job_with_its_cause(muster: Muster, fault: str, wor
     assert muster.rank_processes(job) == []
 
 
-@pytest.mark.endurance
+@pytest.mark.cluster
 def test_corrupt_latest_checkpoint_is_skipped(muster: Muster, tmp_path: Path) -> None:
     """A flipped byte in the newest checkpoint: the one before is used, and an event names file and reason."""
     job = muster.submit(params=held(tmp_path), ranks=ONE, checkpoint={"every_steps": 3}, **LONG)

@@ -12,7 +12,7 @@ from tests.service_fixture import TINY, Muster, cli
 from workers.common.storage.backends import open_home_storage
 from workers.common.storage.lineage import Checkpoint, read_lineage
 
-pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.endurance]
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.cluster]
 
 
 @pytest.fixture

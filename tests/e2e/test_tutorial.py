@@ -10,7 +10,7 @@ import pytest
 from service.settings import ROOT
 from tests.service_fixture import cli
 
-pytestmark = [pytest.mark.endurance, pytest.mark.mindspore, pytest.mark.ray]
+pytestmark = [pytest.mark.cluster, pytest.mark.mindspore, pytest.mark.ray]
 
 # Replaces the installation section, whose block is marked `sh`. The tutorial's `until` loops have no timeout.
 SETUP = """set -e

@@ -34,7 +34,7 @@ def forget_machine(database: Path) -> None:
 
 @pytest.mark.parametrize(
     "release",
-    [RELEASES[0], *(pytest.param(path, marks=pytest.mark.endurance) for path in RELEASES[1:])],
+    [RELEASES[0], *(pytest.param(path, marks=pytest.mark.cluster) for path in RELEASES[1:])],
     ids=lambda path: path.name,
 )
 def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_path: Path) -> None:

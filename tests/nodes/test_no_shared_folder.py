@@ -1,4 +1,4 @@
-"""A cluster with PostgreSQL and SeaweedFS, in which no two machines share a folder, not even the control plane's."""
+"""A cluster with PostgreSQL and S3, in which no two machines share a folder, not even the control plane's."""
 
 import secrets
 from collections.abc import Iterator
@@ -17,10 +17,10 @@ from tests.eventually import eventually
 from tests.machines import HEAD
 from tests.network import BLOCK, needs_root, switched
 from tests.nodes.isolated import IsolatedMachines
-from tests.s3_server import run_seaweedfs
+from tests.s3_server import run_moto, run_seaweedfs
 from tests.service_fixture import TINY, Muster
 
-pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.endurance, needs_root]
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
 CONTROL = {"control-1": ("node", "controller", "api"), "control-2": ("node", "controller", "api")}
 OLD, NEW = ("old-1", "old-2", "old-3"), ("new-1", "new-2", "new-3")
 LENGTH = {"epochs": None, "steps": 600}
@@ -74,13 +74,14 @@ def start_control_plane(cluster: Cluster, variables: dict[str, str]) -> None:
             cluster.wait_node(name, name)
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+@pytest.fixture(params=["moto", pytest.param("seaweedfs", marks=pytest.mark.endurance)])
+def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     credentials = {name: secrets.token_hex(32) for name in (*ROLE_TOKENS, RAY_TOKEN, KEY, "database password")}
+    host = f"{BLOCK}.1"
     with (
         switched([HEAD, *CONTROL, *OLD, *NEW]) as addresses,
-        postgres.running(f"{BLOCK}.1") as database,
-        run_seaweedfs(tmp_path / "seaweedfs", f"{BLOCK}.1") as store,
+        postgres.running(host) as database,
+        run_moto(host) if request.param == "moto" else run_seaweedfs(tmp_path / "seaweedfs", host) as store,
     ):
         made = Cluster(IsolatedMachines(tmp_path, addresses), credentials)
         url = database.remote(credentials["database password"])

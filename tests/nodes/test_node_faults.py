@@ -27,7 +27,7 @@ from workers.common.wire.activity import read_activity
 from workers.common.wire.costs import Link, Survey
 from workers.host.process import folder_of
 
-pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.endurance, needs_root]
+pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.slow, pytest.mark.cluster, needs_root]
 LONG: dict[str, Any] = {"epochs": None, "steps": 1000}
 SHORT: dict[str, Any] = {"epochs": None, "steps": 350}
 RANKS = 3
@@ -215,6 +215,7 @@ def way_of(cluster: Machines, job: str) -> Link | None:
     return None if stored is None else msgspec.json.decode(stored, type=Survey).link
 
 
+@pytest.mark.endurance
 def test_cost_profile_includes_the_inter_node_link(cluster: Machines, slow: float) -> None:
     """Covers both the two ranks of a planning job and the hosts of a training job."""
     muster = cluster.muster
@@ -254,24 +255,25 @@ def test_head_loss_is_reported_and_the_job_resumes_from_a_checkpoint(cluster: Ma
     assert {name: ended["result"][name] for name in alone} == alone
 
 
-def test_node_recovers_with_its_supervisor_after_ray_is_terminated(cluster: Machines) -> None:
+def test_node_recovers_with_its_supervisor_after_ray_is_terminated(cluster: Machines, tmp_path: Path) -> None:
     """`ray start --block` treats SIGTERM as intended, and does not restart the node."""
     muster = cluster.muster
     cluster.wait_nodes(4)
-    job = muster.submit(pace_ms=50, ranks={"initial": RANKS, "min": 1, "max": RANKS}, **SHORT)
+    job = muster.submit(params=held(tmp_path), ranks={"initial": RANKS, "min": 1, "max": RANKS}, **SHORT)
     wait_step(muster, job, 10)
     machine = end_ray(cluster, muster, job, signal.SIGTERM)
     cluster.down(machine)
     cluster.up(machine)
+    (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
     assert (ended["phase"], ended["steps_redone"]) == ("SUCCEEDED", 0), ended["reason"]
 
 
-def test_sole_replica_checkpoints_before_its_node_is_removed(cluster: Machines) -> None:
+def test_sole_replica_checkpoints_before_its_node_is_removed(cluster: Machines, tmp_path: Path) -> None:
     """There is no capacity elsewhere, and the deadline is 20 seconds."""
     muster = cluster.muster
     cluster.wait_nodes(4)
-    job = muster.submit(pace_ms=50, ranks={"initial": 1, "min": 1, "max": 1}, shards=2, **SHORT)
+    job = muster.submit(params=held(tmp_path), ranks={"initial": 1, "min": 1, "max": 1}, shards=2, **SHORT)
     wait_step(muster, job, 10)
     (mine,) = places(cluster, muster, job)
     others = [address for name, address in cluster.addresses.items() if name not in (HEAD, mine)]
@@ -282,6 +284,7 @@ def test_sole_replica_checkpoints_before_its_node_is_removed(cluster: Machines) 
     eventually(lambda: muster.client.job(job)["phase"] == "WAITING", 30)
     assert time.monotonic() - began < 20
     muster.client.wish_node(others[0], "uncordon")
+    (tmp_path / "held").unlink()
     ended = muster.client.wait(job, 300)
     assert (ended["phase"], ended["steps_redone"]) == ("SUCCEEDED", 0), ended["reason"]
     assert len(lived(muster, job)) == 3, "the first, the one that saved, and the one that went on"

@@ -13,7 +13,7 @@ from workers.common.messages.reason import kind_of
 from workers.common.storage.backends import open_storage
 from workers.common.storage.loading import load_newest
 
-pytestmark = [pytest.mark.mindspore, pytest.mark.endurance]
+pytestmark = [pytest.mark.mindspore, pytest.mark.cluster]
 
 
 def test_weights_that_slicing_untied_stay_untied_with_a_warning(tmp_path, monkeypatch):

@@ -15,7 +15,7 @@ from workers.common.storage.lineage import seal
 from workers.common.storage.verifying import find
 from workers.common.wire.forks import FIXED
 
-pytestmark = [pytest.mark.mindspore, pytest.mark.endurance]
+pytestmark = [pytest.mark.mindspore, pytest.mark.cluster]
 PROGRAM = ROOT / "tests" / "programs" / "exported"
 
 
