@@ -1,7 +1,7 @@
 """Bar charts of the recorded results, as SVG text that depends on nothing but the records."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from html import escape
 
@@ -77,9 +77,8 @@ def list_rows(result: Json) -> list[dict[str, str]]:
     return [dict(zip(result["columns"], row, strict=True)) for row in result["rows"]]
 
 
-def render_plots(results: dict[str, Json]) -> dict[str, str]:
+def render_plots(results: dict[str, Json], comparisons: Iterable[Json]) -> dict[str, str]:
     """Return the plots of the performance page by name."""
-    comparisons = [each for result in results.values() for each in result.get("comparisons", ())]
     ratios = [create_ratio_bar(each) for each in comparisons if each["measurement"].startswith(PLOTTED_COMPARISONS)]
     delays = [
         Bar(row["job"], delay := float(row["added delay, s"]), (delay, float(row["p95"])))
@@ -88,6 +87,6 @@ def render_plots(results: dict[str, Json]) -> dict[str, str]:
     stalls = [Bar(f"{row['job']}: {row['change']}", float(row["stall, s"])) for row in list_rows(results["rescale"])]
     return {
         "peers": draw_chart("Muster's time or memory relative to the strongest peer (lower is better)", ratios, 1),
-        "recovery": draw_chart("Delay added by a killed rank, in seconds (median and 95th percentile)", delays),
+        "recovery": draw_chart("Delay added by a killed rank, in seconds (median, and p95 or maximum)", delays),
         "rescale": draw_chart("Training stall per rescale or layout change, in seconds", stalls),
     }

@@ -56,6 +56,12 @@ def format_runs(runs: Sequence[float], unit: str = "") -> str:
     return f"{middle} ({format_cell(float(min(runs)))}–{format_cell(float(max(runs)))})" if len(runs) > 1 else middle
 
 
+def read_method(benchmark: str) -> str:
+    """Return the docstring of a benchmark's module without importing it, or "" if there is no such module."""
+    path = Path(__file__).with_name(f"{benchmark}.py")
+    return path.read_text("utf-8").split('"""')[1].strip() if path.exists() else ""
+
+
 def load_result(benchmark: str) -> Json | None:
     """Return a benchmark's stored result, if it has one."""
     path = RESULTS / f"{benchmark}.json"
@@ -137,7 +143,8 @@ class Report:
     def end(self, is_checked: bool) -> int:
         """Print the report, and store it with --record. Return exit code 1 if `is_checked` and the run fails."""
         goals = [{"goal": text, "met": is_met, "found": value} for text, is_met, value in self.goals]
-        line = {"benchmark": self.name, **describe_run(), "columns": self.columns, "rows": self.rows}
+        line = {"benchmark": self.name, "method": read_method(self.name), **describe_run()}
+        line |= {"columns": self.columns, "rows": self.rows}
         line |= {"figures": self.figures, "goals": goals, "comparisons": self.comparisons}
         self._print_tables(goals)
         sys.stdout.write(json.dumps(line) + "\n")

@@ -1,8 +1,19 @@
-"""Tests of the pass criteria used by benchmarks."""
+"""Tests of the pass criteria used by benchmarks, and that all of them import."""
+
+import subprocess
+import sys
 
 import pytest
 
+from benchmarks import publish
 from benchmarks.traceless import count_unavoidable_steps
+
+
+@pytest.mark.slow
+def test_every_benchmark_imports():
+    """In a child process, because benchmarks may set environment variables or import MindSpore."""
+    modules = ", ".join(f"benchmarks.{name}" for name in publish.find_benchmarks())
+    subprocess.run([sys.executable, "-c", f"import {modules}"], cwd=publish.ROOT, check=True)
 
 
 @pytest.mark.parametrize(

@@ -36,8 +36,7 @@ def test_the_summary_page_finds_its_figures_and_has_an_anchor_for_each_benchmark
 
 
 def test_the_readme_shows_at_most_six_figures_and_a_loss_if_there_is_one():
-    results = publish.load_results().values()
-    comparisons = {each["measurement"]: each for result in results for each in result.get("comparisons", ())}
+    comparisons = publish.collect_comparisons(publish.load_results())
     losses = {name for name, each in comparisons.items() if each["muster"] > min(each["peers"].values())}
     assert len(publish.HEADLINES) <= 6
     assert publish.HEADLINES.keys() <= comparisons.keys()
@@ -63,6 +62,21 @@ def test_the_page_shows_missed_goals_the_strongest_peer_and_missing_results(outp
         f"| [`step`](#step) | Step time. | 1 | **1** | 0 | 0 | {result['date']} |",
         "| [`soak`](#soak) | Soak test. |  |  |  | all | not recorded |",
     } <= set(page.splitlines())
+
+
+def test_a_result_is_shown_with_the_method_that_produced_it(output):
+    result, method = report.load_result("step"), report.read_method("step")
+    assert "predates" not in publish.render_section("step", method, result)
+    section = publish.render_section("step", "A new method.", result)
+    assert f"{method}\n\n**This run predates" in section
+    assert "A new method." not in section
+
+
+def test_the_latest_run_of_a_measurement_is_published(output):
+    new = report.load_result("step")
+    old = new | {"date": "2020-01-01"}
+    for results in ({"old": old, "new": new}, {"new": new, "old": old}):
+        assert publish.collect_comparisons(results)["Step"]["benchmark"] == "new"
 
 
 def test_a_log_imports_as_the_recorded_result_unless_it_is_incomplete(output, tmp_path):
