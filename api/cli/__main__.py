@@ -21,9 +21,9 @@ import api.cli.teams
 import api.cli.usage
 import api.cli.users
 import api.cli.webhooks
-from api.cli.installation import IS_FULL, require_full_installation
 from api.cli.render import sanitize
 from api.cli.shell import app, subcommand
+from api.installation import IS_FULL, require_full_installation
 
 ALTERNATIVES = {
     "up": "connect to a running service with `muster login URL`",

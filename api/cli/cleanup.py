@@ -9,7 +9,6 @@ from typing import Annotated, Any, cast
 import typer
 
 from api.cli import storage_options as options
-from api.cli.installation import require_full_installation
 from api.cli.render import sanitize
 from api.cli.shell import (
     AsJson,
@@ -23,12 +22,12 @@ from api.cli.shell import (
     show,
     subcommand,
 )
+from api.installation import require_full_installation
 from api.sdk.cleanup import Retention, RetentionRule
 
 retention_app = typer.Typer(no_args_is_help=True, help="Delete old jobs and checkpoints automatically.")
 app.add_typer(retention_app, name="retention")
-storage_app = typer.Typer(no_args_is_help=True, help="Inspect or migrate the storage, or replace its keys.")
-app.add_typer(storage_app, name="storage")
+app.add_typer(options.storage_app, name="storage")
 
 PERIODS = {"succeeded": "succeeded_days", "failed": "failed_days", "cancelled": "cancelled_days",
            "checkpoints": "checkpoint_days"}  # fmt: skip
@@ -201,7 +200,7 @@ def _print_due(rules: list[Retention]) -> None:
         out.print(f"and {omitted} more")
 
 
-@subcommand(storage_app, "usage")
+@subcommand(options.storage_app, "usage")
 def show_storage_usage(
     team: Teams = None,
     limit: Annotated[int, typer.Option(min=0, max=1000, help="number of largest jobs to list")] = 10,
@@ -219,7 +218,7 @@ def show_storage_usage(
         show([_format_sizes(row) for row in usage["jobs"]], f"id name team phase {SIZE_COLUMNS}", False)
 
 
-@subcommand(storage_app, "migrate")
+@subcommand(options.storage_app, "migrate")
 def migrate_storage(
     url: options.StorageUrl = None,
     endpoint: options.StorageEndpoint = None,
@@ -237,7 +236,7 @@ def migrate_storage(
     storage.run_migration(storage.StorageOptions(url, endpoint, region, ca, virtual_hosted, instance_credentials))
 
 
-@subcommand(storage_app, "set-keys")
+@subcommand(options.storage_app, "set-keys")
 def set_storage_keys() -> None:
     """Verify and save new S3 keys from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN.
 

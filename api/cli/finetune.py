@@ -8,13 +8,13 @@ from typing import Annotated, Any
 import typer
 import yaml
 
-from api.cli.installation import IS_FULL
 from api.cli.jobs import report_submission
 from api.cli.render import sanitize
 from api.cli.scheduling import MaxRuntime, Priority, Team
 from api.cli.shell import AsJson, Changes, command, connect, err, out
 from api.cli.upload_bar import upload_bar
 from api.client import locate_model
+from api.installation import IS_FULL
 from workers.common.jobfolder.jobfile import decode_text
 
 Json = dict[str, Any]

@@ -9,13 +9,13 @@ from typing import Annotated, Any, cast
 import typer
 
 from api.cli.follow import follow, follow_drill
-from api.cli.installation import require_full_installation
 from api.cli.read import read_events
 from api.cli.render import drill_text, list_jobs
 from api.cli.scheduling import MaxRuntime, Priority, Team, select_scheduling_fields
 from api.cli.shell import JOB_FAILED, AsJson, Changes, Job, Jobs, apply_to_jobs, command, connect, err, find_jobs, out
 from api.cli.upload_bar import upload_bar
 from api.client import Client, changed, read_spec
+from api.installation import require_full_installation
 from workers.common.jobfolder.aliases import LAYOUT_ALIASES, LAYOUT_FIELDS, resolve_aliases
 from workers.common.jobfolder.jobfile import find_unbundled_paths, spec_from_command
 from workers.common.jobfolder.names import did_you_mean

@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
-from api.cli.installation import require_full_installation
 from api.cli.parsers import parse_option
 from api.cli.shell import AsJson, command, connect, out, show
+from api.installation import require_full_installation
 from workers.common.spec.quantities import parse_memory_limit
 
 JOB = re.compile(r"[a-z0-9]{10}")

@@ -20,11 +20,11 @@ from rich.console import Console
 from rich.measure import Measurement
 
 from api import responses
-from api.cli.installation import IS_FULL, describe_version
 from api.cli.overview import GroupedCommands
 from api.cli.render import format_api_error, list_jobs, table
 from api.client import Client, MusterError, NotReachable
 from api.credentials import HOME, find_credentials
+from api.installation import IS_FULL, describe_version
 from api.responses import TERMINAL_PHASES, Phase
 from service.errors import ServiceError
 from service.settings import Settings, load_settings

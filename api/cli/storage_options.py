@@ -1,10 +1,11 @@
-"""The options that select an S3 storage, for `muster up`, `muster configure` and `muster storage migrate`."""
+"""The `muster storage` command group, and the options with which several commands select an S3 storage."""
 
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+storage_app = typer.Typer(no_args_is_help=True, help="Inspect or migrate the storage, or replace its keys.")
 StorageUrl = Annotated[
     str | None,
     typer.Option(

@@ -14,13 +14,13 @@ from typing import Any
 
 import psutil
 
-from api.cli.installation import describe_version
 from api.client import MusterError
 from api.doctor import training
 from api.doctor.errors import CheckFailed, CheckSkipped
 from api.doctor.jobs import Launcher
 from api.doctor.processes import PrivateService, run_module
 from api.doctor.report import Report, Result
+from api.installation import describe_version
 from service.clock import utc_now
 from service.settings import ROOT, Settings
 from workers.common.wire.devices import SIMULATION_VARIABLE, VISIBLE_VARIABLES, DeviceKind, is_simulated

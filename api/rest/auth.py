@@ -25,6 +25,9 @@ from service.control.state.teams import DEFAULT_TEAM
 from service.store.identity import IdentityStore
 from service.store.tokens import TOKEN, TOKEN_ID
 
+OIDC_PATH, OIDC_CALLBACK_PATH = "/login/oidc", "/login/oidc/callback"
+JOIN_PATH = "/v1/join"
+"""Its route checks a join token, which is valid nowhere else."""
 SHARED_USER_CACHE_SECONDS = 1.0
 """How long another API replica may take to notice that the shared user token was disabled."""
 LINK_LIFETIME, SESSION_LIFETIME = timedelta(minutes=2), timedelta(hours=12)

@@ -7,18 +7,15 @@ from fastapi.responses import RedirectResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from api.rest.access import Principal
-from api.rest.auth import AuthConfig, Authenticator, Role
+from api.rest.auth import JOIN_PATH, OIDC_CALLBACK_PATH, OIDC_PATH, AuthConfig, Authenticator, Role
 from api.rest.problems import handle_error, problem_response
 from api.rest.public_url import strip_port
 from api.rest.request_limits import check_request, check_url
 from api.rest.routes.pages import render_page
 from service.errors import StoreUnavailable
 
-OIDC_PATH, OIDC_CALLBACK_PATH = "/login/oidc", "/login/oidc/callback"
 OPEN_PATHS = frozenset({"/healthz", "/readyz", "/login", OIDC_PATH, OIDC_CALLBACK_PATH})
 METRICS_PATH = "/metrics"
-JOIN_PATH = "/v1/join"
-"""Its route checks a join token, which is valid nowhere else."""
 STATIC = "/static/"
 
 

@@ -16,9 +16,9 @@ from workers.common.messages.reason import Reason, kinds_in
 from workers.common.wire.protocol import Layout
 from workers.compute.optimizers import search
 from workers.compute.optimizers.adamw import AdamW
-from workers.compute.optimizers.eager.memory import bind, unbind
 from workers.compute.optimizers.eager.probe import probe_optimizer
 from workers.compute.optimizers.eager.sharder import OptimizerSharder
+from workers.compute.optimizers.memory import bind, unbind
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.numerics.mesh import Mesh
 from workers.program import Program

@@ -14,7 +14,7 @@ from workers.compute.blocks.differentiation import backpropagate, make_input, ru
 from workers.compute.device import arrays
 from workers.compute.device.runtime import is_graph_mode, set_graph_mode
 from workers.compute.internals import autograd
-from workers.compute.optimizers.eager.memory import watch_access
+from workers.compute.optimizers.memory import watch_access
 
 pytestmark = pytest.mark.mindspore
 PIECE_BYTES = 1 << 19

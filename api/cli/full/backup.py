@@ -9,7 +9,6 @@ import typer
 
 from api.cli import parsers
 from api.cli import storage_options as s3
-from api.cli.cleanup import storage_app
 from api.cli.render import sanitize
 from api.cli.shell import command, home, load_home_settings, out, subcommand
 from service.clock import utc_now
@@ -72,7 +71,7 @@ def restore(
         out.print(f"\nAll names are in {path}.", soft_wrap=True)
 
 
-@subcommand(storage_app, "reconcile")
+@subcommand(s3.storage_app, "reconcile")
 def reconcile_storage(
     forget_missing: Annotated[
         bool, typer.Option("--forget-missing", help="mark checkpoints whose files are missing as deleted")

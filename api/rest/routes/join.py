@@ -10,8 +10,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 from api import VERSION
 from api.rest.access import Caller
 from api.rest.audit import annotate_audit
-from api.rest.auth import operators_only
-from api.rest.auth_middleware import JOIN_PATH
+from api.rest.auth import JOIN_PATH, operators_only
 from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.routes.tokens import add_state, limit_lifetime

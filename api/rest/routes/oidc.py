@@ -15,8 +15,16 @@ from pydantic import BaseModel, Field
 
 from api.rest.access import Principal
 from api.rest.audit import annotate_audit
-from api.rest.auth import SESSION_LIFETIME, Auth, AuthConfig, Role, operators_only, session_cookie_name
-from api.rest.auth_middleware import OIDC_CALLBACK_PATH, OIDC_PATH
+from api.rest.auth import (
+    OIDC_CALLBACK_PATH,
+    OIDC_PATH,
+    SESSION_LIFETIME,
+    Auth,
+    AuthConfig,
+    Role,
+    operators_only,
+    session_cookie_name,
+)
 from api.rest.backend import Back
 from api.rest.oidc import Claims, OidcConfig, Provider, ProviderUnavailable, SignInRejected
 from api.rest.oidc_claims import GroupsOmitted, map_groups, may_create_user, propose_names, read_domain, read_groups

@@ -5,7 +5,7 @@ from unittest.mock import Mock, patch
 import numpy as np
 from mindspore import nn
 
-from workers.rank.profiling import block_costs
+from workers.rank.preparation import block_costs
 
 
 def build(ctx):

@@ -32,11 +32,11 @@ REMAINING = {
     "Tensor.assign_value": (
         "it rebinds a tensor's memory, whereas its successor `copy_` writes to it",
         f"{COMPUTE}/blocks/memory.py {COMPUTE}/blocks/python_state.py {COMPUTE}/internals/deferral.py "
-        f"{COMPUTE}/optimizers/eager/memory.py {COMPUTE}/script/objects.py",
+        f"{COMPUTE}/optimizers/memory.py {COMPUTE}/script/objects.py",
     ),
     "Tensor.init_data": (
         "nothing else runs a plain tensor's initializer in place; the method of Parameter is not marked",
-        f"{COMPUTE}/internals/deferral.py {COMPUTE}/optimizers/eager/memory.py",
+        f"{COMPUTE}/internals/deferral.py {COMPUTE}/optimizers/memory.py",
     ),
     "Tensor.from_numpy": ("the copying mode replaces it for users' code", f"{COMPUTE}/device/arrays.py"),
     "ops.UniformInt ops.UniformReal": (

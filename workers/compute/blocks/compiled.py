@@ -25,7 +25,7 @@ from workers.compute.engine.side_effects import READ_ONLY, digest_arrays, has_ch
 from workers.compute.internals import autograd
 from workers.compute.internals.compiler import try_export
 from workers.compute.internals.runtime import share_memory
-from workers.compute.optimizers.eager.memory import allocate_like
+from workers.compute.optimizers.memory import allocate_like
 from workers.compute.rng.graph_checks import refuse_hidden, refuse_random
 from workers.compute.tensor_parallel.vocabulary import TablePartition
 from workers.numerics.state import Array

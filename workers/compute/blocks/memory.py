@@ -20,7 +20,7 @@ from workers.compute.blocks.differentiation import needs_gradient
 from workers.compute.device.arrays import LINK, BorrowedArray, Value, borrow, make_tensor, to_numpy_type, view_tensor
 from workers.compute.internals import autograd
 from workers.compute.internals.linking import LIBC
-from workers.compute.optimizers.eager.memory import allocate_like
+from workers.compute.optimizers.memory import allocate_like
 from workers.numerics.state import Array
 
 TILE_BYTES = 257 * mmap.PAGESIZE

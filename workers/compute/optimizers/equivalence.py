@@ -15,7 +15,7 @@ from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import wrap_array
 from workers.compute.internals.compiler import compile_for_export, export_mindir
 from workers.compute.optimizers.dataflow import trace_update
-from workers.compute.optimizers.eager.deferred import start_equal
+from workers.compute.optimizers.deferred import start_equal
 from workers.compute.optimizers.expressions import Expression, Shape, digest_of, find_variables
 from workers.compute.optimizers.mindir import UntraceableGraph
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info

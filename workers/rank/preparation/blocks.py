@@ -24,9 +24,9 @@ from workers.numerics.flat_buffer import Floats
 from workers.numerics.mesh import Mesh
 from workers.numerics.stage_partition import StageRanges
 from workers.numerics.state import Array
+from workers.rank.preparation.block_costs import store_cost_profile
 from workers.rank.preparation.loading import Prepared, assemble, explaining_pass, load_program
 from workers.rank.preparation.memory import MemoryPlanner
-from workers.rank.profiling.block_costs import store_cost_profile
 
 
 def prepare_blocks(work: Work, zeros: Callable[[int], Floats]) -> Prepared:

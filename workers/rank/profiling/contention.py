@@ -21,12 +21,12 @@ from workers.common.wire.protocol import Work
 from workers.compute.engine.step import Step
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.rank.preparation import prepare
+from workers.rank.preparation.machine_costs import Slowdown
 
 RANKS = 1, 2, 4
 """The numbers of concurrent ranks to measure."""
 SECONDS, ROUNDS = 3.0, 4
 """Total measurement time per rank count, and the number of rounds it is split into."""
-Points = tuple[tuple[float, float], ...]
 Others = Sequence[Connection]
 
 
@@ -36,8 +36,7 @@ class Contention:
 
     mean_seconds: float
     """Mean duration of a micro-batch without other ranks."""
-    slowdown: Points
-    """Pairs of ranks per core and slowdown factor."""
+    slowdown: Slowdown
 
 
 def shard_of(step: Step) -> Callable[[], object]:

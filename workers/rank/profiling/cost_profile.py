@@ -12,7 +12,6 @@ import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -35,9 +34,9 @@ from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.state import Array
 from workers.rank.preparation import prepare
 from workers.rank.preparation.loading import explaining_errors
+from workers.rank.preparation.machine_costs import Slowdown, complete_profile, time_fastest
 from workers.rank.profiling.contention import Contention, Others, measure_contention, shard_of, start_load_generators
 from workers.rank.profiling.interleaved_timing import time_interleaved
-from workers.rank.profiling.machine import complete_profile, time_fastest
 
 TIMING_SECONDS = 3.0
 """How long micro-batches are timed."""
@@ -65,13 +64,17 @@ def survey(work: Work, others: Others = ()) -> Survey:
 
 
 def _profile_blocks(work: Work, others: Others) -> Survey:
+    from workers.rank.preparation.block_costs import profile_blocks  # older versions of MindSpore cannot import them
     from workers.rank.preparation.blocks import BlockPartitioner
-    from workers.rank.profiling.block_costs import profile_blocks  # older versions of MindSpore cannot import them
+
+    def measure_slowdown(run: Callable[[], object]) -> Slowdown:
+        contention = measure_contention(others, work, run)
+        return contention.slowdown if contention else ()
 
     drop_library_pages()
     with explaining_errors(Path(work.code)):
         traced = BlockPartitioner(work, aligned_zeros)
-    return profile_blocks(traced.program, traced.memory, partial(measure_contention, others, work))
+    return profile_blocks(traced.program, traced.memory, measure_slowdown)
 
 
 def _profile_graphs(first: Work, others: Others) -> Survey:

@@ -16,9 +16,9 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.device.arrays import Value, make_tensor, to_host
 from workers.compute.device.runtime import read_clock
-from workers.compute.optimizers.eager.deferred import initialize
-from workers.compute.optimizers.eager.memory import allocate_like, bind, restoring_bindings
+from workers.compute.optimizers.deferred import initialize
 from workers.compute.optimizers.eager.sharder import OptimizerSharder
+from workers.compute.optimizers.memory import allocate_like, bind, restoring_bindings
 from workers.numerics.state import Array
 
 log = logging.getLogger(__name__)

@@ -17,9 +17,9 @@ from mindspore import Parameter, nn
 
 from workers.common.messages.reason import Reason
 from workers.compute.internals.linking import LIBC
-from workers.compute.optimizers.eager.deferred import deferring_state, record_initial_value
-from workers.compute.optimizers.eager.memory import watch_access
+from workers.compute.optimizers.deferred import deferring_state, record_initial_value
 from workers.compute.optimizers.eager.stock import is_restriction, is_stock
+from workers.compute.optimizers.memory import watch_access
 from workers.compute.optimizers.mindir import UntraceableGraph
 from workers.compute.optimizers.search import Candidate, NoOptimizer, OptimizerSearch
 from workers.compute.optimizers.unsharded import UnshardedNetwork

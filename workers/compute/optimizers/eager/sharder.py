@@ -9,11 +9,11 @@ from mindspore import Parameter, nn
 from workers.common.storage.checkpoint import assign
 from workers.compute.cells.graphs import Apply
 from workers.compute.device.arrays import Value
-from workers.compute.optimizers.eager.deferred import initialize
-from workers.compute.optimizers.eager.memory import allocate_like, bind, unbind
+from workers.compute.optimizers.deferred import initialize
 from workers.compute.optimizers.eager.search import DeferredSearch
 from workers.compute.optimizers.eager.stock import find_user_code
 from workers.compute.optimizers.eager.update import EagerUpdate
+from workers.compute.optimizers.memory import allocate_like, bind, unbind
 from workers.compute.optimizers.search import Candidate
 from workers.compute.optimizers.settings import read_settings
 from workers.compute.optimizers.sharding import RankOptimizer, UnshardableOptimizer

@@ -12,7 +12,7 @@ from mindspore import nn
 
 from workers.compute.internals.cells import has_forward_hooks
 from workers.compute.optimizers.adamw import AdamW
-from workers.compute.optimizers.eager.deferred import start_equal
+from workers.compute.optimizers.deferred import start_equal
 from workers.compute.optimizers.eager.fingerprint import Fingerprint, is_builtin, list_members
 
 _NAMES = """

@@ -20,9 +20,8 @@ from workers.compute.optimizers.eager.probe import time_update
 from workers.memory.costs import tabulate_costs
 from workers.memory.estimate import BlockProfile
 from workers.memory.fitting import get_max_tensor_degree
+from workers.rank.preparation.machine_costs import Slowdown, complete_profile
 from workers.rank.preparation.memory import MemoryPlanner
-from workers.rank.profiling.contention import Contention
-from workers.rank.profiling.machine import complete_profile
 
 MIN_RUNS, MAX_RUNS, TIMING_SECONDS = 2, 20, 3.0
 MAX_CONTENDED_SECONDS = 0.3
@@ -33,13 +32,13 @@ log = logging.getLogger(__name__)
 
 
 def profile_blocks(
-    program: BlockProgram, memory: MemoryPlanner, contend: Callable[[Run], Contention | None] = lambda run: None
+    program: BlockProgram, memory: MemoryPlanner, contend: Callable[[Run], Slowdown] = lambda run: ()
 ) -> Survey:
     """Time a traced program's blocks and its optimizer. `contend` times a run while other processes compete."""
     run = partial(run_trace, program.blocks, program.traced.batch, program.traced.weights)
     profile, seconds = _time_blocks(memory.profile, run)
-    contention = contend(run) if seconds <= MAX_CONTENDED_SECONDS else None
-    cost = tabulate_costs(profile, 1, time_update(program.optimizers), contention.slowdown if contention else ())
+    slowdown = contend(run) if seconds <= MAX_CONTENDED_SECONDS else ()
+    cost = tabulate_costs(profile, 1, time_update(program.optimizers), slowdown)
     return Survey(
         cost, get_max_tensor_degree(profile.trace), None, profile.process.resident, 0.0, profile.micro_batches,
         sharding_obstacle=str(memory.sharding_obstacle), tensor_obstacle=str(profile.trace.tensor_obstacle),

@@ -12,7 +12,7 @@ from mindspore import Parameter, Tensor
 from mindspore.common.initializer import Constant, Initializer, One, Zero, initializer
 
 from workers.compute.internals.optimizers import creating_state_with
-from workers.compute.optimizers.eager.memory import unbind
+from workers.compute.optimizers.memory import unbind
 from workers.numerics.state import Array
 
 

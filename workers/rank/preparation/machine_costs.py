@@ -14,6 +14,8 @@ from workers.memory.system import read_node_memory
 RUNS = 7
 COPY_BYTES = 1 << 25
 """Buffer size in bytes for measuring intra-node copy bandwidth."""
+Slowdown = tuple[tuple[float, float], ...]
+"""Pairs of ranks per core and slowdown factor."""
 
 
 def complete_profile(profile: Survey, work: Work, cores: int = 0) -> Survey:

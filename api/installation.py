@@ -5,7 +5,7 @@ from pathlib import Path
 
 from api import VERSION
 
-IS_FULL = (Path(__file__).with_name("full") / "__init__.py").exists()
+IS_FULL = (Path(__file__).parent / "cli" / "full" / "__init__.py").exists()
 """Decided by Muster's own files, because a user's environment may contain MindSpore or Ray for other reasons."""
 
 
