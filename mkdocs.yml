@@ -77,6 +77,8 @@ nav:
       - performance-results.md
   - Contributing:
       - architecture.md
+      - contributing/model-family.md
+      - contributing/objective.md
       - Design decisions:
           - decisions/numbers.md
           - decisions/samples.md

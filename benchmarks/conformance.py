@@ -19,6 +19,7 @@ from workers.common.messages.reason import kinds_in
 from workers.common.wire.reports import RankReport
 from workers.host.forking import ForkServers
 from workers.local import run_local, told
+from workers.recipes import finetune
 
 EXAMPLES, PROGRAMS = ROOT / "examples", ROOT / "benchmarks" / "programs"
 SERVERS = ForkServers(ROOT / ".artefacts" / "forks", timedelta(seconds=60))
@@ -54,7 +55,7 @@ def list_examples() -> Iterator[Case]:
         "lora": 3,
         "length": 141,
     }
-    yield "finetune, stages=2", EXAMPLES / "finetune", {"params": data | {"validation": 0}, "layout": {"stages": 2}}
+    yield "finetune, stages=2", finetune.FOLDER, {"params": data | {"validation": 0}, "layout": {"stages": 2}}
 
 
 def list_operators() -> Iterator[Case]:

@@ -1,6 +1,6 @@
 """Fine-tuning SmolLM2-135M-Instruct, compared with transformers on PyTorch.
 
-Both train all 30 layers in fp32 with AdamW; Muster runs `examples/finetune` as a service job. Throughput uses 8 × 256
+Both train all 30 layers in fp32 with AdamW; Muster runs its own recipe as a service job. Throughput uses 8 × 256
 tokens per step. PyTorch gets the faster of threads and DDP, each with its best micro-batch size, which is selected on a
 tenth of the model (with `--full`, on all of it). The other rows use one rank, one thread and 2 × 128 tokens. Muster's
 peak RSS covers startup, training, save and restore; PyTorch's covers startup and training. Startup is the median of

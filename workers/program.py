@@ -241,6 +241,7 @@ class Context:
         min_packed_samples: int = 0,
         group_duplicates: bool = False,
         strict: bool = False,
+        columns: Mapping[str, str] | None = None,
     ) -> Any:
         """Tokenize conversations or text once per node, and return an object with `train` and `validation` datasets.
 
@@ -257,6 +258,7 @@ class Context:
             min_packed_samples,
             group_duplicates,
             strict,
+            dict(columns or {}),
         )
         data = self._hooks.text_loader.load_for_program(self, files, tokenizer, options)
         self._hooks.notes += data.notes

@@ -9,8 +9,10 @@ import typer
 from api.cli.shell import command, out
 from service.settings import ROOT
 from workers.common.jobfolder.names import did_you_mean
+from workers.recipes import finetune
 
-EXAMPLES = {path.parent.name: path.parent for path in sorted((ROOT / "examples").glob("*/job.yaml"))}
+FOLDERS = [finetune.FOLDER, *(path.parent for path in (ROOT / "examples").glob("*/job.yaml"))]
+EXAMPLES = dict(sorted((folder.name, folder) for folder in FOLDERS))
 
 
 @command

@@ -1,7 +1,8 @@
 """The `finetune` command and the text form of its preview."""
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from inspect import Parameter, signature
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,66 +15,41 @@ from api.cli.scheduling import MaxRuntime, Priority, Team
 from api.cli.shell import AsJson, Changes, command, connect, err, out
 from api.cli.upload_bar import upload_bar
 from api.client import locate_model
+from api.finetune_options import OPTIONS, describe_families, format_help
 from api.installation import IS_FULL
 from workers.common.jobfolder.jobfile import decode_text
+from workers.recipes.finetune.options import Option
 
 Json = dict[str, Any]
-MODEL, DATA, TRAINING, PARALLELISM = "Model", "Data", "Training", "Parallelism"
-CLI_OPTIONS = ("dry_run", "detach", "as_json")
-"""Parameters of `finetune` that are not part of the request."""
 
 
-def _option(panel: str, text: str, *names: str) -> Any:
-    return typer.Option(*names, help=text, rich_help_panel=panel, show_default=False)
+def _create_parameter(option: Option) -> Parameter:
+    """Return a parameter without a default value, so that the request has only the options that were given."""
+    flag = f"--{option.name.replace('_', '-')}"
+    if option.kind is bool and option.default is not False:
+        flag += f"/--no-{flag[2:]}"
+    declared = typer.Option(flag, *option.aliases, help=format_help(option), rich_help_panel=option.group)
+    kind: Any = (str if option.kind is list else option.kind) | None
+    return Parameter(option.name, Parameter.KEYWORD_ONLY, default=None, annotation=Annotated[kind, declared])
+
+
+def _declare_options(function: Callable[..., None]) -> Callable[..., None]:
+    """Replace `**options` with the fine-tuning options in the signature that Typer reads."""
+    model, data, *others, _ = signature(function).parameters.values()
+    parameters = [model, data, *map(_create_parameter, OPTIONS), *others]
+    vars(function)["__signature__"] = signature(function).replace(parameters=parameters)
+    function.__doc__ = str(function.__doc__).format(families=describe_families())
+    return function
 
 
 @command
+@_declare_options
 def finetune(
     model: Annotated[str, typer.Argument(help="Hugging Face model id, or a model folder that exists on every node")],
     data: Annotated[
         list[Path], typer.Argument(help="JSON Lines, JSON, CSV, Parquet or text files", exists=True, dir_okay=False)
     ],
-    revision: Annotated[str | None, _option(MODEL, "branch, tag or commit (default: main)")] = None,
-    lora: Annotated[int | None, _option(MODEL, "LoRA rank; 0 trains all weights (default: 0)")] = None,
-    lora_alpha: Annotated[float | None, _option(MODEL, "LoRA scaling numerator; twice the rank by default")] = None,
-    lora_targets: Annotated[str | None, _option(MODEL, "projections, or all-linear (default: q_proj,v_proj)")] = None,
-    template: Annotated[str | None, _option(DATA, "other chat template: chatml, alpaca, plain or FILE.jinja")] = None,
-    length: Annotated[
-        int | None, _option(DATA, "maximum sequence length, in tokens (default: 1024)", "--length", "--max-length")
-    ] = None,
-    pack: Annotated[
-        bool | None, _option(DATA, "several records per sequence; by default only if 100 steps per epoch remain")
-    ] = None,
-    validation: Annotated[float | None, _option(DATA, "fraction of the data held out (default: 0.05)")] = None,
-    epochs: Annotated[int | None, _option(TRAINING, "passes over the data (default: 3)")] = None,
-    steps: Annotated[int | None, _option(TRAINING, "optimizer steps, instead of --epochs")] = None,
-    global_batch_size: Annotated[
-        int | None,
-        _option(TRAINING, "sequences per step over all ranks (default: 4)", "--global-batch-size", "--batch-size"),
-    ] = None,
-    micro_batch_size: Annotated[int | None, _option(TRAINING, "sequences per forward pass (default: 1)")] = None,
-    learning_rate: Annotated[
-        float | None,
-        _option(TRAINING, "peak learning rate (default: 2e-05; with LoRA: 0.001)", "--learning-rate", "--lr"),
-    ] = None,
-    warmup: Annotated[float | None, _option(TRAINING, "warmup steps, or their fraction (default: 0.1)")] = None,
-    schedule: Annotated[str | None, _option(TRAINING, "cosine, linear or constant (default: cosine)")] = None,
-    weight_decay: Annotated[float | None, _option(TRAINING, "AdamW weight decay (default: 0)")] = None,
-    clip_norm: Annotated[float | None, _option(TRAINING, "maximum gradient norm; 0 disables (default: 1)")] = None,
-    seed: Annotated[int | None, _option(TRAINING, "random seed (default: 0)")] = None,
-    evaluate_every: Annotated[int | None, _option(TRAINING, "evaluation interval, in steps")] = None,
-    early_stopping: Annotated[int | None, _option(TRAINING, "stop after N evaluations without a lower loss")] = None,
-    keep_best: Annotated[
-        bool, _option(TRAINING, "keep and export the checkpoint with the lowest validation loss", "--keep-best")
-    ] = False,
-    ranks: Annotated[int | None, _option(PARALLELISM, "number of ranks; the result is the same (default: 1)")] = None,
-    max_ranks: Annotated[int | None, _option(PARALLELISM, "upper limit for autoscaling and `muster scale`")] = None,
-    tensor_parallel: Annotated[int | None, _option(PARALLELISM, "tensor-parallel degree, at most --parts")] = None,
-    pipeline_parallel: Annotated[int | None, _option(PARALLELISM, "number of pipeline stages")] = None,
-    parts: Annotated[
-        int | None, _option(PARALLELISM, "tensor-parallel partitions; changes the rounding (default: 1)")
-    ] = None,
-    name: Annotated[str | None, typer.Option(help="job name; MODEL-DATA by default")] = None,
+    *,
     team: Team = None,
     priority: Priority = None,
     max_runtime: MaxRuntime = None,
@@ -86,10 +62,13 @@ def finetune(
     detach: Annotated[bool, typer.Option("--detach", "-d", help="print the job's id and do not follow it")] = False,
     overrides: Changes = None,
     as_json: AsJson = False,
+    **options: Any,
 ) -> None:
-    """Fine-tune a Llama, Qwen2 or Qwen3 model, and follow the job until it ends. Ctrl-C detaches."""
-    options = {key: value for key, value in locals().items() if key not in CLI_OPTIONS and value is not None}
-    options |= {"model": locate_model(model), "template": template and _read_template(template)}
+    """Fine-tune a {families} model, and follow the job until it ends. Ctrl-C detaches."""
+    options |= {"team": team, "priority": priority, "max_runtime": max_runtime, "overrides": overrides}
+    options |= {"model": locate_model(model), "data": data}
+    options["template"] = options["template"] and _read_template(options["template"])
+    options = {key: value for key, value in options.items() if value is not None}
     if dry_run:
         _show_preview(*_create_preview(options), as_json)
         return

@@ -1,1 +1,1 @@
-"""Fine-tuning requests: conversion to a job spec for examples/finetune, and checks before submission."""
+"""Fine-tuning requests: conversion to a job spec for workers/recipes/finetune, and checks before submission."""

@@ -8,13 +8,15 @@ from pathlib import Path
 from typing import Any
 
 from api.finetune.report import Message, Refusal, Report, Span
-from api.finetune.request import load_validators
 from workers.common.errors import WorkerError
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobFields
 from workers.common.wire.hub_access import HubAccess
 from workers.numerics.lr_schedule import check_warmup
 from workers.numerics.sampling import Sampling
+from workers.recipes.finetune.models import read_config
+from workers.recipes.finetune.objectives import select_objective
+from workers.recipes.finetune.settings import Params, read_params
 from workers.text.dataset import Preview, TextOptions, preview
 from workers.text.templates import is_template_file
 from workers.weights.pretrained.files import index_weights
@@ -26,18 +28,19 @@ def run_preflight(spec: JobFields, files: Mapping[str, Path], hub: HubAccess, ma
     """Check a job and render its first sample. Only data in `files` is read. Raises Refusal."""
     with _refusing("params"):
         params = _read_params(spec)
+        objective = select_objective(params)
     if not params.model:
         return Report()
     with _refusing("model"):
         model = ModelSource(hub).fetch(params.model, params.revision, weights=False)
-        config = load_validators().read_config(_read_config_file(model), params)
+        _, config = read_config(_read_config_file(model), params)
         if model.revision is None:
             index_weights([model.folder])
-            check_tied_head(model.folder, vars(config), params.config)
+            check_tied_head(model.folder, config.values, params.config)
     if set(params.data) - files.keys() or is_template_file(params.template or ""):
         return Report(revision=model.revision, notes=[Message.of(Reason.of("finetune_data_unchecked"))])
     with _refusing("data"):
-        options = load_validators().select_text_options(params, config.vocab_size, spec.shard_count * spec.shard_batch)
+        options = objective.select_text_options(config.vocab_size, spec.shard_count * spec.shard_batch)
         found = preview([files[name] for name in params.data], model.folder, TextOptions(**options), max_records)
         if found.is_complete:
             _require_validation(spec, found.counts.validation_samples)
@@ -60,8 +63,8 @@ def _refusing(field: str) -> Iterator[None]:
         raise Refusal(Reason.from_error(error), field) from error
 
 
-def _read_params(spec: JobFields) -> Any:
-    params = load_validators().read_params(spec.params)
+def _read_params(spec: JobFields) -> Params:
+    params = read_params(spec.params)
     if params.parts < spec.layout.tensor:
         raise ValueError(Reason.of("finetune_parts", parts=params.parts, tensor=spec.layout.tensor))
     _require_validation(spec, params.validation)

@@ -1,84 +1,44 @@
 """Conversion of a fine-tuning request to an ordinary job spec, for the CLI, the SDK, the REST API and the web form.
 
-The example program owns all defaults: an omitted option is left out of the spec.
+The recipe owns all defaults: an omitted option is left out of the spec.
 """
 
-import runpy
-from functools import cache
 from pathlib import PurePath
-from types import SimpleNamespace
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
-from pydantic import Field, field_validator
+from pydantic import Field, create_model, field_validator
 
-from service.settings import ROOT
+from api.finetune_options import OPTIONS, PROGRAM_OPTIONS, SPEC_DEFAULTS, JobOptions, format_help
 from workers.common.jobfolder.aliases import resolve_aliases
-from workers.common.jobfolder.jobfile import changed, read_spec
+from workers.common.jobfolder.jobfile import changed
 from workers.common.messages.reason import Reason
-from workers.common.spec.coercion import MAX_NAME_BYTES, Count, Name, PositiveInt, Shards, Timeout
+from workers.common.spec.coercion import MAX_NAME_BYTES, Count, Name, PositiveInt, Timeout
 from workers.common.spec.model import Priority, Section
+from workers.recipes.finetune.options import Option
 
 Json = dict[str, Any]
-PROGRAM = ROOT / "examples" / "finetune"
 MAX_OVERRIDE_CHARACTERS = 8192
 """Of all overrides together, which are parsed as YAML."""
-SPEC_FIELDS = {
-    "name",
-    "epochs",
-    "steps",
-    "global_batch_size",
-    "micro_batch_size",
-    "seed",
-    "evaluate_every",
-    "tensor_parallel",
-    "pipeline_parallel",
-    "team",
-    "priority",
-    "max_runtime",
-}
-"""Options that are job spec fields or their aliases."""
 
 
-class ProgramOptions(Section):
-    """Options that become the program's `params`."""
+def _create_field(option: Option) -> Any:
+    kinds: dict[type, Any] = {int: PositiveInt if option.minimum else Count, list: str | list[str]}
+    return kinds.get(option.kind, option.kind) | None, Field(None, description=format_help(option))
+
+
+if TYPE_CHECKING:
+    Options = Section
+else:
+    Options = create_model("Options", __base__=Section, **{option.name: _create_field(option) for option in OPTIONS})
+
+
+class FinetuneRequest(Options):
+    """A fine-tuning job. The options and their defaults are those of `muster finetune`."""
 
     model: Annotated[str, Field(min_length=1, max_length=4096)]
     """A Hugging Face model id, or the absolute path of a model folder on every node."""
-    revision: str | None = None
-    template: str | None = None
-    length: PositiveInt | None = None
-    pack: bool | None = None
-    validation: float | None = None
-    lora: Count | None = None
-    lora_alpha: float | None = None
-    lora_targets: str | list[str] | None = None
-    learning_rate: float | None = None
-    warmup: float | None = None
-    schedule: str | None = None
-    weight_decay: float | None = None
-    clip_norm: float | None = None
-    parts: PositiveInt | None = None
-
-
-class FinetuneRequest(ProgramOptions):
-    """A fine-tuning job. The options and their defaults are those of `muster finetune`."""
-
     data: Annotated[dict[str, str] | list[str], Field(min_length=1)]
     """The SHA-256 of each uploaded file by its name, or a list of absolute paths that exist on every node."""
-    name: str | None = None
-    epochs: PositiveInt | None = None
-    steps: PositiveInt | None = None
-    global_batch_size: PositiveInt | None = None
-    micro_batch_size: PositiveInt | None = None
-    seed: Count | None = None
-    evaluate_every: Count | None = None
-    early_stopping: PositiveInt | None = None
-    """Number of evaluations without a lower validation loss after which training stops."""
-    keep_best: bool = False
-    ranks: Shards = 1
-    max_ranks: Shards | None = None
-    tensor_parallel: PositiveInt | None = None
-    pipeline_parallel: PositiveInt | None = None
     team: Name | None = None
     priority: Priority | None = None
     max_runtime: Timeout | None = None
@@ -93,34 +53,24 @@ class FinetuneRequest(ProgramOptions):
         return value
 
 
-@cache
-def load_validators() -> SimpleNamespace:
-    """Load the program's own settings module, which needs no MindSpore."""
-    return SimpleNamespace(**runpy.run_path(str(PROGRAM / "settings.py")))
-
-
-def read_defaults() -> Json:
-    """Return the default of each option that has one."""
-    return {"ranks": 1, **vars(load_validators().Params()), **read_spec(PROGRAM)[0]}
-
-
 def build_spec(request: FinetuneRequest) -> Json:
     """Return the job spec without its bundle. Raises ValueError for an invalid option."""
-    params = request.model_dump(include=set(ProgramOptions.model_fields), exclude_none=True)
-    spec = read_spec(PROGRAM)[0] | {
+    given = request.model_dump(exclude={"model", "data", "overrides"}, exclude_none=True)
+    params = {option.name: given.pop(option.name) for option in PROGRAM_OPTIONS if option.name in given}
+    ranks, patience = given.pop("ranks", JobOptions.ranks), given.pop("early_stopping", None)
+    spec = SPEC_DEFAULTS | {
         "name": _derive_name(request),
-        "params": params | {"data": list(request.data)},
-        "ranks": {"initial": request.ranks, "max": request.max_ranks or request.ranks},
+        "params": {"model": request.model, **params, "data": list(request.data)},
+        "ranks": {"initial": ranks, "max": given.pop("max_ranks", ranks)},
         "data": _select_uploads(request),
-        "early_stopping": request.early_stopping and {"patience": request.early_stopping},
-        "keep_best": {"metric": "eval_loss"} if request.keep_best else None,
+        "early_stopping": patience and {"patience": patience},
+        "keep_best": {"metric": "eval_loss"} if given.pop("keep_best", False) else None,
     }
-    if request.steps:
+    if "steps" in given:
         del spec["epochs"]
-    spec |= request.model_dump(include=SPEC_FIELDS, exclude_none=True)
-    spec = changed({name: value for name, value in spec.items() if value is not None}, request.overrides)
+    spec = changed({name: value for name, value in (spec | given).items() if value is not None}, request.overrides)
     if not request.overrides:  # these may set any layout, which the spec's own validation checks
-        _check_batch_size(request, resolve_aliases(spec))
+        _check_batch_size(given, resolve_aliases(spec))
     return spec
 
 
@@ -137,9 +87,9 @@ def _select_uploads(request: FinetuneRequest) -> dict[str, str] | None:
     return uploads
 
 
-def _check_batch_size(request: FinetuneRequest, spec: Json) -> None:
+def _check_batch_size(given: Json, spec: Json) -> None:
     """Refuse idle replicas. Raising the batch size instead would make the result depend on the rank count."""
     ranks, size = spec["ranks"]["max"], spec["shard_batch"]
-    replicas = ranks // ((request.tensor_parallel or 1) * (request.pipeline_parallel or 1))
+    replicas = ranks // (given.get("tensor_parallel", 1) * given.get("pipeline_parallel", 1))
     if replicas > spec["shards"]:
         raise ValueError(Reason.of("finetune_batch", batch=spec["shards"] * size, count=ranks, least=replicas * size))

@@ -1,15 +1,18 @@
 """The options that a resumed fine-tuning job must keep, because the checkpoint's weights or data position fix them."""
 
-from api.finetune.request import Json, load_validators
+from api.finetune.request import Json
+from api.finetune_options import PROGRAM_OPTIONS
 from workers.common.jobfolder import bundle
+from workers.recipes.finetune.settings import read_params
 
-FIXED = ("model", "revision", "lora", "lora_targets", "frozen_layers", "parts", "data", "validation")
-PROGRAM_FILES = ("program.py", "settings.py", "decoder.py")
+FIXED = ("model", "data", *(option.name for option in PROGRAM_OPTIONS if option.is_fixed))
+PROGRAM_FILES = (("program.py",), ("settings.py",), ("models/decoder.py", "decoder.py"))
+"""Identifies the recipe by one file of each group. Bundles of release 0.2.0 have no `models` folder."""
 
 
 def list_changed_options(source: Json, resumed: Json, code: bytes) -> list[str]:
     """Return the fixed options in which two specs differ, if the new job's bundle is the fine-tuning program."""
-    if not all(bundle.has_file(code, name) for name in PROGRAM_FILES):
+    if not all(any(bundle.has_file(code, name) for name in names) for names in PROGRAM_FILES):
         return []
     try:
         theirs, mine = _read_options(source), _read_options(resumed)
@@ -20,6 +23,6 @@ def list_changed_options(source: Json, resumed: Json, code: bytes) -> list[str]:
 
 
 def _read_options(spec: Json) -> Json:
-    params, uploads = load_validators().read_params(spec.get("params") or {}), spec.get("data") or {}
+    params, uploads = read_params(spec.get("params") or {}), spec.get("data") or {}
     contents = [uploads.get(name, name) for name in params.data]
     return {**vars(params), "data": contents, "lora_targets": set(params.lora_targets)}

@@ -19,7 +19,7 @@ from service.settings import ROOT
 from workers.numerics.sampling import Sampling
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-PROGRAM, PEERS = ROOT / "examples" / "finetune", ROOT / "benchmarks" / "peers"
+PROGRAM, PEERS = ROOT / "workers" / "recipes" / "finetune", ROOT / "benchmarks" / "peers"
 LEARNING_RATE, SEED = 1e-4, 0
 PLAIN_ADAMW = {"learning_rate": LEARNING_RATE, "schedule": "constant", "warmup": 0, "weight_decay": 0.01}
 PLAIN_ADAMW |= {"clip_norm": 0, "validation": 0}

@@ -15,11 +15,11 @@ from service.planning.families import (
     MODEL_TYPES,
     TIED,
     VISION_LANGUAGE,
-    Bias,
     Family,
 )
 from service.planning.transformer import Transformer
 from workers.common.jobfolder.names import did_you_mean
+from workers.recipes.finetune.models.family import Bias
 
 Config = Mapping[str, Any]
 Aliases = Mapping[str, tuple[str, ...]]

@@ -1,25 +1,26 @@
 """The Hugging Face model families whose `config.json` the planner can read, and their architectural differences.
 
-Their parameter counts are tested against transformers. After adding one, regenerate the reference counts with
-tests/unit/service/parameter_counts.py.
+The families of the fine-tuning recipe are included. Parameter counts are tested against transformers.
+After adding a family, regenerate the reference counts with tests/unit/service/parameter_counts.py.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from workers.recipes.finetune import models
+from workers.recipes.finetune.models.family import Bias
+from workers.recipes.finetune.models.family import Family as RecipeFamily
+
 SIZES: Final = "num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size", "max_position_embeddings"
 INNER, KV_HEADS, HEAD_DIM, TIED = "intermediate_size", "num_key_value_heads", "head_dim", "tie_word_embeddings"
-
-Bias = bool | str
-"""Whether a projection has a bias, or the config field that decides it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Family:
     """The architecture and config defaults of one `model_type`."""
 
-    sizes: tuple[int, int, int, int, int | None]
+    sizes: tuple[int | None, ...]
     """Defaults of the fields in SIZES."""
     options: Mapping[str, int | bool | None]
     """Defaults of the other fields that the family reads. None: derived from the sizes."""
@@ -54,13 +55,24 @@ class VisionLanguage:
     """Whether `text_config` can also turn tying on."""
 
 
+def convert_family(family: RecipeFamily) -> Family:
+    """Return the architecture of a family of the fine-tuning recipe."""
+    biases = family.attention_bias, family.qkv_bias, family.mlp_bias
+    options = {INNER: None, KV_HEADS: None, HEAD_DIM: None, TIED: False}
+    options |= {bias: False for bias in biases if isinstance(bias, str)}
+    options |= {name: value for name, value in {**family.sizes, **family.defaults}.items() if name in options}
+    return Family(
+        tuple(map(family.sizes.get, SIZES)),
+        options,
+        attention_bias=family.attention_bias,
+        qkv_bias=family.qkv_bias,
+        mlp_bias=family.mlp_bias,
+        qk_norm=family.qk_norm,
+    )
+
+
 ATTENTION_BIAS = "attention_bias"
-QWEN3 = Family(
-    (32, 4096, 32, 151936, 32768),
-    {INNER: 22016, KV_HEADS: 32, HEAD_DIM: 128, TIED: False, ATTENTION_BIAS: False},
-    attention_bias=ATTENTION_BIAS,
-    qk_norm=True,
-)
+TRAINABLE: Final = {name: convert_family(family) for name, family in models.FAMILIES.items()}
 GEMMA2 = Family(
     (26, 2304, 8, 256000, 8192),
     {INNER: 9216, KV_HEADS: 4, HEAD_DIM: 256, TIED: True, ATTENTION_BIAS: False},
@@ -78,6 +90,7 @@ GPT_ALIASES = {
 }
 
 FAMILIES: Final[Mapping[str, Family]] = {
+    **TRAINABLE,  # an entry below takes precedence, because it can describe more than Llama variants
     "bloom": Family(
         (2, 64, 8, 250880, None),
         {TIED: True},
@@ -144,20 +157,10 @@ FAMILIES: Final[Mapping[str, Family]] = {
         attention_bias=ATTENTION_BIAS,
         mlp_bias=True,
     ),
-    "llama": Family(
-        (32, 4096, 32, 32000, 2048),
-        {INNER: 11008, KV_HEADS: None, HEAD_DIM: None, TIED: False, ATTENTION_BIAS: False, "mlp_bias": False},
-        attention_bias=ATTENTION_BIAS,
-        mlp_bias="mlp_bias",
-    ),
     "mistral": Family((32, 4096, 32, 32000, 131072), {INNER: 14336, KV_HEADS: 8, HEAD_DIM: None, TIED: False}),
     "phi3": Family((32, 3072, 32, 32064, 4096), {INNER: 8192, KV_HEADS: None, HEAD_DIM: None, TIED: False}),
-    "qwen2": Family(
-        (32, 4096, 32, 151936, 32768), {INNER: 22016, KV_HEADS: 32, HEAD_DIM: None, TIED: False}, qkv_bias=True
-    ),
     "qwen2_5_vl_text": Family((80, 8192, 64, 152064, 32768), {INNER: 29568, KV_HEADS: 8, TIED: False}, qkv_bias=True),
-    "qwen3": QWEN3,
-    "qwen3_vl_text": replace(QWEN3, sizes=(32, 4096, 32, 151936, 128000)),
+    "qwen3_vl_text": replace(TRAINABLE["qwen3"], sizes=(32, 4096, 32, 151936, 128000)),
 }
 VISION_LANGUAGE: Final[Mapping[str, VisionLanguage]] = {
     "gemma3": VisionLanguage("gemma3_text", tied=True),

@@ -19,7 +19,7 @@ from workers.common.local_spec import LocalFailed, read_spec, validate, work_of
 from workers.common.messages.reason import kinds_in
 from workers.common.wire.protocol import Layout
 from workers.common.wire.reports import Verdict
-from workers.conformance.checker import EXAMPLES, VERIFIED, find_exemption
+from workers.conformance.checker import VERIFIED, find_exemption
 from workers.local import LocalRun
 
 pytestmark = [pytest.mark.mindspore]
@@ -117,10 +117,10 @@ def test_muster_check_prints_a_verdict_if_the_program_raises(tmp_path):
     assert (ended.exit_code, verdict.outcome, "no such layer" in verdict.text) == (1, "failed", True)
 
 
-@pytest.mark.parametrize("name", VERIFIED)
-def test_a_verified_example_is_exempt_until_its_code_changes(name, tmp_path, monkeypatch):
+@pytest.mark.parametrize("folder", VERIFIED, ids=lambda folder: folder.name)
+def test_a_verified_example_is_exempt_until_its_code_changes(folder, tmp_path, monkeypatch):
     monkeypatch.delenv("MUSTER_CONFORMANCE")
-    code = shutil.copytree(EXAMPLES / name, tmp_path / name)
+    code = shutil.copytree(folder, tmp_path / folder.name)
     (code / "my-data.csv").write_text("text,label")
     work = work_of(validate(read_spec(code)), code, 0, "")
     assert "conformance_verified" in kinds_in(find_exemption(work).reason)

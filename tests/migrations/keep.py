@@ -25,7 +25,7 @@ from tests.tiny_chat_model import write_model
 
 KEPT = Path(__file__).parent
 FILES = ("muster.db", "metrics.db")
-RECIPE = ROOT / "examples" / "finetune"
+RECIPE = ROOT / "workers" / "recipes" / "finetune"
 PACE_MS = 25
 """Slows a job down enough to pause it before its last step."""
 TWO_RANKS = {"initial": 2, "min": 2, "max": 2}

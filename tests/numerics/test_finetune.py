@@ -1,9 +1,7 @@
 """Fine-tuning from weight files to exports, compared with transformers and peft (finetune/generate.py)."""
 
 import json
-import runpy
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -14,12 +12,13 @@ from tests.messages import has_code, pattern
 from tests.numerics.runs import train
 from tests.numerics.test_export import export, open_checkpoint, slow
 from workers.common.local_spec import LocalFailed
+from workers.recipes.finetune.objectives.sft import list_padded_lengths, trim_padding
 from workers.text.dataset import TextOptions, load_dataset
 from workers.weights.huggingface.folder import encode_folder
 from workers.weights.reading import write_files
 
 pytestmark = pytest.mark.mindspore
-PROGRAM, FIXTURES = ROOT / "examples" / "finetune", Path(__file__).with_name("finetune")
+PROGRAM, FIXTURES = ROOT / "workers" / "recipes" / "finetune", Path(__file__).with_name("finetune")
 LORA = {"lora": 3, "lora_targets": "all-linear"}
 BOUND = """
 import numpy as np
@@ -81,17 +80,9 @@ def test_trimmed_padding_does_not_change_the_losses(tmp_path):
     losses = [[record.value for record in run.records if record.name == "loss"] for run in (trimmed, padded)]
     assert len(losses[0]) == 8
     np.testing.assert_allclose(*losses, rtol=1e-4)
-    padding = runpy.run_path(str(PROGRAM / "padding.py"))
     samples = load_dataset([data], None, TextOptions(141, False, shrink=True))
-    lengths = padding["list_padded_lengths"](SimpleNamespace(pack=None), samples.counts)
-    assert [padding["trim_padding"](lengths, [each])[0].shape[1] for each in samples.train] == [
-        72,
-        72,
-        141,
-        141,
-        72,
-        72,
-    ]
+    lengths = list_padded_lengths(samples.counts)
+    assert [trim_padding(lengths, [each])[0].shape[1] for each in samples.train] == [72, 72, 141, 141, 72, 72]
 
 
 @pytest.mark.endurance

@@ -1,36 +1,33 @@
 """The fine-tuning program's checks of its parameters and of config.json."""
 
 import json
-import re
-import runpy
 from dataclasses import replace
 
 import pytest
-import yaml
 
-from service.settings import ROOT
 from workers.common.storage.folder import FolderStorage
+from workers.recipes.finetune import FOLDER as PROGRAM
+from workers.recipes.finetune import models, settings
+from workers.recipes.finetune.models.config import expand_overrides
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import drop_unused_theta, load_metadata, resolve_metadata
 
-PROGRAM = ROOT / "examples" / "finetune"
-SETTINGS = runpy.run_path(str(PROGRAM / "settings.py"))
 CONFIG = {"model_type": "llama", "vocab_size": 9, "hidden_size": 8, "intermediate_size": 5}
 CONFIG |= {"num_hidden_layers": 2, "num_attention_heads": 4}
 
 
 def read_params(**params):
-    return SETTINGS["read_params"]({"model": "a/b", "data": "chats.jsonl"} | params)
+    return settings.read_params({"model": "a/b", "data": "chats.jsonl"} | params)
 
 
 def read_config(changes, **params):
-    return SETTINGS["read_config"](CONFIG | changes, read_params(**params))
+    return models.read_config(CONFIG | changes, read_params(**params))[1]
 
 
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        ("model_type", "mistral"),
+        ("model_type", "gpt2"),
         ("architectures", ["LlamaForSequenceClassification"]),
         ("hidden_act", "gelu"),
         ("attention_dropout", 0.1),
@@ -103,7 +100,7 @@ def test_training_and_export_apply_a_rope_override_alike(tmp_path, version, scal
     expected = {"rope_type": "default", "rope_theta": 500} | expected
     assert read_config(base, config=overrides).rope == expected
     (tmp_path / "config.json").write_text(json.dumps(base))
-    exported = resolve_metadata(HuggingFace(tmp_path, SETTINGS["expand_overrides"](base, overrides)), (), ()).metadata
+    exported = resolve_metadata(HuggingFace(tmp_path, expand_overrides(base, overrides)), (), ()).metadata
     as_version_4 = (exported.config["rope_scaling"] or {"rope_type": "default"}) | {
         "rope_theta": exported.config["rope_theta"]
     }
@@ -129,10 +126,3 @@ def test_a_stored_program_that_ignores_a_new_theta_exports_the_old_one(tmp_path)
     (tmp_path / "settings.py").write_text("config = DEFAULTS | drop_nulls({**given, **params.config})")
     replace(resolve_metadata(drop_unused_theta(declared, tmp_path), (), ()), is_correction=True).store(storage, "j")
     assert load_metadata(storage, "j").config == base
-
-
-def test_job_file_shows_every_default():
-    shown = yaml.safe_load("\n".join(re.findall(r"(?m)^  (?:# )?(\w+: .*)", (PROGRAM / "job.yaml").read_text())))
-    assert shown.keys() == vars(read_params()).keys()
-    chosen = {"model": "a/b", "revision": None, "lora": 8}
-    assert read_params(**shown | chosen) == read_params(**chosen)

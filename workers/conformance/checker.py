@@ -26,10 +26,11 @@ from workers.conformance.evidence import name_layout, skip
 from workers.conformance.process import check_recording, measure_spare_memory
 from workers.conformance.recorder import Inventory, Recorder
 from workers.data.digests import code_digest
+from workers.recipes import finetune
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
-VERIFIED = ("finetune", "bert", "resnet")
-"""The examples that the test suite compares with transformers."""
+VERIFIED = (finetune.FOLDER, EXAMPLES / "bert", EXAMPLES / "resnet")
+"""The programs that the test suite compares with transformers."""
 LOOKUP_SECONDS = 1.0
 """How long a generation waits for the stored verdicts before it records in any case."""
 POLL_SECONDS = 0.1
@@ -158,9 +159,9 @@ def find_exemption(work: Work) -> Verdict | None:
         return skip("", Reason.of("conformance_node_off", variable=CONFORMANCE_VARIABLE))
     if work.conformance == "auto" and work.entry == "program:build" and not work.python:
         own = code_digest(Path(work.code), "*.py")
-        for name in VERIFIED:
-            if own == code_digest(EXAMPLES / name, "*.py"):
-                return skip("", Reason.of("conformance_verified", example=name))
+        for folder in VERIFIED:
+            if own == code_digest(folder, "*.py"):
+                return skip("", Reason.of("conformance_verified", example=folder.name))
     return None
 
 

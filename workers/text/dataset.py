@@ -26,6 +26,7 @@ from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read
 
 CACHE_VERSION = 4
 """Increment when the same input would give different cache files."""
+TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns")
 SHRINK_MULTIPLE = 8
 
 
@@ -107,7 +108,7 @@ def load_dataset(paths: Sequence[Path], tokenizer: Path | None, options: TextOpt
 
     files = [*paths, *(list_tokenizer_files(tokenizer) if tokenizer else ())]
     key = {"version": CACHE_VERSION, "names": [path.name for path in files]}
-    tokens_key = key | {name: getattr(options, name) for name in ("length", "template", "vocab_size", "strict")}
+    tokens_key = key | {name: getattr(options, name) for name in TOKENIZATION_OPTIONS}
     tokens = cached_folder("tokens", files, tokens_key, tokenize)
     index = cached_folder("samples", files, key | asdict(options), lambda folder: _write_index(folder, tokens, options))
     return _open_dataset(tokens, index, tokenizer, options, digest_files(paths))

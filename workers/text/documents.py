@@ -53,6 +53,7 @@ class TextOptions:
     min_packed_samples: int = 0
     group_duplicates: bool = False
     strict: bool = False
+    columns: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         """Validate the values, which usually come from a job's untyped `params`."""
@@ -168,6 +169,7 @@ class DocumentEncoder(ExitStack):
                     yield from ((record, tokens) for tokens in self._encode_record(record))
 
     def _encode_record(self, record: Record) -> Iterable[Tokens]:
+        record.update({standard: record.require(name) for name, standard in self._options.columns.items()})
         if record.get("input_ids") not in (None, ""):
             tokens = self._read_tokens(record)
             self._check_unused(record, reports_all=False)  # tokenized data often keeps the columns that it was made of

@@ -7,7 +7,7 @@ from fastapi import APIRouter
 
 from api.finetune.isolation import report_skipped, run_isolated
 from api.finetune.report import Refusal, Report
-from api.finetune.request import PROGRAM, FinetuneRequest, build_spec
+from api.finetune.request import FinetuneRequest, build_spec
 from api.rest.audit import skip_audit
 from api.rest.backend import Back
 from api.rest.problems import Problem
@@ -20,6 +20,7 @@ from workers.common.messages.reason import Reason, kinds_in
 from workers.common.spec.errors import CROSS_FIELD, field_error
 from workers.common.spec.model import JobSpec
 from workers.common.spec.validation import Draft
+from workers.recipes.finetune import FOLDER
 
 NODE_DEPENDENT = frozenset({"hub_no_folder", "hub_offline", "hub_unavailable", "hub_gated"})
 """Errors that the API's machine can have although the training nodes do not."""
@@ -54,7 +55,7 @@ def finetune(
         raise
     except ValueError as error:
         raise _create_problem(CROSS_FIELD, Reason.from_error(error)) from error
-    digest, bundle = packing.pack(PROGRAM)
+    digest, bundle = packing.pack(FOLDER)
     store_bundle(back, digest, bundle)
     draft = Draft.of(fields | {"bundle": digest})
     is_retry = (

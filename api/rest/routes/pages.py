@@ -11,7 +11,7 @@ from fastapi.responses import FileResponse, HTMLResponse
 from fastapi.templating import Jinja2Templates
 from starlette.exceptions import HTTPException
 
-from api.finetune.request import read_defaults
+from api import finetune_options
 from api.rest.problems import Problem, problem_response
 from api.rest.public_url import get_root
 
@@ -104,7 +104,7 @@ def submit_page(
 @files.get("/finetune")
 def finetune_page(request: Request) -> HTMLResponse:
     """Render the fine-tuning form."""
-    return render_page(request, "finetune", defaults=read_defaults())
+    return render_page(request, "finetune", recipe=finetune_options)
 
 
 @files.get("/static/{name}")

@@ -9,7 +9,7 @@ import { openPage } from "./urls.js";
 
 const [form, answer, bar, preview, sample] = ["tune", "answer", "upload", "preview", "sample"].map((id) => document.getElementById(id));
 const team = document.getElementById("team");
-const inputs = [...form.querySelectorAll("input")];
+const inputs = [...form.querySelectorAll("input, select[name]")];
 const setBusy = (isBusy) => form.querySelectorAll("button").forEach((button) => { button.disabled = isBusy; });
 
 function showStatus(message, lines = [], isError = false) {
@@ -17,10 +17,15 @@ function showStatus(message, lines = [], isError = false) {
   answer.replaceChildren(message, el("ul", {}, lines.map((line) => el("li", {}, line))));
 }
 
+function readValue(input) {
+  if (input.type === "number") return input.valueAsNumber;
+  return input.tagName === "SELECT" ? input.value === "true" : input.value.trim();
+}
+
 /** Return the options that have a value. The program supplies the defaults. */
 function readOptions() {
   const entries = inputs.filter((input) => input.type !== "file" && input.value.trim())
-    .map((input) => [input.name, input.type === "number" ? input.valueAsNumber : input.value.trim()]);
+    .map((input) => [input.name, readValue(input)]);
   return { ...Object.fromEntries(entries), team: team.value || null, overrides: form.elements.overrides.value.split("\n").filter((line) => line.trim()) };
 }
 

@@ -7,19 +7,21 @@ import sys
 from dataclasses import replace
 
 import pytest
-import typer
 from safetensors.numpy import save_file
 from typer.testing import CliRunner
 
 from api import client
 from api.cli.__main__ import app, main
 from api.finetune import isolation
-from api.finetune.request import PROGRAM, FinetuneRequest, build_spec, read_defaults
+from api.finetune.request import FinetuneRequest, build_spec
+from api.finetune.resuming import list_changed_options
+from tests.builders import write
 from tests.messages import has_code, pattern
 from tests.mock_hub import replace_hub_variables, serve_hub
 from tests.tiny_chat_model import ANSWER, create_weights, write_chats, write_model
 from workers.common.errors import ProgramError
 from workers.common.jobfolder import packing
+from workers.recipes.finetune import FOLDER as PROGRAM
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import resolve_metadata
 
@@ -52,16 +54,6 @@ def test_the_rank_count_changes_no_other_field():
     one, four = (build_spec(FinetuneRequest(model="m", data=["/d.txt"], lora=8, ranks=ranks)) for ranks in (1, 4))
     assert one | {"ranks": {"initial": 4, "max": 4}} == four
     assert {"global_batch_size", "micro_batch_size"} <= one.keys(), "shards would default to ranks.max"
-
-
-def test_the_command_has_every_option_and_states_the_programs_defaults():
-    helps = {item.name: item.help for item in typer.main.get_command(app).commands["finetune"].params}
-    assert helps.keys() == FinetuneRequest.model_fields.keys() | {"dry_run", "detach", "as_json"}
-    stated = {name: found[1] for name, text in helps.items() if (found := re.search(r"default: ([^;)]+)", text))}
-    actual = read_defaults() | {"revision": "main", "seed": 0}
-    actual["lora_targets"] = ",".join(actual["lora_targets"])
-    assert len(stated) > 10
-    assert stated == {name: str(actual[name]) for name in stated}
 
 
 def test_a_dry_run_shows_the_mask_in_plain_text_and_downloads_no_weights(tmp_path, monkeypatch):
@@ -145,7 +137,7 @@ def test_the_service_submits_what_the_dry_run_shows(sdk):
         ({"lora": 0}, ["lora"]),
         ({"lora_targets": "q_proj", "frozen_layers": 1}, ["lora_targets", "frozen_layers"]),
         ({"data": ["/new.jsonl"], "epochs": 1}, ["data"]),  # the old data's step count is not reported
-        ({"parts": 2, "validation": 0}, ["parts", "validation"]),
+        ({"parts": 2, "validation": 0}, ["validation", "parts"]),
     ],
 )
 def test_a_resumed_job_must_keep_the_options_that_its_checkpoint_fixes(bench, changes, refused):
@@ -158,6 +150,12 @@ def test_a_resumed_job_must_keep_the_options_that_its_checkpoint_fixes(bench, ch
     assert [error["field"] for error in errors] == [f"params.{name}" for name in refused]
     assert all(f"muster export {job}" in error["problem"] for error in errors)
     assert bench.submit(params=params | changes, start_from={"job": job}).status_code == 201, "another program"
+
+
+def test_a_bundle_of_release_0_2_0_is_recognized_as_the_recipe(tmp_path):
+    write(tmp_path / "old", program="", settings="", decoder="")
+    source, resumed = ({"params": {"model": "a/b", "data": "c", "lora": rank}} for rank in (4, 8))
+    assert list_changed_options(source, resumed, packing.pack(tmp_path / "old")[1]) == ["lora"]
 
 
 @pytest.mark.endurance

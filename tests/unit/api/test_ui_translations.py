@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from api.finetune.request import PROGRAM
 from api.rest.routes.pages import WEB
 from service.control.state.observation import Node
 from tests.builders import write
@@ -16,6 +15,7 @@ from tests.unit.api.bench import Bench
 from tests.unit.api.test_profiles import running
 from workers.common.jobfolder import packing
 from workers.common.spec.model import JobSpec
+from workers.recipes.finetune import FOLDER as PROGRAM
 
 HIDDEN = {"bundle", "pace_ms"}
 

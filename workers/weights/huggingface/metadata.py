@@ -43,7 +43,7 @@ COPIED_FILES = (
 REBUILT_TOKENIZERS = {"GPT2Tokenizer": "right", "LlamaTokenizer": "left"}
 """Classes for which transformers 5 ignores the pre-tokenizer that training used, with their default padding sides."""
 SHALLOW_MERGE = b"DEFAULTS | drop_nulls({**given, **params.config})"
-"""Identifies the copies of examples/finetune/settings.py in which a nested `rope_theta` beats the override."""
+"""Identifies the copies of the fine-tuning recipe's settings.py in which a nested `rope_theta` beats the override."""
 
 
 @dataclass(frozen=True, slots=True)

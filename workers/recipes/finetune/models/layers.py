@@ -4,8 +4,13 @@ These kernels do not vectorize broadcasts, so operands are expanded with `tile` 
 Hidden states have the shape (tokens, width). `shared` has the weights that all tensor-parallel partitions use.
 """
 
+from collections.abc import Mapping, Sequence
+from typing import Any
+
 import numpy as np
-from mindspore import Tensor, float32, from_numpy, nn, ops
+from mindspore import Parameter, Tensor, float32, from_numpy, nn, ops
+
+from .config import Config
 
 matmul, matmul_transposed = ops.MatMul(), ops.MatMul(transpose_b=True)
 bmm, bmm_transposed = ops.BatchMatMul(), ops.BatchMatMul(transpose_b=True)
@@ -15,15 +20,20 @@ tile, softmax = ops.Tile(), ops.Softmax()
 cast = ops.Cast()  # mixed precision inserts no casts into a `bprop`
 MAX_SAVED_LENGTH = 256
 """Longer sequences recompute their attention probabilities, whose memory is quadratic in the length."""
+Shared = Sequence[Parameter]
+RotaryTables = Mapping[int, Sequence[Tensor]]
+"""The result of `create_rotary_tables` for each padded length."""
 
 
-class Linear(nn.Cell):
-    def __init__(self, weight, bias, lora):
+class Linear(nn.Cell):  # type: ignore[misc]
+    """A projection with an optional bias and LoRA adapter."""
+
+    def __init__(self, weight: Parameter, bias: Parameter | None, lora: "LoRA | None") -> None:
         super().__init__()
         self.weight, self.bias, self.lora = weight, bias, lora
         self.is_trained = weight.requires_grad
 
-    def construct(self, x, shared):
+    def construct(self, x: Tensor, shared: Shared) -> Tensor:
         # Without stop_gradient, MindSpore would save x for the gradient of a frozen weight.
         y = matmul_transposed(x, self.weight if self.is_trained else ops.stop_gradient(self.weight))
         if self.bias is not None:
@@ -33,71 +43,81 @@ class Linear(nn.Cell):
         return y
 
 
-class LoRA(nn.Cell):
+class LoRA(nn.Cell):  # type: ignore[misc]
     """The low-rank update scale × B A x. A partition holds a slice of one factor; the other is `shared[index]`."""
 
-    def __init__(self, factor, index, shares_a, scale):
+    def __init__(self, factor: Parameter, index: int, shares_a: bool, scale: float) -> None:
         super().__init__()
         self.factor, self.index, self.shares_a, self.scale = factor, index, shares_a, scale
 
-    def construct(self, x, shared):
+    def construct(self, x: Tensor, shared: Shared) -> Tensor:
         a, b = (shared[self.index], self.factor) if self.shares_a else (self.factor, shared[self.index])
         return matmul_transposed(matmul_transposed(x, a) * self.scale, b)
 
 
-@ops.constexpr
-def mean_column(width):
+@ops.constexpr  # type: ignore[untyped-decorator]
+def mean_column(width: int) -> Tensor:
+    """Return the column whose product with a matrix is the mean of each row."""
     return Tensor(np.full((width, 1), 1 / width, np.float32))
 
 
-def rms_norm(x, weight, eps):
+def rms_norm(x: Tensor, weight: Parameter, eps: float) -> Tensor:
+    """Divide each row by its root mean square, and multiply it by `weight`."""
     scale = ops.rsqrt(matmul(x * x, mean_column(x.shape[1])) + eps)
     return x * matmul(scale, weight.reshape(1, -1))
 
 
-class RMSNorm(nn.Cell):
-    def __init__(self, weight, eps):
+class RMSNorm(nn.Cell):  # type: ignore[misc]
+    """Root mean square normalization."""
+
+    def __init__(self, weight: Parameter, eps: float) -> None:
         super().__init__()
         self.weight, self.eps = weight, eps
 
-    def construct(self, x):
+    def construct(self, x: Tensor) -> Tensor:
         return rms_norm(x, self.weight, self.eps)
 
 
-def expand_row_sums(x, shape):
+def expand_row_sums(x: Tensor, shape: tuple[int, ...]) -> Tensor:
+    """Return the sums over the last axis, repeated to `shape`."""
     sums = x.reshape(-1, x.shape[-1]).sum(1, keepdims=True)  # only sums over a matrix are vectorized
     return tile(sums, (1, shape[-1])).reshape(shape)
 
 
-def compute_scores(queries, keys, mask):
+def compute_scores(queries: Tensor, keys: Tensor, mask: Tensor) -> Tensor:
+    """Return the masked attention scores."""
     scores = bmm_transposed(queries, keys)
     return scores + tile(mask, (1, scores.size // mask.size, 1)).reshape(scores.shape)
 
 
-class Softmax(nn.Cell):
+class Softmax(nn.Cell):  # type: ignore[misc]
     """Softmax over the last axis. The built-in gradient broadcasts."""
 
-    def construct(self, scores):
+    def construct(self, scores: Tensor) -> Tensor:
         return softmax(scores)
 
-    def bprop(self, scores, out, gradient):
+    def bprop(self, scores: Tensor, out: Tensor, gradient: Tensor) -> tuple[Tensor]:
         return (out * (gradient - expand_row_sums(gradient * out, out.shape)),)
 
 
-class DotProductAttention(nn.Cell):
-    def __init__(self):
+class DotProductAttention(nn.Cell):  # type: ignore[misc]
+    """Attention that saves its probabilities for the backward pass."""
+
+    def __init__(self) -> None:
         super().__init__()
         self.softmax = Softmax()
 
-    def construct(self, queries, keys, values, mask):
+    def construct(self, queries: Tensor, keys: Tensor, values: Tensor, mask: Tensor) -> Tensor:
         return bmm(self.softmax(compute_scores(queries, keys, mask)), values)
 
 
-class RecomputedAttention(nn.Cell):
-    def construct(self, queries, keys, values, mask):
+class RecomputedAttention(nn.Cell):  # type: ignore[misc]
+    """Attention that recomputes its probabilities in the backward pass."""
+
+    def construct(self, queries: Tensor, keys: Tensor, values: Tensor, mask: Tensor) -> Tensor:
         return bmm(softmax(compute_scores(queries, keys, mask)), values)
 
-    def bprop(self, queries, keys, values, mask, out, gradient):
+    def bprop(self, queries: Tensor, keys: Tensor, values: Tensor, mask: Tensor, out: Tensor, gradient: Tensor) -> Any:
         q, k, v, d_out = [cast(x, float32) for x in (queries, keys, values, gradient)]
         weights = softmax(compute_scores(q, k, mask))
         d_scores = weights * (bmm_transposed(d_out, v) - expand_row_sums(d_out * out, weights.shape))
@@ -105,26 +125,29 @@ class RecomputedAttention(nn.Cell):
         return cast(d_q, queries.dtype), cast(d_k, keys.dtype), cast(d_v, values.dtype), ops.zeros_like(mask)
 
 
-@ops.constexpr
-def swapped_rows(shape):
+@ops.constexpr  # type: ignore[untyped-decorator]
+def swapped_rows(shape: tuple[int, ...]) -> Tensor:
+    """Return the row indices that `swap_axes` gathers."""
     return Tensor(np.arange(np.prod(shape[:3]), dtype=np.int32).reshape(shape[:3]).swapaxes(1, 2).copy())
 
 
-def swap_axes(x):
+def swap_axes(x: Tensor) -> Tensor:
+    """Swap the middle two of four axes."""
     return ops.gather(x.reshape(-1, x.shape[3]), swapped_rows(x.shape), 0)
 
 
-class SwapAxes(nn.Cell):
+class SwapAxes(nn.Cell):  # type: ignore[misc]
     """Swaps the middle two of four axes. A gather copies whole rows, where a transpose copies single elements."""
 
-    def construct(self, x):
+    def construct(self, x: Tensor) -> Tensor:
         return swap_axes(x)
 
-    def bprop(self, x, out, gradient):
+    def bprop(self, x: Tensor, out: Tensor, gradient: Tensor) -> tuple[Tensor]:
         return (swap_axes(gradient),)
 
 
-def compute_frequencies(rope, size):
+def compute_frequencies(rope: Mapping[str, Any], size: int) -> Any:
+    """Return the RoPE frequencies of a head, in radians per token."""
     frequencies = rope["rope_theta"] ** (-np.arange(0, size, 2) / size)
     if rope["rope_type"] == "llama3":  # scales only the frequencies with few periods in the original context
         periods = frequencies * rope["original_max_position_embeddings"] / (2 * np.pi)
@@ -133,7 +156,7 @@ def compute_frequencies(rope, size):
     return frequencies / rope.get("factor", 1)
 
 
-def create_rotary_tables(config, length):
+def create_rotary_tables(config: Config, length: int) -> list[Tensor]:
     """Return cos, sin and the matrix that swaps a head's halves. RoPE is relative, so packing does not affect them."""
     size = config.head_dim
     angles = np.tile(np.outer(np.arange(length), compute_frequencies(config.rope, size)), (1, 1, 2))
@@ -141,27 +164,28 @@ def create_rotary_tables(config, length):
     return [Tensor(table.astype(np.float32)) for table in (np.cos(angles), np.sin(angles), rotate_half)]
 
 
-def rotate(x, cos, sin, rotate_half):
+def rotate(x: Tensor, cos: Tensor, sin: Tensor, rotate_half: Tensor) -> Tensor:
+    """Rotate each head by the angles of its position."""
     swapped = matmul(x.reshape(-1, x.shape[2]), rotate_half).reshape(x.shape)
     tiles = (x.shape[0], x.shape[1] // cos.shape[1], 1)
     return x * tile(cos, tiles) + swapped * tile(sin, tiles)
 
 
-class Rotary(nn.Cell):
+class Rotary(nn.Cell):  # type: ignore[misc]
     """Applies RoPE. Its gradient is the inverse rotation, which needs no saved activations."""
 
-    def __init__(self, tables):
+    def __init__(self, tables: Sequence[Tensor]) -> None:
         super().__init__()
         self.cos, self.sin, self.rotate_half = tables
 
-    def construct(self, x):
+    def construct(self, x: Tensor) -> Tensor:
         return rotate(x, self.cos, self.sin, self.rotate_half)
 
-    def bprop(self, x, out, gradient):
+    def bprop(self, x: Tensor, out: Tensor, gradient: Tensor) -> tuple[Tensor]:
         return (cast(rotate(cast(gradient, float32), self.cos, self.sin, -self.rotate_half), x.dtype),)
 
 
-def create_mask(positions):
+def create_mask(positions: Tensor) -> Tensor:
     """Return the causal mask (samples, length, length) of packed documents, whose positions each start at 0."""
     index = np.arange(positions.shape[1], dtype=np.int32)
     distance = index[:, None] - index
@@ -169,13 +193,12 @@ def create_mask(positions):
     return from_numpy(np.where(is_visible, np.float32(0), np.float32(-1e9)))
 
 
-class Attention(nn.Cell):
-    """Grouped-query attention over some key-value heads. `norms` are the indexes of the q and k norms in `shared`.
+class Attention(nn.Cell):  # type: ignore[misc]
+    """Grouped-query attention over some key-value heads. `norms` are the indexes of the q and k norms in `shared`."""
 
-    `rotary_tables` has the tables for each padded length.
-    """
-
-    def __init__(self, config, projections, norms, rotary_tables):
+    def __init__(
+        self, config: Config, projections: Sequence[Linear], norms: Sequence[Any], rotary_tables: RotaryTables
+    ) -> None:
         super().__init__()
         self.q_proj, self.k_proj, self.v_proj, self.o_proj = projections
         self.q_norm, self.k_norm = norms
@@ -185,12 +208,12 @@ class Attention(nn.Cell):
         self.attend = RecomputedAttention() if max(self.lengths) > MAX_SAVED_LENGTH else DotProductAttention()
         self.rotations, self.swap_axes = tuple(map(Rotary, rotary_tables.values())), SwapAxes()
 
-    def split_heads(self, x, repeats, length):
+    def split_heads(self, x: Tensor, repeats: int, length: int) -> Tensor:
         """Return (samples × groups, repeats × length, size). Stacking a group's queries avoids repeating its keys."""
         heads = x.reshape(-1, length, self.groups * repeats, self.size)
         return self.swap_axes(heads).reshape(-1, repeats * length, self.size)
 
-    def construct(self, x, mask, shared):
+    def construct(self, x: Tensor, mask: Tensor, shared: Shared) -> Tensor:
         length = mask.shape[1]
         rotary = self.rotations[self.lengths.index(length)]
         queries, keys = self.q_proj(x, shared), self.k_proj(x, shared)
@@ -204,25 +227,25 @@ class Attention(nn.Cell):
         return self.o_proj(heads.reshape(x.shape[0], -1), shared)
 
 
-class SwiGLU(nn.Cell):
+class SwiGLU(nn.Cell):  # type: ignore[misc]
     """Saves only its inputs for the backward pass."""
 
-    def construct(self, gate, up):
+    def construct(self, gate: Tensor, up: Tensor) -> Tensor:
         return gate * ops.sigmoid(gate) * up
 
-    def bprop(self, gate, up, out, gradient):
+    def bprop(self, gate: Tensor, up: Tensor, out: Tensor, gradient: Tensor) -> tuple[Tensor, Tensor]:
         sigmoid = ops.sigmoid(gate)
         silu = gate * sigmoid
         return gradient * up * (sigmoid + silu - silu * sigmoid), gradient * silu
 
 
-class MLP(nn.Cell):
+class MLP(nn.Cell):  # type: ignore[misc]
     """A SwiGLU feed-forward layer over some hidden units."""
 
-    def __init__(self, projections):
+    def __init__(self, projections: Sequence[Linear]) -> None:
         super().__init__()
         self.gate_proj, self.up_proj, self.down_proj = projections
         self.swiglu = SwiGLU()
 
-    def construct(self, x, shared):
+    def construct(self, x: Tensor, shared: Shared) -> Tensor:
         return self.down_proj(self.swiglu(self.gate_proj(x, shared), self.up_proj(x, shared)), shared)

@@ -1,20 +1,28 @@
-"""A Llama, Qwen2 or Qwen3 decoder with tensor-parallel partitions, LoRA, and Hugging Face weight names."""
+"""The Llama decoder, with tensor-parallel partitions, LoRA, and Hugging Face weight names."""
 
 import zlib
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from layers import MLP, Attention, Linear, LoRA, RMSNorm, create_mask, create_rotary_tables
-from mindspore import Parameter, ParameterTuple, nn
+from mindspore import Parameter, ParameterTuple, Tensor, nn
 from mindspore.common.initializer import Normal, initializer
+
+from ..settings import Params
+from .config import Config
+from .layers import MLP, Attention, Linear, LoRA, RMSNorm, RotaryTables, create_mask, create_rotary_tables
+
+if TYPE_CHECKING:
+    from muster import Context
 
 COLUMN_PARALLEL, ROW_PARALLEL = 0, 1
 """The axis along which a weight of shape (outputs, inputs) is partitioned."""
 
 
-class Decoder(nn.Cell):
+class Decoder(nn.Cell):  # type: ignore[misc]
     """Returns the final hidden states. The loss computes the logits."""
 
-    def __init__(self, root, table, lengths):
+    def __init__(self, root: "Scope", table: Sequence[Parameter], lengths: Sequence[int]) -> None:
         super().__init__()
         config = root.config
         rotary_tables = {length: create_rotary_tables(config, length) for length in lengths}
@@ -26,40 +34,43 @@ class Decoder(nn.Cell):
         self.layers = nn.CellList([DecoderLayer(scope, rotary_tables) for scope in scopes])
         self.norm = root.create_norm("model.norm")
 
-    def construct(self, ids, positions):
+    def construct(self, ids: Tensor, positions: Tensor) -> Tensor:
         x, mask = self.embed_tokens(ids.reshape(-1)), create_mask(positions)
         for layer in self.layers:
             x = layer(x, mask)
         return self.norm(x)
 
 
-class DecoderLayer(nn.Cell):
-    def __init__(self, scope, rotary_tables):
+class DecoderLayer(nn.Cell):  # type: ignore[misc]
+    """Attention and an MLP, each after a norm and with a residual connection."""
+
+    def __init__(self, scope: "Scope", rotary_tables: RotaryTables) -> None:
         super().__init__()
         self.input_layernorm = scope.create_norm("input_layernorm")
         self.self_attn = create_attention(scope.enter("self_attn"), rotary_tables)
         self.post_attention_layernorm = scope.create_norm("post_attention_layernorm")
         self.mlp = create_mlp(scope.enter("mlp"))
 
-    def construct(self, x, mask):
+    def construct(self, x: Tensor, mask: Tensor) -> Tensor:
         x = x + self.self_attn(self.input_layernorm(x), mask)
         return x + self.mlp(self.post_attention_layernorm(x))
 
 
-class TensorParallel(nn.Cell):
+class TensorParallel(nn.Cell):  # type: ignore[misc]
     """The sum of partitions. Their shared weights are arguments of `ctx.Sum`, which all-reduces the gradients."""
 
-    def __init__(self, scope, partitions):
+    def __init__(self, scope: "Scope", partitions: Sequence[nn.Cell]) -> None:
         super().__init__()
         self.shared = ParameterTuple(scope.shared) if scope.shared else ()
         self.partitions = scope.ctx.Sum(partitions) if len(partitions) > 1 else partitions[0]
 
-    def construct(self, *inputs):
+    def construct(self, *inputs: Tensor) -> Tensor:
         return self.partitions(*inputs, self.shared)
 
 
-def create_attention(scope, rotary_tables):
-    config, norms = scope.config, (None, None)
+def create_attention(scope: "Scope", rotary_tables: RotaryTables) -> TensorParallel:
+    """Return attention that is partitioned by key-value heads."""
+    config = scope.config
     keys = scope.split(config.num_key_value_heads) * config.head_dim
     queries = keys * config.num_attention_heads // config.num_key_value_heads
     projections = zip(
@@ -69,12 +80,14 @@ def create_attention(scope, rotary_tables):
         scope.create_linear("o_proj", queries, ROW_PARALLEL),
         strict=True,
     )
+    norms: list[int | None] = [None, None]
     if config.qk_norm:
         norms = [scope.share(f"{name}_norm.weight", initializer("ones", config.head_dim)) for name in "qk"]
     return TensorParallel(scope, [Attention(config, each, norms, rotary_tables) for each in projections])
 
 
-def create_mlp(scope):
+def create_mlp(scope: "Scope") -> TensorParallel:
+    """Return an MLP that is partitioned by hidden units."""
     widths = scope.split(scope.config.intermediate_size)
     projections = zip(
         scope.create_linear("gate_proj", widths, COLUMN_PARALLEL),
@@ -88,31 +101,35 @@ def create_mlp(scope):
 class Scope:
     """Creates the parameters whose names in the weight files start with `prefix`."""
 
-    def __init__(self, ctx, config, params, prefix="", is_frozen=False):
+    def __init__(
+        self, ctx: "Context", config: Config, params: Params, prefix: str = "", is_frozen: bool = False
+    ) -> None:
         self.ctx, self.config, self.params, self.prefix, self.is_frozen = ctx, config, params, prefix, is_frozen
-        self.shared = []
+        self.shared: list[Parameter] = []
 
-    def enter(self, name, is_frozen=False):
+    def enter(self, name: str, is_frozen: bool = False) -> "Scope":
+        """Return the scope of a submodule."""
         return Scope(self.ctx, self.config, self.params, f"{self.prefix}{name}.", self.is_frozen or is_frozen)
 
-    def split(self, count):
+    def split(self, count: int) -> Any:
         """Return each partition's share of `count`."""
         return (count + np.arange(self.params.parts)) // self.params.parts
 
-    def create_weight(self, name, slices, axis=0):
+    def create_weight(self, name: str, slices: Sequence[Any], axis: int = 0) -> list[Parameter]:
         """Return one parameter for each slice of the tensor `name`."""
         is_trained = not self.is_frozen and (not self.params.lora or ".lora_" in name)
         parameters = [Parameter(values, requires_grad=is_trained) for values in slices]
         self.ctx.bind_weight(self.prefix + name, parameters, axis)
         return parameters
 
-    def share(self, name, values):
+    def share(self, name: str, values: Any) -> int:
         """Create a parameter that all partitions use, and return its index in `shared`."""
         self.shared += self.create_weight(name, [values])
         self.shared[-1].name = name.replace(".", "_")
         return len(self.shared) - 1
 
-    def create_table(self, name):
+    def create_table(self, name: str) -> list[Parameter]:
+        """Return the partitions of an embedding or output head."""
         config, params = self.config, self.params
         init = Normal(config.initializer_range)
         table = self.ctx.vocab_table(config.vocab_size, config.hidden_size, params.parts, init)
@@ -121,16 +138,18 @@ class Scope:
         self.ctx.bind_weight(f"{self.prefix}{name}.weight", table)
         return table
 
-    def create_norm(self, name):
+    def create_norm(self, name: str) -> RMSNorm:
+        """Return a norm of the hidden states."""
         [weight] = self.create_weight(f"{name}.weight", [initializer("ones", self.config.hidden_size)])
         return RMSNorm(weight, self.config.rms_norm_eps)
 
-    def create_linear(self, name, widths, axis):
+    def create_linear(self, name: str, widths: Any, axis: int) -> list[Linear]:
         """Return the partitions of a projection. They have `widths` along `axis`, and the hidden size otherwise."""
         hidden, std = self.config.hidden_size, self.config.initializer_range
         shapes = [(width, hidden) if axis == COLUMN_PARALLEL else (hidden, width) for width in widths.tolist()]
         weights = self.create_weight(f"{name}.weight", [initializer(Normal(std), shape) for shape in shapes], axis)
-        biases, adapters = [None] * len(shapes), [None] * len(shapes)
+        biases: list[Parameter | None] = [None] * len(shapes)
+        adapters: Sequence[LoRA | None] = [None] * len(shapes)
         if name in self.config.biased:
             count = len(shapes) if axis == COLUMN_PARALLEL else 1  # row-parallel outputs are summed
             biases[:count] = self.create_weight(f"{name}.bias", [initializer("zeros", n) for n, _ in shapes[:count]])
@@ -138,7 +157,7 @@ class Scope:
             adapters = self.create_lora(name, widths, axis)
         return [Linear(*each) for each in zip(weights, biases, adapters, strict=True)]
 
-    def create_lora(self, name, widths, axis):
+    def create_lora(self, name: str, widths: Any, axis: int) -> list[LoRA]:
         """Return the partitions of an adapter. As in peft, A is uniform within ±1/sqrt(inputs), and B is zero."""
         rank, hidden, shares_a = self.params.lora, self.config.hidden_size, axis == COLUMN_PARALLEL
         inputs, outputs = (hidden, sum(widths)) if shares_a else (sum(widths), hidden)

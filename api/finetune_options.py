@@ -1,0 +1,109 @@
+"""The options of a fine-tuning request, from which the CLI flags, the REST fields and the web form are generated.
+
+The recipe's settings.py declares the program's options. This module adds those that set fields of the job spec.
+"""
+
+from dataclasses import dataclass, replace
+from typing import Annotated, Any
+
+from workers.common.jobfolder.jobfile import read_spec
+from workers.recipes.finetune import FOLDER
+from workers.recipes.finetune.models import FAMILIES
+from workers.recipes.finetune.objectives import OBJECTIVES
+from workers.recipes.finetune.options import Option, list_options
+from workers.recipes.finetune.settings import Params
+
+CONJUNCTIONS = (", ", " or "), ("、", " 或 ")
+
+
+# fmt: off
+@dataclass(frozen=True)
+class JobOptions:
+    """Options that set the job spec field or alias of their name. The recipe's job.yaml has further defaults."""
+
+    epochs: Annotated[int | None, Option(
+        "Training", ("Epochs", "训练轮数"), ("passes over the data", "遍历数据的次数"), minimum=1, is_basic=True,
+    )] = None
+    steps: Annotated[int | None, Option(
+        "Training", ("Steps", "训练步数"), ("optimizer steps, instead of epochs", "优化器步数，用于代替训练轮数"),
+        minimum=1,
+    )] = None
+    global_batch_size: Annotated[int | None, Option(
+        "Training", ("Global batch size", "全局批大小"),
+        ("sequences per step over all ranks", "所有 rank 每步处理的序列总数"), minimum=1, aliases=["--batch-size"],
+    )] = None
+    micro_batch_size: Annotated[int | None, Option(
+        "Training", ("Micro-batch size", "Micro-batch 大小"), ("sequences per forward pass", "每次前向计算的序列数"),
+        minimum=1,
+    )] = None
+    seed: Annotated[int, Option("Training", ("Seed", "随机种子"), ("random seed", "决定初始化和样本顺序"))] = 0
+    evaluate_every: Annotated[int | None, Option(
+        "Training", ("Evaluation interval", "评估间隔"), ("evaluation interval, in steps", "单位为步"),
+    )] = None
+    early_stopping: Annotated[int | None, Option(
+        "Training", ("Early stopping", "早停容忍次数"),
+        ("stop after this number of evaluations without a lower validation loss", "验证损失连续未下降的评估次数"),
+        minimum=1,
+    )] = None
+    keep_best: Annotated[bool, Option(
+        "Training", ("Keep the best checkpoint", "保留最佳检查点"),
+        ("keep and export the checkpoint with the lowest validation loss", "保留并导出验证损失最低的检查点"),
+    )] = False
+    ranks: Annotated[int, Option(
+        "Parallelism", ("Ranks", "Rank 数"),
+        ("training processes; the result is the same for any number", "训练进程数，不影响训练结果"),
+        minimum=1, is_basic=True,
+    )] = 1
+    max_ranks: Annotated[int | None, Option(
+        "Parallelism", ("Maximum ranks", "最大 rank 数"),
+        ("upper limit for autoscaling and `muster scale`", "自动扩缩容和 muster scale 的上限"), minimum=1,
+    )] = None
+    tensor_parallel: Annotated[int | None, Option(
+        "Parallelism", ("Tensor-parallel degree", "张量并行度"),
+        ("tensor-parallel degree, at most the number of partitions (--parts)", "不超过张量并行分区数"), minimum=1,
+    )] = None
+    pipeline_parallel: Annotated[int | None, Option(
+        "Parallelism", ("Pipeline stages", "流水线阶段数"), ("number of pipeline stages", "流水线并行的阶段数"),
+        minimum=1,
+    )] = None
+    name: Annotated[str | None, Option(
+        "Options", ("Job name", "作业名称"), ("job name; MODEL-DATA by default", "默认由模型名和数据文件名组成"),
+        shows_default=False,
+    )] = None
+# fmt: on
+
+
+def describe_families(language: int = 0) -> str:
+    """Return the names of the model families as a phrase, in English (0) or Chinese (1)."""
+    return _join([family.name for family in FAMILIES.values()], language)
+
+
+def _join(names: list[str], language: int) -> str:
+    comma, conjunction = CONJUNCTIONS[language]
+    return conjunction.join(filter(None, (comma.join(names[:-1]), names[-1])))
+
+
+def format_default(option: Option) -> str:
+    """Return the default as a user would type it, or an empty string if there is none to show."""
+    if option.default is None or not option.shows_default:
+        return ""
+    if option.kind is list:
+        return ",".join(option.default)
+    return f"{option.default:g}" if option.kind is float else str(option.default)
+
+
+def format_help(option: Option) -> str:
+    """Return the English help with the default."""
+    default = option.default is not False and format_default(option)
+    return f"{option.help[0]} (default: {default})" if default else option.help[0]
+
+
+def _complete(option: Option, spec: dict[str, Any]) -> Option:
+    """Add what only the registry and job.yaml know."""
+    english, chinese = (text.replace("{objectives}", _join([*OBJECTIVES], at)) for at, text in enumerate(option.help))
+    return replace(option, help=(english, chinese), default=spec.get(option.name, option.default))
+
+
+SPEC_DEFAULTS = read_spec(FOLDER)[0]
+PROGRAM_OPTIONS = [_complete(option, SPEC_DEFAULTS["params"]) for option in list_options(Params)]
+OPTIONS = PROGRAM_OPTIONS + [_complete(option, SPEC_DEFAULTS) for option in list_options(JobOptions)]

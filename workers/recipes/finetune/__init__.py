@@ -1,0 +1,9 @@
+"""The program behind `muster finetune`.
+
+The API, the planner and the light client import settings.py, models and objectives. These must load only the standard
+library on import, and run on Python 3.10.
+"""
+
+from pathlib import Path
+
+FOLDER = Path(__file__).parent

@@ -1,0 +1,90 @@
+"""The interface of a model family: its differences from the Llama decoder, and the checks of its config.json."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+from ..options import drop_nulls, read_number, require, require_choice, require_integer
+from ..settings import ATTENTION, MLP, Params
+from .config import REAL_FIELDS, Config, read_rope
+
+SIZES = ("vocab_size", "hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads")
+DEFAULTS = {"rms_norm_eps": 1e-6, "initializer_range": 0.02, "tie_word_embeddings": False, "pad_token_id": None}
+FIXED = {
+    "hidden_act": "silu",
+    "attention_dropout": 0,
+    "use_sliding_window": False,
+    "is_causal": True,
+    "rope_interleaved": False,
+    "partial_rotary_factor": 1,
+    "quantization_config": None,
+    "auto_map": None,
+}
+"""Options of which the decoder implements one value."""
+Bias = bool | str
+"""Whether projections have a bias, or the field of config.json that decides it."""
+
+
+def create_decoder(root: Any, table: Sequence[Any], lengths: Sequence[int]) -> Any:
+    """Return the Llama decoder, given the root `Scope`, the embedding table and the padded sequence lengths."""
+    from .decoder import Decoder  # only a rank loads MindSpore
+
+    return Decoder(root, table, lengths)
+
+
+@dataclass(frozen=True)
+class Family:
+    """One `model_type` of transformers. The decoder, the planner, the help and the refusals are derived from it."""
+
+    name: str
+    """The name in help texts."""
+    model_type: str
+    architecture: str
+    """The class in the `architectures` of config.json."""
+    sizes: Mapping[str, int]
+    """The default sizes of transformers' config class. Only the planner uses them; fine-tuning requires the sizes."""
+    defaults: Mapping[str, Any] = field(default_factory=dict)
+    """Its other defaults, where they differ from Llama's."""
+    fixed: Mapping[str, Any] = field(default_factory=dict)
+    """Further fields of which only one value is implemented. Any other value is refused."""
+    attention_bias: Bias = False
+    qkv_bias: Bias = False
+    """Like `attention_bias`, but excludes the output projection."""
+    mlp_bias: Bias = False
+    qk_norm: bool = False
+    """Whether each head's queries and keys pass through an RMSNorm."""
+    create_network: Callable[[Any, Sequence[Any], Sequence[int]], Any] = create_decoder
+
+    def parse(self, given: Mapping[str, Any], params: Params) -> Config:
+        """Return the configuration with its defaults. Raises ValueError for anything unsupported."""
+        config: dict[str, Any] = DEFAULTS | drop_nulls({**self.defaults, **given})
+        self._check_architecture(config)
+        config.setdefault("num_key_value_heads", heads := config["num_attention_heads"])
+        config.setdefault("head_dim", self.defaults.get("head_dim") or config["hidden_size"] // heads)
+        _check_sizes(config, params)
+        config |= {name: read_number(f"config.json: {name}", config[name]) for name in REAL_FIELDS}
+        derived = {"rope": read_rope(config), "biased": self._list_biased(config), "qk_norm": self.qk_norm}
+        values = {**config, **derived, "values": config}
+        return Config(**{item.name: values[item.name] for item in fields(Config)})
+
+    def _check_architecture(self, config: Mapping[str, Any]) -> None:
+        for name, supported in {**FIXED, **self.fixed, "architectures": [self.architecture]}.items():
+            require_choice(f"config.json: {name}", config.get(name, supported), [supported])
+        for kind in config.get("layer_types", ()):
+            require_choice("config.json: layer_types", kind, ["full_attention"])
+        for name in SIZES:
+            require_integer(f"config.json: {name}", config.get(name))
+
+    def _list_biased(self, config: Mapping[str, Any]) -> tuple[str, ...]:
+        groups = (self.attention_bias, ATTENTION), (self.qkv_bias, ATTENTION[:3]), (self.mlp_bias, MLP)
+        return tuple(name for bias, names in groups if bias is True or (bias and config.get(bias)) for name in names)
+
+
+def _check_sizes(config: Mapping[str, Any], params: Params) -> None:
+    for name in ("num_key_value_heads", "head_dim"):
+        require_integer(f"config.json: {name}", config[name])
+    heads, groups, layers = config["num_attention_heads"], config["num_key_value_heads"], config["num_hidden_layers"]
+    require(heads % groups == 0, "config.json: num_key_value_heads", groups, f"a divisor of the {heads} heads")
+    require(config["head_dim"] % 2 == 0, "config.json: head_dim", config["head_dim"], "an even number")
+    require(params.parts <= groups, "params.parts", params.parts, f"at most {groups}, the number of key-value heads")
+    require(params.frozen_layers < layers, "params.frozen_layers", params.frozen_layers, f"fewer than {layers}")

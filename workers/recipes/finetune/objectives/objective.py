@@ -1,0 +1,33 @@
+"""The interface through which the job and the checks before its submission reach a training objective."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from ..settings import Params
+
+if TYPE_CHECKING:
+    from muster import Context
+
+NetworkFactory = Callable[[Sequence[int]], Any]
+"""Takes the padded sequence lengths, and returns a cell from (ids, positions) to the final hidden states."""
+
+
+class Objective(ABC):
+    """What a job learns from its records. To refuse an option, raise ValueError in `__init__`."""
+
+    def __init__(self, params: Params) -> None:
+        self.params = params
+
+    @abstractmethod
+    def select_text_options(self, vocab_size: int, batch: int) -> dict[str, Any]:
+        """Return the options of `ctx.text_dataset`. The preview and the preflight checks read the data with them."""
+
+    @abstractmethod
+    def create_training(
+        self, ctx: "Context", data: Any, create_network: NetworkFactory, head: Sequence[Any]
+    ) -> dict[str, Any]:
+        """Return the arguments of `ctx.Program` for the network, loss, batches and evaluation.
+
+        `data` is the result of `ctx.text_dataset`, and `head` the output head's `ctx.vocab_table`.
+        """

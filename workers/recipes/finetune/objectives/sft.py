@@ -1,0 +1,69 @@
+"""Supervised fine-tuning: cross-entropy over the answers of conversations, or over all tokens of plain text."""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from ..settings import select_data_options
+from .objective import NetworkFactory, Objective
+
+if TYPE_CHECKING:
+    from muster import Context
+
+MIN_PACKED_STEPS = 100
+"""By default, data is packed only if an epoch then has about this many steps."""
+MIN_PADDED_LENGTH = 64
+
+
+class Supervised(Objective):
+    """Next-token prediction. Documents are packed, or padded to a few lengths, each of which is compiled once."""
+
+    def select_text_options(self, vocab_size: int, batch: int) -> dict[str, Any]:
+        """Read the standard schemas, and pack them unless the data is small."""
+        pack = self.params.pack
+        packing = {"pack": pack is not False, "min_packed_samples": 0 if pack else MIN_PACKED_STEPS * batch}
+        return select_data_options(self.params, vocab_size) | packing
+
+    def create_training(
+        self, ctx: "Context", data: Any, create_network: NetworkFactory, head: Sequence[Any]
+    ) -> dict[str, Any]:
+        """Minimize the mean cross-entropy of the trained tokens."""
+        lengths = list_padded_lengths(data.counts) if self.params.pack is None else [data.counts.length]
+        training = {
+            "loss": ctx.VocabCrossEntropy(head),
+            "network": create_network(lengths),
+            "dataset": data.train,
+            "evaluate": ctx.Evaluation(data.validation) if data.validation else None,
+            "count_tokens": count_tokens,
+        }
+        if len(lengths) == 1:
+            return training
+        ends = [sample[1].max() for sample in data.train]
+        return training | {"collate": partial(trim_padding, lengths), "largest_sample": ends.index(max(ends))}
+
+
+def count_tokens(ids: Any, positions: Any, labels: Any) -> int:
+    """Count the tokens that are not padding. Position 1 occurs once in each document, and stands for its start too."""
+    return int((positions > 0).sum() + (positions == 1).sum())
+
+
+def list_padded_lengths(counts: Any) -> list[int]:
+    """Return the lengths of micro-batches. If small data is not packed, one long record must not slow down the rest."""
+    lengths = [counts.length]
+    is_unpacked = counts.train_samples + counts.validation_samples == counts.documents
+    if is_unpacked and 2 * counts.tokens < counts.documents * counts.length:
+        while (half := -(-lengths[0] // 16) * 8) >= MIN_PADDED_LENGTH:
+            lengths.insert(0, half)
+    return lengths
+
+
+def trim_padding(lengths: Sequence[int], samples: Sequence[Any]) -> tuple[Any, ...]:
+    """Stack samples of one document each, and cut them to the first of `lengths` that holds all."""
+    import numpy as np  # the light client has no NumPy
+
+    ids, positions, labels = map(np.stack, zip(*samples, strict=True))
+    length = next(each for each in lengths if each > positions.max())
+    return ids[:, :length], positions[:, :length], labels[:, :length]
+
+
+OBJECTIVE = Supervised

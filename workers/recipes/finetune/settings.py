@@ -1,0 +1,147 @@
+"""The job's `params`, and the optimizer and data options that they determine.
+
+A field with an `Option` is also a flag of `muster finetune`, a REST field and a field of the web form.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Annotated, Any
+
+from .options import Option, drop_nulls, list_options, read_strings, require, require_choice
+
+if TYPE_CHECKING:
+    from muster import Context
+
+ATTENTION, MLP = ("q_proj", "k_proj", "v_proj", "o_proj"), ("gate_proj", "up_proj", "down_proj")
+LEARNING_RATE, LORA_LEARNING_RATE = 2e-5, 1e-3
+POSITIVE = (lambda value: value > 0, "a positive number")
+
+
+# fmt: off
+@dataclass(frozen=True)
+class Params:
+    """The job's `params` and their defaults."""
+
+    model: str | None = None
+    data: Sequence[str] = ()
+    config: Mapping[str, Any] = field(default_factory=dict)
+    """Overrides of config.json."""
+    revision: Annotated[str | None, Option(
+        "Model", ("Revision", "模型版本"),
+        ("branch, tag or commit on the hub; main by default", "模型仓库的分支、标签或提交，默认为 main"), is_fixed=True,
+    )] = None
+    lora: Annotated[int, Option(
+        "Model", ("LoRA rank", "LoRA 秩"),
+        ("LoRA rank, commonly 8; 0 trains all weights, which needs more memory",
+         "常用值为 8。0 表示全参数微调，需要更多内存"),
+        is_fixed=True, is_basic=True,
+    )] = 0
+    lora_alpha: Annotated[float, Option(
+        "Model", ("LoRA alpha", "LoRA alpha"),
+        ("LoRA scaling numerator; twice the rank by default", "LoRA 缩放系数的分子，默认为秩的两倍"),
+        check=POSITIVE, shows_default=False,
+    )] = 0.0
+    lora_targets: Annotated[Sequence[str], Option(
+        "Model", ("LoRA targets", "LoRA 目标层"),
+        ("comma-separated projections, or all-linear", "以英文逗号分隔的投影层名称，或 all-linear"),
+        choices=(*ATTENTION, *MLP, "all-linear"), is_fixed=True,
+    )] = ("q_proj", "v_proj")
+    frozen_layers: Annotated[int, Option(
+        "Model", ("Frozen layers", "冻结层数"),
+        ("number of first layers to freeze, and with them the embedding and the output head",
+         "冻结最前面的若干层，同时冻结词嵌入和输出层"),
+        is_fixed=True,
+    )] = 0
+    template: Annotated[str | None, Option(
+        "Data", ("Chat template", "对话模板"),
+        ("replaces the model's chat template: chatml, alpaca, plain or, in the CLI, FILE.jinja",
+         "替换模型自带的对话模板：chatml、alpaca 或 plain"),
+    )] = None
+    length: Annotated[int, Option(
+        "Data", ("Maximum sequence length", "最大序列长度"),
+        ("maximum sequence length, in tokens; longer chats are truncated", "单位为 token，更长的对话会被截断"),
+        minimum=2, aliases=["--max-length"],
+    )] = 1024
+    pack: Annotated[bool | None, Option(
+        "Data", ("Packing", "序列打包"),
+        ("several records per sequence; by default only if 100 steps per epoch remain",
+         "将多条记录放入一个序列；默认仅在打包后每轮仍有 100 步时启用"),
+    )] = None
+    validation: Annotated[float, Option(
+        "Data", ("Validation split", "验证集比例"), ("fraction of the data held out", "留作验证的数据比例"),
+        check=(lambda value: value < 1, "a fraction below 1"), is_fixed=True,
+    )] = 0.05
+    objective: Annotated[str, Option(
+        "Training", ("Objective", "训练目标"), ("training objective: {objectives}", "可选值：{objectives}"),
+        is_fixed=True,
+    )] = "sft"
+    learning_rate: Annotated[float, Option(
+        "Training", ("Learning rate", "学习率"),
+        (f"peak learning rate; {LEARNING_RATE} by default, or {LORA_LEARNING_RATE} with LoRA",
+         f"峰值。默认为 {LEARNING_RATE}，LoRA 默认为 {LORA_LEARNING_RATE}"),
+        check=POSITIVE, aliases=["--lr"], is_basic=True, shows_default=False,
+    )] = LEARNING_RATE
+    warmup: Annotated[float, Option(
+        "Training", ("Warmup", "预热"), ("warmup steps, or their fraction", "预热步数，或其占总步数的比例"),
+        check=(lambda value: value < 1 or value % 1 == 0, "a fraction below 1, or a number of steps"),
+    )] = 0.1
+    schedule: Annotated[str, Option(
+        "Training", ("Schedule", "衰减方式"),
+        ("learning rate decay: cosine, linear or constant", "学习率的衰减方式：cosine、linear 或 constant"),
+        choices=("cosine", "linear", "constant"),
+    )] = "cosine"
+    weight_decay: Annotated[float, Option(
+        "Training", ("Weight decay", "权重衰减"),
+        ("AdamW weight decay, except for biases and norms", "AdamW 的权重衰减，不作用于偏置和归一化层"),
+    )] = 0.0
+    clip_norm: Annotated[float, Option(
+        "Training", ("Gradient clipping", "梯度裁剪"),
+        ("maximum gradient norm; 0 disables", "梯度范数上限，0 表示不裁剪"),
+    )] = 1.0
+    parts: Annotated[int, Option(
+        "Parallelism", ("Tensor-parallel partitions", "张量并行分区数"),
+        ("tensor-parallel partitions, at most one per key-value head; changes the rounding",
+         "不超过键值头的数量，会改变舍入结果"),
+        minimum=1, is_fixed=True,
+    )] = 1
+# fmt: on
+
+
+def create_optimizer(ctx: "Context", params: Params, parameters: Sequence[Any]) -> Any:
+    """Return AdamW. As in transformers' Trainer, biases and norms have no weight decay."""
+    groups = [
+        {"params": [item for item in parameters if item.ndim > 1], "weight_decay": params.weight_decay},
+        {"params": [item for item in parameters if item.ndim == 1], "weight_decay": 0.0},
+    ]
+    rates = ctx.lr_schedule(params.learning_rate, params.warmup, params.schedule)
+    return ctx.AdamW([group for group in groups if group["params"]], rates)
+
+
+def select_data_options(params: Params, vocab_size: int) -> dict[str, Any]:
+    """Return the options of `ctx.text_dataset` that all objectives share."""
+    options = {"length": params.length, "validation": params.validation, "template": params.template}
+    return {**options, "vocab_size": vocab_size, "shrink": True, "group_duplicates": True, "strict": True}
+
+
+def read_params(given: Mapping[str, Any]) -> Params:
+    """Return the job's parameters with their defaults. Raises ValueError for an unknown name or an invalid value."""
+    values = drop_nulls(given)
+    for name in values:
+        require_choice("a key of params", name, list(vars(Params())))
+    model, config = values.get("model"), values.get("config", {})
+    require(isinstance(model, str) if model else config, "params.model", model, "a model id or folder")
+    require(isinstance(config, Mapping), "params.config", config, "a mapping of config.json fields")
+    values["data"] = read_strings("params.data", values.get("data"))
+    values |= {item.name: item.read(values[item.name]) for item in list_options(Params) if item.name in values}
+    return Params(**_apply_lora(values))
+
+
+def _apply_lora(values: dict[str, Any]) -> dict[str, Any]:
+    """Add the defaults that depend on the LoRA rank."""
+    if not (rank := values.get("lora")):
+        for name in sorted(name for name in values if name.startswith("lora_")):
+            require(rank, "params.lora", rank, f"a LoRA rank, because params.{name} is set")
+        return values | {"lora_targets": ()}
+    if "all-linear" in values.get("lora_targets", ()):
+        values = values | {"lora_targets": (*ATTENTION, *MLP)}
+    return {"learning_rate": LORA_LEARNING_RATE, "lora_alpha": 2.0 * rank} | values

@@ -1,0 +1,47 @@
+"""Assembly of the program from the job's model family, objective and options."""
+
+import json
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from .models import read_config
+from .models.config import expand_overrides
+from .models.decoder import Scope
+from .objectives import select_objective
+from .settings import create_optimizer, read_params
+
+if TYPE_CHECKING:
+    from muster import Context
+
+
+def build(ctx: "Context") -> Any:
+    """Return a program that fine-tunes a model, in full or with LoRA."""
+    params = read_params(ctx.params)
+    objective = select_objective(params)
+    base = ctx.pretrained(params.model, params.revision) if params.model else None
+    folder = base.folder if base else None
+    base_config = json.loads((folder / "config.json").read_bytes()) if folder else {}
+    family, config = read_config(base_config, params)
+    data = ctx.text_dataset(params.data, folder, **objective.select_text_options(config.vocab_size, ctx.batch))
+
+    root = Scope(ctx, config, params)
+    table = root.create_table("model.embed_tokens")
+    head = table if config.tie_word_embeddings else root.create_table("lm_head")
+    export = None
+    if base:
+        export = ctx.HuggingFace(
+            base,
+            config=expand_overrides(base_config, params.config),
+            lora_alpha=params.lora_alpha or None,
+            chat_template=data.chat_template,
+            stop_tokens=data.stop_tokens,
+            data_digest=data.digest,
+        )
+    return ctx.Program(
+        **objective.create_training(ctx, data, partial(family.create_network, root, table), head),
+        optimizer=partial(create_optimizer, ctx, params),
+        clip_norm=params.clip_norm or None,
+        weights=folder,
+        new_parameters=["*.lora_*"] if params.lora else [],
+        export=export,
+    )
