@@ -1,12 +1,16 @@
 """Test data builders with defaults, so that a test sets only the relevant fields."""
 
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase
 from service.control.state.observation import Capacity, Node, Reporting
 from workers.common.spec.model import JobSpec
+from workers.common.wire.features import Feature
 from workers.common.wire.reports import Exit, Failure, HostReport, RankReport, Restored
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
@@ -56,8 +60,23 @@ def host(number: int, generation: int = 1, node: str = "a") -> Host:
     return Host(number, generation, node)
 
 
+SPEC_FEATURES = frozenset(Feature) - {Feature.STANDBY, Feature.GRID, Feature.PROFILING}
+"""The features that let a host run any job, without those that the controller uses only where it finds them."""
+
+
+def with_feature(observed: Reporting, feature: Feature) -> Reporting:
+    """Return the report of the same host with one more feature."""
+    return Reporting(msgspec.structs.replace(observed.report, features=observed.report.features | {feature}))
+
+
 def report(
-    number: int, state: str = "training", *, received: int = 1, end: Exit | None = None, **changes: Any
+    number: int,
+    state: str = "training",
+    *,
+    received: int = 1,
+    end: Exit | None = None,
+    features: Iterable[str] = SPEC_FEATURES,
+    **changes: Any,
 ) -> Reporting:
     """Build the report of a host whose rank is in `state` and has received generation `received`."""
     values: dict[str, Any] = {
@@ -65,7 +84,7 @@ def report(
         "probe": {"result": "p"}, "numeric_class": {"device": "CPU"}, "restored": Restored(0, 0, ()), "steps_total": 12,
     }  # fmt: skip
     rank = RankReport(**(values | changes))
-    return Reporting(HostReport(number, 1, "a", 1, received, rank, end, 0))
+    return Reporting(HostReport(number, 1, "a", 1, received, rank, end, 0, features=frozenset(features)))
 
 
 def killed(number: int, signal: int = 9, **changes: Any) -> Reporting:

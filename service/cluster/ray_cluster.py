@@ -38,8 +38,9 @@ from service.control.state.observation import Capacity, Dead, HostSeen, Reportin
 from service.control.state.workers import AutoscalerSeen, WorkerRequest
 from service.errors import ClusterUnavailable
 from workers.common.messages.reason import Reason
+from workers.common.wire.features import decode_host_report
 from workers.common.wire.protocol import Command, decode, encode
-from workers.common.wire.reports import Batch, HostReport, Refused
+from workers.common.wire.reports import Batch, Refused
 from workers.host.process import folder_of, mark_of
 
 REPORT_WAIT_SECONDS = 0.5
@@ -227,7 +228,7 @@ class RayCluster:
         while not self._is_closed.is_set():
             try:
                 ref = handle.report.remote(after=after, wait=REPORT_WAIT_SECONDS)
-                report = decode(HostReport, ray.get(ref, timeout=REPORT_WAIT_SECONDS + UNREACHABLE_SECONDS))
+                report = decode_host_report(ray.get(ref, timeout=REPORT_WAIT_SECONDS + UNREACHABLE_SECONDS))
             except (ActorUnavailableError, GetTimeoutError):
                 # The host need not be dead: its last report stays, marked as unreachable.
                 missed += 1

@@ -41,10 +41,10 @@ from service.control.regroup.transition import regroup
 from service.control.scheduling.claims import Offer
 from service.control.scheduling.degraded_layout import degrade_job, is_refusal_over
 from service.control.scripts import reconcile_script
+from service.control.state.features import find_missing_support
 from service.control.state.job import Generation, GenerationState, Job, Phase, Snapshot
 from service.control.state.membership import (
     adopt_numerics_version,
-    find_missing_support,
     find_numeric_mismatch,
     find_trained_ranks,
     format_requirements,

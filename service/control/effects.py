@@ -12,6 +12,7 @@ from service.control.state.membership import get_host_report
 from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
 from service.control.state.replicas import group_replicas, needs_handover
 from workers.common.spec.work import build_work
+from workers.common.wire.features import Feature
 from workers.common.wire.protocol import (
     THREAD_POOL,
     Command,
@@ -106,7 +107,7 @@ def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
     job, commands = snapshot.job, list[Effect]()
     for host in snapshot.hosts:
         match seen.host(host.number):
-            case Reporting(report) if report.can_prepare and report.exit is None and not host.is_ahead:
+            case Reporting(report) if Feature.STANDBY in report.features and report.exit is None and not host.is_ahead:
                 reported = None if report.standby is None else (report.standby.layout, report.standby.seat)
                 is_member = _is_standby_process_member(report, generation)
             case _:

@@ -7,6 +7,7 @@ from service.control.state.job import Phase, Snapshot
 from service.control.state.membership import get_host_report
 from service.control.state.observation import Seen
 from workers.common.messages.reason import NOTHING, Reason
+from workers.common.wire.features import Feature
 from workers.common.wire.protocol import ProfileCommand
 
 MAX_STEPS = 100
@@ -50,7 +51,7 @@ def next_profile_action(
     if generation is None or job.phase is Phase.WAITING:
         return EndProfile(Reason.of("profile_stopped"))
     members = [report for number in generation.hosts if (report := get_host_report(seen, number)) is not None]
-    capable = [report for report in members if report.can_profile]
+    capable = [report for report in members if Feature.PROFILING in report.features]
     if members and not capable:
         return EndProfile(Reason.of("profile_old", job=job.id))
     left = [report for report in capable if report.rank.profiled < profile.id]

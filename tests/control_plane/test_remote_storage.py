@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from random import Random
 from unittest.mock import patch
 
-import msgspec
 import pytest
 
 from service.controller import stores
@@ -18,7 +17,6 @@ from tests.control_plane import simulation
 from tests.control_plane.run import Run
 from tests.databases import put_files
 from tests.eventually import eventually
-from tests.fakes.world import FakeHost
 from tests.s3_server import FaultProxy, run_moto
 from workers.common.errors import StorageUnavailable
 from workers.common.storage.backends import open_storage
@@ -83,12 +81,6 @@ class RemoteRun(Run):
             self.executor.run(lambda: is_idle or self.random.random() < 0.7)
         super().turn()
         assert self.guarded is None or not self.guarded.blocking
-
-
-@pytest.fixture(autouse=True)
-def current_hosts(monkeypatch):
-    report = FakeHost.report
-    monkeypatch.setattr(FakeHost, "report", lambda host: msgspec.structs.replace(report(host), knows_s3=True))
 
 
 def test_an_outcome_is_returned_once_and_only_for_its_own_version():

@@ -21,6 +21,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Checkpoint, counting, publish, read_lineage, result_key
 from workers.common.wire.costs import CellCost, Cost, Link, Survey
+from workers.common.wire.features import Feature
 from workers.common.wire.protocol import (
     Command,
     Layout,
@@ -72,10 +73,7 @@ class FakeHost:
     wanted_save: int = -1
     wanted_profile: int = 0
     standby: Standby | None = None
-    can_prepare: bool = True
-    knows_grids: bool = True
     survey: Survey | None = None
-    can_profile: bool = True
     seat: int = -1
     """The rank's mesh position."""
 
@@ -104,9 +102,8 @@ class FakeHost:
         generation = self.plan.generation if self.plan else 0
         return HostReport(
             self.order.work.host, self.seq, self.order.node, self.term, generation, self.rank, self.exit,
-            len(self.outbox), standby=self.standby, can_prepare=self.can_prepare, knows_grids=self.knows_grids,
-            survey=self.survey, can_profile=self.can_profile, listens="127.0.0.1:1", knows_secrets=True,
-            knows_devices=True, knows_relaxed=True, knows_one_bit=True,
+            len(self.outbox), standby=self.standby, survey=self.survey, listens="127.0.0.1:1",
+            features=frozenset(Feature),
         )  # fmt: skip
 
 

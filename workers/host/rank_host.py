@@ -24,6 +24,7 @@ from workers.common.storage.lineage import files_folder
 from workers.common.storage.retrying import DELAYS
 from workers.common.wire.costs import Survey
 from workers.common.wire.devices import VISIBLE_VARIABLES, describe_faults
+from workers.common.wire.features import encode_host_report, list_features
 from workers.common.wire.forks import PROGRAM, SCRIPT
 from workers.common.wire.frames import send_frame
 from workers.common.wire.hub_access import read_hub_access
@@ -94,25 +95,8 @@ class RankHost:
         self._is_ending = False
         self._redactor = Redactor(self._work.secrets.values())
         self._surveying = CostProfiler(self._work, lambda: self._localize_work(self._work), self._report_cost_profile)
-        self._report = HostReport(
-            self._work.host,
-            1,
-            node,
-            0,
-            0,
-            RankReport(),
-            None,
-            0,
-            # In graph mode a standby is a second process, which cannot share the accelerator.
-            can_prepare=self._work.device == "cpu" or self._work.execution != "graph",
-            knows_grids=True,
-            can_profile=True,
-            knows_secrets=True,
-            knows_devices=True,
-            knows_relaxed=True,
-            knows_one_bit=True,
-            knows_s3=True,
-        )
+        features = list_features(self._work)
+        self._report = HostReport(self._work.host, 1, node, 0, 0, RankReport(), None, 0, features=features)
         threading.Thread(target=self._start_first_rank, args=(earlier,), name="owner", daemon=True).start()
 
     def report(self, after: int, wait: float) -> bytes:
@@ -122,7 +106,7 @@ class RankHost:
         """
         with self._changed:
             self._changed.wait_for(lambda: self._report.seq > after, timeout=wait)
-            return encode(msgspec.structs.replace(self._report, pending=len(self._outbox)))
+            return encode_host_report(msgspec.structs.replace(self._report, pending=len(self._outbox)))
 
     def drain(self, after: int) -> bytes:
         """Return the records after number `after`, and drop those up to it, which are thereby acknowledged."""

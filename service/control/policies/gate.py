@@ -14,6 +14,7 @@ from service.control.lifecycle.draft import Draft
 from service.control.ranks.joining import joining_hosts
 from service.control.state.job import Job, Phase
 from service.control.state.observation import Reporting
+from workers.common.wire.features import Feature
 
 ASSUMED_STALL_SECONDS = 1.0
 """Stall per change, until the job has measured one."""
@@ -86,7 +87,9 @@ def is_steady(draft: Draft) -> bool:
 def can_reshard(draft: Draft) -> bool:
     """Return whether the job is steady and all its hosts support standby ranks."""
     hosts = (draft.seen.host(number) for number in draft.live.hosts)
-    return is_steady(draft) and all(isinstance(host, Reporting) and host.report.can_prepare for host in hosts)
+    return is_steady(draft) and all(
+        isinstance(host, Reporting) and Feature.STANDBY in host.report.features for host in hosts
+    )
 
 
 def has_stabilized(draft: Draft, since: datetime | None) -> bool:

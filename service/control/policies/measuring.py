@@ -10,6 +10,7 @@ from service.control.state.job import Generation, Host, Snapshot
 from service.control.state.membership import get_host_report
 from service.control.state.observation import Seen
 from workers.common.wire.costs import Survey
+from workers.common.wire.features import Feature
 from workers.common.wire.protocol import Measure, Member, Plan
 from workers.common.wire.reports import HostReport
 
@@ -51,5 +52,5 @@ def _completeness(profile: Survey | str | None) -> int:
 
 def _capable_hosts(generation: Generation, seen: Seen) -> dict[int, HostReport]:
     """Return the reports of the hosts that can measure."""
-    return {number: report for number in generation.hosts
-            if (report := get_host_report(seen, number)) is not None and report.can_prepare}  # fmt: skip
+    reports = {number: get_host_report(seen, number) for number in generation.hosts}
+    return {number: report for number, report in reports.items() if report and Feature.STANDBY in report.features}

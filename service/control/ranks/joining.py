@@ -13,9 +13,9 @@ from service.control.lifecycle.draft import Draft
 from service.control.lifecycle.startup import get_startup_deadline
 from service.control.ranks.standby import get_ready_standby
 from service.control.scheduling.claims import Offer
+from service.control.state.features import find_missing_support
 from service.control.state.job import Host, Phase
 from service.control.state.membership import (
-    find_missing_support,
     find_numeric_mismatch,
     get_failure_reason,
     get_rank_report,

@@ -26,12 +26,14 @@ from service.control.ranks.standby import (
 from service.control.scheduling.claims import Offer
 from service.control.scheduling.degraded_layout import degrade_job
 from service.control.state.devices import get_job_device, supports_standby
+from service.control.state.features import find_missing_support
 from service.control.state.job import Generation, GenerationState, Host, HostState, Job
 from service.control.state.membership import find_numeric_mismatch, forms_grid
 from service.control.state.observation import Reporting
 from service.control.state.replicas import assign_seats, group_replicas
 from workers.common.messages.reason import Reason, in_ranks, kind_of
 from workers.common.spec.model import Layout
+from workers.common.wire.features import Feature
 from workers.common.wire.reports import RankReport
 
 PENDING_CHANGE_CODES = ("layout_prepared", "layout_waits")
@@ -49,7 +51,7 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
         if kind_of(draft.job.reason) in PENDING_CHANGE_CODES:
             draft.job = replace(draft.job, reason=Reason.of("in_training", ranks=in_ranks(len(staying))))
         return None
-    if any(isinstance(here := draft.seen.host(number), Reporting) and not here.report.can_prepare
+    if any(isinstance(here := draft.seen.host(number), Reporting) and Feature.STANDBY not in here.report.features
            for number in staying):  # fmt: skip
         if supports_standby(draft.job):
             return Reason.of("layout_unknown")
@@ -191,15 +193,15 @@ def _assign_standbys(draft: Draft, numbers: Sequence[int], target: Layout) -> No
 
 
 def _hand_over(draft: Draft, job: Job, secret: Callable[[], str]) -> Reason | None:
-    """Plan the generation in the new layout once all standbys are ready. Return any numeric mismatch."""
+    """Plan the generation in the new layout once all standbys are ready. Return why a standby is refused."""
     hosts = sorted(hosts_with_standby(draft), key=lambda host: (host.node, host.number))
     ready = {
         host.number: rank for host in hosts if (rank := get_ready_standby(draft, host, host.next_layout)) is not None
     }
     if len(ready) < len(hosts):
         return None
-    for rank in ready.values():
-        if (text := find_numeric_mismatch(job, rank)) is not None:
+    for number, rank in ready.items():
+        if text := find_missing_support(job, draft.seen, number) or find_numeric_mismatch(job, rank):
             return text
         job = replace(job, probe=job.probe | rank.probe)
     members = group_replicas(ready, {host.number: host.next_seat or 0 for host in hosts}, job.spec.layout.ranks)

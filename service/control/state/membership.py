@@ -8,10 +8,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
 
-from service.control.state.devices import find_missing_device_support
 from service.control.state.job import Generation, Job, Json
 from service.control.state.observation import Dead, HostSeen, Reporting, Seen
 from workers.common.messages.reason import Reason
+from workers.common.wire.features import Feature
 from workers.common.wire.protocol import THREAD_POOL
 from workers.common.wire.reports import Exit, HostReport, RankReport
 from workers.numerics.grid import needs_grid
@@ -22,8 +22,6 @@ RULES = "rules"
 """Numeric class key for the version of Muster's numerics, which is not a property of the rank."""
 INSTALLED = frozenset({"mindspore", "numpy"})
 """Numeric class keys for installed package versions."""
-SEAT = " of seat "
-"""Marker in probe keys when ranks hold different partitions of the model."""
 MAX_MEMBERS_SEARCHED = 12
 """Maximum group size for the exact maximum-clique search; larger groups use a greedy approximation."""
 
@@ -59,7 +57,7 @@ def get_rank_report(seen: Seen, number: int) -> RankReport | None:
 def forms_grid(members: Sequence[int], seen: Seen) -> bool:
     """Return whether to use hierarchical all-reduce: the group must be large, and every rank must support it."""
     return needs_grid(len(members)) and all(
-        isinstance(observed := seen.host(number), Reporting) and observed.report.knows_grids for number in members
+        isinstance(host := seen.host(number), Reporting) and Feature.GRID in host.report.features for number in members
     )
 
 
@@ -154,9 +152,6 @@ def adopt_numerics_version(job: Job, report: RankReport) -> Job:
 
 def find_numeric_mismatch(job: Job, report: RankReport) -> Reason | None:
     """Return how a rank's numeric class or probe differs from the job's, or None if they match."""
-    is_probed_by_seat = job.spec.layout.ranks > 1 and job.spec.execution == "graph"
-    if is_probed_by_seat and report.probe and not any(SEAT in name for name in report.probe):
-        return Reason.of("knows_no_layouts")
     # The class first: a different class explains a different probe.
     pairs = (
         ("class_differs", _required_class(job), _with_defaults(report.numeric_class)),
@@ -196,30 +191,3 @@ def format_requirements(job: Job, report: RankReport) -> str:
 def _differing_keys(mine: Json, theirs: Json) -> list[str]:
     """Return the common keys whose values differ. Older releases report fewer keys."""
     return sorted(part for part in mine.keys() & theirs.keys() - {RULES} if mine[part] != theirs[part])
-
-
-def find_missing_support(job: Job, seen: Seen, number: int) -> Reason | None:
-    """Return why a host's release is too old for the storage, or for a field that it would drop or fail to decode."""
-    observed, spec = seen.host(number), job.spec
-    if not isinstance(observed, Reporting):
-        return None
-    report = observed.report  # also after the rank has exited, which the missing support may explain
-    if seen.is_storage_remote and not report.knows_s3:
-        return Reason.of("s3_node_too_old")
-    if _predates_fields(job, report.rank):
-        return Reason.of("node_too_old")
-    if spec.secrets and not report.knows_secrets:
-        return Reason.of("secrets_node_too_old")
-    if spec.determinism == "relaxed" and not report.knows_relaxed:
-        return Reason.of("relaxed_node_too_old")
-    if spec.compress.gradients == "1bit" and not report.knows_one_bit:
-        return Reason.of("one_bit_node_too_old")
-    return find_missing_device_support(job, report)
-
-
-def _predates_fields(job: Job, report: RankReport) -> bool:
-    """Return whether the job uses fields that have no flag. Releases without them do not pin thread pools."""
-    spec = job.spec
-    has_new_fields = spec.keeps_best or spec.execution != "graph" or bool(spec.data)
-    reports_class = spec.goal == "train" and not spec.script and report.state == "ready"
-    return has_new_fields and reports_class and THREAD_POOL not in report.numeric_class

@@ -12,13 +12,14 @@ from service.control.policies.auto_layout import propose_layout
 from service.control.state.job import GenerationSpeed, Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.store.rows import spec_in_layout
-from tests.builders import at, host, live, report, spec
+from tests.builders import at, host, live, report, spec, with_feature
 from tests.fakes.world import LINK, SURVEY
 from tests.unit.service.test_regroup import again, running, turn
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobSpec, Layout
 from workers.common.wire import protocol
 from workers.common.wire.costs import Survey
+from workers.common.wire.features import Feature
 from workers.common.wire.protocol import Measure, Plan
 from workers.common.wire.reports import Exit, Failure, RankReport, Standby
 
@@ -40,8 +41,8 @@ def seen(count: int = 4, survey: Survey | str | None = SIX) -> dict[int, HostSee
     """Return reports of training ranks, the first of which has a cost profile."""
     found = dict[int, HostSeen]()
     for number in range(1, count + 1):
-        fields = {"can_prepare": True, "survey": survey if number == 1 else None}
-        found[number] = Reporting(msgspec.structs.replace(report(number).report, **fields))
+        host = with_feature(report(number), Feature.STANDBY).report
+        found[number] = Reporting(msgspec.structs.replace(host, survey=survey if number == 1 else None))
     return found
 
 

@@ -166,14 +166,17 @@ def test_when_only_packages_keep_a_job_from_its_bits_they_are_named_with_ways_to
 )
 def test_an_older_node_does_not_ignore_new_fields(fields):
     state = job(Phase.LAUNCHING, generation=1, spec=spec(**fields))
-    decision = turn(state, generation(1, seal=1), two_hosts(), both("ready", numeric_class={"device": "CPU"}))
+    decision = turn(state, generation(1, seal=1), two_hosts(), both("ready", features=()))
     assert has_code(texts(decision), "node_too_old")
     assert not decision.job.numeric_class, "an upgraded node can still start the job"
 
 
 def test_an_older_node_is_refused_for_s3_although_its_rank_reports_another_failure():
     """Such a host takes the URL for a folder, and finds neither the nonce nor the code there."""
-    state, hosts = job(Phase.LAUNCHING, generation=1), {1: report(1, "building"), 2: failed(2, "user", "no bundle")}
+    state, hosts = (
+        job(Phase.LAUNCHING, generation=1),
+        {1: report(1, "building", features=()), 2: failed(2, "user", "no bundle")},
+    )
     decision = turn(state, generation(1, seal=1), two_hosts(), Seen(hosts, is_storage_remote=True))
     assert has_code(texts(decision), "s3_node_too_old")
     assert decision.job.ending is Phase.WAITING, "another node can run the job"

@@ -2,16 +2,11 @@
 
 from dataclasses import replace
 
-import msgspec
-
 from service.control.effects import EndHost, LaunchHost, SealLineage, SendCommand, required_effects, work_of
-from service.control.state.devices import find_missing_device_support
 from service.control.state.job import Generation, Host, HostState, Job, Phase, Snapshot
 from service.control.state.observation import Dead, HostSeen, Seen, Starting
 from tests.builders import generation, host, job, live, report, spec
-from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Plan, Restore, SaveCommand
-from workers.common.wire.reports import HostReport, RankReport
 
 
 def effects(state: Job, current: Generation, hosts: tuple[Host, ...], seen: dict[int, HostSeen]) -> list[object]:
@@ -71,14 +66,10 @@ def test_job_keeps_its_original_device() -> None:
     assert work_of(replace(asked, numeric_class={"device": "CPU Intel(R) Xeon(R)"}), 1, "/storage").npu == 0
 
 
-def test_gpu_job_needs_a_current_host_unless_it_began_on_the_cpu() -> None:
-    asked, old = job(spec=spec(resources={"gpu": 1})), HostReport(1, 1, "n", 0, 0, RankReport(), None, 0)
+def test_gpu_job_uses_its_device_unless_it_began_on_the_cpu() -> None:
+    asked = job(spec=spec(resources={"gpu": 1}))
     stored = replace(asked, numeric_class={"device": "CPU Intel(R) Xeon(R)"})
     assert [work_of(each, 1, "/storage").device for each in (asked, stored)] == ["gpu", "cpu"]
-    assert find_missing_device_support(asked, old) == Reason.of("device_node_too_old", kind="GPU")
-    assert find_missing_device_support(asked, msgspec.structs.replace(old, knows_devices=True)) is None
-    assert find_missing_device_support(stored, old) is None
-    assert find_missing_device_support(job(spec=spec(resources={"npu": 1})), old) is None
 
 
 def test_checkpoint_is_requested_until_published() -> None:

@@ -12,12 +12,14 @@ from service.control.scheduling.claims import Offer
 from service.control.state.job import Job, Phase, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
 from service.store.rows import spec_in_layout
-from tests.builders import at, host, job, killed, live, report, spec
+from tests.builders import at, host, job, killed, live, report, spec, with_feature
 from tests.messages import has_code
+from tests.unit.service.test_decide import texts
 from tests.unit.service.test_regroup import again, parked, running, states, trains, turn
 from workers.common.messages.reason import Reason
 from workers.common.spec import model as spec_model
 from workers.common.spec.model import JobSpec
+from workers.common.wire.features import Feature
 from workers.common.wire.protocol import Layout, Plan, Prepare
 from workers.common.wire.reports import Failure, RankReport, Standby
 
@@ -33,7 +35,7 @@ def asked(**changes: Any) -> Job:
 def of_new(observed: HostSeen) -> HostSeen:
     """A host of this release."""
     assert isinstance(observed, Reporting)
-    return Reporting(msgspec.structs.replace(observed.report, can_prepare=True))
+    return with_feature(observed, Feature.STANDBY)
 
 
 def ready(number: int, seat: int, **changes: Any) -> HostSeen:
@@ -195,3 +197,9 @@ def test_scale_down_below_a_replica_waits_for_a_new_layout() -> None:
     spread = running(spec=spec(ranks={"initial": 2}, layout=PAIR), desired_layout=one, desired_ranks=1)
     decision = turn(spread, live(layout=PAIR), (host(1), replace(host(2), seat=1)), new(1, 2))
     assert (decision.next, [item.next_layout for item in decision.hosts]) == (None, [one, None])
+
+
+def test_a_host_of_a_release_without_layouts_does_not_take_over() -> None:
+    decision = turn(asked(), live(hosts=(1,)), (host(1),), new(1), offer=ONE)
+    seen = {1: ready(1, 0), 4: report(4, "ready", generation=0, received=0, probe={}, features=())}
+    assert has_code(texts(again(decision, seen)), "knows_no_layouts")

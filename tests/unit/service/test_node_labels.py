@@ -1,16 +1,14 @@
 """Node labels, and the ranks that a relaxed job accepts."""
 
 import pytest
-from msgspec.structs import replace
 from ray._private.label_utils import parse_node_labels_string
 
 from api.cli.render import device_rows, node_row
 from service.cluster.labels import build_labels, decode_labels
 from service.control.state.job import Phase
-from service.control.state.membership import find_missing_support, find_numeric_mismatch, format_requirements
-from service.control.state.observation import Reporting, Seen
+from service.control.state.membership import find_numeric_mismatch, format_requirements
 from service.labels import format_labels, parse_labels
-from tests.builders import job, report, spec
+from tests.builders import job, spec
 from tests.messages import has_code
 from workers.common.wire.reports import RankReport
 from workers.compute.device.cpu import numeric_cpu
@@ -82,9 +80,3 @@ def test_relaxed_job_refuses_other_software_and_data(key):
     assert find_numeric_mismatch(build_job("relaxed"), rank).parts["values"]["parts"] == key
     if key == "mindspore":
         assert format_requirements(build_job("relaxed"), rank) == "mindspore==2.10.0"
-
-
-def test_older_host_is_refused_for_a_relaxed_job():
-    seen = Seen({1: Reporting(replace(report(1, "ready").report, knows_relaxed=False))})
-    assert has_code(find_missing_support(build_job("relaxed"), seen, 1), "relaxed_node_too_old")
-    assert find_missing_support(build_job("strict"), seen, 1) is None

@@ -2,14 +2,14 @@
 
 from typing import Any
 
-import msgspec
 import pytest
 
 from service.control.profile import EndProfile, Profile, StartProfile, next_profile_action
 from service.control.state.job import Phase, Snapshot
-from service.control.state.observation import HostSeen, Reporting, Seen
-from tests.builders import NOW, host, job, killed, live, report
+from service.control.state.observation import HostSeen, Seen
+from tests.builders import NOW, host, job, killed, live, report, with_feature
 from workers.common.messages.reason import kind_of
+from workers.common.wire.features import Feature
 from workers.common.wire.protocol import ProfileCommand
 
 PROFILE = Profile(7, "j1", 5, NOW)
@@ -19,7 +19,7 @@ ROWS = Snapshot(job(Phase.RUNNING, generation=1), live(), (host(1), host(2)), la
 def able(number: int, **changes: Any) -> HostSeen:
     """A host of this release."""
     observed = report(number, **changes)
-    return Reporting(msgspec.structs.replace(observed.report, can_profile=True))
+    return with_feature(observed, Feature.PROFILING)
 
 
 def test_request_repeats_until_the_first_trace_then_awaits_the_rest() -> None:

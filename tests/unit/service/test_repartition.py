@@ -11,9 +11,10 @@ from service.control.policies.balance import propose_rebalance
 from service.control.policies.repartition import propose_repartition
 from service.control.state.job import Job, Snapshot
 from service.control.state.observation import HostSeen, Reporting, Seen
-from tests.builders import at, host, live, report, spec
+from tests.builders import at, host, live, report, spec, with_feature
 from tests.unit.service.test_regroup import again, running, turn
 from workers.common.messages.reason import Reason
+from workers.common.wire.features import Feature
 from workers.common.wire.protocol import Layout as Told
 from workers.common.wire.reports import Failure, RankReport, Standby
 
@@ -26,7 +27,7 @@ def stages(first: float, second: float, share: float = 0.5, **changes: Any) -> d
     found = dict[int, HostSeen]()
     for number, seconds, held in ((1, first, share), (2, second, 1 - share)):
         observed = report(number, shard_seconds=seconds, step_seconds=1.0, load=held, **changes)
-        found[number] = Reporting(msgspec.structs.replace(observed.report, can_prepare=True))
+        found[number] = with_feature(observed, Feature.STANDBY)
     return found
 
 

@@ -12,12 +12,11 @@ from service.control.effects import plan_of
 from service.control.lifecycle.draft import Decision
 from service.control.scheduling.claims import Offer
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase, Snapshot
-from service.control.state.membership import find_numeric_mismatch
 from service.control.state.observation import HostSeen, Seen
 from service.control.state.replicas import Place, assign_seats, group_replicas
 from tests.builders import at, job, killed, live, report, spec
 from tests.messages import has_code
-from workers.common.messages.reason import Reason, kind_of
+from workers.common.messages.reason import Reason
 from workers.common.spec.model import JobSpec
 from workers.common.wire.reports import Lost
 
@@ -228,12 +227,6 @@ def test_startup_places_full_replicas_on_few_nodes() -> None:
 def test_scale_to_a_partial_replica_suggests_valid_counts() -> None:
     assert check_scale_request("j1", spec(**PAIRS), 3) == "must be a multiple of the replica size (2 ranks); use 2 or 4"
     assert check_scale_request("j1", spec(**PAIRS), 4) is None
-
-
-def test_a_rank_of_a_release_without_layouts_does_not_join() -> None:
-    old = report(5, "ready", probe={"result": "p"}).report.rank
-    assert kind_of(find_numeric_mismatch(running(), old)) == "knows_no_layouts"
-    assert find_numeric_mismatch(running(), report(5, "ready", probe={"result of seat 1": "p"}).report.rank) is None
 
 
 def test_default_replica_is_one_rank() -> None:

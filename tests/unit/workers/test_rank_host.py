@@ -17,6 +17,7 @@ from service.control.effects import work_of
 from tests.builders import job
 from tests.eventually import eventually
 from workers.common.wire.activity import Activity, ActivityPage
+from workers.common.wire.features import Feature
 from workers.common.wire.frames import send_frame
 from workers.common.wire.protocol import Plan, decode, encode
 from workers.common.wire.reports import Exit, HostReport, RankReport, Refused
@@ -95,7 +96,7 @@ def test_npu_host_has_no_standby_process(tmp_path: Path, monkeypatch: pytest.Mon
     for npu, execution, expected in ((0, "graph", True), (1, "graph", False), (1, "blocks", True)):
         work = msgspec.structs.replace(work_of(job(), 1, str(tmp_path)), npu=npu, execution=execution)
         made = RankHost(encode(work), "n", str(tmp_path), ())
-        assert decode(HostReport, made.report(0, 0.1)).can_prepare is expected
+        assert (Feature.STANDBY in decode(HostReport, made.report(0, 0.1)).features) is expected
 
 
 def send_plan(host: RankHost, term: int, generation: int) -> str:

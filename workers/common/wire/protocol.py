@@ -206,7 +206,18 @@ class MemoryBudget(msgspec.Struct, frozen=True):
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):
-    """The job configuration that a rank receives at startup."""
+    """The job configuration that a rank receives at startup.
+
+    `build_work` (workers/common/spec/work.py) copies the fields from the spec, except for those that these owners set:
+
+    - The controller's `work_of`: `is_newcomer`, `layout`, `seat`, `npu`, `gpu` and `legacy_numerics`.
+    - The reconciler: `nonce`, `peer`, `memory`, `secrets`, `secret_errors`, `log_mib_per_hour` and `profile_events`.
+    - The cluster, at launch: `listen`.
+    - The host: `code`, `workspace` and `hub`, and a standby's `is_newcomer`, `layout` and `seat`.
+    - A local run, instead of all these: `code`, `data_paths`, `listen`, `hub`, `layout`, `seat`, `memory`, `secrets`.
+
+    A host of an earlier release drops unknown fields. To refuse such a host, add a feature (features.py).
+    """
 
     job: str
     host: int

@@ -246,24 +246,10 @@ class HostReport(msgspec.Struct, frozen=True):
     usage: Usage | None = None
     standby: Standby | None = None
     """A standby process becomes the host's rank once it trains."""
-    can_prepare: bool = False
-    """Whether the host can start a standby: those of older releases cannot."""
-    knows_grids: bool = False
-    """Whether the host's release supports hierarchical all-reduce."""
     survey: Survey | str | None = None
     """The cost profile or an error message. None until requested."""
-    can_profile: bool = False
-    """Whether the host's release supports step profiling."""
-    knows_secrets: bool = False
-    """Whether the host's release passes secrets to its rank."""
-    knows_devices: bool = False
-    """Whether the host's release supports GPUs, and the block executor on accelerators."""
-    knows_relaxed: bool = False
-    """Whether the host's release supports `determinism: relaxed`."""
-    knows_one_bit: bool = False
-    """Whether the host's release supports 1-bit gradients."""
-    knows_s3: bool = False
-    """Whether the host's release supports S3 storage."""
+    features: frozenset[str] = frozenset()
+    """What the host supports (features.py). Plain strings, since a later release may report unknown ones."""
     listens: str = ""
     """The address for link measurements, or empty if unsupported."""
     message_parts: dict[str, Json] = {}

@@ -1,0 +1,40 @@
+"""The features that a job requires of its hosts. A host of an earlier release ignores fields that it does not know."""
+
+from collections.abc import Iterator
+
+from service.control.state.devices import get_job_device
+from service.control.state.job import Job
+from service.control.state.observation import Reporting, Seen
+from workers.common.messages.reason import Reason
+from workers.common.wire.features import Feature
+
+
+def find_missing_support(job: Job, seen: Seen, number: int) -> Reason | None:
+    """Return why a host's release is too old for a job, also after its rank has exited, which that may explain."""
+    observed = seen.host(number)
+    if not isinstance(observed, Reporting):
+        return None
+    return next((why for feature, why in _list_required(job, seen) if feature not in observed.report.features), None)
+
+
+def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
+    """Yield each feature that the job uses, with the reason for refusing a host that lacks it."""
+    spec, device = job.spec, get_job_device(job)
+    if seen.is_storage_remote:
+        yield Feature.S3, Reason.of("s3_node_too_old")
+    if spec.execution != "graph":
+        yield Feature.EXECUTION, Reason.of("node_too_old")
+    if spec.keeps_best:
+        yield Feature.MONITOR, Reason.of("node_too_old")
+    if spec.data:
+        yield Feature.DATA, Reason.of("node_too_old")
+    if spec.secrets:
+        yield Feature.SECRETS, Reason.of("secrets_node_too_old")
+    if spec.determinism == "relaxed":
+        yield Feature.RELAXED, Reason.of("relaxed_node_too_old")
+    if spec.compress.gradients == "1bit":
+        yield Feature.ONE_BIT, Reason.of("one_bit_node_too_old")
+    if device == "gpu" or (device == "npu" and (spec.execution != "graph" or (spec.script and spec.most_ranks > 1))):
+        yield Feature.DEVICES, Reason.of("device_node_too_old", kind=device.upper())
+    if spec.layout.ranks > 1 and spec.goal == "train":
+        yield Feature.LAYOUTS, Reason.of("knows_no_layouts")

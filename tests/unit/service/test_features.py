@@ -1,0 +1,73 @@
+"""Feature negotiation between controllers and hosts of different releases."""
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from service.control.state.features import find_missing_support
+from service.control.state.observation import Reporting, Seen
+from tests.builders import job, report, spec
+from workers.common.messages.reason import Reason, kind_of
+from workers.common.spec.model import JobSpec
+from workers.common.wire.features import Feature, decode_host_report, encode_host_report
+from workers.common.wire.reports import Failure
+
+FLAGS = {"f36d8d5": [], "6bc8056": ["can_prepare", "knows_grids", "can_profile"]}
+FLAGS["bac0e278"] = [*FLAGS["6bc8056"], "knows_secrets", "knows_devices", "knows_relaxed", "knows_one_bit", "knows_s3"]
+DATA = {"data": {"a": "0" * 64}}
+TWO_STAGES = {"layout": {"stages": 2}, "ranks": {"initial": 2, "min": 2, "max": 2}}
+
+
+def observe(release, **seen):
+    """Return what the controller sees of a host of a release, before its rank has reported."""
+    fields = {"host": 1, "seq": 1, "node": "a", "term": 0, "generation": 0, "rank": {}, "exit": None, "pending": 0}
+    sent = msgspec.msgpack.encode(fields | dict.fromkeys(FLAGS[release], True))
+    return Seen({1: Reporting(decode_host_report(sent))}, **seen)
+
+
+@pytest.mark.parametrize(
+    ("fields", "release", "code"),
+    [
+        (TWO_STAGES, "f36d8d5", "knows_no_layouts"),
+        (TWO_STAGES, "6bc8056", None),
+        (DATA, "6bc8056", "node_too_old"),
+        ({"execution": "blocks"}, "6bc8056", "node_too_old"),
+        ({"early_stopping": {"patience": 2}}, "6bc8056", "node_too_old"),
+        ({"secrets": ["KEY"]}, "6bc8056", "secrets_node_too_old"),
+        ({"determinism": "relaxed"}, "6bc8056", "relaxed_node_too_old"),
+        ({"compress": {"gradients": "1bit"}}, "6bc8056", "one_bit_node_too_old"),
+        ({"resources": {"gpu": 1}}, "6bc8056", "device_node_too_old"),
+        ({"resources": {"npu": 1}}, "6bc8056", None),
+        ({}, "f36d8d5", None),
+    ],
+)
+def test_a_host_is_refused_only_for_a_feature_that_its_release_lacks(fields, release, code):
+    state = job(spec=spec(**fields))
+    why = find_missing_support(state, observe(release), 1)
+    assert (why and kind_of(why)) == code
+    assert find_missing_support(state, observe("bac0e278", is_storage_remote=True), 1) is None
+
+
+def test_a_script_does_not_run_without_its_data():
+    script = JobSpec.model_validate({"name": "s", "bundle": spec().bundle, "script": ["train.py"], **DATA})
+    assert kind_of(find_missing_support(job(spec=script), observe("6bc8056"), 1)) == "node_too_old"
+
+
+def test_a_gpu_job_that_began_on_the_cpu_needs_no_device_support():
+    began = replace(job(spec=spec(resources={"gpu": 1})), numeric_class={"device": "CPU Intel(R) Xeon(R)"})
+    assert find_missing_support(began, observe("6bc8056"), 1) is None
+
+
+def test_a_report_keeps_unknown_features_and_message_codes():
+    failure = Failure("user", Reason.of("rank_gone"), "", 0)
+    sent = report(1, features={Feature.S3, "of_a_later_release"}, failure=failure).report
+    received = decode_host_report(encode_host_report(sent))
+    assert received == sent
+    assert kind_of(received.rank.failure.summary) == "rank_gone"
+
+
+def test_a_controller_of_0_2_0_finds_its_flags():
+    sent = report(1, features=set(Feature) - {Feature.STANDBY}).report
+    fields = msgspec.msgpack.decode(encode_host_report(sent))
+    assert [flag for flag in FLAGS["bac0e278"] if not fields[flag]] == ["can_prepare"]
