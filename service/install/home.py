@@ -10,7 +10,7 @@ from pathlib import Path
 from service.errors import Unsupported
 from service.install.secret_files import is_mounted
 from service.settings import LOOPBACK, ROLES, Settings, write_private
-from service.store.mounts import require_local_filesystem
+from service.store.mounts import refuse_misplaced, require_local_filesystem
 
 
 def prepare(settings: Settings) -> Settings:
@@ -39,6 +39,7 @@ def check_database(settings: Settings) -> None:
     """Raise Unsupported if the database location is unusable."""
     if not settings.database:
         require_local_filesystem(settings.home / "muster.db")
+        refuse_misplaced(settings.home / "muster.db", settings.home / "metrics.db")
     elif "@" in settings.database.partition("@")[2].partition("?")[0]:
         raise Unsupported("the database URL has more than one @; encode it as %40 in the user name or password")
 

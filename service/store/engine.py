@@ -23,7 +23,7 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import OperationalError
 
 from service.errors import StoreUnavailable
-from service.store.mounts import require_local_filesystem
+from service.store.mounts import refuse_misplaced, require_local_filesystem
 
 Durability = Literal["FULL", "NORMAL", "OFF"]
 Schema = Literal["truth", "bulk"]
@@ -50,7 +50,7 @@ Prepared statements are disabled, because they break under PgBouncer's transacti
 
 
 def open_engine(url: str, durability: Durability = "FULL") -> Engine:
-    """Open a database by SQLAlchemy URL. Raises Unsupported for an SQLite file on a network file system."""
+    """Open a database by SQLAlchemy URL. Raises Unsupported if an SQLite file's location is unusable."""
     is_local = url.startswith("sqlite")
     path = url.removeprefix(SQLITE_PREFIX)  # taken literally, because a directory's name may contain ? or %
     engine = sa.create_engine(
@@ -62,6 +62,7 @@ def open_engine(url: str, durability: Durability = "FULL") -> Engine:
     )
     if engine.dialect.name == "sqlite":
         require_local_filesystem(Path(engine.url.database or "."))
+        refuse_misplaced(Path(path))
         _prepare_sqlite(engine, durability)
     return engine
 

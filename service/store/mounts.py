@@ -1,7 +1,10 @@
-"""Detection of network file systems, which lack the shared memory that SQLite's write-ahead log needs."""
+"""Checks of an SQLite file's location. Network file systems lack the shared memory that its write-ahead log needs."""
 
+import os
 import re
+import shlex
 from pathlib import Path
+from urllib.parse import unquote
 
 from service.errors import Unsupported
 
@@ -27,6 +30,29 @@ def require_local_filesystem(file: Path) -> None:
             f"{file.parent} is on {kind}, but SQLite needs a local disk: set MUSTER_HOME to a local directory "
             "(copy this one there while Muster is stopped), or use PostgreSQL (--database)"
         )
+
+
+def refuse_misplaced(*files: Path) -> None:
+    """Raise Unsupported if a database would start empty because 0.2.0 parsed a ? or %XX in its path as URL syntax.
+
+    The old file is not adopted, since it lies outside the home directory and may belong to another installation.
+    """
+    copies = [
+        shlex.join(["cp", f"{old}{suffix}", f"{file}{suffix}"])
+        for file in files
+        for old in [Path(unquote(str(file).partition("?")[0]))]
+        for suffix in ("", "-wal")
+        if old != file and not _has_data(file) and _has_data(old) and Path(f"{old}{suffix}").exists()
+    ]
+    if copies:
+        raise Unsupported(
+            f"{files[0].parent} has no database, because earlier releases put it elsewhere if the path has ? or %; "
+            f"stop Muster and run `{' && '.join(copies)}`, or, for a new installation, choose a path without them"
+        )
+
+
+def _has_data(file: Path) -> bool:
+    return os.path.isfile(file) and file.stat().st_size > 0  # a backup by 0.2.0 left empty files in such a home
 
 
 def kind_of(path: Path, mounts: str) -> str:

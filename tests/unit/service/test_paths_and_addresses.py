@@ -2,10 +2,12 @@
 
 import os
 import socket
+import subprocess
 from pathlib import Path
 
 import psutil
 import pytest
+import sqlalchemy as sa
 from typer.testing import CliRunner
 
 from api.cli.__main__ import app
@@ -13,6 +15,8 @@ from service.errors import Unsupported
 from service.install.home import free_port, is_free, own_address, prepare
 from service.settings import LOOPBACK, MAX_RAY_PATH_BYTES, Settings
 from service.store import mounts
+from service.store.backup import open_transaction
+from service.store.engine import open_engine
 from service.store.mounts import kind_of
 
 LOCAL = "/dev/sda1 / ext4 rw 0 0\n"
@@ -50,6 +54,35 @@ def test_up_refuses_a_network_home_without_creating_files(
     assert "MUSTER_HOME" in message
     assert not (tmp_path / "m").exists()
     prepare(Settings(home=tmp_path / "m", database="postgresql+psycopg://h/d"))
+
+
+@pytest.mark.parametrize(("name", "old"), [("what?x", "what"), ("my%20home", "my home/muster.db")])
+def test_databases_that_an_earlier_release_misplaced_do_not_appear_empty(name, old, tmp_path):
+    settings = Settings(home=tmp_path / name)
+    settings.home.mkdir()
+    (settings.home / "muster.db").touch()  # as a backup by that release left it
+    (tmp_path / old).parent.mkdir(exist_ok=True)
+    urls = settings.database_url, settings.metrics_url
+    earlier = [sa.create_engine(url).connect() for url in urls]  # left open, as by a killed service
+    for connection in earlier:
+        connection.exec_driver_sql("PRAGMA journal_mode=WAL")
+        connection.exec_driver_sql("CREATE TABLE IF NOT EXISTS kept AS SELECT 7")
+        connection.commit()
+    with pytest.raises(Unsupported):
+        open_engine(settings.database_url)
+    with pytest.raises(Unsupported) as refusal:
+        prepare(settings)
+    assert str(tmp_path / old) in str(refusal.value)
+    subprocess.run(str(refusal.value).split("`")[1], shell=True, check=True)
+    for url, connection in zip(urls, earlier, strict=True):
+        connection.invalidate()
+        with open_transaction(url) as copy:
+            assert copy.exec_driver_sql("SELECT * FROM kept").scalar() == 7
+
+
+def test_a_new_home_may_have_url_syntax_in_its_path(tmp_path):
+    (tmp_path / "what").mkdir()
+    assert prepare(Settings(home=tmp_path / "what?x")).home.is_dir()
 
 
 def test_rays_sockets_have_short_paths_under_a_long_temporary_folder(
