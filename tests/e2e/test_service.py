@@ -255,7 +255,8 @@ def test_user_error_fails_the_job_with_its_cause(muster: Muster, fault: str, wor
     assert "peer" not in ended["reason"].lower()
     assert ended["generation"] <= 2
     if fault not in ("exit", "segv"):
-        assert "Traceback" in ended["failure"]["traceback"]
+        assert ("program.py" in ended["failure"]["traceback"]) == (fault in ("import", "raise"))
+        assert "/workers/" not in ended["failure"]["traceback"]
     assert muster.rank_processes(job) == []
 
 

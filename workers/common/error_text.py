@@ -1,8 +1,12 @@
-"""Short summaries of MindSpore's multi-section error messages."""
+"""Error text for users: summaries of MindSpore's multi-section messages, and tracebacks without Muster's frames."""
 
+import os
 import re
 import sys
+import traceback
+from pathlib import Path
 
+from workers.common.errors import ProgramError, WorkerError
 from workers.common.messages.reason import NOTHING, Reason, map_arguments, parts_of
 
 MAX_SUMMARY_CHARACTERS = 2000
@@ -12,6 +16,10 @@ EMPTY_FIRST_LINE = re.compile(r"(?<=Error:) *\n\s*")
 NUMPY_2_SYMPTOM = re.compile(
     r"NumPy (1\.x|2\.0)|numpy_2_0|module 'numpy[\w.]*' has no attr|numpy\.dtype size|numpy\._?core"
 )
+DEBUG_VARIABLE = "MUSTER_DEBUG"
+"""If it is set, tracebacks keep all frames."""
+OWN_FOLDER = f"{Path(__file__).parents[1]}/"
+IMPORT_MACHINERY = re.compile(r"^<frozen (importlib|runpy)|/importlib/__init__\.py$")
 
 
 def parse_graph_error(text: str) -> Reason:
@@ -39,3 +47,55 @@ def _shorten(value: str | int) -> str:
     # The cause can be in a section of its own, after an empty message.
     text = EMPTY_FIRST_LINE.sub("\n", text.lstrip("\n").rstrip(), count=1).partition("\n\n---")[0]
     return EMPTY_FIRST_LINE.sub(" ", BANNER.sub(r" \1: ", text), count=1)[:MAX_SUMMARY_CHARACTERS]
+
+
+def format_traceback(error: BaseException, code: str | Path, *, is_script: bool = False) -> str:
+    """Format a traceback, without Muster's frames if the error is the user's. `code` is the job's code folder.
+
+    A ProgramError that involves no user frame and has no cause gives "", since its message says everything.
+    """
+    folder, trace = f"{code}/", traceback.TracebackException.from_exception(error)
+    full = "".join(trace.format())
+    # MindSpore's errors from a compiled graph name the user's file in their message only.
+    is_from_user_code = (is_script or folder in full) and not isinstance(error, WorkerError)
+    is_users = isinstance(error, ProgramError) or (is_from_user_code and not _is_own_crash(trace, folder))
+    if os.environ.get(DEBUG_VARIABLE) or not is_users:
+        return full
+    while isinstance(error, ProgramError) and not any(frame.filename.startswith(folder) for frame in trace.stack):
+        if error.__cause__ is None or trace.__cause__ is None:
+            return ""
+        error, trace = error.__cause__, trace.__cause__
+    _drop_own_frames(trace, folder)
+    return "".join(trace.format())
+
+
+def _is_own(frame: traceback.FrameSummary, folder: str) -> bool:
+    return frame.filename.startswith(OWN_FOLDER) and not frame.filename.startswith(folder)
+
+
+def _is_own_crash(trace: traceback.TracebackException, folder: str) -> bool:
+    """Return whether a statement of Muster's failed, other than a `raise` or the compilation of a script."""
+    if not trace.stack or hasattr(trace, "lineno"):
+        return False
+    return _is_own(trace.stack[-1], folder) and not (trace.stack[-1].line or "").startswith("raise ")
+
+
+def _drop_own_frames(trace: traceback.TracebackException, folder: str) -> None:
+    """Start each stack of an exception chain at its first user frame, if any, and keep only user and library frames."""
+    first = next((index for index, frame in enumerate(trace.stack) if frame.filename.startswith(folder)), 0)
+    trace.stack[:] = [
+        frame
+        for frame in trace.stack[first:]
+        if not (_is_own(frame, folder) or IMPORT_MACHINERY.search(frame.filename))
+    ]
+    for linked in filter(None, (trace.__cause__, trace.__context__, *(trace.exceptions or ()))):
+        _drop_own_frames(linked, folder)
+
+
+def log_error(error: BaseException, code: str | Path, *, is_script: bool = False) -> str:
+    """Write an error to the job's log, and return its traceback."""
+    text = format_traceback(error, code, is_script=is_script)
+    message = f"{error}\n" if isinstance(error, ProgramError) and str(error) not in text else ""
+    sys.stderr.write(text + message)
+    sys.stderr.flush()
+    return text

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from pathlib import Path
 
+from workers.common.error_text import DEBUG_VARIABLE
 from workers.common.wire.devices import (
     DEVICE_VARIABLE,
     NO_ACCELERATORS,
@@ -23,6 +24,7 @@ ALLOWED = (
     "ONEDNN_MAX_CPU_ISA", "DNNL_MAX_CPU_ISA", "NPY_DISABLE_CPU_FEATURES", "NPY_ENABLE_CPU_FEATURES",
     "ASCEND_HOME_PATH", "ASCEND_OPP_PATH", "ASCEND_CUSTOM_OPP_PATH", "ASCEND_TOOLKIT_HOME", "ASCEND_AICPU_PATH",
     "TOOLCHAIN_HOME", "CUDA_HOME", "MUSTER_ROAD", FOLDER_VARIABLE, LIMIT_VARIABLE, CONFORMANCE_VARIABLE,
+    DEBUG_VARIABLE,
 )  # fmt: skip
 """Variables inherited from the host. All others, including service secrets, are dropped."""
 ALLOWED_PREFIXES = ("HCCL_", "NCCL_")

@@ -11,13 +11,12 @@ import re
 import socket
 import sys
 import time
-import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
-from workers.common.error_text import summarize
+from workers.common.error_text import format_traceback, log_error, summarize
 from workers.common.errors import PartitionReleased, PeerLost, ProgramError, StepAborted, StorageError, WorkerError
 from workers.common.messages.reason import Reason
 from workers.common.storage.retrying import DELAYS, open_job_storage
@@ -69,6 +68,18 @@ class DiskFullTolerantStream(io.TextIOWrapper):
         """See IOBase.flush."""
         with contextlib.suppress(OSError):
             super().flush()
+
+
+class LogFormatter(logging.Formatter):
+    """Formats the message, and an error of user code that Muster has recovered from without Muster's frames."""
+
+    def __init__(self, code: str) -> None:
+        super().__init__()
+        self._code = code
+
+    def formatException(self, ei: tuple[Any, BaseException | None, Any]) -> str:
+        """See Formatter.formatException."""
+        return "" if ei[1] is None else (format_traceback(ei[1], self._code) or str(ei[1])).rstrip()
 
 
 def run(channel: HostChannel, work: Work) -> None:
@@ -138,7 +149,7 @@ def _run_generation(session: "Session", plan: Plan, listener: "Listener", channe
     return False
 
 
-def _failure(error: BaseException, channel: HostChannel) -> Failure:
+def _failure(error: BaseException, channel: HostChannel, text: str) -> Failure:
     match error:
         case ProgramError():
             kind = "user"
@@ -151,7 +162,6 @@ def _failure(error: BaseException, channel: HostChannel) -> Failure:
         case _:
             # An error before the first step is a user error. During a step, the node may be the cause.
             kind = "step" if channel.report.state in ("training", "evaluating", "saving") else "user"
-    text = "".join(traceback.format_exception(error))
     cause = error.__cause__
     summary = Reason.from_error(error) if isinstance(error, WorkerError) else f"{type(error).__name__}: {error}"
     if cause is not None and str(cause) not in summary and summary not in str(cause):
@@ -173,17 +183,18 @@ def main(channel_number: int) -> int:
         # Also as sys.__stdout__ and __stderr__: a program that replaces sys.stdout must not thereby close the stream.
         setattr(sys, name, stream)
         setattr(sys, f"__{name}__", stream)
-    logging.basicConfig(level=logging.INFO, format="%(message)s", stream=sys.stdout)
     channel = HostChannel(socket.socket(fileno=channel_number), host_gone=lambda: os._exit(4))
     work = channel.take_work()
     os.environ.update(work.secrets)
+    handler = logging.StreamHandler(sys.stdout)
+    handler.setFormatter(LogFormatter(work.code))
+    logging.basicConfig(level=logging.INFO, handlers=[handler])
     DELAYS.handler = channel.report_storage_delay
     try:
         run(channel, work)
     except Exception as error:
-        traceback.print_exc()  # before the report, which may cause the host to be terminated
-        sys.stderr.flush()
-        channel.update_report(state="failed", failure=_failure(error, channel))
+        text = log_error(error, work.code)  # before the report, which may cause the host to be terminated
+        channel.update_report(state="failed", failure=_failure(error, channel, text))
         return 1
     channel.flush()
     return 0

@@ -1,7 +1,6 @@
 """The lifecycle of a rank process: builds the model once, then joins each generation with a new process group."""
 
 import time
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -12,7 +11,7 @@ import msgspec
 from workers.collectives.group import Group
 from workers.collectives.links import AbortSignal, Listener
 from workers.collectives.rendezvous import form_group
-from workers.common.error_text import summarize
+from workers.common.error_text import log_error, summarize
 from workers.common.errors import RestartRequired, StepAborted, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
@@ -145,7 +144,7 @@ class Session:
             kind = "storage" if isinstance(error, RestartRequired | StorageError) else "user"
             failure = Failure(kind, summarize(Reason.from_error(error)), "", own.applied)
             status = RankReport("failed", failure=failure)
-            traceback.print_exc()
+            log_error(error, self.work.code)
         self._channel.update_report(standby=None if layout is None else Standby(layout, command.seat, status))
         self._channel.flush()
 

@@ -10,12 +10,13 @@ import os
 import socket
 import sys
 import threading
-import traceback
 from pathlib import Path
 from typing import NoReturn
 
+from workers.common.error_text import log_error
 from workers.common.errors import ProgramError, StorageError, WorkerError
 from workers.common.messages.reason import Reason
+from workers.common.storage.config import is_s3
 from workers.common.storage.retrying import DELAYS, open_job_storage
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.progress import STARTUP
@@ -65,8 +66,8 @@ def main(channel_number: int) -> int:
         try:
             return _join_generation(work, plan, channel, output, preemption)
         except WorkerError as error:
-            traceback.print_exc()
-            summary, text = Reason.from_error(error), traceback.format_exc()
+            folder = work.workspace if is_s3(work.storage) else work.code
+            summary, text = Reason.from_error(error), log_error(error, folder)
             return _fail(channel, rank_main.failure_of(_classify(error), summary, text, -1))
 
 
@@ -214,9 +215,7 @@ def _run_script(attempt: Attempt, folder: Path, output: OutputParser) -> Failure
     except (Stopped, WorkerError):  # raised by Muster, not by the script
         raise
     except BaseException as error:
-        text = running.format_user_traceback(error, folder)
-        sys.stderr.write(text)
-        return _failure(attempt, running.summarize_error(error), text)
+        return _failure(attempt, running.summarize_error(error), log_error(error, folder, is_script=True))
     return None
 
 

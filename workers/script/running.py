@@ -6,10 +6,9 @@ import os
 import runpy
 import sys
 import threading
-import traceback
 from collections.abc import Sequence
 from pathlib import Path
-from types import ModuleType, TracebackType
+from types import ModuleType
 
 from workers.common.messages.reason import Reason
 from workers.compute.loading.user_modules import ROOT, apply_python_path, prioritize_user_modules
@@ -83,11 +82,3 @@ def summarize_error(error: BaseException) -> str:
     if not isinstance(error, ModuleNotFoundError) or not error.name:
         return text
     return Reason.of("caused", what=Reason.of("refused_module", name=error.name), cause=f" ({text})")
-
-
-def format_user_traceback(error: BaseException, code: Path) -> str:
-    """Format a traceback, starting at the first frame under `code`."""
-    found: TracebackType | None = error.__traceback__
-    while found is not None and not Path(found.tb_frame.f_code.co_filename).is_relative_to(code):
-        found = found.tb_next
-    return "".join(traceback.format_exception(type(error), error, found or error.__traceback__))

@@ -24,7 +24,7 @@ REPORTED = {"ProgramError", "LossNotFinite", "DivergenceError", "RestoreError", 
 
 def report_error(error, cause=None):
     error.__cause__ = cause
-    return RankReport(failure=_failure(error, SimpleNamespace(report=RankReport(state="building"))))
+    return RankReport(failure=_failure(error, SimpleNamespace(report=RankReport(state="building")), ""))
 
 
 def send_to_controller(report):

@@ -160,7 +160,7 @@ def test_joining_rank_lowers_its_priority_only_if_reversible(
 def test_failure_before_loading_the_program_is_not_a_user_error() -> None:
     def kind(state: str) -> str:
         channel = SimpleNamespace(report=RankReport(state=state))
-        return _failure(OSError(errno.EMFILE, "Too many open files"), channel).kind  # type: ignore[arg-type]
+        return _failure(OSError(errno.EMFILE, "Too many open files"), channel, "").kind  # type: ignore[arg-type]
 
     assert [kind(state) for state in ("importing", "building", "training")] == ["storage", "user", "step"]
 
@@ -169,7 +169,7 @@ def test_repeated_mindspore_messages_are_deduplicated() -> None:
     error = ProgramError("the loss f returns a dict")
     error.__cause__ = TypeError("Muster: the loss f returns a dict\n\n------\n- C++ Call Stack")
     channel = SimpleNamespace(report=RankReport(state="compiling"))
-    assert _failure(error, channel).summary == "the loss f returns a dict"  # type: ignore[arg-type]
+    assert _failure(error, channel, "").summary == "the loss f returns a dict"  # type: ignore[arg-type]
 
 
 @pytest.mark.mindspore

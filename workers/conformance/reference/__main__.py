@@ -5,13 +5,12 @@ import gc
 import os
 import signal
 import sys
-import traceback
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from workers.common.error_text import summarize
+from workers.common.error_text import log_error, summarize
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import decode
 from workers.common.wire.reports import Verdict
@@ -45,12 +44,11 @@ def check(request: Request, target: Path) -> None:
     except Unchecked as error:
         _write(target, skip(get_layout(request.recording), Reason.from_error(error)))
     except Exception as error:  # noqa: BLE001 - user code may raise anything
-        traceback.print_exc()
+        log_error(error, request.work.code)
         # Hosts mask secrets in logs, but verdicts are stored as they are.
         text = "" if request.work.secrets else summarize(str(error)).partition("\n")[0][:300]
         why = Reason.of("conformance_error", error=f"{type(error).__name__}: {text}".rstrip(": "))
         _write(target, skip(get_layout(request.recording), why))
-        sys.stderr.flush()
         os._exit(1)
 
 
