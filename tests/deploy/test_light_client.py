@@ -15,6 +15,8 @@ from packaging.requirements import Requirement
 from service.settings import ROOT
 from tests.deploy.wheels import check_sdk_contract, serve_bench
 from tests.light_client import Laptop
+from workers.common.jobfolder import packing
+from workers.recipes import finetune
 
 pytestmark = pytest.mark.slow
 SDK = """
@@ -78,6 +80,11 @@ def test_cli_and_sdk_work_without_the_heavy_libraries(installed, url, tmp_path):
     assert "muster login" in unconfigured.muster("jobs", code=4)
     (line,) = unconfigured.muster("up", "--cpus", "2", code=3).splitlines()
     assert "pip install ." in line
+
+
+def test_the_wheel_has_the_whole_fine_tuning_recipe(installed, tmp_path):
+    Laptop(installed, tmp_path).muster("example", "finetune", tmp_path / "copy")
+    assert packing.pack(tmp_path / "copy")[0] == packing.pack(finetune.FOLDER)[0]
 
 
 def test_both_distributions_must_have_the_same_version(installed, tmp_path):
