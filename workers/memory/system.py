@@ -1,4 +1,4 @@
-"""Memory counters of this process and its node (Linux)."""
+"""Memory counters and resource limits of this process and its node (Linux)."""
 
 import ctypes
 import mmap
@@ -45,15 +45,32 @@ def read_available_memory(root: Path = Path("/")) -> int:
     return min(available)
 
 
+def count_cores(root: Path = Path("/")) -> int:
+    """Return the cores that this process can keep busy, given its affinity mask and its cgroup CPU quotas."""
+    cores = len(os.sched_getaffinity(0))
+    for file in _list_cgroup_files(root, "cpu", "cpu.cfs_quota_us", "cpu.max"):
+        with suppress(OSError, ValueError):  # hidden from a container, or "max"
+            quota, period = map(int, file.read_text().split() + _read_v1_period(file))
+            cores = min(cores, -(-quota // period)) if quota > 0 else cores
+    return cores
+
+
+def _read_v1_period(quota: Path) -> list[str]:
+    return [] if quota.name == "cpu.max" else [quota.with_name("cpu.cfs_period_us").read_text()]
+
+
 def _list_cgroup_limits(root: Path) -> Iterator[tuple[int, Path]]:
+    for file in _list_cgroup_files(root, "memory", "memory.limit_in_bytes", "memory.max"):
+        with suppress(OSError, ValueError):  # hidden from a container, or "max"
+            yield int(file.read_text()), file
+
+
+def _list_cgroup_files(root: Path, controller: str, v1_name: str, v2_name: str) -> Iterator[Path]:
     for line in os.fsdecode((root / "proc/self/cgroup").read_bytes()).splitlines():
         _, controllers, path = line.split(":", 2)
-        if controllers in ("", "memory"):
-            group, name = Path(path.lstrip("/")), "memory.limit_in_bytes" if controllers else "memory.max"
-            for folder in (group, *group.parents):
-                with suppress(OSError, ValueError):  # hidden from a container, or "max"
-                    file = root / "sys/fs/cgroup" / controllers / folder / name
-                    yield int(file.read_text()), file
+        if not controllers or controller in controllers.split(","):
+            group, name = Path(path.lstrip("/")), v1_name if controllers else v2_name
+            yield from (root / "sys/fs/cgroup" / controllers / folder / name for folder in (group, *group.parents))
 
 
 def drop_library_pages() -> None:

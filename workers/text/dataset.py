@@ -16,6 +16,7 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.progress import STARTUP
 from workers.data.cache import cached_folder, digest_files
 from workers.data.ragged import RaggedArray, RaggedWriter
+from workers.memory.system import count_cores
 from workers.text.documents import IGNORE_INDEX, DocumentEncoder, Summary
 from workers.text.documents import TextOptions as TextOptions
 from workers.text.packing import pack_documents, select_training, select_validation, split_distinct
@@ -102,7 +103,7 @@ def load_dataset(paths: Sequence[Path], tokenizer: Path | None, options: TextOpt
 
     def tokenize(folder: Path) -> None:
         size = sum(path.stat().st_size for path in paths)
-        with STARTUP.track("tokenizing", size), DocumentEncoder(tokenizer, options) as encoder:
+        with STARTUP.track("tokenizing", size), DocumentEncoder(tokenizer, options, count_cores()) as encoder:
             _write_documents(folder, encoder.encode_files(paths), encoder.summary)
         _require_documents(encoder.summary, options)
 

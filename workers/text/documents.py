@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import repeat
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,7 @@ from workers.text.schemas import (
     parse_record,
 )
 from workers.text.templates import select_template
+from workers.text.threads import Task, open_pool
 from workers.text.tokenizer import Tokenizer, Tokens, unmask
 
 IGNORE_INDEX = -100
@@ -85,6 +87,12 @@ class Summary:
     ignored_fields: list[str] = field(default_factory=list)
     ignored_flags: list[str] = field(default_factory=list)
 
+    def count_record(self, record: Record) -> None:
+        """Count a record and its warnings."""
+        self.records += 1
+        for code in record.warnings:
+            self.warn(code, record)
+
     def count_document(self, record: Record, tokens: Tokens, length: int) -> bool:
         """Count a document, and return whether it has a token to train on after truncation."""
         is_trained = tokens[1:] >= 0
@@ -126,10 +134,11 @@ class Summary:
 
 
 class DocumentEncoder(ExitStack):
-    """Tokenizes files. As a context manager, it stops its template processes on exit."""
+    """Tokenizes files. As a context manager, it stops its threads and template processes on exit."""
 
-    def __init__(self, folder: Path | None, options: TextOptions) -> None:
+    def __init__(self, folder: Path | None, options: TextOptions, threads: int = 1) -> None:
         super().__init__()
+        self._pool = self.enter_context(open_pool(threads))
         self._folder, self._options = folder, options
         self._renderers: dict[str, ChatRenderer] = {}
         self.summary = Summary()
@@ -149,7 +158,8 @@ class DocumentEncoder(ExitStack):
                 if limit is not None and index >= limit and summary.documents:
                     self.is_complete = False
                     break
-                summary.records += record is not previous
+                if record is not previous:
+                    summary.count_record(record)
                 previous = record
                 if self._options.vocab_size is not None:
                     self._check_ids(record, unmask(tokens))
@@ -161,26 +171,32 @@ class DocumentEncoder(ExitStack):
             case "npy":
                 yield from self._read_array(path)
             case "text":
-                record = Record({}, path.name, 1)
                 with reading(path):
-                    yield from ((record, tokens) for tokens in self._encode_text(read_chunks(path)))
+                    windows = self._cut_windows(self.tokenizer.encode_text(read_chunks(path), self._pool))
+                    yield from zip(repeat(Record({}, path.name, 1)), windows)
             case _:
-                for record in read_file(path, FIELDS):
-                    yield from ((record, tokens) for tokens in self._encode_record(record))
+                yield from self._pool.chain(self._read_tasks(path))
 
-    def _encode_record(self, record: Record) -> Iterable[Tokens]:
+    def _read_tasks(self, path: Path) -> Iterator[Task[tuple[Record, Tokens]]]:
+        for record in read_file(path, FIELDS):
+            size, documents = self._prepare_record(record)
+            record.clear()  # many records wait for the pool, and their unused fields may be large
+            record.ignored.clear()
+            yield size, zip(repeat(record), documents)
+
+    def _prepare_record(self, record: Record) -> Task[Tokens]:
         record.update({standard: record.require(name) for name, standard in self._options.columns.items()})
         if record.get("input_ids") not in (None, ""):
             tokens = self._read_tokens(record)
             self._check_unused(record, reports_all=False)  # tokenized data often keeps the columns that it was made of
-            return [tokens]
+            return len(tokens), [tokens]
         content = parse_record(record)
         self._check_unused(record, reports_all=True)
         if isinstance(content, Conversation):
-            return [self._encode_chat(record, content)]
+            return self._prepare_chat(record, content)
         if any(name.strip().lower() in TARGET_FIELDS and find_field(record, (name,)) for name in record):
-            self.summary.warn("text_target_ignored", record)
-        return self._encode_text([content])
+            record.warnings.append("text_target_ignored")
+        return len(content), self._cut_windows(self.tokenizer.encode_text([content]))
 
     def _check_unused(self, record: Record, *, reports_all: bool) -> None:
         collect_unused_fields(record)
@@ -192,19 +208,19 @@ class DocumentEncoder(ExitStack):
             record.ignored.clear()
         self.summary.add_ignored(record)
 
-    def _encode_text(self, chunks: Iterable[str]) -> Iterator[Tokens]:
+    def _cut_windows(self, segments: Iterable[list[int]]) -> Iterator[Tokens]:
         """Yield windows that overlap by one token, so that every token after the first is a label exactly once."""
         length, pending = self._options.length, np.empty(0, np.int32)
-        for ids in self.tokenizer.encode_text(chunks):
+        for ids in segments:
             pending = np.concatenate([pending, np.array(ids, np.int32)])
             while len(pending) > length + 1:
                 yield pending[: length + 1]
                 pending = pending[length:]
         yield pending
 
-    def _encode_chat(self, record: Record, conversation: Conversation) -> Tokens:
+    def _prepare_chat(self, record: Record, conversation: Conversation) -> Task[Tokens]:
         if not any(conversation.trained):
-            return np.empty(0, np.int32)
+            return 0, [np.empty(0, np.int32)]
         renderer = self._open_renderer(has_tools=bool(conversation.tools))
         try:
             text, spans = renderer.render(conversation)
@@ -212,22 +228,22 @@ class DocumentEncoder(ExitStack):
             raise ProgramError(Reason.of("text_in_record", where=record.location, why=error)) from error
         *earlier, last = list_omitted_reasoning(conversation, text)
         if last or any(earlier):
-            self.summary.warn("text_reasoning_omitted" if last else "text_earlier_reasoning_omitted", record)
+            record.warnings.append("text_reasoning_omitted" if last else "text_earlier_reasoning_omitted")
         if renderer.prefill not in text:
-            self.summary.warn("text_prefill_omitted", record)
+            record.warnings.append("text_prefill_omitted")
         self._check_messages(record, conversation, renderer.stop_text)
         limit = MAX_TOKEN_CHARACTERS * (self._options.length + 2)
         if spans[-1][1] > limit:
             spans.append((limit - 1, limit))  # stands for the skipped answers, so that they count as truncated
-        return self.tokenizer.encode_chat(text[:limit], spans)
+        return len(text), map(self.tokenizer.encode_chat, [text[:limit]], [spans])
 
     def _check_messages(self, record: Record, conversation: Conversation, stop: str) -> None:
         """Count a conversation that lacks its last answer, or to which a chat template was already applied."""
         if conversation.messages[-1]["role"] == "user":
-            self.summary.warn("text_unanswered", record)
+            record.warnings.append("text_unanswered")
         roles = ("assistant",) if self._options.template == "plain" else ("assistant", "user", "system")
         if any(message["role"] in roles and stop in message["content"] for message in conversation.messages):
-            self.summary.warn("text_preformatted", record)
+            record.warnings.append("text_preformatted")
 
     def _open_renderer(self, has_tools: bool) -> ChatRenderer:
         tokenizer, template = self.tokenizer, self._options.template

@@ -16,6 +16,7 @@ from workers.common.messages.reason import Reason
 from workers.text.libraries import import_library
 from workers.text.readers.files import reading
 from workers.text.templates import find_template_files, load_templates, read_source
+from workers.text.threads import OrderedPool
 
 Tokens = NDArray[np.int32]
 """Token ids with their loss mask: a token that is not trained on is stored as `~id`, which is negative."""
@@ -70,10 +71,12 @@ class Tokenizer:
         self.prefix: list[int] = probe.ids[: len(list(takewhile(bool, probe.special_tokens_mask)))]
         """The BOS token, if the tokenizer adds one to plain text."""
         self._backend.post_processor = None  # it would add a second BOS, and trim whitespace from the offsets
+        # Computing offsets takes up to two thirds of the time. Releases before 0.20 cannot skip it.
+        self._encode_batch = getattr(self._backend, "encode_batch_fast", self._backend.encode_batch)
 
     def encode_chat(self, text: str, spans: Sequence[tuple[int, int]]) -> Tokens:
         """Tokenize a rendered conversation. A token is trained on if it overlaps one of the character spans."""
-        encoding = self._backend.encode(text)
+        [encoding] = self._backend.encode_batch([text])
         ids, indices = np.array(encoding.ids, np.int32), range(len(encoding))
         tokens = ~ids
         for start, end in spans:
@@ -82,12 +85,15 @@ class Tokenizer:
             tokens[first:last] = ids[first:last]
         return tokens
 
-    def encode_text(self, chunks: Iterable[str]) -> Iterator[list[int]]:
+    def encode_text(self, chunks: Iterable[str], pool: OrderedPool | None = None) -> Iterator[list[int]]:
         """Tokenize a document incrementally, and add BOS and EOS unless it has them. Blank text has no tokens."""
         eos = self._backend.token_to_id(self.special_tokens.get("eos_token", ""))
-        last = None
-        for segment in _split_segments(chunks):
-            ids = self._backend.encode(segment).ids if last is None else self._encode_continuation(segment)
+        last, segments = None, enumerate(_split_segments(chunks))
+        results: Iterable[tuple[int, str, list[int]]] = map(self._encode_segment, segments)
+        if pool:
+            results = pool.chain((len(item[1]), map(self._encode_segment, [item])) for item in segments)
+        for index, segment, found in results:
+            ids = self._encode(segment) if index and last is None else found  # the earlier segments were blank
             if last is None and ids[: len(self.prefix)] != self.prefix:
                 yield self.prefix
             yield ids
@@ -95,11 +101,18 @@ class Tokenizer:
         if eos is not None and last not in (None, eos):
             yield [eos]
 
+    def _encode(self, text: str) -> list[int]:
+        ids: list[int] = self._encode_batch([text])[0].ids
+        return ids
+
+    def _encode_segment(self, item: tuple[int, str]) -> tuple[int, str, list[int]]:
+        index, segment = item
+        return index, segment, self._encode_continuation(segment) if index else self._encode(segment)
+
     def _encode_continuation(self, segment: str) -> list[int]:
         """Encode after a temporary newline, which absorbs the space that SentencePiece tokenizers prepend."""
-        newline, ids = self._backend.encode("\n").ids, self._backend.encode("\n" + segment).ids
-        is_separate = ids[: len(newline)] == newline
-        return list(ids[len(newline) :] if is_separate else self._backend.encode(segment).ids)
+        newline, ids = self._encode("\n"), self._encode("\n" + segment)
+        return ids[len(newline) :] if ids[: len(newline)] == newline else self._encode(segment)
 
     def decode(self, ids: Sequence[int]) -> str:
         """Return the text of token ids, including special tokens."""

@@ -12,7 +12,7 @@ from workers.memory.admission import check_graph_rank, check_layout, check_resha
 from workers.memory.costs import tabulate_costs
 from workers.memory.estimate import BlockProfile, ProcessMemory, estimate_ranks
 from workers.memory.fitting import fit_stages
-from workers.memory.system import read_available_memory, read_node_memory
+from workers.memory.system import count_cores, read_available_memory, read_node_memory
 from workers.numerics.mesh import Mesh
 from workers.numerics.placement import Call, CallCost, ParameterInfo, Trace
 
@@ -98,6 +98,24 @@ def test_node_memory_is_the_lowest_limit_plus_swap(tmp_path, membership, limits,
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert read_node_memory(tmp_path) == expected + 1024
+
+
+@pytest.mark.parametrize(
+    ("membership", "limits", "expected"),
+    [
+        ("0::/pod/rank", {"pod/cpu.max": "250000 100000", "pod/rank/cpu.max": "max 100000"}, 3),
+        ("0::/", {"cpu.max": "900000 100000"}, 8),
+        ("3:cpu,cpuacct:/a", {"cpu,cpuacct/cpu.cfs_quota_us": 50, "cpu,cpuacct/cpu.cfs_period_us": 100}, 1),
+        ("3:cpu:/", {"cpu/cpu.cfs_quota_us": -1, "cpu/cpu.cfs_period_us": 100}, 8),
+    ],
+)
+def test_the_core_count_respects_cpu_quotas(tmp_path, monkeypatch, membership, limits, expected):
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(8)))
+    files = {"proc/self/cgroup": membership} | {f"sys/fs/cgroup/{name}": text for name, text in limits.items()}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert count_cores(tmp_path) == expected
 
 
 @pytest.mark.parametrize(

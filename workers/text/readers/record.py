@@ -46,6 +46,8 @@ class Record(dict[str, Any]):
         """The values that a parser skipped, by their paths."""
         self.flags: dict[str, Any] = {}
         """The skipped values that may mark text as not to be trained on."""
+        self.warnings: list[str] = []
+        """Message codes, which are counted in file order once the record is tokenized."""
 
     @property
     def location(self) -> Reason:
