@@ -7,8 +7,27 @@ import argparse
 import sys
 from pathlib import Path
 
+import structlog
+
 from service.settings import load_settings
-from service.telemetry import log_to_stderr
+
+
+def log_to_stderr(part: str) -> None:
+    """Configure structlog for a service process, with one JSON line per event."""
+    structlog.configure(
+        processors=[
+            structlog.contextvars.merge_contextvars,
+            structlog.processors.add_log_level,
+            structlog.processors.TimeStamper(fmt="iso", utc=True),
+            # Omit local variables, which can contain connection secrets and user parameters.
+            structlog.processors.ExceptionRenderer(
+                structlog.tracebacks.ExceptionDictTransformer(show_locals=False, max_frames=20)
+            ),
+            structlog.processors.JSONRenderer(),
+        ],
+        cache_logger_on_first_use=True,
+    )
+    structlog.contextvars.bind_contextvars(part=part)
 
 
 def main() -> int:

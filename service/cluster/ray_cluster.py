@@ -5,6 +5,7 @@ arguments only: Ray cannot load the class of an actor from another release, and 
 """
 
 import contextlib
+import re
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -26,7 +27,6 @@ from ray.exceptions import (
 )
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from service.cluster.actor_errors import summarize_actor_error
 from service.cluster.actors import RankHostActor, clear_host, has_processes
 from service.cluster.device_poller import DevicePoller
 from service.cluster.names import NAMESPACE, HostName
@@ -54,6 +54,9 @@ DRAIN_TIMEOUT_SECONDS = 3.0
 """Short, because draining blocks the reconcile loop. Records that arrive too late stay on their host."""
 NODES_POLL_SECONDS = 1.0
 NODES_STALE_SECONDS = 10.0
+FIELD = re.compile(r"(class_name|actor_id|pid|name|namespace|ip): ")
+"""Prefixes of lines that only identify the actor."""
+FULL = re.compile(r"Memory usage (\d+)B exceeded threshold of .* of (\d+)B limit")
 
 log = structlog.get_logger()
 
@@ -322,3 +325,15 @@ class RayCluster:
                 self._commands_in_flight.discard((name, command))
         if answer is not None:
             log.warning("the host refused", host=str(name), why=decode(Refused, answer).why)
+
+
+def summarize_actor_error(text: str) -> str:
+    """Extract the cause from an actor death message, skipping its generic first line."""
+    if isinstance(text, Reason):
+        return text
+    if full := FULL.search(text):
+        used, total = (int(part) / 1e9 for part in full.groups())
+        return Reason.of("heard_full", used=f"{used:.1f}", total=f"{total:.1f}")
+    lines = [line.strip() for line in text.strip().splitlines() if line.strip()]
+    details = [line for line in lines[1:] if not FIELD.match(line)]
+    return " ".join(details or lines)[:300]

@@ -3,7 +3,8 @@
 import hmac
 import json
 import re
-from base64 import b64encode
+import secrets
+from base64 import b64decode, b64encode
 from datetime import datetime
 from typing import Any
 
@@ -13,7 +14,6 @@ from service.store.webhook_outbox import Attempt
 from service.webhooks.chat_text import render_event
 from service.webhooks.encryption import Endpoint
 from service.webhooks.sender import Request
-from service.webhooks.signing import generate_secret, sign_payload
 from service.webhooks.urls import is_allowed
 
 Json = dict[str, Any]
@@ -28,6 +28,8 @@ BOT_PREFIXES = {
 """Other paths of these hosts, such as Slack's workflow triggers, accept any JSON."""
 SIGNED_BOTS = ("feishu", "dingtalk")
 BOT_SECRET = re.compile(r"[!-~]{1,256}")
+SECRET_PREFIX = "whsec_"  # noqa: S105 - only the prefix
+SECRET_BYTES = 32
 
 
 def detect_format(url: str) -> str:
@@ -86,3 +88,16 @@ def _sign_dingtalk(secret: str, now: datetime) -> dict[str, str]:
 
 def _compute_signature(key: str, message: str) -> str:
     return b64encode(hmac.digest(key.encode(), message.encode(), "sha256")).decode()
+
+
+def generate_secret() -> str:
+    """Return a new signing secret."""
+    return SECRET_PREFIX + b64encode(secrets.token_bytes(SECRET_BYTES)).decode()
+
+
+def sign_payload(secret: str, delivery: str, payload: bytes, now: datetime) -> dict[str, str]:
+    """Return the HMAC-SHA256 headers of one delivery attempt, as https://www.standardwebhooks.com specifies."""
+    timestamp = str(int(now.timestamp()))
+    key = b64decode(secret.removeprefix(SECRET_PREFIX))
+    signature = b64encode(hmac.digest(key, f"{delivery}.{timestamp}.".encode() + payload, "sha256")).decode()
+    return {"webhook-id": delivery, "webhook-timestamp": timestamp, "webhook-signature": f"v1,{signature}"}

@@ -17,6 +17,7 @@ from typing import Any, cast
 import sqlalchemy as sa
 from sqlalchemy import Dialect, Engine
 
+from service.__main__ import log_to_stderr
 from service.cluster.names import HostName
 from service.cluster.port import Cluster
 from service.control.state.job import TERMINAL
@@ -30,7 +31,6 @@ from service.store.bulk_tables import points as bulk_points
 from service.store.engine import open_engine, reading
 from service.store.lease import new_term
 from service.store.requests import RequestStore
-from service.telemetry import log_to_stderr
 from tests.builders import NOW
 from tests.fakes.world import FakeCluster, World
 from workers.common.messages import reason

@@ -42,7 +42,6 @@ from workers.common.wire.protocol import (
 from workers.common.wire.reports import Failure, HostReport, RankReport, Refused, Standby
 from workers.data.cache import FOLDER_VARIABLE
 from workers.host.cost_profiler import CostProfiler
-from workers.host.data_setup import install_uploads, locate_cache
 from workers.host.devices import wait_free
 from workers.host.environment import environment
 from workers.host.fault_injection import strike
@@ -54,7 +53,7 @@ from workers.host.packages.errors import UnfitPython
 from workers.host.process import RankProcess, folder_of, mark_of, spawn, sweep
 from workers.host.redactor import Redactor
 from workers.host.startup_clock import StartupClock
-from workers.host.storage_access import export_access, open_host_storage
+from workers.host.storage_access import export_access, install_uploads, locate_cache, open_host_storage
 from workers.host.supervised_rank import SupervisedRank
 from workers.host.telemetry import read_devices
 

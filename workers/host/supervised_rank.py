@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 
 import msgspec
+import psutil
 
 from workers.common.wire.activity import read_activity
 from workers.common.wire.frames import read_frame, unpack
@@ -21,12 +22,46 @@ from workers.host.output import RateLimit
 from workers.host.process import RankProcess
 from workers.host.redactor import Redactor
 from workers.host.startup_clock import StartupClock
-from workers.host.usage import Meter
 
 RANK_POLL_SECONDS = 0.5
 """Polling interval for the rank's process and output."""
 FINAL_STATES = ("finished", "failed", "stopped")
 """After a report of these, the controller may terminate the host before the process has exited."""
+MEASURE_SECONDS = 5.0
+"""Sampling interval. Reading a large process's memory usage takes milliseconds."""
+
+
+class Meter:
+    """Samples the CPU and memory usage of a process tree. For display only: no decision depends on it."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+        self._at, self._spent = time.monotonic(), 0.0
+        self._usage: Usage | None = None
+
+    def sample(self) -> Usage | None:
+        """Return the latest usage, or None before the first sample and after the process exits."""
+        now = time.monotonic()
+        if now - self._at < MEASURE_SECONDS:
+            return self._usage
+        try:
+            spent, memory = _measured(psutil.Process(self._pid))
+        except psutil.Error:
+            return None
+        # The total can drop when a child exits.
+        cores = max(0.0, spent - self._spent) / (now - self._at)
+        self._at, self._spent, self._usage = now, spent, Usage(cores, memory)
+        return self._usage
+
+
+def _measured(root: psutil.Process) -> tuple[float, int]:
+    """Return a process tree's CPU seconds and proportional set size (PSS) in bytes."""
+    seconds, memory = 0.0, 0
+    for process in (root, *root.children(recursive=True)):
+        times = process.cpu_times()
+        seconds += times.user + times.system
+        memory += process.memory_full_info().pss
+    return seconds, memory
 
 
 class SupervisedRank:

@@ -4,7 +4,11 @@ Members compare step counts and state digests. A member that is behind copies th
 connected peers that hold it, one slice from each. Different digests for the same step are an error.
 """
 
-from collections.abc import Mapping, Sequence
+import io
+import logging
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 
 import msgspec
@@ -14,6 +18,7 @@ from workers.collectives.group import Group, Outgoing
 from workers.collectives.reduce import Reduce
 from workers.common.errors import DivergenceError
 from workers.common.messages.reason import Reason
+from workers.common.storage.staging import STAGING_BYTES
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan, decode, encode
 from workers.common.wire.reports import Record
@@ -23,7 +28,8 @@ from workers.numerics.grid import peers_of
 from workers.numerics.mesh import find_groups
 from workers.numerics.state import Array, State
 from workers.rank.regroup import plan_copy_rounds, start_of
-from workers.rank.undo_log import rollback_on_error
+
+log = logging.getLogger(__name__)
 
 
 class StateExtras(msgspec.Struct, frozen=True, array_like=True):
@@ -113,3 +119,35 @@ def _pieces(arrays: Sequence[Array], begin: int, end: int) -> list[memoryview]:
             found.append(view[low:high])
         offset += len(view)
     return found
+
+
+@contextmanager
+def rollback_on_error(arrays: Sequence[Array]) -> Iterator[None]:
+    """Restore the values of the arrays if the enclosed code raises.
+
+    An undo log on local disk makes a state transfer atomic without a second copy in memory.
+    """
+    views = [as_bytes(array) for array in arrays]
+    with _write_log(views) as file:
+        try:
+            yield
+        except BaseException:
+            file.seek(0)
+            for view in views:
+                file.readinto(view)
+            raise
+
+
+def _write_log(views: Sequence[memoryview]) -> io.BufferedIOBase:
+    """Copy buffers into an unnamed file, or into memory if they are small or the disk is full."""
+    if sum(map(len, views)) > STAGING_BYTES:
+        try:
+            with ExitStack() as cleanup:
+                file = cleanup.enter_context(tempfile.TemporaryFile())
+                file.writelines(views)
+                file.flush()
+                cleanup.pop_all()
+                return file
+        except OSError as error:
+            log.warning("Muster: cannot write a temporary file (%s); copying the training state in memory", error)
+    return io.BytesIO(b"".join(views))

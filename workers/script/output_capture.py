@@ -15,8 +15,7 @@ from workers.common.storage.lineage import folder
 from workers.host.output import shown
 from workers.rank.rank_main import DiskFullTolerantStream
 from workers.script.attempt import Attempt
-from workers.script.log_parsing import Counter, Epochs
-from workers.script.progress_bars import BAR, ProgressReader
+from workers.script.log_parsing import BAR, Counter, Epochs, ProgressReader
 
 MAX_LINES_KEPT = 30
 MAX_UNENDED_CHARACTERS = 2000

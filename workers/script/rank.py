@@ -7,11 +7,12 @@ import contextlib
 import gc
 import io
 import os
+import signal
 import socket
 import sys
 import threading
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from workers.common.error_text import log_error
 from workers.common.errors import ProgramError, StorageError, WorkerError
@@ -30,14 +31,14 @@ from workers.compute.script.errors import RendezvousFailed
 from workers.compute.script.model import watch
 from workers.rank import rank_main
 from workers.rank.host_channel import HostChannel
+from workers.rank.notice import has_own_handler, on_notice
 from workers.script import hooks, running
 from workers.script.attempt import Attempt
 from workers.script.completion import await_completion, wait_for_markers
 from workers.script.output_capture import OutputParser, capture_stream
-from workers.script.preemption import Preemption
 from workers.script.rank_environment import build_backend_defaults, build_rank_variables, find_interface, get_local_rank
 from workers.script.rendezvous import Rendezvous
-from workers.script.seeding import seed_generators
+from workers.script.running import seed_generators
 from workers.script.start_checkpoint import load_start
 from workers.script.training import Stopped, Training
 from workers.script.workspace import open_workspace
@@ -45,6 +46,32 @@ from workers.snapshot.secret_references import SECRET_REFERENCES
 
 FAILURE_UPLOAD_SECONDS = 30.0
 """How long the report of a script's failure waits for the upload of its files."""
+
+
+class Preemption:
+    """Reports a preemption notice (SIGTERM) to the host, and remembers whether the script has handled it itself."""
+
+    def __init__(self, channel: HostChannel) -> None:
+        self._channel = channel
+        self._deliver = on_notice(lambda why: channel.update_report(notice=why))
+        self._had_handler = False
+        install = signal.signal
+
+        def track_handler(number: int, handler: Any) -> Any:
+            # A handler may uninstall itself before the notice thread can inspect it.
+            self._had_handler |= has_own_handler()
+            return install(number, handler)
+
+        signal.signal = track_handler  # type: ignore[assignment]
+
+    def is_noticed(self) -> bool:
+        """Return whether this rank has received a notice."""
+        self._deliver()
+        return bool(self._channel.report.notice)
+
+    def is_handled_by_script(self) -> bool:
+        """Return whether a handler of the script may have received a notice."""
+        return self.is_noticed() and (self._had_handler or has_own_handler())
 
 
 def main(channel_number: int) -> int:

@@ -3,12 +3,15 @@
 import atexit
 import builtins
 import os
+import random
 import runpy
 import sys
 import threading
 from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
+
+import numpy as np
 
 from workers.common.messages.reason import Reason
 from workers.compute.loading.user_modules import ROOT, apply_python_path, prioritize_user_modules
@@ -82,3 +85,12 @@ def summarize_error(error: BaseException) -> str:
     if not isinstance(error, ModuleNotFoundError) or not error.name:
         return text
     return Reason.of("caused", what=Reason.of("refused_module", name=error.name), cause=f" ({text})")
+
+
+def seed_generators(job: str, rank: int, *, is_resumable: bool) -> None:
+    """Give each rank its own streams, as under msrun: forked ranks would otherwise share NumPy's state.
+
+    A resumable script gets the same streams, and so the same initial weights and data split, in every attempt.
+    """
+    random.seed(f"{job}/{rank}" if is_resumable else None)
+    np.random.seed([random.getrandbits(32) for _ in range(4)])

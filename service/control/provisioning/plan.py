@@ -4,9 +4,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from service.control.provisioning.consolidation import consolidate
 from service.control.provisioning.demand import Admission, Verdict, occupy_nodes
-from service.control.provisioning.fleet import Bin, Fleet, count_ranks
+from service.control.provisioning.fleet import Bin, Fleet, count_fitting, count_ranks, subtract
 from service.control.provisioning.templates import build_templates, estimate_largest_capacity
 from service.control.scheduling.claims import Claim, Offer, as_suspended
 from service.control.scheduling.constraints import bind_constraints
@@ -17,6 +16,9 @@ from service.control.state.job import Job, Phase
 from service.control.state.observation import Capacity, Node
 from service.control.state.teams import SchedulerConfig
 from service.control.state.workers import Bounds, Provider
+
+MAX_CANDIDATES = 16
+"""Number of workers examined per plan, in ascending order of load. It bounds the cost on a large cluster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,3 +159,34 @@ def _select_excess(workers: Sequence[Bin], provider: Provider, most: int) -> fro
             counts[item.group] -= 1
             excess.add(item.node)
     return frozenset(excess)
+
+
+def consolidate(bins: Sequence[Bin]) -> None:
+    """Mark the workers whose ranks all fit on other kept nodes as not needed, and reserve that capacity."""
+    kept = sorted((item for item in bins if item.is_needed and item.node), key=lambda item: (item.load, item.node))
+    movable = [item for item in kept if item.group and all(_can_move(claim) for claim, _ in item.jobs)]
+    for item in [item for item in movable if not item.is_promised][:MAX_CANDIDATES]:
+        if not item.is_promised and _move_jobs(item, [other for other in reversed(kept) if other is not item]):
+            item.is_needed = False
+            kept.remove(item)
+
+
+def _can_move(claim: Claim) -> bool:
+    """A script would have to restart, and a redundant job wants its replicas on different nodes."""
+    return not (claim.is_script or claim.is_protected or claim.apart or claim.joining)
+
+
+def _move_jobs(source: Bin, targets: Sequence[Bin]) -> bool:
+    """Reserve capacity for all jobs of a node, or for none. A job's ranks stay together, to keep its throughput."""
+    moves: list[tuple[Bin, Claim, int]] = []
+    for claim, ranks in source.jobs:
+        target = next((item for item in targets if count_fitting(item.free, claim.needs) >= ranks), None)
+        if target is None:
+            for item, moved, count in moves:
+                subtract(item.free, moved.needs, -count)
+            return False
+        subtract(target.free, claim.needs, ranks)
+        moves.append((target, claim, ranks))
+    for item, _, _ in moves:
+        item.is_promised = True
+    return True

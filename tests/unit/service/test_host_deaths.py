@@ -9,8 +9,8 @@ import pytest
 from ray.exceptions import GetTimeoutError
 
 from service.cluster import ray_cluster
-from service.cluster.actor_errors import summarize_actor_error
 from service.cluster.names import HostName
+from service.cluster.ray_cluster import summarize_actor_error
 from service.control.state.observation import Dead, Node, Reporting
 from tests.builders import report
 from tests.eventually import eventually

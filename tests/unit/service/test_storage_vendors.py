@@ -18,8 +18,14 @@ from tests.s3_vendors import AliyunOss, HuaweiObs, PatchedStore, deny_missing_ke
 from workers.common.errors import StorageRefused, StorageUnavailable
 from workers.common.storage import retrying
 from workers.common.storage.backends import open_home_storage, open_storage
-from workers.common.storage.config import CONFIG_FILE, CONFIG_VARIABLE, Timeouts, load_config, save_config
-from workers.common.storage.key_rotation import WatchedConfig
+from workers.common.storage.config import (
+    CONFIG_FILE,
+    CONFIG_VARIABLE,
+    Timeouts,
+    WatchedConfig,
+    load_config,
+    save_config,
+)
 from workers.common.storage.probes import verify_storage
 
 pytestmark = pytest.mark.slow

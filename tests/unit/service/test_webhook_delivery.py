@@ -23,7 +23,7 @@ from service.store.webhook_outbox import CLAIM_TIMEOUT, Outbox, Outcome, enqueue
 from service.store.webhooks import Webhook, WebhookStore
 from service.webhooks.deliverer import MAX_ATTEMPTS, Deliverer
 from service.webhooks.encryption import Endpoint, encrypt_endpoint
-from service.webhooks.signing import generate_secret
+from service.webhooks.formats import generate_secret
 from tests.builders import NOW, at, job, live, spec
 from tests.chat_bots import BOTS
 from tests.databases import Databases

@@ -49,7 +49,7 @@ def test_lagging_ranks_get_the_state_and_unreported_records() -> None:
 
 @pytest.mark.parametrize("has_disk", [True, False])
 def test_an_interrupted_transfer_is_rolled_back(has_disk, monkeypatch, tmp_path):
-    monkeypatch.setattr("workers.rank.undo_log.STAGING_BYTES", 1000)
+    monkeypatch.setattr("workers.rank.state_sync.STAGING_BYTES", 1000)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path if has_disk else tmp_path / "missing"))
     state = State({"v": np.array(3.0), "w": np.arange(200_000)}, ("w",))
     before, allocated = state.digest(), []

@@ -20,8 +20,7 @@ from workers.common.storage.lineage import abandon, branch, read_lineage, retire
 from workers.common.storage.loading import load_newest
 from workers.common.storage.verifying import find
 from workers.weights.formats import encode_safetensors
-from workers.weights.merging import concatenate
-from workers.weights.reading import read_weights
+from workers.weights.reading import concatenate, read_weights
 
 FROZEN = frozenset("ab")
 
@@ -50,7 +49,7 @@ class FaultyStorage(FolderStorage):
 
 @pytest.fixture
 def storage(tmp_path, monkeypatch):
-    for module in ("common.storage.staging", "common.storage.folder", "weights.merging"):
+    for module in ("common.storage.staging", "common.storage.folder", "weights.reading"):
         monkeypatch.setattr(f"workers.{module}.CHUNK_BYTES", 1 << 16)
     monkeypatch.setattr("workers.common.storage.staging.STAGING_BYTES", 100_000)
     monkeypatch.setattr("workers.common.storage.checkpoint.RETRY_SECONDS", 0.001)

@@ -6,8 +6,8 @@ import sys
 import pytest
 
 from tests.eventually import eventually
-from workers.host import usage
-from workers.host.usage import Meter
+from workers.host import supervised_rank
+from workers.host.supervised_rank import Meter
 
 CHILD = "held = bytearray(b'x') * (96 << 20)\nwhile True: pass"
 PARENT = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {CHILD!r}])"
@@ -15,7 +15,7 @@ PARENT = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {CHILD!
 
 @pytest.mark.slow
 def test_child_usage_counts_toward_its_rank(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(usage, "MEASURE_SECONDS", 0.2)
+    monkeypatch.setattr(supervised_rank, "MEASURE_SECONDS", 0.2)
     process = subprocess.Popen([sys.executable, "-c", PARENT])
     meter = Meter(process.pid)
     try:

@@ -5,12 +5,14 @@ Ranks import this module in the user's Python, so it needs only the standard lib
 """
 
 import json
+import logging
 import os
 import re
 import ssl
 import tempfile
+import threading
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -46,6 +48,7 @@ LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 URL = re.compile(r"s3://[a-z0-9][a-z0-9._-]{1,61}[a-z0-9](/(?!\.\.?(/|$))[\w.=-]+)*", re.ASCII)
 REGION = re.compile(r"[\w-]+", re.ASCII)
 KEY = re.compile(r"[!-~]*")
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -217,3 +220,41 @@ def find_root(home: Path) -> str:
     """Return an installation's storage root: the configured URL, or else its folder."""
     config = load_config(home / CONFIG_FILE)
     return str(home / "storage") if config is None else config.url
+
+
+class WatchedConfig:
+    """A thread-safe configuration whose credentials follow the file at `path`, so keys rotate without a restart."""
+
+    def __init__(self, config: S3Config, path: Path | None) -> None:
+        self._config, self._path = config, path
+        self._version: tuple[int, ...] = ()
+        self._lock = threading.Lock()
+
+    def read(self) -> S3Config:
+        """Return the configuration with the latest credentials. An unreadable file leaves them as they are."""
+        if self._path is None:
+            return self._config
+        with self._lock:
+            if (version := _read_version(self._path)) != self._version:
+                self._version = version
+                try:
+                    self._config = adopt_credentials(self._config, load_config(self._path))
+                except StorageRefused as error:
+                    log.warning("the previous storage keys stay in use: %s", error)
+            return self._config
+
+
+def adopt_credentials(current: S3Config, saved: S3Config | None) -> S3Config:
+    """Return `current` with the saved credentials, unless they belong to another store."""
+    if saved is None or (saved.url, saved.endpoint) != (current.url, current.endpoint):
+        return current
+    return replace(current, **{name: getattr(saved, name) for name in (*KEY_VARIABLES, "instance_credentials")})
+
+
+def _read_version(path: Path) -> tuple[int, ...]:
+    """Return a value that changes with the file's content, its permissions and its existence."""
+    try:
+        status = path.stat()
+    except OSError:
+        return ()
+    return status.st_ino, status.st_ctime_ns, status.st_size

@@ -17,9 +17,8 @@ from obstore.store import S3Store
 
 from workers.common.errors import StorageError, StorageRefused, StorageUnavailable
 from workers.common.messages.reason import Reason
-from workers.common.storage.config import IF_NONE_MATCH, S3Config, Timeouts
+from workers.common.storage.config import IF_NONE_MATCH, S3Config, Timeouts, WatchedConfig
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, StoredObject
-from workers.common.storage.key_rotation import WatchedConfig
 from workers.common.storage.multipart import abort_uploads
 from workers.common.storage.s3_client import build_client, translate_errors
 from workers.common.storage.threads import feed_consumer, map_ahead

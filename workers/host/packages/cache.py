@@ -13,9 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from workers.common.messages.reason import Reason
-from workers.host.packages.credentials import drop_credentials
 from workers.host.packages.errors import UnfitPython
-from workers.host.packages.installer import NEEDED, build_environment
+from workers.host.packages.installer import NEEDED, build_environment, drop_credentials
 from workers.host.packages.lock import freeze
 from workers.host.packages.requirements import VARIABLE, load_requirements, read_text
 

@@ -5,7 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final
@@ -30,6 +30,13 @@ TRANSIENT: Final = re.compile(
 """Network and resource errors in uv's output."""
 CONFLICT: Final = "No solution found"
 MAX_ERROR_CHARACTERS = 1500
+SERVICE_CREDENTIAL = re.compile(
+    r"(RAY|MLFLOW|DATABRICKS|POSTGRES)_.*|PG[A-Z]+|MUSTER_.*(TOKEN|SECRET|PASSWORD|KEY).*"
+    r"|HF_TOKEN(_PATH)?|HUGGING_?FACE_HUB_TOKEN|GOOGLE_APPLICATION_CREDENTIALS"
+    r"|(AWS|AZURE|ALIBABA_CLOUD|HUAWEICLOUD|OSS|OBS|S3|MINIO)_.*(KEY|SECRET|TOKEN|PASSWORD|CREDENTIALS|CONNECTION).*"
+    r"|HUAWEICLOUD_SDK_[AS]K"
+)
+DATABASE_URL = re.compile(r"postgres(ql)?(\+\w+)?://")
 
 
 def build_environment(venv: Path, requirements: Requirements, lock: str | None) -> str:
@@ -108,3 +115,16 @@ def _shorten(output: str) -> str:
     text = re.sub(r"\AUsing Python .*| in `-`( at position \d+)?| at -:\d+:\d+", "", output).strip()
     half = MAX_ERROR_CHARACTERS // 2
     return text if len(text) <= MAX_ERROR_CHARACTERS else f"{text[:half]} … {text[-half:]}"
+
+
+def drop_credentials(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return a node's variables without the credentials of Ray, the database, MLflow, the hub and cloud storage.
+
+    Installation runs the build scripts of a job's packages. Unlike a rank, it cannot use an allowlist: compilers,
+    proxies and `${NAME}` references in requirements files need arbitrary variables of the node.
+    """
+    return {
+        name: value
+        for name, value in environ.items()
+        if not SERVICE_CREDENTIAL.fullmatch(name) and not DATABASE_URL.search(value)
+    }
