@@ -134,7 +134,7 @@ class RequestStore:
                 description = "auto" if layout.choice == "auto" else layout.cli_syntax
                 add_event(connection, job, now, "LAYOUT", Reason.of("asks_layout", layout=description))
 
-    def leave(self, job: str, rank: int, now: datetime) -> None:
+    def leave(self, job: str, rank: int) -> None:
         """Request the graceful eviction of a rank (idempotent).
 
         Raises NotFound for an unknown rank, and Conflict if the job has ended.

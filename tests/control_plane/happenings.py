@@ -65,7 +65,7 @@ def happenings(run: Run) -> list[tuple[float, str, Callable[[], None]]]:  # noqa
 
     def leave() -> None:
         with suppress(Conflict, NotFound):
-            wishes.leave(random.choice(run.jobs), random.randint(0, 2), run.now)
+            wishes.leave(random.choice(run.jobs), random.randint(0, 2))
 
     def profile() -> None:
         with suppress(Conflict):

@@ -245,10 +245,6 @@ class HostGroup:
         for number, _ in self._ends.poll(0):
             raise PeerLost(self._peers[number], Reason.of("closed_connection"))
 
-    def abort(self, why: str) -> None:
-        """See Group.abort."""
-        self._abort_signal.set(why)
-
     def close(self) -> None:
         """See Group.close."""
         # Invalidate the shared buffers first: a peer that is still reading must find out before they are overwritten.

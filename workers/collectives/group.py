@@ -84,10 +84,6 @@ class Group(Protocol):
         """Check for a lost peer or an abort without blocking, and raise as `exchange` would."""
         ...
 
-    def abort(self, why: str) -> None:
-        """Make a running or later exchange raise StepAborted; may be called from any thread."""
-        ...
-
     def close(self) -> None:
         """Close all connections, stop submitted collectives, and invalidate this rank's shared buffers."""
         ...

@@ -146,7 +146,7 @@ def layout(job: str, body: Layout, back: Back) -> JobView:
 @router.post("/v1/jobs/{job}/ranks/{rank}/leave", status_code=202, dependencies=[Depends(operators_only)])
 def leave(job: str, rank: Annotated[int, Path(ge=0, lt=1 << 31)], back: Back) -> JobView:
     """Stop one rank gracefully and start a replacement."""
-    back.requests.leave(job, rank, back.now())
+    back.requests.leave(job, rank)
     return JobView(**back.queries.job(job))
 
 

@@ -238,17 +238,17 @@ def test_eviction_by_rank_number_is_stored_by_host(bench: Bench) -> None:
     launched(bench)
     bench.jobs.show_ranks("j1", [RankRow(7, 0, 1, 0, 2, "a", 7, "training")])
     before = bench.queries.etag("j1")
-    bench.wishes.leave("j1", 0, at(1))
+    bench.wishes.leave("j1", 0)
     asked = bench.queries.etag("j1")
     assert asked != before
-    bench.wishes.leave("j1", 0, at(2))
+    bench.wishes.leave("j1", 0)
     assert bench.queries.etag("j1") == asked, "asking again changes nothing"
     assert bench.jobs.load("j1").snapshot.job.desired_leaving == (7,)
     with pytest.raises(NotFound, match="has no rank 3 now"):
-        bench.wishes.leave("j1", 3, at(3))
+        bench.wishes.leave("j1", 3)
     bench.wishes.cancel("j1", at(4))
     with pytest.raises(Conflict):
-        bench.wishes.leave("j1", 0, at(5))
+        bench.wishes.leave("j1", 0)
 
 
 def test_an_unknown_job_is_not_found(bench: Bench) -> None:

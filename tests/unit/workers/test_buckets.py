@@ -180,7 +180,7 @@ def test_a_failure_with_buckets_in_flight_ends_the_step_and_the_thread(error):
         try:
             if error is ArithmeticError:
                 raise error  # in user code, while the peer is stalled
-            may_leave.set() if error is PeerLost else group.abort("a newer plan")
+            may_leave.set() if error is PeerLost else group._abort_signal.set("a newer plan")
             return worker.finish()
         finally:
             group.close()

@@ -207,7 +207,7 @@ def test_abort_interrupts_a_waiting_exchange() -> None:
         if rank.rank == 1:
             time.sleep(0.5)
             return "slept"
-        threading.Timer(0.1, group.abort, args=("a newer plan",)).start()
+        threading.Timer(0.1, group._abort_signal.set, args=("a newer plan",)).start()
         with pytest.raises(StepAborted, match="a newer plan"):
             group.exchange({}, {1: ()})
         with pytest.raises(StepAborted, match="a newer plan"):

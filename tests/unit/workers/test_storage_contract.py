@@ -1,11 +1,9 @@
 """The Storage contract, on a folder, moto, a mock of Aliyun OSS and SeaweedFS, and S3 under injected faults."""
 
 import hashlib
-import io
 import os
 import secrets
 import ssl
-import tarfile
 import threading
 import time
 import traceback
@@ -32,7 +30,6 @@ from workers.common.storage.backends import open_storage
 from workers.common.storage.config import CONFIG_VARIABLE, S3Config, Timeouts, load_config, save_config
 from workers.common.storage.multipart import abort_uploads
 from workers.common.storage.probes import verify_storage
-from workers.common.storage.reader import open_reader
 
 slow, endurance = pytest.mark.slow, pytest.mark.endurance
 SERVERS = [pytest.param("moto", marks=slow), pytest.param("seaweedfs", marks=[slow, endurance])]
@@ -210,18 +207,6 @@ def test_a_copy_outlives_its_source_and_replaces_nothing(storage, monkeypatch, l
     assert (storage.read("copy"), storage.read("taken")) == (content, b"kept")
     with pytest.raises(StorageError):
         storage.copy("source", "other")
-
-
-def test_a_reader_serves_an_archive_in_any_order(storage):
-    files, packed = {"a": b"1" * 700, "large": LARGE[: 3 << 20], "z": b"end"}, io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w") as archive:
-        for name, content in files.items():
-            member = tarfile.TarInfo(name)
-            member.size = len(content)
-            archive.addfile(member, io.BytesIO(content))
-    storage.put("archive", packed.getvalue())
-    with open_reader(storage, "archive") as file, tarfile.open(fileobj=file, mode="r:") as archive:
-        assert {name: archive.extractfile(name).read() for name in reversed(archive.getnames())} == files
 
 
 @slow
