@@ -140,6 +140,8 @@ class _Checked(TypedDict):
     spec: dict[str, Any]
     warnings: list[str]
     """Likely mistakes in the spec, and reasons why the job may stay queued."""
+    warnings_parts: list[SentenceParts | None]
+    """The code (`kind`) and arguments (`values`) of each warning."""
 
 
 class Submission(_Checked):

@@ -8,11 +8,11 @@ class ServiceError(Exception):
 
 
 class NotFound(ServiceError):
-    """The resource does not exist."""
+    """The resource does not exist. Raise it with a `Reason`, whose code the API reports."""
 
 
 class Conflict(ServiceError):
-    """The request conflicts with the resource's current state."""
+    """The request conflicts with the resource's current state. Raise it with a `Reason`."""
 
 
 class InvalidFields(ServiceError):

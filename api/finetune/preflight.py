@@ -16,6 +16,7 @@ from workers.numerics.lr_schedule import check_warmup
 from workers.numerics.sampling import Sampling
 from workers.recipes.finetune.models import read_config
 from workers.recipes.finetune.objectives import select_objective
+from workers.recipes.finetune.options import OptionError
 from workers.recipes.finetune.settings import Params, read_params
 from workers.text.dataset import Preview, TextOptions, preview
 from workers.text.templates import is_template_file
@@ -59,6 +60,9 @@ def run_preflight(spec: JobFields, files: Mapping[str, Path], hub: HubAccess, ma
 def _refusing(field: str) -> Iterator[None]:
     try:
         yield
+    except OptionError as error:  # the recipe is bundled with each job, so it cannot import the catalogs
+        name, value, expected = error.args
+        raise Refusal(Reason.of("finetune_option", name=name, value=value, expected=expected), field) from error
     except (WorkerError, ValueError, OSError) as error:
         raise Refusal(Reason.from_error(error), field) from error
 

@@ -49,7 +49,7 @@ class FinetuneRequest(Options):
     @classmethod
     def _check_override_size(cls, value: list[str]) -> list[str]:
         if (size := sum(map(len, value))) > MAX_OVERRIDE_CHARACTERS:
-            raise ValueError(f"has {size} characters, above {MAX_OVERRIDE_CHARACTERS}; submit a job file instead")
+            raise ValueError(Reason.of("overrides_too_long", size=size, most=MAX_OVERRIDE_CHARACTERS))
         return value
 
 

@@ -12,6 +12,7 @@ from service.control.state.teams import DEFAULT_TEAM
 from service.errors import NotFound
 from service.store.queries import JobHead
 from service.store.tokens import TeamRole
+from workers.common.messages.reason import Reason
 
 READER = "reader"
 READ_ONLY_POSTS = frozenset({"/v1/jobs/{job}/clone"})
@@ -55,13 +56,13 @@ class Principal:
     def require_member(self, team: str) -> None:
         """Respond with 404 unless the caller belongs to the team or is an operator."""
         if not self.can_see(team):
-            raise Problem(404, f"you belong to no team {team!r}; `muster whoami` lists your teams")
+            raise Problem(404, Reason.of("team_not_member", team=team))
 
     def require_admin(self, team: str) -> None:
         """Respond with 404 or 403 unless the caller is an admin of the team or an operator."""
         self.require_member(team)
         if not self.is_admin(team):
-            raise Problem(403, f"this requires the admin role in team {team}; ask a team admin or an operator")
+            raise Problem(403, Reason.of("team_admin_required", team=team))
 
 
 async def get_caller(request: Request) -> Principal:
@@ -81,9 +82,9 @@ def resolve_team(caller: Principal, team: str | None) -> str:
     if caller.is_operator and not caller.teams:
         return DEFAULT_TEAM
     if not caller.teams:
-        raise Problem(422, "you belong to no team; ask a team admin to run `muster team add-member`")
+        raise Problem(422, Reason.of("team_membership_required"))
     if len(caller.teams) > 1:
-        raise Problem(422, f"name a team; you belong to: {', '.join(sorted(caller.teams))}")
+        raise Problem(422, Reason.of("team_required", teams=", ".join(sorted(caller.teams))))
     return next(iter(caller.teams))
 
 
@@ -100,8 +101,8 @@ async def guard_job(request: Request) -> None:
     if caller.is_operator:
         return
     if head is None or not caller.can_see(head.team):
-        raise NotFound(f"there is no job {job!r}")
+        raise NotFound(Reason.of("job_not_found", job=job))
     is_read = request.method in READ_METHODS or request.scope["route"].path in READ_ONLY_POSTS
     if not is_read and not caller.can_change(head.owner, head.team):
-        text = f"only its owner {head.owner}, an admin of team {head.team} or an operator can change job {job}"
+        text = Reason.of("job_owner_required", user=head.owner, team=head.team, job=job)
         raise Problem(403, text)

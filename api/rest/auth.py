@@ -24,6 +24,7 @@ from api.rest.public_url import get_root
 from service.control.state.teams import DEFAULT_TEAM
 from service.store.identity import IdentityStore
 from service.store.tokens import TOKEN, TOKEN_ID
+from workers.common.messages.reason import Reason
 
 OIDC_PATH, OIDC_CALLBACK_PATH = "/login/oidc", "/login/oidc/callback"
 JOIN_PATH = "/v1/join"
@@ -140,7 +141,7 @@ async def reauthorize(request: Request) -> None:
     """Repeat the access checks of a long-running request. Raises Problem or NotFound if it has lost access."""
     caller = await (await get_authenticator(request)).identify(request)
     if caller is None:
-        raise Problem(401, "the token or session has expired or was revoked; sign in again")
+        raise Problem(401, Reason.of("session_expired"))
     if caller != request.state.caller:
         request.state.caller = caller
         await guard_job(request)
@@ -154,5 +155,4 @@ def session_cookie_name(request: Request) -> str:
 async def operators_only(request: Request) -> None:
     """Respond with 403 unless the caller is an operator."""
     if not request.state.caller.is_operator:
-        remedy = "ask an operator, or send the token in operator.token"
-        raise Problem(403, f"requests to this endpoint require the operator role; {remedy}")
+        raise Problem(403, Reason.of("operator_required"))

@@ -13,6 +13,7 @@ from api.rest.public_url import strip_port
 from api.rest.request_limits import check_request, check_url
 from api.rest.routes.pages import render_page
 from service.errors import StoreUnavailable
+from workers.common.messages.reason import Reason
 
 OPEN_PATHS = frozenset({"/healthz", "/readyz", "/login", OIDC_PATH, OIDC_CALLBACK_PATH})
 METRICS_PATH = "/metrics"
@@ -56,19 +57,18 @@ def _check_site(request: Request, config: AuthConfig) -> Response | None:
     hosts, host, origin = config.hosts, request.headers.get("host", ""), request.headers.get("origin")
     # Proxies may drop the port from Host. Only the name matters for DNS rebinding, but another port is another Origin.
     if host not in hosts and host not in map(strip_port, hosts):
-        text = f"Host is {host!r}; call the API as one of: {', '.join(sorted(hosts))}"
+        text = Reason.of("origin_host_refused", address=host, hosts=", ".join(sorted(hosts)))
         return _refuse_site(request, config, host, text)
     # The OIDC callback is cross-site by design; its `state` parameter protects it.
     if origin is not None and origin.partition("://")[2] not in hosts and request.scope["path"] != OIDC_CALLBACK_PATH:
-        return _refuse_site(request, config, origin, f"Origin is {origin!r}; only the API's own pages may call it")
+        return _refuse_site(request, config, origin, Reason.of("origin_refused", address=origin))
     return None
 
 
-def _refuse_site(request: Request, config: AuthConfig, address: str, text: str) -> Response:
+def _refuse_site(request: Request, config: AuthConfig, address: str, text: Reason) -> Response:
     if "text/html" in request.headers.get("accept", ""):
         return render_page(request, "refused", 403, address=address, public_url=config.public_url)
-    remedy = "if this is Muster's address, pass its full URL to `muster up` or `muster configure` as --public-url"
-    return problem_response(403, f"{text}; {remedy}")
+    return problem_response(403, text)
 
 
 def _ask_for_credentials(request: Request) -> Response:
@@ -76,14 +76,13 @@ def _ask_for_credentials(request: Request) -> Response:
         to = request.url.path + (f"?{request.url.query}" if request.url.query else "")
         return RedirectResponse("/login" if request.url.path == "/" else f"/login?{urlencode({'to': to})}", 303)
     if request.headers.get("authorization", "").lower().startswith("bearer "):
-        text = "it is unknown, expired or revoked, or its user is disabled"
-        return problem_response(401, f"invalid token: {text}; get a new one and run `muster login`")
-    return problem_response(401, "send 'Authorization: Bearer TOKEN' with a personal, user or operator token")
+        return problem_response(401, Reason.of("token_invalid"))
+    return problem_response(401, Reason.of("token_required"))
 
 
-def _check_metrics_access(caller: Principal, path: str) -> tuple[int, str] | None:
+def _check_metrics_access(caller: Principal, path: str) -> tuple[int, Reason] | None:
     if caller.name == Role.READER and path != METRICS_PATH:
-        return 403, f"the reader token is valid only for {METRICS_PATH}; send a personal, user or operator token"
+        return 403, Reason.of("token_reader_only")
     if path == METRICS_PATH and caller.token_id is not None and not caller.is_operator:
-        return 403, f"{METRICS_PATH} covers all teams; send the reader token, or run `muster usage` for your teams"
+        return 403, Reason.of("token_reader_required")
     return None

@@ -13,8 +13,9 @@ from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import MAX_NESTING, list_levels
-from workers.common.spec.errors import Json, field_error, format_errors
+from workers.common.spec.errors import Json, describe_errors, field_error
 from workers.common.spec.validation import MAX_LABELS
 
 BODY_METHODS = ("POST", "PUT", "PATCH")
@@ -25,16 +26,14 @@ MAX_FIELD_VALUES, MAX_KEY_CHARACTERS, MAX_STRING_CHARACTERS = 10_000, 1024, 1 <<
 """Limits outside of `params`, whose values are stored without being interpreted."""
 STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 SURROGATE = re.compile("[\ud800-\udfff]")
-TOO_DEEP = f"is nested too deeply; a field may have {MAX_NESTING} levels, so flatten it"
-REMEDY = f"put data into the code folder, and use at most {MAX_LABELS} labels"
 
 
 class BodyRefused(HTTPException):
     """A body exceeds a limit. FastAPI turns any other exception from reading a body into a 400 without a cause."""
 
-    def __init__(self, status: int, detail: str, *errors: Json) -> None:
+    def __init__(self, status: int, detail: Reason, *errors: Json) -> None:
         super().__init__(status, detail)
-        self.status, self.errors = status, list(errors)
+        self.status, self.reason, self.errors = status, detail, list(errors)
 
 
 class BodyLimitMiddleware:
@@ -74,13 +73,13 @@ def check_body(body: bytes) -> None:
         _check_unparsed(text)
         fields = json.loads(text, parse_int=_parse_integer)
     except UnicodeDecodeError as error:
-        raise BodyRefused(400, f"the body is not valid {error.encoding} at byte {error.start}; send UTF-8") from error
+        raise BodyRefused(400, Reason.of("body_encoding", encoding=error.encoding, offset=error.start)) from error
     except RecursionError as error:
-        raise BodyRefused(422, f"the body {TOO_DEEP}") from error
+        raise BodyRefused(422, Reason.of("body_too_deep", most=MAX_NESTING)) from error
     except json.JSONDecodeError:
         return
     if found := next(_find_excesses(fields), None):
-        raise BodyRefused(422, format_errors([found]), found)
+        raise BodyRefused(422, describe_errors([found]), found)
 
 
 def _check_unparsed(text: str) -> None:
@@ -90,13 +89,13 @@ def _check_unparsed(text: str) -> None:
         return
     start = bare[:MAX_VALUES]
     if start.count("[") + start.count("{") - start.count("]") - start.count("}") > MAX_DEPTH:
-        raise BodyRefused(422, f"the body {TOO_DEEP}")
-    raise BodyRefused(413, f"the body has more than {MAX_VALUES} JSON values; {REMEDY}")
+        raise BodyRefused(422, Reason.of("body_too_deep", most=MAX_NESTING))
+    raise BodyRefused(413, Reason.of("body_too_many_values", most=MAX_VALUES, labels=MAX_LABELS))
 
 
 def _parse_integer(digits: str) -> int:
     if len(digits) > MAX_DIGITS:  # the conversion takes quadratic time
-        raise BodyRefused(422, f"the body has a number of more than {MAX_DIGITS} digits; write it as a string")
+        raise BodyRefused(422, Reason.of("body_long_number", most=MAX_DIGITS))
     return int(digits)
 
 
@@ -104,18 +103,18 @@ def _find_excesses(body: Any) -> Iterator[Json]:
     """Yield an error for each limit that a parsed body exceeds."""
     fields = body if isinstance(body, dict) else {"body": body}
     if len(fields) > MAX_FIELD_VALUES:
-        yield field_error("body", None, f"has {len(fields)} fields, above {MAX_FIELD_VALUES}; remove the unknown ones")
+        yield field_error("body", None, Reason.of("field_count", count=len(fields), most=MAX_FIELD_VALUES))
     yield from _check_texts("body", [dict.fromkeys(fields)])
     counts = {}
     for name, value in fields.items():
         levels = list_levels(value, MAX_DEPTH + 1)
         if len(levels) > MAX_DEPTH:
-            yield field_error(name, None, TOO_DEEP)
+            yield field_error(name, None, Reason.of("field_too_deep", most=MAX_NESTING))
         if name != "params":
             counts[name] = sum(map(len, levels))
             yield from _check_texts(name, [item for level in levels for item in level])
     if (total := sum(counts.values())) > MAX_FIELD_VALUES:
-        problem = f"brings the body to {total} values outside of params, above {MAX_FIELD_VALUES}; {REMEDY}"
+        problem = Reason.of("field_too_many_values", count=total, most=MAX_FIELD_VALUES, labels=MAX_LABELS)
         yield field_error(max(counts, key=counts.__getitem__), None, problem)
 
 
@@ -123,9 +122,9 @@ def _check_texts(field: str, values: list[Any]) -> Iterator[Json]:
     """Yield errors for long strings and unusable keys, without repeating them: they may be secrets."""
     for value in values:
         if isinstance(value, str) and len(value) > MAX_STRING_CHARACTERS:
-            problem = f"has a string of {len(value)} characters, above {MAX_STRING_CHARACTERS}; put data into a file"
+            problem = Reason.of("field_long_string", size=len(value), most=MAX_STRING_CHARACTERS)
             yield field_error(field, None, problem)
         elif isinstance(value, dict) and (size := max(map(len, value), default=0)) > MAX_KEY_CHARACTERS:
-            yield field_error(field, None, f"has a key of {size} characters, above {MAX_KEY_CHARACTERS}; shorten it")
+            yield field_error(field, None, Reason.of("field_long_key", size=size, most=MAX_KEY_CHARACTERS))
         elif isinstance(value, dict) and any(map(SURROGATE.search, value)):  # pydantic cannot name such a field
-            yield field_error(field, None, "has a key that is not valid Unicode; rename it")
+            yield field_error(field, None, Reason.of("field_key_encoding"))

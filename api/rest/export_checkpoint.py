@@ -5,22 +5,18 @@ from typing import Any
 from api.rest.problems import Problem
 from service.backend import Backend
 from workers.common.errors import CorruptFile
+from workers.common.messages.reason import Reason
 from workers.common.storage.index import is_indexed
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Broken, Checkpoint, counting, key, read_lineage
 from workers.common.storage.verifying import find_best_step, reporting_damage, verify_piece, verify_size
-
-REMEDY = (
-    "restore the job's files from a copy of the storage, choose another step with --checkpoint, "
-    "or export the records with --no-weights (SDK and REST: checkpoint, weights)"
-)
 
 
 def require_checkpoint(back: Backend, shown: dict[str, Any], choice: str | None) -> Checkpoint:
     """Return the chosen checkpoint of a job that must have saved one."""
     if (entry := select_checkpoint(back, shown, choice)) is None:
         job = shown["id"]
-        raise Problem(404, f"job {job} has saved no weights yet; `muster checkpoint {job}` requests a checkpoint")
+        raise Problem(404, Reason.of("export_no_checkpoint", job=job))
     return entry
 
 
@@ -39,16 +35,16 @@ def select_checkpoint(back: Backend, shown: dict[str, Any], choice: str | None) 
         lost = expected - {entry.number for entry in entries if isinstance(entry, Checkpoint)}
         lost |= {entry.number for entry in entries if isinstance(entry, Broken)}
         if (newest := max(lost, default=0)) > (valid[-1].number if valid else 0):
-            raise _describe_loss(job, f"the manifest {key(job, newest)} is missing or unreadable")
+            raise _describe_loss(job, Reason.of("manifest_unreadable", key=key(job, newest)))
         step = None if choice == "latest" else find_best_step(back.storage, job)
     if choice == "best" and step is None:
-        raise Problem(404, f"job {job} has no best checkpoint; that needs keep_best and a finite evaluation")
+        raise Problem(404, Reason.of("export_no_best", job=job))
     if matches := [entry for entry in valid if step in (None, entry.step)]:
         return _check_files(back.storage, job, matches[-1])
     if step in recorded.values():
-        raise _describe_loss(job, f"the storage has no valid manifest of step {step}")
+        raise _describe_loss(job, Reason.of("manifest_absent", step=step))
     if step is not None:
-        raise Problem(404, f"job {job} has no intact checkpoint of step {step}; choose another step, or latest")
+        raise Problem(404, Reason.of("export_no_step", job=job, step=step))
     return None
 
 
@@ -60,10 +56,10 @@ def _check_files(storage: Storage, job: str, entry: Checkpoint) -> Checkpoint:
                 (verify_size if is_indexed(piece) else verify_piece)(storage, piece)
     except CorruptFile as error:
         if storage.size(key(job, entry.number)) is None:
-            raise Problem(503, f"retention has just deleted the checkpoint of step {entry.step}; try again") from error
-        raise _describe_loss(job, str(error)) from error
+            raise Problem(503, Reason.of("export_checkpoint_deleted", step=entry.step)) from error
+        raise _describe_loss(job, Reason.from_error(error)) from error
     return entry
 
 
-def _describe_loss(job: str, cause: str) -> Problem:
-    return Problem(409, f"the weights of job {job} cannot be exported: {cause}; {REMEDY}")
+def _describe_loss(job: str, cause: Reason) -> Problem:
+    return Problem(409, Reason.of("export_weights_lost", job=job, why=cause))

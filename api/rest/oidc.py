@@ -11,6 +11,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 from service.proxies import DIRECT, is_local_url
 from service.store.tokens import TeamRole
 from service.trust import explain_tls_error, find_tls_error, parse_certificates, trust_ca
+from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import Name
 
 TIMEOUT_SECONDS = 10
@@ -29,31 +30,31 @@ class ProviderUnavailable(Exception):
 
 def _check_url(url: str) -> str:
     if not re.fullmatch(r"https?://[^\s/@?#]+(/[^\s?#]*)?", url) or urlsplit(url).port == 0:
-        raise ValueError("must be an https:// URL without a user, query or fragment")
+        raise ValueError(Reason.of("oidc_issuer_invalid"))
     return url
 
 
 def _check_issuer(url: str) -> str:
     if not url.startswith("https://") and urlsplit(url).hostname not in DIRECT:
-        raise ValueError("must start with https://, unless the provider is on loopback")
+        raise ValueError(Reason.of("oidc_issuer_insecure"))
     return url
 
 
 def _check_scope(scope: str) -> str:
     if "openid" not in scope.split():
-        raise ValueError("must include openid")
+        raise ValueError(Reason.of("oidc_scope_missing"))
     return scope
 
 
 def _normalize_domain(domain: str) -> str:
     if not re.fullmatch(r"@?[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)*", domain):
-        raise ValueError("must be a domain in ASCII, such as example.org; list each subdomain separately")
+        raise ValueError(Reason.of("oidc_domain_invalid"))
     return domain.removeprefix("@").lower()
 
 
 def _normalize_ca(text: str) -> str:
     if not (certificates := parse_certificates(text.encode(errors="replace"))):
-        raise ValueError("must be one or more certificates in PEM format")
+        raise ValueError(Reason.of("oidc_certificate_invalid"))
     return "".join(certificates)
 
 

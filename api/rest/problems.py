@@ -1,4 +1,4 @@
-"""Error responses as RFC 9457 problem details, with the field, value and remedy of each validation error."""
+"""Error responses as RFC 9457 problem details, with a stable code for the error and for each invalid field."""
 
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -15,7 +15,16 @@ from service.errors import Conflict, InvalidFields, NotFound, ServiceError, Stor
 from workers.common.errors import StorageError
 from workers.common.jobfolder.aliases import AliasError
 from workers.common.jobfolder.bundle import BundleError
-from workers.common.spec.errors import MAX_ERRORS, field_error, format_errors, limit_errors, shorten, to_json_scalar
+from workers.common.messages.reason import Reason, map_arguments, parts_of
+from workers.common.spec.errors import (
+    MAX_ERRORS,
+    MAX_PROBLEM_CHARACTERS,
+    describe_errors,
+    field_error,
+    limit_errors,
+    shorten,
+    to_json_scalar,
+)
 from workers.common.spec.validation import convert_error
 
 log = structlog.get_logger()
@@ -34,17 +43,19 @@ TITLES = {
     422: "Validation failed",
     503: "Not ready",
 }
-
+ROUTING_ERRORS = {404: Reason.of("route_not_found"), 405: Reason.of("method_not_allowed")}
 
 DOCUMENT = {
     "type": "object",
-    "required": ["type", "title", "status", "detail"],
+    "required": ["type", "title", "status", "detail", "detail_parts"],
     "properties": {
         "type": {"type": "string"},
         "title": {"type": "string"},
         "status": {"type": "integer"},
         "detail": {"type": "string"},
+        "detail_parts": {"type": "object", "description": "The error's code (`kind`) and arguments (`values`)."},
         "errors": {"type": "array", "items": {"type": "object"}},
+        "errors_parts": {"type": "array", "items": {"type": "object"}, "description": "The same for each of `errors`."},
     },
 }
 PROBLEMS: dict[int | str, dict[str, Any]] = {
@@ -61,23 +72,30 @@ def describe_response(media: str, description: str) -> dict[int | str, dict[str,
 class Problem(Exception):
     """An exception that becomes an HTTP error response."""
 
-    def __init__(self, status: int, detail: str, errors: Sequence[dict[str, Any]] = ()) -> None:
+    def __init__(self, status: int, detail: Reason, errors: Sequence[dict[str, Any]] = ()) -> None:
         super().__init__(detail)
-        self.status, self.detail, self.errors = status, detail, list(errors)
+        self.status, self.reason, self.errors = status, detail, list(errors)
 
 
-def problem_response(status: int, detail: str, errors: Sequence[dict[str, Any]] = ()) -> JSONResponse:
-    """Build a problem details response of bounded size."""
+def problem_response(status: int, detail: Reason, errors: Sequence[dict[str, Any]] = ()) -> JSONResponse:
+    """Build a problem details response of bounded size. A library's text gets a generic code."""
     body: dict[str, Any] = {
         "type": "about:blank",
         "title": TITLES.get(status, "Error"),
         "status": status,
         "detail": shorten(detail, MAX_DETAIL_CHARACTERS),
+        "detail_parts": _shorten_arguments(parts_of(detail) or Reason.of("request_failed", why=detail).parts),
     }
     if errors:
         body["errors"] = limit_errors(errors)
+        # Not within the entries, because released clients fail on an entry with an unknown key.
+        body["errors_parts"] = [_shorten_arguments(item["problem"].parts) for item in body["errors"]]
     headers = {"WWW-Authenticate": "Bearer"} if status == 401 else None
     return JSONResponse(body, status, headers, MEDIA)
+
+
+def _shorten_arguments(parts: dict[str, Any] | None) -> Any:
+    return map_arguments(parts, lambda value: shorten(value, MAX_PROBLEM_CHARACTERS) if type(value) is str else value)
 
 
 def _body_fields(request: Request) -> Collection[str] | None:
@@ -88,37 +106,40 @@ def _body_fields(request: Request) -> Collection[str] | None:
 
 
 def install_error_handlers(app: FastAPI) -> None:
-    """Answer every expected exception with a problem details response."""
+    """Answer every exception with a problem details response."""
     for kind in (Problem, RequestValidationError, HTTPException, AliasError, BundleError, StorageError, ServiceError):
         app.add_exception_handler(kind, handle_error)
+    # Starlette raises the exception again after this response, so the server still logs it.
+    app.add_exception_handler(Exception, lambda *_: problem_response(500, Reason.of("internal_error")))
 
 
 async def handle_error(request: Request, error: Exception) -> JSONResponse:
     """Convert an expected exception to a problem details response."""
     match error:
         case Problem() | BodyRefused():
-            return problem_response(error.status, error.detail, error.errors)
+            return problem_response(error.status, error.reason, error.errors)
         case InvalidFields():
-            return problem_response(422, str(error), error.errors)
+            return problem_response(422, describe_errors(error.errors), error.errors)
         case RequestValidationError():
             # The first element of a location is "body", "query" or "path", and not a field name.
             items: list[Any] = [item | {"loc": item["loc"][1:]} for item in error.errors()[: MAX_ERRORS + 1]]
             errors = [convert_error(item, _body_fields(request)) for item in items]
             is_json = not any(item["type"] == "json_invalid" for item in items)
-            return problem_response(422 if is_json else 400, format_errors(errors), errors)
+            return problem_response(422 if is_json else 400, describe_errors(errors), errors)
         case HTTPException():
-            return problem_response(error.status_code, str(error.detail))
+            return problem_response(error.status_code, ROUTING_ERRORS.get(error.status_code, Reason(error.detail)))
         case AliasError():
             errors = [field_error(error.field, to_json_scalar(error.value), error.problem)]
-            return problem_response(422, format_errors(errors), errors)
+            return problem_response(422, describe_errors(errors), errors)
         case BundleError():
-            return problem_response(422, str(error), [field_error("bundle", None, str(error))])
+            reason = Reason.from_error(error)
+            return problem_response(422, reason, [field_error("bundle", None, reason)])
         case StorageError():
-            return problem_response(503, f"{error}; nothing was changed, try again")
+            return problem_response(503, Reason.of("storage_unavailable", why=error))
         case NotFound() | Conflict():
-            return problem_response(404 if isinstance(error, NotFound) else 409, str(error))
+            return problem_response(404 if isinstance(error, NotFound) else 409, Reason.from_error(error))
         case StoreUnavailable():
             log.warning("the database is unavailable", why=str(error))  # host and user names stay out of the response
-            return problem_response(503, "the database is unavailable; nothing was changed, try again")
+            return problem_response(503, Reason.of("database_unavailable"))
         case _:
-            return problem_response(503, str(error))
+            return problem_response(503, Reason.from_error(error))

@@ -6,6 +6,7 @@ from fastapi.routing import APIRoute
 from api.rest.body_limits import BODY_METHODS, read_media_type
 from service.errors import InvalidFields
 from workers.common.jobfolder.names import did_you_mean
+from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 
 MAX_JSON_BYTES = 4 << 20
@@ -13,13 +14,13 @@ MAX_JSON_BYTES = 4 << 20
 BINARY_ROUTES = {"/v1/bundles/": "application/zip", "/v1/data/": "application/octet-stream"}
 
 
-def check_url(request: Request) -> tuple[int, str] | None:
+def check_url(request: Request) -> tuple[int, Reason] | None:
     """Return a status and message for a NUL in the URL, which PostgreSQL cannot compare."""
     has_nul = "\0" in request.scope["path"] or b"%00" in request.scope["query_string"]
-    return (400, "the URL contains a NUL character") if has_nul else None
+    return (400, Reason.of("url_contains_nul")) if has_nul else None
 
 
-def check_request(request: Request) -> tuple[int, str] | None:
+def check_request(request: Request) -> tuple[int, Reason] | None:
     """Return a status and message for a wrong media type or an oversized body."""
     length = request.headers.get("content-length")
     is_chunked = "transfer-encoding" in request.headers
@@ -29,13 +30,13 @@ def check_request(request: Request) -> tuple[int, str] | None:
     media = read_media_type(request.headers)
     wanted = binary or "application/json"
     if media != wanted:
-        return 415, f"Content-Type is {media!r}, it must be {wanted}"
+        return 415, Reason.of("body_media_type", value=media, wanted=wanted)
     if binary:  # the route enforces the size limit while streaming
         return None
     if is_chunked or length is None or not length.isdecimal():
-        return 411, "send a JSON body with its Content-Length, not in chunks"
+        return 411, Reason.of("body_length_required")
     if int(length) > MAX_JSON_BYTES:
-        return 413, f"the body has {length} bytes, at most {MAX_JSON_BYTES}; put data into the code folder"
+        return 413, Reason.of("body_too_large", size=length, most=MAX_JSON_BYTES)
     return None
 
 
@@ -47,6 +48,5 @@ async def known_parameters(request: Request) -> None:
     known = sorted(field.alias for field in route.dependant.query_params)
     for name in request.query_params:
         if name not in known:
-            text = f"{did_you_mean(name, known)}this endpoint accepts {', '.join(known) or 'none'}"
-            problem = f"unknown query parameter; {text}"
+            problem = Reason.of("query_unknown", hint=did_you_mean(name, known), names=", ".join(known) or "none")
             raise InvalidFields(field_error(name, request.query_params[name], problem))

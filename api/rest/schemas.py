@@ -18,6 +18,7 @@ from pydantic import (
 from api import responses
 from service.control.health.drill import Fault
 from service.control.profile import MAX_STEPS
+from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import check_storable
 from workers.common.spec.model import JobSpec
 
@@ -67,12 +68,14 @@ class JobList(BaseModel):
 class Submitted(BaseModel):
     """The result of a submission. `id` is null for a dry run.
 
-    `warnings` lists likely mistakes in the spec, and reasons why the job may stay queued.
+    `warnings` lists likely mistakes in the spec, and reasons why the job may stay queued. `warnings_parts` has the
+    code and the arguments of each.
     """
 
     id: str | None
     spec: JobSpec
     warnings: list[str] = []
+    warnings_parts: list[dict[str, Any] | None] = []
 
 
 class Scale(BaseModel):
@@ -89,7 +92,7 @@ class Scale(BaseModel):
         try:
             return check(value)
         except ValidationError as error:
-            raise ValueError("must be a number of ranks, at least 1, or 'auto'") from error
+            raise ValueError(Reason.of("scale_ranks_invalid")) from error
 
 
 def _storable(text: str) -> str:

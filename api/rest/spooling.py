@@ -20,6 +20,7 @@ from starlette.types import Receive, Scope, Send
 from api.connection import ABORT_MARKER
 from api.rest.problems import Problem, problem_response
 from service.errors import NotFound
+from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Chunk
 
 GRACE_SECONDS = 5.0
@@ -48,7 +49,7 @@ class Spool:
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
-            text = f"the export does not fit in {tempfile.gettempdir()}; free space or set the API's TMPDIR"
+            text = Reason.of("export_disk_full", folder=tempfile.gettempdir())
             raise Problem(503, text) from error
         self.size += count
         return count
@@ -132,6 +133,6 @@ async def _relay(spool: Spool) -> AsyncIterator[bytes]:
                 yield data
     except Exception as error:
         status = error.status if isinstance(error, Problem) else 404 if isinstance(error, NotFound) else 500
-        detail = "the export failed; the API's log has the cause" if status == 500 else str(error)
+        detail = Reason.of("export_failed") if status == 500 else Reason.from_error(error)
         yield ABORT_MARKER + problem_response(status, detail).body
         raise RuntimeError(f"a download was aborted: {detail}") from error

@@ -4,15 +4,16 @@ from datetime import UTC, datetime, timedelta
 
 from service.errors import InvalidFields
 from workers.common.jobfolder.aliases import parse_duration
+from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 
 
-def parse_time(field: str, text: str, now: datetime, formats: str) -> datetime:
-    """Return the time, which is UTC unless it has a zone. Responds with 422, naming `formats`, if it is invalid."""
+def parse_time(field: str, text: str, now: datetime, problem: Reason) -> datetime:
+    """Return the time, which is UTC unless it has a zone. Responds with 422 and `problem` if it is invalid."""
     try:
         if isinstance(seconds := parse_duration(text), float):
             return now - timedelta(seconds=seconds)
         time = datetime.fromisoformat(text)
         return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
     except (ValueError, OverflowError) as error:
-        raise InvalidFields(field_error(field, text, f"must be {formats}")) from error
+        raise InvalidFields(field_error(field, text, problem)) from error

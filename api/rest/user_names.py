@@ -4,6 +4,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator
 
+from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import Name
 
 RESERVED_NAMES = frozenset({"reader", "user", "operator", "retention", ".", ".."})
@@ -13,7 +14,7 @@ RESERVED_NAMES = frozenset({"reader", "user", "operator", "retention", ".", ".."
 def check_unreserved(name: str) -> str:
     """Return a name. Raises ValueError if it is reserved, in any letter case."""
     if name.casefold() in RESERVED_NAMES:
-        raise ValueError("is reserved and cannot name a personal user; choose another name")
+        raise ValueError(Reason.of("user_name_reserved"))
     return name
 
 

@@ -41,7 +41,7 @@ def check_submission(
     errors = [*draft.errors, *_check_bundle(draft, back), *limit_errors(_check_data(draft, back))]
     errors += [*_check_devices(draft), *check_labels(draft.fields.labels)]
     if "mlflow" in draft.fields.track and not back.has_mlflow:
-        text = "no MLflow server is configured; set one with `muster up --mlflow URL`"
+        text = Reason.of("mlflow_not_configured")
         errors.append(field_error("track", draft.fields.track, text))
     if draft.fields.start_from is None:
         return None, errors
@@ -56,7 +56,7 @@ def _check_bundle(draft: Draft, back: Backend) -> Iterator[Json]:
         return
     digest = draft.fields.bundle
     if (data := read_bundle(digest, back)) is None:
-        yield field_error("bundle", digest, f"was not uploaded; PUT it to /v1/bundles/{digest} first")
+        yield field_error("bundle", digest, Reason.of("bundle_not_uploaded", digest=digest))
     else:
         yield from _check_bundle_files(draft, data)
 
@@ -73,14 +73,14 @@ def _check_bundle_files(draft: Draft, data: bytes) -> Iterator[Json]:
         try:
             bundle.check_script(data, script)
         except bundle.BundleError as error:
-            yield field_error("script", script[0 if script[0].endswith(".py") else 1], str(error))
+            yield field_error("script", script[0 if script[0].endswith(".py") else 1], Reason.from_error(error))
     elif draft.knows("program", "script"):
         try:
             bundle.check_program(data, program)
         except bundle.BundleError as error:
-            yield field_error("program", program, str(error))
+            yield field_error("program", program, Reason.from_error(error))
     if python is not None and python.endswith(".txt") and not bundle.has_file(data, python):
-        yield field_error("python", python, "is not in the code folder, or is excluded by .musterignore")
+        yield field_error("python", python, Reason.of("python_file_missing"))
 
 
 def _check_data(draft: Draft, back: Backend) -> Iterator[Json]:
@@ -90,9 +90,9 @@ def _check_data(draft: Draft, back: Backend) -> Iterator[Json]:
             if name != "./":
                 bundle.check_name(name)
         except bundle.BundleError as error:
-            yield field_error("data", name, str(error))
+            yield field_error("data", name, Reason.from_error(error))
         if not is_complete(digest):
-            yield field_error(f"data.{name}", digest, f"was not uploaded, or has expired; PUT it to /v1/data/{digest}")
+            yield field_error(f"data.{name}", digest, Reason.of("data_not_uploaded", digest=digest))
 
 
 def _check_devices(draft: Draft) -> Iterator[Json]:
@@ -108,12 +108,11 @@ def _find_source_checkpoint(start: StartFrom, can_see: Callable[[str], bool], ba
     """Return the checkpoint that `start_from` names, or a field error."""
     source = back.queries.heads([start.job]).get(start.job)
     if source is None or not can_see(source.team):
-        return field_error("start_from.job", start.job, "there is no such job")
+        return field_error("start_from.job", start.job, Reason.of("resume_job_unknown"))
     checkpoint = find(back.storage, start.job, start.step)
-    there = "`muster checkpoints` lists the available steps"
+    text = Reason.of("resume_no_checkpoint", job=start.job)
     if start.step == "best":
-        there = f"a best checkpoint needs keep_best or early_stopping, and a finite evaluation. {there}"
-    text = f"job {start.job} has no matching valid checkpoint; {there}"
+        text = Reason.of("resume_no_best", job=start.job)
     return checkpoint or field_error("start_from.step", start.step, text)
 
 
@@ -121,8 +120,8 @@ def _check_sampling_matches(draft: Draft, start: Checkpoint) -> Iterator[Json]:
     """Yield errors for fields that must match the source job."""
     spec, terms = draft.fields, start.manifest["head"].get("sampling")
     if (terms is None) != bool(spec.script):
-        text = "its checkpoints are from a script" if terms is None else "its checkpoints are from a program"
-        yield field_error("start_from.job", spec.start_from and spec.start_from.job, f"{text}, but this job is not one")
+        text = Reason.of("resume_from_script") if terms is None else Reason.of("resume_from_program")
+        yield field_error("start_from.job", spec.start_from and spec.start_from.job, text)
     if terms is None or spec.script:
         return
     mine = {"shards": spec.shard_count, "shard_batch": spec.shard_batch, "seed": spec.seed}
@@ -130,7 +129,7 @@ def _check_sampling_matches(draft: Draft, start: Checkpoint) -> Iterator[Json]:
         # The default of shards depends on ranks.
         is_known = draft.knows(field, "ranks") if field == "shards" else draft.knows(field)
         if is_known and terms[field] != value:
-            text = f"must be {terms[field]} to match the source job, because it determines the sample order"
+            text = Reason.of("resume_sampling_changed", wanted=terms[field])
             yield field_error(field, value, text)
 
 
@@ -143,15 +142,12 @@ def check_steps_remain(draft: Draft, start: Checkpoint) -> Iterator[Json]:
     try:
         total = Sampling(**start.manifest["head"]["sampling"]).steps_total(spec.steps, spec.epochs)
     except ProgramError:
-        yield field_error(field, getattr(spec, field), "exceeds the maximum number of steps; lower it")
+        yield field_error(field, getattr(spec, field), Reason.of("resume_too_many_steps"))
         return
     if total <= start.step:
-        text = f"gives {total} steps in total, but the checkpoint is already at step {start.step}; raise it"
+        text = Reason.of("resume_no_steps_left", total=total, step=start.step)
         if field == "epochs":
-            text = (
-                f"gives {total} steps on the source job's data, but the checkpoint is at step {start.step}; raise it. "
-                "To train on a dataset of another size, start from an export instead"
-            )
+            text = Reason.of("resume_no_epochs_left", total=total, step=start.step)
         yield field_error(field, getattr(spec, field), text)
 
 
@@ -164,8 +160,11 @@ def _check_secrets(draft: Draft, team: str, back: Backend) -> list[Json]:
     known = {secret.name: secret for secret in back.secrets.describe(team)}
     for name in names:
         if name not in known:
-            remedy = f"{did_you_mean(name, known)}create it with `muster secret set {name} --team {team}`"
-            errors.append(field_error("secrets", name, f"team {team} has no such secret; {remedy}"))
+            errors.append(
+                field_error(
+                    "secrets", name, Reason.of("secret_unknown", team=team, hint=did_you_mean(name, known), name=name)
+                )
+            )
         elif not known[name].is_usable:
-            errors.append(field_error("secrets", name, str(Reason.of("secret_undecryptable", name=name))))
+            errors.append(field_error("secrets", name, Reason.of("secret_undecryptable", name=name)))
     return errors

@@ -13,6 +13,7 @@ from service.control.state.observation import Capacity
 from service.control.state.teams import Amounts, Team
 from service.errors import InvalidFields
 from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS
+from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import MAX_NAME_BYTES
 from workers.common.spec.errors import field_error, to_json_scalar
 from workers.common.spec.model import PRIORITIES, UNIT, JobFields, Priority
@@ -54,11 +55,11 @@ class TeamSettings(BaseModel):
 def check_team_name(name: str) -> None:
     """Raise InvalidFields unless the name is safe in URLs, file names and commands."""
     if not 1 <= len(name) <= MAX_NAME_CHARACTERS or len(name.encode("utf-8", "replace")) > MAX_NAME_BYTES:
-        problem = f"must have 1 to {MAX_NAME_CHARACTERS} characters, and at most {MAX_NAME_BYTES} bytes"
+        problem = Reason.of("invalid_name_length", most=MAX_NAME_CHARACTERS, size=MAX_NAME_BYTES)
     elif not name[0].isalnum() or not all(each in "-_." or unicodedata.category(each)[0] in "LMN" for each in name):
-        problem = "must start with a letter or digit, and contain only letters, digits, '-', '_' and '.'"
+        problem = Reason.of("team_name_characters")
     elif not unicodedata.is_normalized("NFC", name):
-        problem = "must be in Unicode normal form C; write accented letters as single characters"
+        problem = Reason.of("team_name_not_normalized")
     else:
         return
     raise InvalidFields(field_error("team", name[: MAX_NAME_CHARACTERS + 1], problem))
@@ -87,21 +88,20 @@ def _merge_amounts(field: str, old: Amounts, written: Mapping[str, Any] | None) 
         try:
             resource = _parse_resource(name)
             if resource in parsed:
-                raise ValueError("is given twice; remove one")
+                raise ValueError(Reason.of("quota_duplicate"))
             parsed[resource] = None if value is None else _parse_amount(resource, value)
         except ValueError as error:
             place = f"{field}.{to_json_scalar(name[:MAX_RESOURCE_CHARACTERS])}"
-            errors.append(field_error(place, to_json_scalar(value), str(error)))
+            errors.append(field_error(place, to_json_scalar(value), Reason.from_error(error)))
     merged = {name: amount for name, amount in {**old, **parsed}.items() if amount is not None}
     if len(merged) > MAX_RESOURCES:
-        errors.append(field_error(field, None, f"names more than {MAX_RESOURCES} resources; remove some"))
+        errors.append(field_error(field, None, Reason.of("quota_too_many", most=MAX_RESOURCES)))
     return merged, errors
 
 
 def _parse_resource(name: str) -> str:
     if not name or name != name.strip() or len(name) > MAX_RESOURCE_CHARACTERS or not name.isprintable():
-        custom = f"a custom resource name of at most {MAX_RESOURCE_CHARACTERS} printable characters"
-        raise ValueError(f"the resource must be npu, cpu, memory or {custom}")
+        raise ValueError(Reason.of("quota_resource_invalid", most=MAX_RESOURCE_CHARACTERS))
     return STANDARD_RESOURCES.get(name.lower(), name)
 
 
@@ -111,11 +111,11 @@ def _parse_amount(resource: str, value: Any) -> float:
         parsed = to_bytes(value) if is_memory else to_float(value)
         amount = math.nan if isinstance(parsed, bool | str) else float(parsed)
     if is_memory and not (amount == 0 or MIN_MEMORY_BYTES <= amount <= MAX_BYTES):
-        raise ValueError("must be 0, or a size from 1MiB to 1000000TB with its unit, such as 512GiB")
+        raise ValueError(Reason.of("quota_memory_invalid"))
     if not is_memory and not 0 <= amount <= MAX_AMOUNT:
-        raise ValueError(f"must be a number from 0 to {MAX_AMOUNT:.0f}, such as 8 or 0.5")
+        raise ValueError(Reason.of("quota_amount_invalid", most=format(MAX_AMOUNT, ".0f")))
     if 0 < amount < 1 / UNIT:
-        raise ValueError(f"is finer than Ray's resource granularity of 1/{UNIT}; round it")
+        raise ValueError(Reason.of("resource_too_fine", unit=UNIT))
     return amount
 
 
@@ -123,7 +123,7 @@ def _check_quota_within_limits(team: Team) -> Iterator[Json]:
     for resource, amount in team.quota.items():
         if amount > team.limits.get(resource, math.inf):
             limit = format_amount(resource, team.limits[resource])
-            problem = f"exceeds the limit {limit}; lower the quota or raise the limit"
+            problem = Reason.of("quota_above_limit", most=limit)
             written = format_amount(resource, amount).rpartition("=")[2] if resource == "memory" else amount
             yield field_error(f"quota.{format_resource(resource)}", written, problem)
 
@@ -149,8 +149,9 @@ def check_priority(priority: Priority, team: Team) -> list[Json]:
     """Return a field error if the priority exceeds the team's maximum."""
     if PRIORITIES.index(priority) <= PRIORITIES.index(team.max_priority):
         return []
-    remedy = f"set priority to {team.max_priority}, or ask an operator to raise it with `muster priority`"
-    return [field_error("priority", priority, f"exceeds the maximum priority of team {team.name}; {remedy}")]
+    return [
+        field_error("priority", priority, Reason.of("priority_above_limit", team=team.name, most=team.max_priority))
+    ]
 
 
 def check_minimum_size(spec: JobFields, team: Team) -> Iterator[Json]:
@@ -160,9 +161,11 @@ def check_minimum_size(spec: JobFields, team: Team) -> Iterator[Json]:
         limit = team.limits.get(resource)
         if limit is not None and round(each * UNIT) * ranks > round(limit * UNIT):
             field = f"custom.{resource}" if resource in spec.resources.custom else format_resource(resource)
-            problem = (
-                f"the job needs at least {ranks} × {format_amount(resource, each)}, but team {team.name} is limited to "
-                f"{format_amount(resource, limit)}; lower this amount, ranks.min or the layout's size, or ask an "
-                "operator to raise the limit"
+            problem = Reason.of(
+                "resource_above_limit",
+                count=ranks,
+                each=format_amount(resource, each),
+                team=team.name,
+                most=format_amount(resource, limit),
             )
             yield field_error(f"resources.{field}", each if each % 1 else int(each), problem)

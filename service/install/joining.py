@@ -19,6 +19,7 @@ from service.install.secret_files import RAY_TOKEN
 from service.install.storage_setup import SERVICE_TIMEOUTS
 from service.settings import Settings, load_settings, read_token, write_private
 from workers.common.errors import StorageError
+from workers.common.messages.reason import Reason
 from workers.common.storage.backends import open_storage
 from workers.common.storage.config import CONFIG_FILE, S3Config, find_root, load_config, save_config
 from workers.common.storage.interface import Storage
@@ -54,14 +55,14 @@ class NodeConfig(BaseModel):
     probe: str
 
 
-def find_release_mismatch(node: Release, cluster: Release) -> str | None:
+def find_release_mismatch(node: Release, cluster: Release) -> Reason | None:
     """Return why a node with this release cannot join, or None."""
     differing = [(name.capitalize(), own, wanted) for name, own in node if own != (wanted := getattr(cluster, name))]
     if not differing:
         return None
     has = ", ".join(f"{name} {own}" for name, own, _ in differing)
     needs = ", ".join(f"{name} {wanted}" for name, _, wanted in differing)
-    return f"this node runs {has}, but the cluster runs {needs}; install the cluster's release on the node"
+    return Reason.of("join_release_mismatch", now=has, wanted=needs)
 
 
 def issue_config(home: Path, storage: Storage, now: datetime) -> NodeConfig:

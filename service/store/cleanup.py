@@ -26,6 +26,7 @@ from service.store.summary import carry_over_counters
 from service.store.tables.cleanup import job_storage, pruned_jobs, tombstones
 from service.store.tables.identity import audit
 from service.store.write_queue import writing_in_turn
+from workers.common.messages.reason import Reason
 
 JOB_TABLES = (
     t.strikes, t.drills, t.profiles, t.ranks, t.epochs, t.checkpoints, t.events, t.hosts, t.generations, t.queue,
@@ -134,19 +135,19 @@ def _lock_deletable_job(connection: Connection, job: str) -> sa.Row[Any, Any, An
     wanted = sa.select(t.jobs.c.name, t.jobs.c.phase, t.jobs.c.idempotency_key).where(t.jobs.c.id == job)
     row = connection.execute(wanted.with_for_update()).one_or_none()
     if row is None:
-        raise NotFound(f"there is no job {job!r}")
+        raise NotFound(Reason.of("job_not_found", job=job))
     if row.phase not in OVER:
-        raise Conflict(f"job {job} has not ended ({row.phase}); run `muster cancel {job}`, and delete it once it ends")
+        raise Conflict(Reason.of("job_not_ended", job=job, phase=row.phase))
     drilled = sa.select(t.drills.c.job).join(t.jobs, t.jobs.c.id == t.drills.c.job)
     if other := connection.scalar(drilled.where(t.drills.c.twin == job, t.jobs.c.phase.not_in(OVER)).limit(1)):
-        raise Conflict(f"job {job} is the baseline run of a drill of job {other}; delete it after that job has ended")
+        raise Conflict(Reason.of("job_is_baseline", job=job, other=other))
     return row
 
 
 def refuse_deleted_key(connection: Connection, key: str) -> None:
     """Raise Conflict if a deleted job had this idempotency key, so that a late retry does not run the job again."""
     if job := connection.scalar(sa.select(tombstones.c.job).where(tombstones.c.idempotency_key == key).limit(1)):
-        raise Conflict(f"this Idempotency-Key was used for job {job}, which has been deleted; submit with a new key")
+        raise Conflict(Reason.of("idempotency_job_deleted", job=job))
 
 
 def find_deleted_hosts(connection: Connection, jobs: Collection[str]) -> dict[tuple[str, int], str]:

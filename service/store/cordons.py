@@ -47,8 +47,7 @@ class CordonStore:
         with writing(self._engine) as connection:
             known, name = _known(connection, node)
             if connection.execute(ACTIVE_CORDONS.where(t.cordons.c.node == known, t.cordons.c.kind == RELEASE)).first():
-                remedy = "to keep more workers, run `muster autoscaling --min-workers N`"
-                raise Conflict(f"node {name} is being released, and may be terminated at any time; {remedy}")
+                raise Conflict(Reason.of("node_being_released", node=name))
             _lift(connection, known, name, now, (CORDON, DRAIN, QUARANTINE))
 
     def add(self, cordons: Iterable[Cordon], term: int, now: datetime) -> None:
@@ -102,9 +101,9 @@ def _known(connection: Connection, node: str) -> tuple[str, str]:
     alive = [row for row in rows if row.is_alive]  # a restarted node shares the name of its dead entry
     exact = [row for row in rows if row.id == node] or (alive if len(alive) == 1 else rows)
     if not exact or not node:
-        raise NotFound(f"there is no node {node!r}; `muster nodes` (GET /v1/nodes) lists them")
+        raise NotFound(Reason.of("node_not_found", node=node))
     if len(exact) > 1:
-        raise Conflict(f"{len(exact)} nodes match {node!r}; specify the full node id")
+        raise Conflict(Reason.of("node_ambiguous", count=len(exact), node=node))
     return exact[0].id, exact[0].name
 
 

@@ -31,7 +31,7 @@ class DrillStore:
             # Lock the job's row to serialize concurrent requests.
             connection.execute(sa.select(t.jobs.c.id).where(t.jobs.c.id == job).with_for_update())
             if any(drill.ended is None for drill in _drills(connection, t.drills.c.job == job)):
-                raise Conflict(f"job {job} already has a drill in progress; wait for it to finish")
+                raise Conflict(Reason.of("drill_in_progress", job=job))
             values = {"job": job, "faults": list(faults), "seed": seed, "twin": twin, "created": now}
             made = connection.execute(sa.insert(t.drills).values(**values).returning(t.drills.c.id)).scalar_one()
             add_event(connection, job, now, "DRILL", Reason.of("drill_begins", faults=list(faults)))

@@ -15,6 +15,7 @@ from service.store.tables.identity import memberships, oidc, users
 from service.store.teams import TEAM_NAMES, require_team
 from service.store.tokens import TeamRole, TokenStore, lock_user
 from service.store.write_queue import writing_in_turn
+from workers.common.messages.reason import Reason
 
 Json = dict[str, Any]
 SHARED_USER, SHARED_OPERATOR = "user", "operator"
@@ -34,11 +35,11 @@ class IdentityStore:
         try:
             with writing_in_turn(self._engine) as connection:
                 if _has_user(connection, name):
-                    raise Conflict(f"user {name} already exists; choose another name")
+                    raise Conflict(Reason.of("user_exists", user=name))
                 connection.execute(sa.insert(users).values(name=name, **fields))
                 return _load_users(connection, users.c.name == name)[0]
         except IntegrityError as error:
-            raise Conflict("another user has this name or OIDC subject; see `muster user list`") from error
+            raise Conflict(Reason.of("user_name_or_subject_taken")) from error
 
     def update_user(self, name: str, **fields: Any) -> Json:
         """Change a user's fields. Raises NotFound, or Conflict if the OIDC subject is taken."""
@@ -49,7 +50,7 @@ class IdentityStore:
                     connection.execute(sa.update(users).where(users.c.name == name).values(**fields))
                 return _load_users(connection, users.c.name == name)[0]
         except IntegrityError as error:
-            raise Conflict("another user has this OIDC subject; see `muster user list`") from error
+            raise Conflict(Reason.of("user_subject_taken")) from error
 
     def list_users(self) -> list[Json]:
         """Return all users with their teams, by name."""
@@ -89,7 +90,7 @@ class IdentityStore:
         with writing_in_turn(self._engine) as connection:
             row = connection.execute(delete.returning(memberships)).mappings().one_or_none()
         if row is None:
-            raise NotFound(f"team {team!r} has no member {user!r}; `muster team members` lists them")
+            raise NotFound(Reason.of("team_member_not_found", team=team, user=user))
         return dict(row)
 
     def sign_in_subject(
@@ -111,7 +112,7 @@ class IdentityStore:
                 _sync_memberships(connection, name, roles)
                 return _load_users(connection, is_subject)[0]
         except IntegrityError as error:
-            raise Conflict("a concurrent request changed this user or its teams; sign in again") from error
+            raise Conflict(Reason.of("user_changed")) from error
 
     def load_oidc(self) -> Json | None:
         """Return the OIDC configuration, or None if OIDC is off."""

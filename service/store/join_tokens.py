@@ -17,6 +17,7 @@ from service.store.engine import asking, reading
 from service.store.tables.identity import join_tokens
 from service.store.tokens import ENDED_RETENTION, TOKEN_ID, hash_token
 from service.store.write_queue import writing_in_turn
+from workers.common.messages.reason import Reason
 
 JOIN_TOKEN = re.compile(rf"msj_(?P<id>{TOKEN_ID})_[0-9a-f]{{64}}")
 LISTED = [column for column in join_tokens.c if column.name != "sha256"]
@@ -62,5 +63,5 @@ class JoinTokenStore:
         with writing_in_turn(self._engine) as connection:
             row = connection.execute(update.returning(*LISTED)).mappings().one_or_none()
         if row is None:
-            raise NotFound("there is no join token with this id; `muster join-token list` shows the ids")
+            raise NotFound(Reason.of("join_token_not_found"))
         return dict(row)

@@ -14,6 +14,7 @@ import sqlalchemy as sa
 
 from service.control.state.job import Phase
 from service.store.tables import jobs
+from workers.common.messages.reason import Reason
 
 Sort = Literal["-created", "created", "-changed", "changed", "name", "-name"]
 
@@ -86,4 +87,4 @@ def _read(listing: Listing) -> list[Any]:
         known = value if column is jobs.c.name else datetime.fromisoformat(value).astimezone(UTC)
         return [sa.literal(known, column.type), sa.literal(job, jobs.c.id.type)]
     except (ValueError, TypeError, OverflowError) as error:
-        raise ValueError(f"invalid cursor for sort order {listing.sort!r}: {error}") from error
+        raise ValueError(Reason.of("cursor_invalid", value=listing.sort, why=error)) from error

@@ -34,14 +34,13 @@ class ProfileStore:
             # Lock the job's row to serialize concurrent requests.
             wanted = sa.select(t.jobs.c.phase, t.jobs.c.spec["script"]).where(t.jobs.c.id == job).with_for_update()
             if (row := connection.execute(wanted).one_or_none()) is None:
-                raise NotFound(f"there is no job {job!r}")
+                raise NotFound(Reason.of("job_not_found", job=job))
             phase, script = row
             if script:
-                raise Conflict(f"job {job} runs a script, whose training loop Muster cannot profile; "
-                               "use MindSpore's Profiler in the script")  # fmt: skip
+                raise Conflict(Reason.of("profile_script", job=job))
             _require_training(job, Phase(phase))
             if any(profile.ended is None for profile in _profiles(connection, t.profiles.c.job == job)):
-                raise Conflict(f"job {job} is already being profiled; wait for that profile to finish")
+                raise Conflict(Reason.of("profile_in_progress", job=job))
             values = {"job": job, "steps": steps, "created": now}
             made = connection.execute(sa.insert(t.profiles).values(**values).returning(t.profiles.c.id)).scalar_one()
             add_event(connection, job, now, "PROFILE", Reason.of("asks_profile", steps=steps))
@@ -68,11 +67,9 @@ class ProfileStore:
 
 def _require_training(job: str, phase: Phase) -> None:
     if phase in TERMINAL:
-        raise Conflict(f"job {job} has ended ({phase.value}), so there are no steps to record; `muster clone {job}` "
-                       "trains it again")  # fmt: skip
+        raise Conflict(Reason.of("profile_job_ended", job=job, phase=phase.value))
     if phase not in TRAINS:
-        raise Conflict(f"job {job} is not training ({phase.value}); retry once it is RUNNING: `muster status "
-                       f"{job}` shows why it is waiting")  # fmt: skip
+        raise Conflict(Reason.of("profile_not_training", job=job, phase=phase.value))
 
 
 def _profiles(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Profile, ...]:

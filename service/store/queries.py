@@ -75,7 +75,7 @@ class Queries:
         with reading(self._engine) as connection:
             row = connection.execute(sa.select(*_columns()).where(t.jobs.c.id == job)).mappings().one_or_none()
             if row is None:
-                raise NotFound(f"there is no job {job!r}")
+                raise NotFound(Reason.of("job_not_found", job=job))
             (annotated,) = _with_holders(connection, [dict(row)])
             return _build_status(annotated, *_load_generations(connection, [job]))
 
@@ -83,7 +83,7 @@ class Queries:
         """Return an ETag that changes whenever the job does. Raises NotFound for an unknown job."""
         by_job = self.heads([job])
         if job not in by_job:
-            raise NotFound(f"there is no job {job!r}")
+            raise NotFound(Reason.of("job_not_found", job=job))
         return by_job[job].etag
 
     def heads(self, jobs: Sequence[str]) -> dict[str, JobHead]:

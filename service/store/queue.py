@@ -70,7 +70,7 @@ class QueueStore:
     def set_priority(self, job: str, priority: Priority, user: str, now: datetime) -> None:
         """Override a job's priority (idempotent). Raises NotFound, or Conflict if the job has ended."""
         with writing_in_turn(self._engine) as connection:
-            _refuse_ending(connection, job, "given a new priority")
+            _refuse_ending(connection, job, Reason.of("cannot_prioritize"))
             if connection.scalar(sa.select(PRIORITY).where(t.jobs.c.id == job)) != priority:
                 _update_desired_state(connection, job, desired_priority=priority)
                 add_event(connection, job, now, "PRIORITY", Reason.of("asks_priority", priority=priority, user=user))

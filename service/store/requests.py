@@ -84,14 +84,14 @@ class RequestStore:
             if phase is Phase.CANCELLED or desired == "cancel":
                 return
             if phase.is_terminal:
-                raise Conflict(f"job {job} has already {phase.value.lower()}; there is nothing to cancel")
+                raise Conflict(Reason.of("job_already_ended", job=job, phase=phase.value.lower()))
             _update_desired_state(connection, job, desired_run="cancel")
             add_event(connection, job, now, "CANCEL", Reason.of("asks_cancel_by", user=user))
 
     def pause(self, job: str, is_paused: bool, now: datetime) -> None:
         """Request a pause or resume (idempotent). Raises Conflict if the job has ended."""
         with writing_in_turn(self._engine) as connection:
-            _refuse_ending(connection, job, "paused" if is_paused else "resumed")
+            _refuse_ending(connection, job, Reason.of("cannot_pause" if is_paused else "cannot_resume"))
             if connection.scalar(sa.select(t.jobs.c.desired_paused).where(t.jobs.c.id == job)) != is_paused:
                 _update_desired_state(connection, job, desired_paused=is_paused)
                 text = Reason.of("asks_pause" if is_paused else "asks_resume")
@@ -103,9 +103,9 @@ class RequestStore:
         `drill` is the requesting drill, or None for a user request. Raises Conflict if the job is not training.
         """
         with writing_in_turn(self._engine) as connection:
-            phase = _refuse_ending(connection, job, "saved")
+            phase = _refuse_ending(connection, job, Reason.of("cannot_save"))
             if phase not in TRAINS:
-                raise Conflict(f"job {job} is not training ({phase.value}); use its latest checkpoint")
+                raise Conflict(Reason.of("checkpoint_not_training", job=job, phase=phase.value))
             columns = t.jobs.c.step, t.jobs.c.replaying_from, t.jobs.c.desired_save
             step, replaying_from, pending = connection.execute(sa.select(*columns).where(t.jobs.c.id == job)).one()
             if replaying_from is not None and pending is not None:
@@ -119,7 +119,7 @@ class RequestStore:
     def scale(self, job: str, ranks: int | None, now: datetime) -> None:
         """Pin the rank count, or enable autoscaling with None. Raises Conflict if the job has ended."""
         with writing_in_turn(self._engine) as connection:
-            _refuse_ending(connection, job, "scaled")
+            _refuse_ending(connection, job, Reason.of("cannot_scale"))
             _update_desired_state(connection, job, desired_ranks=ranks)
             text = Reason.of("unpinned") if ranks is None else Reason.of("pinned", ranks=in_ranks(ranks))
             add_event(connection, job, now, "SCALE", text)
@@ -128,7 +128,7 @@ class RequestStore:
         """Request a layout change (idempotent). Raises Conflict if the job has ended."""
         desired = layout.model_dump(mode="json")
         with writing_in_turn(self._engine) as connection:
-            _refuse_ending(connection, job, "given a new layout")
+            _refuse_ending(connection, job, Reason.of("cannot_change_layout"))
             if connection.scalar(sa.select(t.jobs.c.desired_layout).where(t.jobs.c.id == job)) != desired:
                 _update_desired_state(connection, job, desired_layout=desired)
                 description = "auto" if layout.choice == "auto" else layout.cli_syntax
@@ -140,12 +140,11 @@ class RequestStore:
         Raises NotFound for an unknown rank, and Conflict if the job has ended.
         """
         with writing_in_turn(self._engine) as connection:
-            phase = _refuse_ending(connection, job, "asked to evict a rank")
+            phase = _refuse_ending(connection, job, Reason.of("cannot_evict"))
             where = (t.ranks.c.job == job, t.ranks.c.rank == rank)
             host = connection.scalar(sa.select(t.ranks.c.host).where(*where))
             if host is None:
-                there = f"`muster status {job}` (GET /v1/jobs/{job}/ranks) lists them"
-                raise NotFound(f"job {job} has no rank {rank} now ({phase.value}); {there}")
+                raise NotFound(Reason.of("rank_not_found", job=job, rank=rank, phase=phase.value))
             before = connection.scalar(sa.select(t.jobs.c.desired_leaving).where(t.jobs.c.id == job)) or []
             if host not in before:
                 _update_desired_state(connection, job, desired_leaving=[*before, host])
@@ -187,7 +186,7 @@ def _find_by_key(connection: Connection, key: str, owner: str, spec: JobSpec | N
         return None
     # Validation adds the defaults of fields that did not exist when the job was stored.
     if spec is not None and known.spec != spec.model_dump(mode="json") and JobSpec.model_validate(known.spec) != spec:
-        raise Conflict(f"the Idempotency-Key {key!r} was used for job {known.id}, which has another spec")
+        raise Conflict(Reason.of("idempotency_other_spec", value=key, job=known.id))
     return str(known.id)
 
 
@@ -196,15 +195,15 @@ def _lock_job(connection: Connection, job: str) -> tuple[Phase, str]:
     wanted = sa.select(t.jobs.c.phase, t.jobs.c.desired_run).where(t.jobs.c.id == job).with_for_update()
     row = connection.execute(wanted).one_or_none()
     if row is None:
-        raise NotFound(f"there is no job {job!r}")
+        raise NotFound(Reason.of("job_not_found", job=job))
     return Phase(row.phase), row.desired_run
 
 
-def _refuse_ending(connection: Connection, job: str, what: str) -> Phase:
+def _refuse_ending(connection: Connection, job: str, what: Reason) -> Phase:
     """Return a job's phase. Raises Conflict if the job is ending or has ended."""
     phase, desired = _lock_job(connection, job)
     if phase.is_terminal or desired == "cancel":
-        raise Conflict(f"job {job} is ending or has ended ({phase.value}); it cannot be {what}")
+        raise Conflict(Reason.of("job_ending", job=job, phase=phase.value, what=what))
     return phase
 
 

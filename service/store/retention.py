@@ -17,6 +17,7 @@ from service.store.audit import AuditEntry
 from service.store.engine import reading, writing
 from service.store.tables.cleanup import housekeeping, pruned_jobs, retention_rules
 from service.store.tables.identity import audit
+from workers.common.messages.reason import Reason
 
 AUDIT_USER = "retention"
 IS_PRUNED = sa.exists().where(pruned_jobs.c.job == t.jobs.c.id)
@@ -61,7 +62,7 @@ class RetentionStore:
                 connection.execute(sa.update(housekeeping).values(default_rule=stored))
                 return
             if connection.scalar(sa.select(t.teams.c.name).where(t.teams.c.name == team).with_for_update()) is None:
-                raise NotFound(f"there is no team {team!r}")
+                raise NotFound(Reason.of("team_not_found", team=team).with_text(f"there is no team {team!r}"))
             connection.execute(sa.delete(retention_rules).where(retention_rules.c.team == team))
             if stored is not None:
                 connection.execute(sa.insert(retention_rules).values(team=team, rule=stored))

@@ -15,6 +15,7 @@ from service.store.engine import reading, writing
 from service.store.secret_key import SecretKey, ensure_key, load_key
 from service.store.tables.secrets import team_secrets
 from service.store.teams import TEAM_NAMES, require_team
+from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
 
 MAX_TEAM_SECRETS = 200
@@ -48,7 +49,7 @@ class SecretStore:
             _remove(connection, team, name, user, is_admin=is_admin)
             count = connection.execute(sa.select(sa.func.count()).where(team_secrets.c.team == team)).scalar_one()
             if count >= MAX_TEAM_SECRETS:
-                raise Conflict(f"team {team} has {count} secrets, the limit; remove one with `muster secret delete`")
+                raise Conflict(Reason.of("secret_limit", team=team, count=count))
             row = {"team": team, "name": name, "ciphertext": ciphertext, "updated_by": user, "updated": now}
             connection.execute(team_secrets.insert().values(row))
         return SecretInfo(team, name, user, now, is_usable=True)
@@ -57,7 +58,7 @@ class SecretStore:
         """Delete a secret. Raises NotFound or NotSecretOwner."""
         with writing(self._engine) as connection:
             if not _remove(connection, team, name, user, is_admin=is_admin):
-                raise NotFound(f"team {team} has no secret {name}; `muster secret list` shows its secrets")
+                raise NotFound(Reason.of("secret_not_found", team=team, name=name))
 
     def describe(self, team: str) -> list[SecretInfo]:
         """Return a team's secrets, ordered by name. Raises NotFound."""
@@ -108,6 +109,6 @@ def _remove(connection: Connection, team: str, name: str, user: str, *, is_admin
     is_match = (team_secrets.c.team == team) & (team_secrets.c.name == name)
     owner = connection.scalar(sa.select(team_secrets.c.updated_by).where(is_match))
     if owner not in (None, user) and not is_admin:
-        raise NotSecretOwner(f"{owner} set the secret {name}; ask that user or a team admin, or use another name")
+        raise NotSecretOwner(Reason.of("secret_owner_required", user=owner, name=name))
     connection.execute(team_secrets.delete().where(is_match))
     return owner is not None

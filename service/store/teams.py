@@ -13,6 +13,7 @@ from service.store import tables as t
 from service.store.engine import reading
 from service.store.usage import recompute_means
 from service.store.write_queue import writing_in_turn
+from workers.common.messages.reason import Reason
 
 # The controller executes these twice a second.
 SETTINGS = sa.select(t.scheduler)
@@ -57,7 +58,7 @@ class TeamStore:
             with writing_in_turn(self._engine) as connection:
                 connection.execute(sa.insert(t.teams).values(_row_of(team)))
         except IntegrityError as error:
-            raise Conflict(f"team {team.name} already exists; change it with `muster team set`") from error
+            raise Conflict(Reason.of("team_exists", team=team.name)) from error
 
     def put(self, team: Team) -> None:
         """Add a team, or replace its settings."""
@@ -76,25 +77,29 @@ class TeamStore:
     def delete(self, name: str) -> None:
         """Delete a team and the rows that reference it. Raises NotFound, or Conflict if the team is in use."""
         if name == DEFAULT_TEAM:
-            raise Conflict(f"team {name} cannot be deleted, because it owns the jobs of the shared tokens")
+            raise Conflict(Reason.of("team_is_default", team=name))
         with writing_in_turn(self._engine) as connection:
             _load_team(connection, name, TEAMS.with_for_update())
             if count := connection.scalar(sa.select(sa.func.count()).where(t.jobs.c.team == name)):
                 jobs = "1 job" if count == 1 else f"{count} jobs"
-                raise Conflict(f"team {name} still has {jobs}; delete its jobs first with `muster delete`")
+                raise Conflict(Reason.of("team_has_jobs", team=name, jobs=jobs))
             connection.execute(sa.delete(t.teams).where(t.teams.c.name == name))
 
 
 def require_team(connection: Connection, team: str, names: sa.Select[Any] = TEAM_NAMES) -> None:
     """Raise NotFound unless the team exists. To lock its row, pass TEAM_NAMES with a FOR UPDATE clause."""
     if connection.scalar(names.where(t.teams.c.name == team)) is None:
-        raise NotFound(f"there is no team {team!r}; `muster team list` shows the teams")
+        raise NotFound(
+            Reason.of("team_not_found", team=team).with_text(
+                f"there is no team {team!r}; `muster team list` shows the teams"
+            )
+        )
 
 
 def _load_team(connection: Connection, name: str, teams: sa.Select[Any]) -> Team:
     row = connection.execute(teams.where(t.teams.c.name == name)).mappings().one_or_none()
     if row is None:
-        raise NotFound(f"there is no team {name!r}; `muster team list` lists the teams")
+        raise NotFound(Reason.of("team_not_found", team=name))
     return Team(**row)
 
 

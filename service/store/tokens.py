@@ -19,6 +19,7 @@ from service.errors import Conflict, NotFound
 from service.store.engine import asking, reading
 from service.store.tables.identity import memberships, tokens, users
 from service.store.write_queue import writing_in_turn
+from workers.common.messages.reason import Reason
 
 TeamRole = Literal["member", "admin"]
 TOKEN_ID = "[0-9a-f]{12}"  # noqa: S105 - a pattern
@@ -103,14 +104,14 @@ class TokenStore:
         with writing_in_turn(self._engine) as connection:
             row = connection.execute(update.returning(*LISTED)).mappings().one_or_none()
         if row is None:
-            raise NotFound("there is no token with this id; `muster token list` shows the ids")
+            raise NotFound(Reason.of("token_not_found"))
         return dict(row)
 
 
 def lock_user(connection: Connection, name: str) -> None:
     """Lock a user's row until the transaction ends. Raises NotFound."""
     if connection.scalar(sa.select(users.c.name).where(users.c.name == name).with_for_update()) is None:
-        raise NotFound(f"there is no user {name!r}; an operator adds one with `muster user add`")
+        raise NotFound(Reason.of("user_not_found", user=name))
 
 
 def hash_token(token: str) -> str:
@@ -128,7 +129,7 @@ def _check_token_limit(connection: Connection, user: str, now: datetime) -> None
     if connection.execute(sa.select(sa.func.count()).where(tokens.c.user == user, is_active)).scalar_one() >= (
         MAX_ACTIVE_TOKENS
     ):
-        raise Conflict(f"user {user} already has {MAX_ACTIVE_TOKENS} active tokens, the maximum; revoke one")
+        raise Conflict(Reason.of("token_limit", user=user, most=MAX_ACTIVE_TOKENS))
 
 
 def _insert_token(connection: Connection, row: dict[str, Any]) -> None:

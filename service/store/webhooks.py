@@ -15,6 +15,7 @@ from service.store.engine import reading, writing
 from service.store.tables import teams
 from service.store.tables.webhooks import allowlist, deliveries, webhooks
 from service.store.webhook_outbox import IS_PENDING, build_delivery
+from workers.common.messages.reason import Reason
 
 Json = dict[str, Any]
 MAX_WEBHOOKS_PER_TEAM = 20
@@ -53,7 +54,7 @@ class WebhookStore:
         """Remove a normalized URL prefix from the allowlist. Raises NotFound if it is not an entry."""
         with writing(self._engine) as connection:
             if not connection.execute(sa.delete(allowlist).where(allowlist.c.prefix == prefix)).rowcount:
-                raise NotFound(f"prefix {prefix!r} is not an allowlist entry; `muster webhook allowed` lists them")
+                raise NotFound(Reason.of("webhook_prefix_not_found", value=prefix))
 
     def list_allowed(self) -> list[Json]:
         """Return the allowlist's entries, sorted by prefix."""
@@ -66,7 +67,7 @@ class WebhookStore:
             _require_team(connection, webhook.team, lock=True)
             count = connection.scalar(sa.select(sa.func.count()).where(webhooks.c.team == webhook.team)) or 0
             if count >= MAX_WEBHOOKS_PER_TEAM:
-                raise Conflict(f"team {webhook.team} has the maximum of {count} webhooks; remove one first")
+                raise Conflict(Reason.of("webhook_limit", team=webhook.team, count=count))
             connection.execute(sa.insert(webhooks).values(asdict(webhook)))
 
     def list_webhooks(self, team: str) -> list[Webhook]:
@@ -108,13 +109,17 @@ class WebhookStore:
 
 def _require_team(connection: Connection, team: str, *, lock: bool = False) -> None:
     if not _exists(connection, sa.select(teams.c.name).where(teams.c.name == team), lock=lock):
-        raise NotFound(f"team {team!r} does not exist; `muster team list` lists the teams")
+        raise NotFound(
+            Reason.of("team_not_found", team=team).with_text(
+                f"team {team!r} does not exist; `muster team list` lists the teams"
+            )
+        )
 
 
 def _require_webhook(connection: Connection, team: str, webhook: str, *, lock: bool = False) -> None:
     wanted = sa.select(webhooks.c.id).where(webhooks.c.team == team, webhooks.c.id == webhook)
     if not _exists(connection, wanted, lock=lock):
-        raise NotFound(f"team {team!r} has no webhook {webhook!r}; `muster webhook list` lists their ids")
+        raise NotFound(Reason.of("webhook_not_found", team=team, webhook=webhook))
 
 
 def _exists(connection: Connection, wanted: sa.Select[Any], *, lock: bool) -> bool:

@@ -15,6 +15,7 @@ from service.webhooks.chat_text import render_event
 from service.webhooks.encryption import Endpoint
 from service.webhooks.sender import Request
 from service.webhooks.urls import is_allowed
+from workers.common.messages.reason import Reason
 
 Json = dict[str, Any]
 
@@ -42,9 +43,9 @@ def choose_secret(format: str, given: str | None) -> str:
     if given is None:
         return generate_secret() if format == STANDARD else ""
     if format not in SIGNED_BOTS:
-        raise ValueError(f"is only for the formats {' and '.join(SIGNED_BOTS)}, but the format is {format}; omit it")
+        raise ValueError(Reason.of("webhook_secret_unused", formats=" and ".join(SIGNED_BOTS), format=format))
     if not BOT_SECRET.fullmatch(given.strip()):
-        raise ValueError("must have 1 to 256 ASCII characters without spaces; copy it from the bot's security settings")
+        raise ValueError(Reason.of("webhook_secret_invalid"))
     return given.strip()
 
 

@@ -11,6 +11,8 @@ from urllib.parse import quote, unquote, unquote_to_bytes
 
 import httpx
 
+from workers.common.messages.reason import Reason
+
 MAX_URL_CHARACTERS = 2000
 DEFAULT_PORTS = {"http": 80, "https": 443}
 HOST = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*\.?|[0-9a-f.]*:[0-9a-f:.]+")
@@ -48,14 +50,14 @@ def parse_url(text: str) -> Location:
         url = httpx.URL(text)
         host = url.raw_host.decode("ascii").lower() if url.host else ""
     except (httpx.InvalidURL, UnicodeError) as error:
-        raise ValueError("has an invalid host or port; write it as https://HOST[:PORT]/PATH") from error
+        raise ValueError(Reason.of("url_invalid")) from error
     if url.scheme not in DEFAULT_PORTS:
-        raise ValueError("must start with http:// or https://")
+        raise ValueError(Reason.of("url_scheme"))
     if not HOST.fullmatch(host):
-        raise ValueError("has no valid host; write one host name or IP address, without wildcards")
+        raise ValueError(Reason.of("url_host"))
     port = DEFAULT_PORTS[url.scheme] if url.port is None else url.port
     if not 0 < port < 1 << 16:
-        raise ValueError(f"has the port {port}; use a port from 1 to 65535")
+        raise ValueError(Reason.of("url_port", port=port))
     path = url.raw_path.decode("ascii").partition("?")[0]
     return Location(url.scheme, host, port, tuple(map(_normalize_segment, path.rstrip("/").split("/")[1:])))
 
@@ -64,12 +66,12 @@ def normalize_prefix(text: str) -> str:
     """Return the canonical form of an allowlist entry. Raises ValueError with the remedy if it is invalid."""
     location = parse_url(text)
     if "?" in text:
-        raise ValueError("has a query, which the allowlist does not compare; remove it")
+        raise ValueError(Reason.of("url_query"))
     if "*" in text:
-        raise ValueError("has a wildcard; remove it, since a prefix already allows every path below it")
+        raise ValueError(Reason.of("url_wildcard"))
     prefix = "/".join([location.origin, *location.segments])
     if len(prefix) > MAX_URL_CHARACTERS:
-        raise ValueError(f"has {len(prefix)} characters when encoded; the maximum is {MAX_URL_CHARACTERS}")
+        raise ValueError(Reason.of("url_encoded_too_long", size=len(prefix), most=MAX_URL_CHARACTERS))
     return prefix
 
 
@@ -81,13 +83,13 @@ def is_allowed(url: str, prefixes: Iterable[str]) -> bool:
 
 def _check_characters(text: str) -> None:
     if len(text) > MAX_URL_CHARACTERS:
-        raise ValueError(f"has {len(text)} characters; the maximum is {MAX_URL_CHARACTERS}")
+        raise ValueError(Reason.of("url_too_long", size=len(text), most=MAX_URL_CHARACTERS))
     if not text.isprintable() or " " in text or "\\" in text:
-        raise ValueError("contains whitespace, a backslash or a control character; remove or percent-encode it")
+        raise ValueError(Reason.of("url_characters"))
     if USER_INFO.match(text):
-        raise ValueError("contains a user name or password; remove it, and verify the signature instead")
+        raise ValueError(Reason.of("url_credentials"))
     if "#" in text:
-        raise ValueError("has a fragment, which is never sent; remove it, or write # as %23")
+        raise ValueError(Reason.of("url_fragment"))
 
 
 def _normalize_segment(segment: str) -> str:
@@ -96,5 +98,5 @@ def _normalize_segment(segment: str) -> str:
     for _ in range(MAX_DECODINGS):
         decoded = unquote(decoded)
     if DOT_SEGMENT.search(decoded):
-        raise ValueError("has an encoded `.` or `..` path segment; write the path without it")
+        raise ValueError(Reason.of("url_dot_segment"))
     return quote(unquote_to_bytes(segment), safe="!$&'()+,;=:@")

@@ -14,6 +14,7 @@ from workers.common.jobfolder import jobfile
 from workers.common.jobfolder.aliases import AliasError, resolve_aliases
 from workers.common.jobfolder.bundle import BundleError
 from workers.common.jobfolder.data_files import parse_data_field
+from workers.common.messages.reason import Reason
 from workers.common.spec.errors import CROSS_FIELD, Json, field_error, format_errors
 from workers.common.spec.model import JobFields, find_conflicts
 from workers.common.spec.secret_names import check_clashes
@@ -141,7 +142,7 @@ def assign_device(kind: DeviceKind, rank: int, share: float, outer: Mapping[str,
 
 def read_secrets(spec: JobFields) -> dict[str, str]:
     """Return the values of the spec's secrets from this process's environment. Raises LocalRefused."""
-    problem = "a local run reads secrets from your environment, which lacks this variable; export it"
+    problem = Reason.of("secret_not_exported")
     _refuse([field_error("secrets", name, problem) for name in spec.secrets if not os.environ.get(name)])
     return {name: os.environ[name] for name in spec.secrets}
 

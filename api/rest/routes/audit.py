@@ -12,9 +12,10 @@ from api.rest.schemas import derive_model
 from api.rest.times import parse_time
 from api.sdk import users as responses
 from service.store.audit import AuditFilter, Outcome
+from workers.common.messages.reason import Reason
 
 router = APIRouter()
-TIME_FORMATS = "a duration such as 24h, or an ISO 8601 date or time (UTC by default)"
+INVALID_TIME = Reason.of("time_invalid")
 Substring = Annotated[str | None, Query(max_length=255, description="substring")]
 
 
@@ -43,7 +44,7 @@ def search_audit_log(
     limit: Annotated[int, Query(ge=1, le=1000)] = 100,
 ) -> AuditPage:
     """List state-changing requests and sign-ins. Operators see all entries, and team admins those of their teams."""
-    start = None if since is None else parse_time("since", since, back.now(), TIME_FORMATS)
+    start = None if since is None else parse_time("since", since, back.now(), INVALID_TIME)
     wanted = AuditFilter(_select_teams(caller, team), user, action, target, outcome, start, before)
     rows = back.audit.search(wanted, limit + 1)
     following = rows[limit - 1]["id"] if len(rows) > limit else None
@@ -54,5 +55,5 @@ def _select_teams(caller: Principal, team: str | None) -> frozenset[str] | None:
     if team is not None:
         caller.require_admin(team)
     if caller.managed_teams == frozenset():
-        raise Problem(403, "the audit log requires the personal token of a team admin, or the operator role")
+        raise Problem(403, Reason.of("audit_admin_required"))
     return caller.managed_teams if team is None else frozenset({team})

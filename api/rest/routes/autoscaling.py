@@ -15,6 +15,7 @@ from api.sdk import autoscaling as sdk
 from service.autoscaling.config import Count
 from service.control.state.workers import Bounds, Provider, WorkerStatus
 from service.errors import Conflict, InvalidFields
+from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 
 router = APIRouter()
@@ -60,7 +61,7 @@ def configure_autoscaling(body: BoundChanges, back: Back, request: Request) -> A
         shown = (f"{name}={'default' if value is None else value}" for name, value in changes.items())
         annotate_audit(request, target=" ".join(shown))
         if (status := back.autoscaling.load_status()[0]) is None:
-            raise Conflict("node autoscaling is off; enable it with `--autoscaler FILE` of `muster up` or `configure`")
+            raise Conflict(Reason.of("autoscaling_off"))
         back.autoscaling.update_bounds(lambda bounds: _apply_changes(bounds, changes, status.provider))
     return get_autoscaling(back)
 
@@ -72,8 +73,8 @@ def _apply_changes(bounds: Bounds, changes: Mapping[str, int | None], provider: 
     least, most = bounds.min_workers, bounds.max_workers
     if least is not None and most is not None and least > most:
         if "min_workers" in changes:
-            raise InvalidFields(field_error("min_workers", least, f"exceeds max_workers ({most}); raise that too"))
-        raise InvalidFields(field_error("max_workers", most, f"is below min_workers ({least}); lower that too"))
+            raise InvalidFields(field_error("min_workers", least, Reason.of("workers_min_above_max", most=most)))
+        raise InvalidFields(field_error("max_workers", most, Reason.of("workers_max_below_min", least=least)))
     return bounds
 
 
@@ -82,5 +83,5 @@ def _check_range(changes: Mapping[str, int | None], provider: Provider) -> Itera
         # A minimum below the provider's is harmless, but a maximum below it would not hold.
         least = provider.min_workers if name == "max_workers" else 0
         if value is not None and not least <= value <= provider.max_workers:
-            text = f"must be {least} to {provider.max_workers}; to go beyond that, change the provider config"
+            text = Reason.of("workers_out_of_range", least=least, most=provider.max_workers)
             yield field_error(name, value, text)

@@ -19,6 +19,7 @@ from service.control.lifecycle.retention import ClusterRule, Rule
 from service.housekeeping.retention import find_due
 from service.housekeeping.storage_usage import measure_usage
 from service.store.retention import Rules
+from workers.common.messages.reason import Reason
 
 router = APIRouter()
 MAX_DAYS, MAX_LISTED = 36_500, 1000
@@ -141,7 +142,12 @@ def _load_rules(back: Backend, team: str | None) -> Rules:
     """Return all rules. Responds with 404 if `team` does not exist."""
     rules = back.cleanup.retention.load_rules()
     if team is not None and team not in rules.teams:
-        raise Problem(404, f"there is no team {team!r}; `muster whoami` lists your teams")
+        raise Problem(
+            404,
+            Reason.of("team_not_found", team=team).with_text(
+                f"there is no team {team!r}; `muster whoami` lists your teams"
+            ),
+        )
     return rules
 
 

@@ -17,6 +17,8 @@ from service.backend import Backend
 from service.control.health.drill import NODE_FAULTS, Drill, FaultOutcome, has_passed, outcomes
 from service.control.state.job import TERMINAL, Generation, Phase
 from service.errors import Conflict
+from workers.common.messages.reason import Reason
+from workers.common.spec.errors import field_error
 from workers.common.storage.lineage import Checkpoint, counting, read_lineage
 from workers.numerics.audit import expected_ledger
 from workers.numerics.sampling import Sampling
@@ -30,17 +32,16 @@ def drill(job: str, body: DrillWish, back: Back, by: Submitting) -> DrillView:
     """Inject faults into a running job, waiting for recovery after each one."""
     row = back.queries.job(job)
     if row["phase"] not in (Phase.RUNNING, Phase.REGROUPING):
-        raise Conflict(f"job {job} is not training ({row['phase']}); a drill requires a running job")
+        raise Conflict(Reason.of("drill_not_training", job=job, phase=row["phase"]))
     if row["spec"].get("script"):
-        text = "which repeats the steps since its latest checkpoint; drills apply only to programs"
-        raise Conflict(f"job {job} runs a script, {text}. To test recovery, kill a rank by its PID")
+        raise Conflict(Reason.of("drill_script", job=job))
     _require_second_node(body.faults, back)
     seed = body.seed if body.seed is not None else secrets.randbelow(1 << 31)
     faults = sample_faults(body.faults, body.count or len(body.faults), seed)
     if any(item.ended is None for item in back.drills.of(job)[0]):  # checked before a baseline is submitted
-        raise Conflict(f"job {job} already has a drill in progress; wait for it to finish")
+        raise Conflict(Reason.of("drill_in_progress", job=job))
     if body.twin and row["spec"].get("determinism") == "relaxed":
-        raise Problem(409, "twin is true, but a job with determinism: relaxed is not bitwise reproducible; omit twin")
+        raise Problem(409, Reason.of("drill_twin_relaxed", field="twin"))
     twin = _submit_baseline(row, back, by) if body.twin else None
     back.drills.begin(job, faults, seed, twin, back.now())
     return drills(job, back).items[-1]
@@ -76,8 +77,8 @@ def _submit_baseline(row: Json, back: Backend, by: Submitter) -> str | None:
 def _require_second_node(faults: Iterable[str], back: Backend) -> None:
     wrong = sorted(NODE_FAULTS.intersection(faults))
     if wrong and sum(node.is_schedulable for node in back.capacity().nodes) < 2:
-        problem = f"{', '.join(wrong)}: requires a second schedulable node, so that a replica survives; remove it"
-        raise Problem(422, f"faults: {problem}", [{"field": "faults", "value": wrong, "problem": problem}])
+        problem = Reason.of("drill_needs_node", faults=", ".join(wrong))
+        raise Problem(422, problem.with_text(f"faults: {problem}"), [field_error("faults", wrong, problem)])
 
 
 def _build_report(item: Drill, generations: Sequence[Generation], row: Json, back: Backend) -> DrillView:

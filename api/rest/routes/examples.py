@@ -11,6 +11,7 @@ from api.rest.schemas import Submitted
 from service.settings import ROOT
 from workers.common.jobfolder import packing
 from workers.common.jobfolder.jobfile import parse_job_file
+from workers.common.messages.reason import Reason
 from workers.common.spec.validation import Draft
 
 EXAMPLES = ROOT / "examples"
@@ -25,8 +26,7 @@ def train(
     """Submit a bundled example. `team` is required if the caller belongs to several."""
     folder = EXAMPLES / name
     if not (folder / "job.yaml").is_file():
-        remedy = "copy it there from Muster's repository, or submit a folder of your own"
-        raise Problem(404, f"the example is not on this machine, at {folder}; {remedy}")
+        raise Problem(404, Reason.of("example_not_found", folder=folder))
     digest, data = packing.pack(folder)
     store_bundle(back, digest, data)
     fields = parse_job_file((folder / "job.yaml").read_text(encoding="utf-8"))

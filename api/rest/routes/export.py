@@ -21,7 +21,7 @@ from fastapi.encoders import jsonable_encoder
 from api.csv_text import format_csv
 from api.responses import TERMINAL_PHASES
 from api.rest.backend import Back
-from api.rest.export_checkpoint import REMEDY, require_checkpoint, select_checkpoint
+from api.rest.export_checkpoint import require_checkpoint, select_checkpoint
 from api.rest.problems import Problem, describe_response
 from api.rest.schemas import Rows
 from api.rest.spooling import Spool, start_download
@@ -29,6 +29,7 @@ from service.backend import Backend
 from service.store.logs import Wanted
 from service.store.metrics import Series
 from workers.common.errors import CorruptFile, ExportError, StorageError
+from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Chunk
 from workers.script.outputs import OutputFile, find_lost_output, list_output_files
 from workers.weights.huggingface.folder import encode_folder
@@ -40,7 +41,6 @@ PAGE, LOG_PAGE = 50_000, 2000
 MAX_ROW_OVERHEAD_BYTES = 80
 """What a line of metrics.csv or logs.txt has besides its name or text."""
 BINARY = "application/octet-stream"
-FILES_REMEDY = "restore the job's files from a copy of the storage, or export with --no-files (SDK and REST: files)"
 DESCRIBED = describe_response("application/zip", "A zip archive")
 WEIGHTS = describe_response(BINARY, "safetensors, or a MindSpore checkpoint")
 Files = dict[str, Iterable[Chunk]]
@@ -69,11 +69,9 @@ def export(
     """
     shown = jsonable_encoder(back.queries.job(job))
     if format and (ckpt or raw):
-        raise Problem(409, f"format is {format}, which cannot be combined with ckpt or raw; remove one")
+        raise Problem(409, Reason.of("export_format_conflict", value=format))
     if not weights and (format or ckpt or raw or checkpoint):
-        raise Problem(
-            409, "weights is false, which cannot be combined with format, ckpt, raw or checkpoint; remove one"
-        )
+        raise Problem(409, Reason.of("export_weights_conflict"))
     with ExitStack() as lock:
         lock.enter_context(_export_lock(back, job))
         if format is None:
@@ -116,7 +114,7 @@ def weights(
         exported = read_weights(back.storage, require_checkpoint(back, shown, checkpoint))
         count = len(exported.index.networks)
         if network is not None and network >= count:
-            raise Problem(404, f"network is {network}, but the networks of job {job} are numbered 0 to {count - 1}")
+            raise Problem(404, Reason.of("export_no_network", value=network, job=job, most=count - 1))
         origins = exported.index.networks[exported.index.main if network is None else network]
         write = partial(_write_chunks, exported.encode(origins, ckpt=ckpt))
         name = quote(f"{shown['name']}-{job}.{'ckpt' if ckpt else 'safetensors'}")
@@ -128,17 +126,19 @@ def weights(
 def _export_lock(back: Backend, job: str) -> Iterator[None]:
     """Build one export at a time, and report why weights cannot be exported."""
     if not back.exporting.acquire(blocking=False):
-        raise Problem(503, "another export is in progress; try again later")
+        raise Problem(503, Reason.of("export_busy"))
     try:
         yield
     except ExportError as error:
-        raise Problem(409, str(error)) from error
+        raise Problem(409, Reason.from_error(error)) from error
     except CorruptFile as error:  # errors in reading weights are wrapped, so this is an output file
-        raise Problem(409, f"{error}; {FILES_REMEDY}") from error
+        raise Problem(409, Reason.of("export_file_damaged", why=error)) from error
     except StorageError as error:
         if isinstance(error.__cause__, CorruptFile):
-            raise Problem(409, f"the weights of job {job} are damaged: {error.__cause__}; {REMEDY}") from error
-        raise Problem(503, f"{error}; try again") from error  # for example, retention has replaced the checkpoint
+            raise Problem(409, Reason.of("export_weights_damaged", job=job, why=error.__cause__)) from error
+        raise Problem(
+            503, Reason.of("export_interrupted", why=error)
+        ) from error  # for example, retention has replaced the checkpoint
     finally:
         back.exporting.release()
         back.queries.etag(job)  # raises if a deletion, which removes the rows before any file, has begun
@@ -200,7 +200,7 @@ def _find_output_files(back: Backend, shown: dict[str, Any]) -> Iterable[OutputF
     # A running script replaces its files, and one that never started has none.
     has_run = shown["phase"] == "SUCCEEDED" or bool(back.queries.checkpoints(job))
     if shown["phase"] in TERMINAL_PHASES and (lost := find_lost_output(back.storage, job, has_run=has_run)):
-        raise Problem(409, f"the output files of job {job} cannot be exported: {lost} is missing; {FILES_REMEDY}")
+        raise Problem(409, Reason.of("export_file_lost", job=job, file=lost))
     return list_output_files(back.storage, job, spec["bundle"])
 
 

@@ -63,8 +63,11 @@ def finetune(
     )
     report = Report() if is_retry else _check_job(submit_draft(draft, back, by, dry_run=True).spec, back)
     done = submit_draft(draft, back, by, dry_run, idempotency_key)
-    unchecked = [] if report.sample else [note.text for note in report.notes]
-    return FinetuneSubmitted(id=done.id, spec=done.spec, warnings=[*done.warnings, *unchecked], preview=report)
+    unchecked = [] if report.sample else report.notes
+    return FinetuneSubmitted(
+        id=done.id, spec=done.spec, preview=report, warnings=[*done.warnings, *(note.text for note in unchecked)],
+        warnings_parts=[*done.warnings_parts, *(note.parts for note in unchecked)],
+    )  # fmt: skip
 
 
 def _check_job(spec: JobSpec, back: Backend) -> Report:

@@ -23,7 +23,7 @@ from service.control.state.job import Phase
 from service.errors import InvalidFields
 from service.store.listing import Listing, Sort
 from workers.common.messages.legacy import LEGACY_TEMPLATES
-from workers.common.messages.reason import MESSAGES
+from workers.common.messages.reason import MESSAGES, Reason
 from workers.common.spec.errors import field_error, format_errors
 from workers.common.spec.model import JobSpec, Layout
 from workers.common.spec.validation import convert_error
@@ -46,9 +46,9 @@ def readyz(back: Back) -> Status:
     """Readiness check: the database responds and a controller has sent a recent heartbeat."""
     term, beat = back.queries.term(), back.queries.heartbeat()
     if term["term"] == 0:
-        raise Problem(503, "no controller has started yet")
+        raise Problem(503, Reason.of("controller_not_started"))
     if beat is None or back.now() - beat > HEARTBEAT_TIMEOUT:
-        raise Problem(503, f"no controller is active; last heartbeat: {beat or 'never'}")
+        raise Problem(503, Reason.of("controller_inactive", then=beat or "never"))
     return Status(status="ready", term=term["term"])
 
 
@@ -57,7 +57,7 @@ def sentences() -> dict[str, list[str]]:
     """Get the English and Chinese message templates, by message code.
 
     Each message field `x` has a sibling `x_parts` with its code (`kind`) and arguments (`values`). Arguments can be
-    nested messages.
+    nested messages. Templates use the syntax of Python's `str.format`.
     """
     # Older rows hold some messages as bare text, which clients translate by its English wording.
     legacy = {f"legacy_{code}": [text, MESSAGES[code][1]] for code, text in LEGACY_TEMPLATES.items() if "{" not in text}
@@ -85,7 +85,7 @@ def jobs(
     try:
         rows, following = back.queries.jobs(listing)
     except ValueError as error:
-        raise InvalidFields(field_error("cursor", cursor, str(error))) from error
+        raise InvalidFields(field_error("cursor", cursor, Reason.from_error(error))) from error
     for row in rows:
         row["spec"].pop("params", None)
     return JobList(jobs=[JobView(**row) for row in rows], next=following)
@@ -172,7 +172,7 @@ def checkpoint(
 ) -> JobView:
     """Request a checkpoint at the current or a later step. GET .../checkpoints lists it once it is saved."""
     if drill is not None and all(item.id != drill for item in back.drills.of(job)[0]):
-        raise Problem(404, f"job {job} has no fire drill {drill}; GET /v1/jobs/{job}/drills lists them")
+        raise Problem(404, Reason.of("drill_not_found", job=job, drill=drill))
     back.requests.save(job, back.now(), drill)
     return JobView(**back.queries.job(job))
 
@@ -187,7 +187,7 @@ def cancel(job: str, back: Back, caller: Caller) -> JobView:
 def _parse_label(text: str) -> tuple[str, str]:
     name, separator, value = text.partition("=")
     if not separator or not name or '"' in name:  # SQLAlchemy does not escape the name in the JSON path
-        problem = "must be NAME=VALUE, without quotes in the name"
+        problem = Reason.of("label_filter_invalid")
         raise InvalidFields(field_error("label", text, problem))
     return name, value
 
@@ -200,4 +200,4 @@ def _effective_spec(shown: JobView) -> JobSpec:
         return JobSpec.model_validate(shown.spec | wished)
     except ValidationError as error:
         text = format_errors(map(convert_error, error.errors()))
-        raise Problem(409, f"the job's spec was stored by another release and is no longer valid: {text}") from error
+        raise Problem(409, Reason.of("job_spec_outdated", why=text)) from error

@@ -19,10 +19,10 @@ from api.sdk import join_tokens as responses
 from service.install.joining import NodeConfig, Release, find_release_mismatch, issue_config
 from service.install.secret_files import JOIN_TOKEN, is_token, read_optional
 from service.store.join_tokens import JOIN_TOKEN as TOKEN_PATTERN
+from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import Name, Timeout
 
 DEFAULT_LIFETIME, MAX_LIFETIME = timedelta(hours=24), timedelta(days=365)
-REMEDY = "an operator creates one with `muster join-token create NAME`"
 
 router = APIRouter()
 operators = [Depends(operators_only)]
@@ -96,12 +96,12 @@ def _authenticate_node(request: Request, back: Back) -> None:
         annotate_audit(request, user="join/file")
         return
     if "msj_" in token and not TOKEN_PATTERN.fullmatch(token):
-        raise Problem(401, "the join token is truncated, or has extra characters such as quotes; copy it again")
+        raise Problem(401, Reason.of("join_token_malformed"))
     if (row := back.identity.join_tokens.find(token)) is None:
-        raise Problem(401, f"this is not a join token of this cluster; {REMEDY}")
+        raise Problem(401, Reason.of("join_token_unknown"))
     annotate_audit(request, user=f"join/{row['id']}")
     if (state := add_state(row, back.now())["state"]) != "active":
-        raise Problem(401, f"join token {row['id']} is {state}; {REMEDY}")
+        raise Problem(401, Reason.of("join_token_inactive", name=row["id"], state=state))
 
 
 @router.post(JOIN_PATH, dependencies=[Depends(_authenticate_node)])

@@ -15,6 +15,7 @@ from service.backend import Backend
 from service.control.scheduling.placement import FreeCapacity, needs_of, pack_ranks
 from service.errors import InvalidFields
 from service.planning.layouts import choices, listed
+from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import parse_memory_limit
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import Resources
@@ -35,13 +36,12 @@ def layouts(
     """List layouts with estimated step time (seconds) and rank memory (bytes), the fastest that fits first."""
     status, encoded_profile = back.queries.job(job), back.storage.read(survey_key(job))
     if encoded_profile is None:
-        text = "one is available a few minutes after a job with goal: plan or layout: auto starts"
-        raise Problem(404, f"job {job} has no cost profile: {text}")
+        raise Problem(404, Reason.of("job_no_cost_profile", job=job))
     survey = msgspec.json.decode(encoded_profile, type=Survey)
     try:
         limit = parse_memory_limit(memory)
     except ValueError as error:
-        raise InvalidFields(field_error("memory", memory, str(error))) from error
+        raise InvalidFields(field_error("memory", memory, Reason.from_error(error))) from error
     count = ranks or status["ranks"] or _initial_ranks(status["spec"])
     return Rows(
         items=listed(choices(survey, count, nodes=_count_nodes(back, status["spec"], count), limit=limit), limit)

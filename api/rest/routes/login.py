@@ -18,6 +18,7 @@ from api.rest.public_url import get_root
 from api.rest.routes.pages import render_page
 from api.rest.schemas import Link
 from service.backend import Backend
+from workers.common.messages.reason import Reason
 
 MAX_FORM_BYTES = 10_000
 LOCAL_PATH = re.compile(r"/(\w[^\\\s]*)?")
@@ -61,7 +62,7 @@ async def login(request: Request, auth: Auth, back: Back) -> Response:
     annotate_audit(request, action="sign in with token")
     size = request.headers.get("content-length", "")
     if not size.isdecimal() or int(size) > MAX_FORM_BYTES:
-        raise Problem(413, f"the login form is limited to {MAX_FORM_BYTES} bytes")
+        raise Problem(413, Reason.of("login_form_too_large", most=MAX_FORM_BYTES))
     sent = parse_qs((await request.body()).decode("ascii", "replace"))
     to = sent.get("to", ["/"])[0]
     caller = await auth.identify_token(sent.get("token", [""])[0].strip())

@@ -36,6 +36,7 @@ from service.errors import InvalidFields
 from service.install.secret_files import OIDC_SECRET, is_mounted, read_optional
 from service.settings import write_private
 from service.store.identity import is_oidc_open
+from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 
 log = structlog.get_logger()
@@ -74,7 +75,7 @@ def set_oidc(body: OidcRequest, request: Request, back: Back) -> OidcStatus:
     """Turn OIDC sign-in on, replacing any earlier configuration."""
     annotate_audit(request, target=body.issuer)
     if missing := sorted({item.team for item in body.groups if not back.identity.has_team(item.team)}):
-        raise InvalidFields(*[field_error("groups", team, "there is no such team; create it") for team in missing])
+        raise InvalidFields(*[field_error("groups", team, Reason.of("oidc_team_unknown")) for team in missing])
     config = body.model_dump(exclude={"client_secret"}, exclude_defaults=True)  # older replicas reject new fields
     if body.create_users:
         config["allow_everyone"] = _decide_openness(body, back.identity.load_oidc())
@@ -152,7 +153,7 @@ def _admit_user(request: Request, back: Backend, config: OidcConfig, claims: Cla
 def _decide_openness(body: OidcConfig, stored: dict[str, Any] | None) -> bool:
     """Return whether a configuration that creates users admits everyone. Responds with 422 if that is unclear."""
     if body.allow_everyone and (body.allowed_groups or body.allowed_domains):
-        problem = "contradicts allowed_groups and allowed_domains; remove one or the other"
+        problem = Reason.of("oidc_everyone_conflict")
         raise InvalidFields(field_error("allow_everyone", body.allow_everyone, problem))
     if body.allow_everyone or body.uses_groups or body.allowed_domains:
         return body.allow_everyone
@@ -160,10 +161,7 @@ def _decide_openness(body: OidcConfig, stored: dict[str, Any] | None) -> bool:
     is_repeated = stored is not None and stored["issuer"] == body.issuer
     if is_repeated and is_oidc_open(stored) and "allow_everyone" not in body.model_fields_set:
         return True
-    problem = (
-        "specify who may become a user, with --member, --allow-group, --allow-domain or --allow-everyone "
-        "(API: groups, allowed_groups, allowed_domains or allow_everyone)"
-    )
+    problem = Reason.of("oidc_audience_required")
     raise InvalidFields(field_error("create_users", body.create_users, problem))
 
 
@@ -172,7 +170,7 @@ def _save_client_secret(path: Path, secret: str) -> None:
     if not is_mounted(path):
         write_private(path, secret)
     elif read_optional(path) != secret.strip():
-        problem = f"differs from the mounted file {path.readlink()}; update that file on every API replica first"
+        problem = Reason.of("oidc_secret_differs", file=path.readlink())
         raise InvalidFields(field_error("client_secret", None, problem))
 
 
@@ -183,7 +181,7 @@ def _load_config(back: Backend) -> OidcConfig | None:
 
 def _open_provider(back: Backend) -> tuple[OidcConfig, Provider]:
     if (config := _load_config(back)) is None:
-        raise Problem(404, "OIDC sign-in is off; an operator turns it on with `muster oidc set`")
+        raise Problem(404, Reason.of("oidc_off"))
     try:
         path = back.home / OIDC_SECRET
         return config, Provider(config, (read_optional(path) if is_mounted(path) else path.read_text().strip()) or None)

@@ -9,11 +9,11 @@ from typing import Annotated, Any
 from fastapi import APIRouter, Query, Request, Response
 from fastapi.responses import FileResponse, HTMLResponse
 from fastapi.templating import Jinja2Templates
-from starlette.exceptions import HTTPException
 
 from api import finetune_options
-from api.rest.problems import Problem, problem_response
+from api.rest.problems import Problem, handle_error
 from api.rest.public_url import get_root
+from workers.common.messages.reason import Reason
 
 WEB = Path(__file__).parents[2] / "web"
 LANGUAGES = ("en", "zh")
@@ -115,13 +115,12 @@ def static(name: str) -> FileResponse:
         return FileResponse(path, headers={"Cache-Control": "max-age=86400"})
     there = {path.name: path for path in (WEB / "static").iterdir()}
     if name not in there:
-        raise Problem(404, f"there is no file {name[:80]!r}")
+        raise Problem(404, Reason.of("file_not_found", file=name[:80]))
     return FileResponse(there[name], headers={"Cache-Control": "no-cache"})
 
 
 async def nowhere(request: Request, error: Exception) -> Response:
     """Respond to an unknown path with an HTML page for browsers, or problem details otherwise."""
-    assert isinstance(error, HTTPException)
     if "text/html" in request.headers.get("accept", "") and not request.url.path.startswith("/v1/"):
         return render_page(request, "nowhere", 404)
-    return problem_response(404, str(error.detail))
+    return await handle_error(request, error)

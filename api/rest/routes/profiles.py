@@ -10,6 +10,7 @@ from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.schemas import ProfileList, ProfileView, ProfileWish
 from service.control.profile import Profile
+from workers.common.messages.reason import Reason
 from workers.common.storage.profiles import parts_of, timeline
 
 router = APIRouter()
@@ -46,7 +47,9 @@ def trace(
     back.queries.etag(job)
     parts = parts_of(back.storage, job, number, has_operators=operators)
     if not parts:
-        raise Problem(404, f"profile {number} of job {job} has no data: {_why_empty(number, back.profiles.of(job))}")
+        raise Problem(
+            404, Reason.of("profile_no_data", number=number, job=job, why=_why_empty(number, back.profiles.of(job)))
+        )
     name = f'attachment; filename="{job}-{number}.trace.json"'
     return StreamingResponse(timeline(back.storage, parts), media_type=JSON, headers={"Content-Disposition": name})
 
@@ -54,5 +57,5 @@ def trace(
 def _why_empty(number: int, known: tuple[Profile, ...]) -> str:
     for item in known:
         if item.id == number:
-            return "its steps are being recorded" if item.ended is None else item.said or "no rank recorded a step"
-    return "it does not exist"
+            return Reason.of("profile_recording") if item.ended is None else item.said or Reason.of("profile_empty")
+    return Reason.of("profile_absent")

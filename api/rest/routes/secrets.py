@@ -14,6 +14,7 @@ from api.rest.schemas import derive_model
 from api.sdk.secrets import MAX_SECRET_BYTES, Secret
 from service.errors import InvalidFields
 from service.store.secrets import NotSecretOwner
+from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 from workers.common.spec.secret_names import find_name_problem
 
@@ -53,7 +54,7 @@ def set_secret(team: str, name: str, body: Annotated[bytes, Depends(_read_body)]
     try:
         return asdict(back.secrets.put(team, name, value, caller.name, back.now(), is_admin=caller.is_admin(team)))
     except NotSecretOwner as error:
-        raise Problem(403, str(error)) from error
+        raise Problem(403, Reason.from_error(error)) from error
 
 
 @router.delete("/v1/teams/{team}/secrets/{name}", status_code=204)
@@ -64,7 +65,7 @@ def delete_secret(team: str, name: str, caller: Caller, back: Back) -> None:
     try:
         back.secrets.delete(team, name, caller.name, is_admin=caller.is_admin(team))
     except NotSecretOwner as error:
-        raise Problem(403, str(error)) from error
+        raise Problem(403, Reason.from_error(error)) from error
 
 
 def _check_name(name: str) -> None:
@@ -76,22 +77,22 @@ def _parse_value(body: bytes) -> str:
     try:
         fields = json.loads(body)
     except (ValueError, RecursionError):
-        raise Problem(400, 'the body is not JSON; send {"value": "..."}') from None
+        raise Problem(400, Reason.of("secret_body_not_json")) from None
     if not isinstance(fields, dict) or fields.keys() != {"value"} or not isinstance(fields["value"], str):
-        raise InvalidFields(field_error("value", None, 'send exactly one field, a string: {"value": "..."}'))
+        raise InvalidFields(field_error("value", None, Reason.of("secret_body_invalid")))
     value: str = fields["value"]
     if problem := _find_value_problem(value):
         raise InvalidFields(field_error("value", None, problem))
     return value
 
 
-def _find_value_problem(value: str) -> str | None:
+def _find_value_problem(value: str) -> Reason | None:
     try:
         size = len(value.encode())
     except UnicodeEncodeError:
-        return "is not valid Unicode; encode binary data as base64"
+        return Reason.of("secret_value_encoding")
     if size > MAX_SECRET_BYTES:
-        return f"has {size} bytes, above {MAX_SECRET_BYTES}; store a key or token, not a data file"
+        return Reason.of("secret_value_too_large", size=size, most=MAX_SECRET_BYTES)
     if "\0" in value:
-        return "contains a NUL character, which an environment variable cannot hold; encode binary data as base64"
-    return None if value.strip() else "is empty; give the secret's value"
+        return Reason.of("secret_value_nul")
+    return None if value.strip() else Reason.of("secret_value_empty")

@@ -31,6 +31,7 @@ from service.errors import InvalidFields, StoreUnavailable
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.aliases import AliasError, drop_derived_batch_field, override_fields, resolve_aliases
 from workers.common.jobfolder.jobfile import parse_job_file
+from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import MAX_NESTING, MIN_MEMORY_BYTES, check_storable, find_param_warnings, list_levels
 from workers.common.spec.errors import MAX_ERRORS, Json, field_error
 from workers.common.spec.model import DIGEST, JobSpec
@@ -47,7 +48,6 @@ ZIP = {"required": True, "content": {"application/zip": {"schema": {"type": "str
 """OpenAPI request body of an upload, declared explicitly because the route streams it."""
 MAX_YAML_NODES = 5000
 """PyYAML needs up to 0.1 ms for each key and value. The CLI reads job files itself, without this limit."""
-DEVICE_WARNING = "Muster is untested on {name} hardware; check your device with `muster doctor --device {kind}`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,12 +77,14 @@ def translate(text: Written, request: Request) -> Written:
     """Convert a job spec between YAML and JSON, resolving aliases in YAML. Nothing is validated or stored."""
     skip_audit(request)
     if (text.yaml is None) == (text.spec is None):
-        raise Problem(422, "set exactly one of yaml and spec")
+        raise Problem(422, Reason.of("yaml_or_spec"))
     try:
         fields = text.spec if text.spec is not None else parse_job_file(text.yaml or "", MAX_YAML_NODES)
         check_storable(fields)
     except ValueError as error:
-        raise Problem(422, f"{'yaml' if text.spec is None else 'spec'} {error}") from error
+        raise Problem(
+            422, Reason.of("yaml_invalid", field="yaml" if text.spec is None else "spec", why=error)
+        ) from error
     if text.spec is None:
         with suppress(AliasError):  # reported on submission; the web form has inputs for canonical names only
             fields = resolve_aliases(fields)
@@ -93,8 +95,7 @@ def translate(text: Written, request: Request) -> Written:
 def _dump_yaml(fields: dict[str, Any]) -> str:
     count = sum(map(len, list_levels(fields, MAX_NESTING + 1)))
     if count > MAX_YAML_NODES or len(json.dumps(fields, ensure_ascii=False)) > MAX_STRING_CHARACTERS:
-        limits = f"{MAX_YAML_NODES} values or {MAX_STRING_CHARACTERS} characters"
-        raise Problem(422, f"spec has more than {limits}, too many to convert; put data into the code folder")
+        raise Problem(422, Reason.of("yaml_too_large", most=MAX_YAML_NODES, characters=MAX_STRING_CHARACTERS))
     return yaml.safe_dump(fields, allow_unicode=True, sort_keys=False)
 
 
@@ -102,12 +103,12 @@ def _dump_yaml(fields: dict[str, Any]) -> str:
 async def put_bundle(digest: str, request: Request, back: Back) -> Bundle:
     """Upload a zipped code folder under its SHA-256."""
     if not DIGEST.fullmatch(digest):
-        raise Problem(422, f"{digest!r} is not a SHA-256 in hex")
+        raise Problem(422, Reason.of("bundle_digest_invalid", value=digest))
     body = io.BytesIO()  # it grows in place, and `getvalue` does not copy
     async for piece in request.stream():
         body.write(piece)
         if body.tell() > bundle.MAX_ARCHIVE:
-            raise Problem(413, f"the bundle exceeds {bundle.MAX_ARCHIVE} bytes; upload data to /v1/data instead")
+            raise Problem(413, Reason.of("bundle_upload_too_large", most=bundle.MAX_ARCHIVE))
     await run_in_threadpool(store_bundle, back, digest, body.getvalue())
     return Bundle(digest=digest, size=body.tell())
 
@@ -166,7 +167,7 @@ def submit_draft(
         raise InvalidFields(*errors, *team_errors)
     if dry_run:
         by.response.status_code = 200
-        return Submitted(id=None, spec=spec, warnings=_collect_warnings(spec, back))
+        return _report_submission(None, spec, back)
     for digest in set(spec.data.values()):
         back.uploads.retain(digest)
     return _create_job(spec, back, by, key, start, team)
@@ -179,16 +180,16 @@ def _choose_team(draft: Draft, caller: Principal, back: Backend, default: str | 
     try:
         team = resolve_team(caller, draft.fields.team or default)
     except Problem as problem:
-        return None, [field_error("team", draft.fields.team, problem.detail)]
+        return None, [field_error("team", draft.fields.team, problem.reason)]
     if team not in caller.teams and not back.identity.has_team(team):
-        return None, [field_error("team", team, "there is no such team; `muster team list` shows the teams")]
+        return None, [field_error("team", team, Reason.of("team_unknown"))]
     return team, check_team(draft, team, back)
 
 
 def _check_finetune_options(draft: Draft, start: Checkpoint, back: Backend) -> Iterator[Json]:
     if draft.knows("bundle", "params", "data") and (code := read_bundle(draft.fields.bundle, back)):
         job, spec = start.manifest["job"], draft.fields.model_dump(include={"params", "data"})
-        text = f"must match the source job; to change it, run `muster export {job} DIR --format hf` and fine-tune DIR"
+        text = Reason.of("resume_option_changed", job=job)
         for name in list_changed_options(back.queries.job(job)["spec"], spec, code):
             yield field_error(f"params.{name}", None, text)
 
@@ -216,58 +217,61 @@ def _describe_job(job: str, spec: JobSpec, back: Backend, by: Submitter, status:
     annotate_audit(by.request, target="/".join([*by.request.path_params.values(), job]))
     by.response.headers["Location"] = f"/v1/jobs/{job}"
     by.response.status_code = status
-    return Submitted(id=job, spec=spec, warnings=_collect_warnings(spec, back))
+    return _report_submission(job, spec, back)
 
 
-def _collect_warnings(spec: JobSpec, back: Backend) -> list[str]:
+def _report_submission(job: str | None, spec: JobSpec, back: Backend) -> Submitted:
+    warnings = _collect_warnings(spec, back)
+    return Submitted(id=job, spec=spec, warnings=[*warnings], warnings_parts=[each.parts for each in warnings])
+
+
+def _collect_warnings(spec: JobSpec, back: Backend) -> list[Reason]:
     """Return likely errors in the spec, and reasons why the job may stay queued."""
     asked = spec.resources.memory
-    small = (
-        [f"resources.memory is {asked} bytes; write {asked}MiB if you meant MiB"]
-        if 0 < asked < MIN_MEMORY_BYTES
-        else []
-    )
+    small = [Reason.of("warning_memory_unit", size=asked)] if 0 < asked < MIN_MEMORY_BYTES else []
     return [
         *islice(find_param_warnings(spec.params), MAX_ERRORS),
         *small,
-        *(DEVICE_WARNING.format(name=kind.upper(), kind=kind) for kind in {spec.resources.device} - {"cpu"}),
+        *(
+            Reason.of("warning_device_untested", name=kind.upper(), kind=kind)
+            for kind in {spec.resources.device} - {"cpu"}
+        ),
         *_capacity_warnings(spec, back),
     ]
 
 
-def _capacity_warnings(spec: JobSpec, back: Backend) -> list[str]:
+def _capacity_warnings(spec: JobSpec, back: Backend) -> list[Reason]:
     """Warn if the job exceeds the cluster's total capacity. This is not an error, because the cluster may grow."""
     known = back.capacity()
     if (status := back.autoscaling.load_status()[0]) is not None:
         return _check_maximum_size(spec, known, status.provider, back.autoscaling.load_bounds())
     matching = Capacity(tuple(node for node in known.nodes if matches_placement(constraint_of(spec), node)))
     if known.nodes and not matching.nodes:
-        return ["the job stays queued: no node matches its placement; `muster nodes` shows device types and labels"]
+        return [Reason.of("warning_no_matching_node")]
     most = count_fitting_ranks(spec.resources, spec.least_ranks, matching)
     if not known.nodes or most >= spec.least_ranks:
         return []
-    return [f"the job stays queued until the cluster grows: {_describe_shortage(spec, most)}"]
+    return [Reason.of("warning_cluster_too_small", why=_describe_shortage(spec, most))]
 
 
-def _check_maximum_size(spec: JobSpec, capacity: Capacity, provider: Provider, bounds: Bounds) -> list[str]:
+def _check_maximum_size(spec: JobSpec, capacity: Capacity, provider: Provider, bounds: Bounds) -> list[Reason]:
     """Warn if the job exceeds the largest cluster that node autoscaling may build."""
     ranks = spec.least_ranks
     claim = Claim("", needs_of(spec.resources), ranks, ranks, ranks, is_waiting=True, constraint=constraint_of(spec))
     if (most := count_fitting_at_maximum(claim, capacity, provider, bounds)) >= ranks:
         return []
-    maximum = f"at the maximum of {bounds.clamp(provider)[1]} worker(s); `muster autoscaling` shows the worker groups"
-    return [f"the job stays queued: {_describe_shortage(spec, most)} {maximum}"]
+    return [Reason.of("warning_workers_too_few", why=_describe_shortage(spec, most), most=bounds.clamp(provider)[1])]
 
 
-def _describe_shortage(spec: JobSpec, fitting: int) -> str:
+def _describe_shortage(spec: JobSpec, fitting: int) -> Reason:
     each = ", ".join(f"{name.lower()} {amount:g}" for name, amount in spec.resources.wanted().items())
-    return f"it needs {spec.least_ranks} × {{{each}}}, but only {fitting} fit"
+    return Reason.of("capacity_short", count=spec.least_ranks, each=each, most=fitting)
 
 
 def store_bundle(back: Backend, digest: str, data: bytes) -> None:
     """Verify and store a zipped code folder."""
     if (actual := bundle.digest_of(data)) != digest:
-        raise Problem(422, f"the body's SHA-256 is {actual}, not {digest}; upload it again")
+        raise Problem(422, Reason.of("bundle_digest_mismatch", value=actual, wanted=digest))
     bundle.check_archive(data)
     back.cleanup.inputs.keep([digest], back.now())
     back.storage.put(bundle.key(digest), data)

@@ -16,6 +16,7 @@ from service.backend import Backend
 from service.control.provisioning.templates import estimate_largest_capacity
 from service.control.state.teams import Policy, Team
 from service.errors import Conflict, NotFound
+from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import Seconds
 from workers.common.spec.quantities import to_seconds
 
@@ -135,4 +136,4 @@ def describe_teams(back: Backend, names: Collection[str] | None) -> list[TeamVie
 def _describe_team(back: Backend, name: str) -> TeamView:
     if views := describe_teams(back, [name]):
         return views[0]
-    raise NotFound(f"there is no team {name!r}; `muster team list` lists the teams")
+    raise NotFound(Reason.of("team_not_found", team=name))

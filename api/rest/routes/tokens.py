@@ -15,6 +15,7 @@ from api.rest.schemas import derive_model
 from api.rest.user_names import UserName
 from api.sdk import users as responses
 from service.errors import InvalidFields
+from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import Name, Timeout
 from workers.common.spec.errors import field_error
 
@@ -28,7 +29,7 @@ def limit_lifetime(maximum: timedelta) -> Callable[[float], float]:
 
     def check(seconds: float) -> float:
         if seconds > maximum.total_seconds():
-            raise ValueError(f"must be at most {maximum.days}d")
+            raise ValueError(Reason.of("token_lifetime_too_long", most=maximum.days))
         return seconds
 
     return check
@@ -66,7 +67,7 @@ def create_token(body: TokenRequest, request: Request, response: Response, calle
     annotate_audit(request, target=body.user or caller.name)
     user, now = _resolve_user(caller, body.user) or caller.name, back.now()
     if body.user is None and caller.token_id is None:
-        raise InvalidFields(field_error("user", None, "is required with the shared operator token; name a user"))
+        raise InvalidFields(field_error("user", None, Reason.of("token_user_required")))
     row = back.identity.tokens.create(user, body.name, now, timedelta(seconds=body.expires_in))
     annotate_audit(request, target=f"{user}/{row['id']}")
     response.headers["Cache-Control"] = "no-store"
@@ -92,9 +93,9 @@ def _resolve_user(caller: Principal, user: str | None) -> str | None:
     if caller.is_operator:
         return user
     if caller.token_id is None:
-        raise Problem(403, "the shared user token has no personal tokens; ask an operator for a user of your own")
+        raise Problem(403, Reason.of("token_shared_user"))
     if user not in (None, caller.name):
-        raise Problem(403, "only operators can manage another user's tokens; omit the user")
+        raise Problem(403, Reason.of("token_other_user"))
     return caller.name
 
 

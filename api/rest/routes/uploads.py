@@ -12,6 +12,7 @@ from api.rest.audit import skip_audit
 from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.request_limits import BINARY_ROUTES
+from workers.common.messages.reason import Reason
 from workers.common.storage.limits import MAX_UPLOAD_BYTES
 from workers.common.storage.uploads import MAX_CHUNK_BYTES, UploadRejected
 
@@ -33,7 +34,7 @@ async def guard_upload(request: Request) -> None:
     if request.scope["path"].startswith(tuple(BINARY_ROUTES)):
         caller = await get_caller(request)
         if not (caller.teams or caller.is_operator):
-            raise Problem(403, "you belong to no team; ask a team admin to run `muster team add-member`")
+            raise Problem(403, Reason.of("team_membership_required"))
 
 
 @router.get("/v1/data/{digest}")
@@ -53,22 +54,20 @@ async def put_chunk(
     A chunk is ignored unless `offset` equals the bytes received so far. The last chunk verifies the SHA-256.
     """
     if size > MAX_UPLOAD_BYTES:
-        raise Problem(
-            413, f"size is {size}, above the limit of {MAX_UPLOAD_BYTES >> 30} GiB per upload; split the data"
-        )
+        raise Problem(413, Reason.of("upload_too_large", size=size, most=MAX_UPLOAD_BYTES >> 30))
     chunk = bytearray()
     try:
         async for piece in request.stream():
             chunk += piece
             if len(chunk) > MAX_CHUNK_BYTES:
-                raise Problem(413, f"the chunk exceeds {MAX_CHUNK_BYTES} bytes; send smaller chunks")
+                raise Problem(413, Reason.of("upload_chunk_too_large", most=MAX_CHUNK_BYTES))
         if offset + len(chunk) > size:
-            raise Problem(422, f"the chunk ends at byte {offset + len(chunk)}, but size is {size}")
+            raise Problem(422, Reason.of("upload_chunk_beyond_end", offset=offset + len(chunk), size=size))
         await run_in_threadpool(back.uploads.append, digest, size, offset, bytes(chunk))
     except ClientDisconnect as error:
-        raise Problem(400, "the chunk is incomplete; send it again") from error
+        raise Problem(400, Reason.of("upload_chunk_incomplete")) from error
     except UploadRejected as error:
-        raise Problem(422, str(error)) from error
+        raise Problem(422, Reason.from_error(error)) from error
     if offset + len(chunk) < size:
         skip_audit(request)  # the last chunk stands for the upload
     return await run_in_threadpool(get_upload, digest, back)

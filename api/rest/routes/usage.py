@@ -17,6 +17,7 @@ from service.backend import Backend
 from service.control.state.teams import Amounts
 from service.errors import InvalidFields
 from service.store.usage import GROUP_COLUMNS, Grouping
+from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 from workers.common.spec.quantities import STANDARD_RESOURCES
 
@@ -28,6 +29,7 @@ HOURS = {"npu_hours": ("NPU", 1), "gpu_hours": ("GPU", 1), "cpu_hours": ("CPU", 
          "memory_gib_hours": ("memory", 1 << 30)}  # fmt: skip
 """The resource and unit of each standard column."""
 TIME_FORMATS = "a date (2026-01-31), an ISO 8601 time (2026-01-31T08:00:00+08:00) or a duration before now (30d)"
+INVALID_TIME = Reason.of("time_period_invalid")
 Time = Annotated[str | None, Query(max_length=64, description=f"{TIME_FORMATS}; UTC unless it has a zone")]
 
 
@@ -52,10 +54,12 @@ def get_usage(
 ) -> UsageView | Response:  # fmt: skip
     """Get the resource-hours of the caller's teams, including deleted jobs. Running ranks count up to now."""
     now = back.now()
-    start = None if since is None else parse_time("since", since, now, TIME_FORMATS)
-    end = now if until is None else parse_time("until", until, now, TIME_FORMATS)
+    start = None if since is None else parse_time("since", since, now, INVALID_TIME)
+    end = now if until is None else parse_time("until", until, now, INVALID_TIME)
     if start is not None and start >= end:
-        problem = f"must be before {'now' if until is None else 'until'} ({end:%Y-%m-%d %H:%M:%S} UTC)"
+        problem = Reason.of(
+            "time_not_before", field="now" if until is None else "until", then=f"{end:%Y-%m-%d %H:%M:%S}"
+        )
         raise InvalidFields(field_error("since", since, problem))
     usage = back.usage.sum_usage(by, start or EPOCH, end, now, _select_teams(back, caller, team))
     report = UsageView(since=start, until=end, by=by, items=[_build_row(key, usage[key]) for key in sorted(usage)])

@@ -18,6 +18,7 @@ from service.control.state.teams import DEFAULT_TEAM
 from service.errors import InvalidFields
 from service.store.identity import SHARED_USER
 from service.store.tokens import TeamRole
+from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import Name
 from workers.common.spec.errors import field_error
 
@@ -106,7 +107,7 @@ def update_user(user: Name, body: UserChanges, request: Request, back: Back, aut
     changes = [f"{name}={str(value).lower()}" for name, value in flags.items()]
     annotate_audit(request, target=" ".join([user, *changes, *([] if body.subject is None else ["subject"])]))
     if user == SHARED_USER and (body.is_operator or body.subject):
-        raise Problem(422, "the shared user token can only be disabled or enabled; add a personal user instead")
+        raise Problem(422, Reason.of("user_shared_fixed"))
     row = back.identity.update_user(user, **flags, **_resolve_subject(body.subject, back))
     auth.clear_cache()
     return _describe_user(row)
@@ -139,7 +140,7 @@ def remove_member(team: Name, user: UserName, caller: Caller, back: Back) -> Mem
 def _require_manager(caller: Principal, team: str) -> None:
     caller.require_admin(team)
     if caller.managed_teams is not None and team not in caller.managed_teams:
-        raise Problem(403, "the shared user token cannot manage members; ask a team admin or an operator")
+        raise Problem(403, Reason.of("user_shared_not_admin"))
 
 
 def _resolve_subject(subject: str | None, back: Backend) -> dict[str, str | None]:
@@ -147,7 +148,7 @@ def _resolve_subject(subject: str | None, back: Backend) -> dict[str, str | None
     if not subject:
         return {} if subject is None else {"issuer": None, "subject": None}
     if (config := back.identity.load_oidc()) is None:
-        raise InvalidFields(field_error("subject", subject, "OIDC sign-in is off; run `muster oidc set` first"))
+        raise InvalidFields(field_error("subject", subject, Reason.of("oidc_subject_unused")))
     return {"issuer": config["issuer"], "subject": subject}
 
 

@@ -18,6 +18,7 @@ from service.store.webhooks import Webhook
 from service.webhooks.encryption import Endpoint, decrypt_endpoint, encrypt_endpoint
 from service.webhooks.formats import STANDARD, choose_secret, detect_format
 from service.webhooks.urls import is_allowed, normalize_prefix, parse_url
+from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 
 T = TypeVar("T")
@@ -117,7 +118,7 @@ def add_webhook(team: str, body: WebhookRequest, caller: Caller, back: Back) -> 
     origin = _parse_field("url", body.url, parse_url).origin
     prefixes = _list_prefixes(back)
     if not is_allowed(body.url, prefixes):
-        problem = f"is not on the allowlist; ask an operator to run `muster webhook allow {origin}[/PATH]`"
+        problem = Reason.of("webhook_url_not_allowed", origin=origin)
         raise InvalidFields(field_error("url", None, problem))
     format = body.format or detect_format(body.url)
     secret = _parse_field("secret", body.secret, partial(choose_secret, format))
@@ -173,7 +174,7 @@ def _parse_field(field: str, text: Text, parse: Callable[[Text], T]) -> T:
     try:
         return parse(text)
     except ValueError as error:
-        raise InvalidFields(field_error(field, None, str(error))) from error
+        raise InvalidFields(field_error(field, None, Reason.from_error(error))) from error
 
 
 def _list_prefixes(back: Back) -> list[str]:

@@ -1,6 +1,6 @@
 // Fine-tuning form: uploads the data files, then previews or submits the job.
 
-import { fill, translateError, words } from "./i18n.js";
+import { fill, words } from "./i18n.js";
 import { el, idempotencyHeader, request } from "./muster.js";
 import { offerSubmissionTeams } from "./caller.js";
 import { translateMessage } from "./messages.js";
@@ -39,11 +39,11 @@ async function uploadFiles() {
   return Object.fromEntries(digests);
 }
 
-function showPreview({ preview: { sample: spans, notes }, warnings }) {
+function showPreview({ preview: { sample: spans, notes }, warnings, warnings_parts: warningParts }) {
   sample.replaceChildren(...spans.map(({ text, is_trained }) => (is_trained ? el("mark", {}, text) : text)));
   preview.hidden = !spans.length;
-  const others = warnings.filter((warning) => !notes.some(({ text }) => text === warning));
-  showStatus(spans.length ? words.form_acceptable : "", [...notes.map(({ text, parts }) => translateMessage(text, parts)), ...others.map(translateError)]);
+  const others = warnings.map((text, index) => ({ text, parts: warningParts[index] })).filter((warning) => !notes.some(({ text }) => text === warning.text));
+  showStatus(spans.length ? words.form_acceptable : "", [...notes, ...others].map(({ text, parts }) => translateMessage(text, parts)));
   preview.scrollIntoView();
 }
 
@@ -51,7 +51,7 @@ function showError({ message, errors = [] }) {
   const invalid = inputs.filter((input) => errors.some(({ field }) => field === input.name));
   invalid.forEach((input) => { input.ariaInvalid = "true"; reveal(input); });
   invalid[0]?.focus();
-  showStatus(errors[0]?.parts ? translateMessage(message, errors[0].parts) : message, [], true);
+  showStatus(message, [], true);
 }
 
 function reveal(input) {

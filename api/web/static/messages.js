@@ -2,12 +2,13 @@
 
 import { siteUrl } from "./urls.js";
 
-const catalog = document.documentElement.lang === "zh" ? await load() : {};
+// The catalog needs a session, which the sign-in page does not have.
+const catalog = document.documentElement.lang === "zh" && document.body.dataset.role ? await load() : {};
 /** Translations of messages without arguments, keyed by English text, for messages that carry no code. */
 const fixed = new Map(Object.values(catalog).filter(([english]) => !english.includes("{")));
 
 /** Arguments that hold user-chosen names are never translated: a job may be called "save". */
-const NAMES = new Set(["name", "node", "job", "jobs"]);
+const NAMES = new Set(["name", "node", "job", "jobs", "team", "user", "field", "file", "value"]);
 
 /** Colors, cursor movements and links: ESCAPE_SEQUENCES in api/cli/render.py. */
 const ESCAPE_SEQUENCES = /\x1b(?:\[[0-?]*[ -/]*[@-~]|\(B|\]8;[^\x07\x1b\n]*(?:\x07|\x1b\\))/g;
@@ -28,8 +29,10 @@ async function load() {
 function render(value) {
   if (Array.isArray(value)) return value.map(render).join("；");
   if (typeof value !== "object") return fixed.get(value) ?? `${value}`;
-  return catalog[value.kind][1].replace(/\{(\w+)\}/g, (_, name) => (
-    NAMES.has(name) ? value.values[name] : render(value.values[name])));
+  return catalog[value.kind][1].replace(/\{\{|\}\}|\{(\w+)\}/g, (escaped, name) => {
+    if (!name) return escaped[0];
+    return NAMES.has(name) && typeof value.values[name] === "string" ? value.values[name] : render(value.values[name]);
+  });
 }
 
 /** Return a service message in the UI language. `parts` holds its code and arguments, as in `reason_parts`. */
@@ -39,4 +42,12 @@ export function translateMessage(text, parts = null) {
   } catch {
     return sanitize(text ?? "");  // a message code from another release
   }
+}
+
+/** Return an API error response in the UI language: its `message`, and its field `errors`, each with a translated `text`. */
+export function translateProblem({ detail, detail_parts: parts, errors = [], errors_parts: errorParts = [] }) {
+  const items = errors.map((error, index) => ({ ...error, text: translateMessage(error.problem, errorParts[index]) }));
+  if (parts?.kind !== "invalid_fields") return { message: translateMessage(detail, parts), errors: items };
+  const message = items.map(({ field, text }) => (field.startsWith("(") ? text : `${field}：${text}`)).join("；");
+  return { message: parts.kind in catalog ? message : detail, errors: items };
 }

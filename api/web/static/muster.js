@@ -1,6 +1,7 @@
 // Helpers shared by all pages: API requests, DOM updates, formatting, polling, dialogs and the theme.
 
-import { fill, formatProblem, words } from "./i18n.js";
+import { fill, words } from "./i18n.js";
+import { translateProblem } from "./messages.js";
 import { signInAgain, siteUrl } from "./urls.js";
 
 export const role = document.body.dataset.role;
@@ -8,9 +9,10 @@ export const TERMINAL = ["SUCCEEDED", "FAILED", "CANCELLED"];
 
 export class ApiError extends Error {
   constructor(problem) {
-    super(formatProblem(problem));
+    const { message, errors } = translateProblem(problem);
+    super(message);
     this.status = problem.status;
-    this.errors = problem.errors ?? [];
+    this.errors = errors;
   }
 }
 

@@ -1,6 +1,6 @@
 // Job submission page: edit a new or cloned spec as a form or YAML, upload the code and submit.
 
-import { fill, translateError, words } from "./i18n.js";
+import { fill, words } from "./i18n.js";
 import { el, idempotencyHeader, once, request } from "./muster.js";
 import { call } from "./exact.js";
 import { Form, reveal, visit } from "./form.js";
@@ -98,7 +98,7 @@ async function send(spec, isDry) {
 function markErrors(errors) {
   const firstOf = (problem) => problem.match(/\w+(\.\w+)*/g)?.find((word) => word.split(".")[0] in schema.properties) ?? "";
   const nameOf = ({ field, problem }) => (field.startsWith("(") ? firstOf(problem) : field);
-  const named = errors.map((error) => [nameOf(error), translateError(error.problem)]);
+  const named = errors.map((error) => [nameOf(error), error.text]);
   if (isYaml()) return named.map(([name, problem]) => ({ name, problem }));
   return form.mark(named).map((each) => (each.name === "bundle" ? { ...each, field: code.field } : each));
 }
@@ -126,7 +126,7 @@ async function attempt(isDry, changes = {}) {
       isUnsent = false;
       return openPage(`/jobs/${made.id}`);
     }
-    return showResult(words.form_acceptable, made.warnings.map((text) => ({ problem: translateError(text) })), false);
+    return showResult(words.form_acceptable, made.warnings.map((text, index) => ({ problem: translateMessage(text, made.warnings_parts[index]) })), false);
   } catch (error) {
     const invalid = markErrors(error.errors ?? []);
     return showErrors(invalid.length ? words.form_wrong : error.message, invalid);

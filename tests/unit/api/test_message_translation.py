@@ -9,12 +9,13 @@ import pytest
 from playwright.sync_api import Page, Route, sync_playwright
 
 from service.settings import ROOT
+from tests.unit.api.bench import Bench
 from workers.common.messages.reason import MESSAGES, Reason, in_ranks, parts_of
 
 pytestmark = pytest.mark.browser
-HTML = """<!doctype html><html lang="zh"><script type="module">
-import { translateMessage } from "/static/messages.js";
-window.translateMessage = translateMessage;</script></html>"""
+HTML = """<!doctype html><html lang="zh"><body data-role="user"><script type="module">
+import { translateMessage, translateProblem } from "/static/messages.js";
+Object.assign(window, { translateMessage, translateProblem });</script></html>"""
 
 
 def answer(route: Route) -> None:
@@ -64,3 +65,13 @@ def test_user_names_that_equal_messages_are_not_translated(page: Page) -> None:
     holds = Reason.of("holds", name="save", job="idle", ranks=in_ranks(2))
     assert translate(page, holds) == "save（idle）占用 2 个 rank"
     assert translate(page, Reason.of("closed_node", node="storage", why="draining")) == "storage（正在腾空）"
+
+
+def test_api_errors_are_translated_by_code(page: Page, bench: Bench) -> None:
+    def show(body: dict[str, Any]) -> str:
+        return str(page.evaluate("(body) => translateProblem(body).message", body))
+
+    assert show(bench.user.get("/v1/jobs/save").json() | {"detail": "reworded"}) == "没有作业 save"
+    body = bench.submit(steps=0, layout="fast").json()
+    assert set(show(body).split("；")) == {"steps：必须大于 0", "layout：必须是 auto，或形如 {tensor: 2} 的映射"}
+    assert show({"detail": "from a proxy"}) == "from a proxy"

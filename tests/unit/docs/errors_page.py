@@ -23,7 +23,8 @@ the ranks' output, and `muster doctor` checks the installation.
 ## Reading a message
 
 Codes are stable; wording is not. In JSON, fields such as `reason_parts` and `text_parts` hold the code as `kind` and
-its arguments as `values`, which can contain nested messages. The tables are generated from the message catalogs.
+its arguments as `values`, which can contain nested messages. A rejected API request has them in `detail_parts`, and
+for each invalid field in `errors_parts`. The tables are generated from the message catalogs.
 A code that is part of a longer message is shown in **bold** within a typical one. See the
 [terminology](../concepts/jobs.md) for host, generation, replica and other terms.
 
@@ -42,6 +43,7 @@ A code that is part of a longer message is shown in **bold** within a typical on
 | `{entry}` | The program's entry point, such as `program:build`. |
 | `{key}` | A file's path within the checkpoint storage. |
 | `{holds}` | A job that occupies capacity: its name, id and rank count. |
+| `{hint}` | A spelling suggestion, or nothing. |
 | `{who}` | The network, loss or cell that has the problem. |
 | `{seen}` | A rank's stack trace or last output. |
 
@@ -138,6 +140,7 @@ ERROR_SECTIONS = {
     "finetuning.json": "Fine-tuning: models, weights and text data",
     "storage.json": "Storage, uploaded data and export",
     "requests.json": "Rejected API requests",
+    "validation.json": "Invalid fields and spec warnings",
     "events.json": "Status and events",
     "fragments.json": "Details within other messages",
 }
@@ -155,7 +158,9 @@ NESTED = {
     "crashed.how": "by_signal by_code",
     "cut.pairs": "pair",
     "does_not_join.why": "late did_not_form process_ended knows_no_layouts",
+    "export_weights_lost.why": "manifest_unreadable manifest_absent",
     "failed_again.count": "budget no_budget",
+    "field_unknown.hint": "did_you_mean",
     "free.rooms": "less_elsewhere no_node no_other_node",
     "memory_node.remedy": "memory_use_layout memory_no_layout",
     "memory_rank.remedy": "memory_use_layout memory_no_layout",
@@ -181,21 +186,26 @@ NESTED = {
     "host_is.state": "not_there",
     "in_training.ranks": "one_rank ranks",
     "is_to_leave.why": "operator_asks node_drains node_told by_sigterm worker_released",
+    "job_ending.what": "cannot_(prioritize|pause|resume|save|scale|change_layout|evict)",
     "no_cause.symptoms": "lost_its_peers",
     "node_full.why": "heard_full",
     "not_ready.states": "host_is host_dead",
     "planned.why": "without more less leaves lost_each_other other_layout larger_replica other_is_faster recut",
+    "profile_no_data.why": "profile_(recording|empty|absent)",
+    "ranks_not_multiple.near": "either_count",
     "refused_dataset.what": "dataset_(dict|loader|type)",
     "refused_hidden.what": "who_both who_update who_evaluation",
     "refused_no_tensor.who": "who_network who_loss",
     "refused_node.why": "computes_wrong storage_mismatch peer_unreachable",
     "refused_pipeline.why": "refused_(has|filter|buckets|padded|sync|after_batch|repeat)",
     "saved_and_waits.why": "parked_long only_rank_leaves only_holders no_successor places_go",
+    "scale_needs_resume.why": "below_fixed_min above_fixed_max",
     "starting_progress.progress": "progress_.*",
     "text_field.expected": "text_expects_.*",
     "text_in_record.where": "text_line text_row",
     "train.source": "beginning from_checkpoint",
     "unsliced_layers.layers": "and_more",
+    "warning_cluster_too_small.why": "capacity_short",
     "without.why": "lost",
 }
 """Space-separated regexes of the codes that appear in each `code.argument`."""
@@ -265,6 +275,6 @@ def _find_key(table: dict[str, str], code: str) -> str:
 
 def _escape_template(template: str) -> str:
     """Escape Markdown outside code spans, so that names such as __len__ survive."""
-    text = " ".join(template.replace("{{", "{").replace("}}", "}").split())
+    text = " ".join(template.replace("!r}", "}").replace("{{", "{").replace("}}", "}").split())
     escapes = {"__": r"\_\_", "*": r"\*", "|": r"\|", "<": "&lt;"}
     return re.sub(r"`[^`]*`|__|[*|<]", lambda match: escapes.get(match[0], match[0]), text)

@@ -67,6 +67,8 @@ curl -H "$TOKEN" -N "$URL/v1/jobs/JOB/stream"           # server-sent events
 - **Submitting:** `PUT` the zipped code folder under its SHA-256, then `POST` the spec with that digest as `bundle`.
   Send an `Idempotency-Key` header to make retries safe.
 - **Errors** are RFC 9457 problem documents. Each entry of `errors` names the field, its value and the remedy.
+  `detail_parts` has the [error code](errors.md#rejected-api-requests) as `kind`, and its arguments as `values`. For
+  `invalid_fields`, `errors_parts` has both for each entry of `errors`. Match on codes, because wording may change.
 - **Pagination:** `GET /v1/jobs` returns `jobs` and `next`; pass `next` as `cursor`. Other lists return `items`. Pass
   the last `id` as `after` for events and logs, or the last `step` for the metrics of one `name`.
 

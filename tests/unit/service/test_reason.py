@@ -5,8 +5,10 @@ import re
 from collections.abc import Iterator
 from functools import cache
 from string import Formatter
+from typing import get_args
 
 import pytest
+from pydantic_core.core_schema import ErrorType
 
 from service.control.health.drill import FAULTS
 from service.control.state.job import Phase
@@ -78,7 +80,8 @@ def test_every_code_is_used() -> None:
     # These occur in stored events and in reports from older hosts.
     retired = {"layout_on_npus", "refused_few_shares", "refused_large", "refused_many_npus", "refused_npu_parts"}
     retired |= {"refused_positions", "blocks_compiled_attribute"}
-    assert {code for code in MESSAGES.keys() - words if not code.startswith("name_")} == retired
+    derived = {f"value_{name}" for name in get_args(ErrorType)}
+    assert {code for code in MESSAGES.keys() - words - derived if not code.startswith("name_")} == retired
 
 
 def test_codes_are_unique() -> None:

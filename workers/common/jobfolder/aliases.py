@@ -9,6 +9,8 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
+from workers.common.messages.reason import Reason
+
 Json = dict[str, Any]
 LAYOUT_FIELDS = ("choice", "tensor", "stages", "schedule", "optimizer", "min", "speeds")
 """The fields of the spec's `layout`, for the light client, which does not have the spec model."""
@@ -26,7 +28,7 @@ MAX_QUANTITY_CHARACTERS = 100
 class AliasError(ValueError):
     """An alias has an invalid value or contradicts another field."""
 
-    def __init__(self, field: str, value: Any, problem: str) -> None:
+    def __init__(self, field: str, value: Any, problem: Reason) -> None:
         super().__init__(f"{field} is {value!r}: {problem}")
         self.field, self.value, self.problem = field, value, problem
 
@@ -49,15 +51,15 @@ def resolve_aliases(fields: Json) -> Json:
         return fields
     total = _parse_size(GLOBAL_BATCH, value)
     if fields.get("script"):
-        raise AliasError(GLOBAL_BATCH, total, "a script sets its own batch size; pass it as a script argument")
+        raise AliasError(GLOBAL_BATCH, total, Reason.of("batch_set_by_script"))
     size, count = (fields.get(name) for name in ("shard_batch", "shards"))
     if size is None and count is None:
-        raise AliasError(GLOBAL_BATCH, total, f"also set {MICRO_BATCH}")
+        raise AliasError(GLOBAL_BATCH, total, Reason.of("batch_needs_micro_batch"))
     if size is None:
-        return fields | {"shard_batch": _divide_batch(total, _parse_size("shards", count), "shards")}
-    shards = _divide_batch(total, _parse_size("shard_batch", size), "the micro-batch size")
+        return fields | {"shard_batch": _divide_batch(total, _parse_size("shards", count), "batch_not_shards_multiple")}
+    shards = _divide_batch(total, _parse_size("shard_batch", size), "batch_not_size_multiple")
     if count is not None and _parse_size("shards", count) != shards:
-        raise AliasError(GLOBAL_BATCH, total, f"conflicts with {count} shards of {size} samples; remove shards")
+        raise AliasError(GLOBAL_BATCH, total, Reason.of("batch_shards_conflict", shards=count, size=size))
     return fields | {"shards": shards}
 
 
@@ -108,7 +110,7 @@ def _rename(fields: Json, alias: str, name: str, prefix: str = "") -> Json:
         return {name: None} | rest if alias in fields else rest
     value = _parse_size(alias, fields[alias])
     if rest.get(name) is not None and _parse_size(prefix + name, rest[name]) != value:
-        raise AliasError(alias, value, f"conflicts with {prefix}{name}={rest[name]}, the same setting; remove one")
+        raise AliasError(alias, value, Reason.of("alias_conflict", field=prefix + name, value=rest[name]))
     return rest | {name: value}
 
 
@@ -116,10 +118,10 @@ def _parse_size(field: str, value: Any) -> int:
     with suppress(TypeError, ValueError, OverflowError):
         if not isinstance(value, bool) and 0 < float(value) < 1 << 31 and float(value).is_integer():
             return int(float(value))
-    raise AliasError(field, value, "must be a positive integer below 2^31")
+    raise AliasError(field, value, Reason.of("size_not_positive"))
 
 
-def _divide_batch(total: int, divisor: int, name: str) -> int:
+def _divide_batch(total: int, divisor: int, code: str) -> int:
     if total % divisor:
-        raise AliasError(GLOBAL_BATCH, total, f"must be a multiple of {name} ({divisor})")
+        raise AliasError(GLOBAL_BATCH, total, Reason.of(code, size=divisor))
     return total // divisor

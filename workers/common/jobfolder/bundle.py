@@ -79,7 +79,7 @@ class _TimedReader(io.BytesIO):
 
     def read(self, size: int | None = -1, /) -> bytes:
         if time.thread_time() > self.deadline:
-            raise SlowArchive("the entry point takes too long to decompress; keep data out of code, and pack it again")
+            raise SlowArchive(Reason.of("bundle_slow"))
         return super().read(size)
 
 
@@ -136,7 +136,7 @@ def _open_archive(data: bytes, seconds: float = math.inf) -> Iterator[dict[str, 
             infos = archive.infolist()
             _check_sizes(len(infos), sum(info.file_size for info in infos))
             if sum(info.compress_size for info in infos) > len(data):
-                raise BundleError("the archive's files overlap or are cut off; pack the folder again")
+                raise BundleError(Reason.of("bundle_overlap"))
             for info in infos:
                 _check_member(info)
             plain = [(posixpath.normpath(info.filename), info) for info in infos if not info.is_dir()]
@@ -144,7 +144,7 @@ def _open_archive(data: bytes, seconds: float = math.inf) -> Iterator[dict[str, 
             source.deadline = time.thread_time() + seconds
             yield {name: partial(_read_pieces, archive, info) for name, info in plain}
     except UNREADABLE as error:
-        raise BundleError(f"not a readable zip archive ({error}); pack the folder again") from error
+        raise BundleError(Reason.of("bundle_unreadable", why=error)) from error
 
 
 def has_file(data: bytes, name: str) -> bool:
@@ -169,10 +169,10 @@ def check_program(data: bytes, program: str) -> None:
     stem = module.replace(".", "/")
     name, source, listed = _read_first(data, f"{stem}.py", f"{stem}/__init__.py")
     if name is None:
-        raise BundleError(f"the bundle has no module {module!r} ({stem}.py); its files: {', '.join(listed[:8])}")
+        raise BundleError(Reason.of("bundle_no_module", name=module, file=stem, files=", ".join(listed[:8])))
     names = _inspect_module(name, source)
     if not names & {function, "*", "__getattr__"}:
-        raise BundleError(f"{name} does not define {function!r}; define it, or name another function in `program`")
+        raise BundleError(Reason.of("bundle_no_function", file=name, name=function))
 
 
 def check_script(data: bytes, words: Sequence[str]) -> None:
@@ -184,7 +184,7 @@ def check_script(data: bytes, words: Sequence[str]) -> None:
         return
     if name is None:
         there = ", ".join([item for item in listed if item.endswith(".py")][:8])
-        raise BundleError(f"the bundle has no file {wanted!r}; its scripts: {there or 'none'}")
+        raise BundleError(Reason.of("bundle_no_script", file=wanted, files=there or "none"))
     if is_shell:
         raise BundleError(Reason.of("command_shell_script", name=name))
     _inspect_module(name, source)
@@ -194,7 +194,7 @@ def check_script(data: bytes, words: Sequence[str]) -> None:
 def _inspect_module(name: str, source: bytes) -> frozenset[str]:
     """Return the names that a bundled file binds. Raises BundleError if it is too large or not valid Python."""
     if len(source) > MAX_SOURCE:
-        raise BundleError(f"{name} has {len(source)} bytes, at most {MAX_SOURCE}; keep data out of code")
+        raise BundleError(Reason.of("bundle_source_too_large", file=name, size=len(source), most=MAX_SOURCE))
     found = inspect_source(name, source)
     if isinstance(found, str):
         raise BundleError(found)
@@ -237,19 +237,19 @@ def _list_executables(data: bytes) -> list[str]:
 
 def _check_sizes(count: int, size: int) -> None:
     if count > MAX_FILES:
-        raise BundleError(f"{count} files, at most {MAX_FILES}; keep datasets outside the code folder")
+        raise BundleError(Reason.of("bundle_file_count", count=count, most=MAX_FILES))
     if size > MAX_BYTES:
-        raise BundleError(f"{size} bytes, at most {MAX_BYTES}; keep datasets outside the code folder")
+        raise BundleError(Reason.of("bundle_too_large", size=size, most=MAX_BYTES))
 
 
 def _check_directory(data: bytes) -> list[bytes]:
     """Reject an oversized central directory before zipfile parses it, and return each entry's extra fields."""
     end = data.rfind(END)
     if end >= 20 and data[end - 20 : end - 16] == END_64:
-        raise BundleError("ZIP64 archives are not supported; pack the folder again")
+        raise BundleError(Reason.of("bundle_zip64"))
     size = int.from_bytes(data[end + 12 : end + 16], "little") if end >= 0 else 0
     if size > MAX_FILES * MAX_ENTRY:
-        raise BundleError(f"it has more than {MAX_FILES} files; keep datasets outside the code folder")
+        raise BundleError(Reason.of("bundle_directory_too_large", most=MAX_FILES))
     extras, offset = [], end - size
     while 0 <= offset <= end - ENTRY_BYTES and data.startswith(ENTRY, offset):
         name, extra, comment = struct.unpack_from("<HHH", data, offset + 28)
@@ -266,39 +266,39 @@ def _check_extra_fields(extra: bytes) -> None:
         offset += 4 + int.from_bytes(extra[offset + 2 : offset + 4], "little")
         if offset >= len(extra):
             return
-    raise BundleError(f"a file has more than {MAX_EXTRA_FIELDS} zip extra fields; pack the folder again")
+    raise BundleError(Reason.of("bundle_extra_fields", most=MAX_EXTRA_FIELDS))
 
 
 def _check_member(info: zipfile.ZipInfo) -> None:
     check_name(info.orig_filename)  # `filename` ends at a NUL
     if info.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
-        raise BundleError(f"{info.filename!r} is compressed by method {info.compress_type}; use deflate or none")
+        raise BundleError(Reason.of("bundle_compression", file=info.filename, method=info.compress_type))
     kind = stat.S_IFMT(info.external_attr >> 16)
     if kind == stat.S_IFLNK:
-        raise BundleError(f"{info.filename!r} is a link; put the file itself into the bundle")
+        raise BundleError(Reason.of("bundle_link", file=info.filename))
     if kind not in (0, stat.S_IFREG, stat.S_IFDIR):
-        raise BundleError(f"{info.filename!r} is neither a file nor a folder; remove it")
+        raise BundleError(Reason.of("bundle_special_file", file=info.filename))
 
 
 def check_name(name: str) -> None:
     """Raise BundleError unless a relative file name is safe to create on any node."""
     if UNNAMEABLE.search(name):
-        raise BundleError(f"{name!r} contains a control character or is not UTF-8; rename it")
+        raise BundleError(Reason.of("file_name_characters", file=name))
     parts = set(name.split("/"))
     if name.startswith("/") or ".." in parts or "\\" in name or parts <= {"", "."}:
-        raise BundleError(f"{name!r} leaves the bundle's folder; use plain relative names")
+        raise BundleError(Reason.of("file_name_outside", file=name))
     if len(name.encode()) > 1024 or max(map(len, name.encode().split(b"/"))) > 255:
-        raise BundleError(f"{name[:80]!r}… is longer than 255 bytes, or 1024 with its folders; shorten it")
+        raise BundleError(Reason.of("file_name_too_long", file=name[:80]))
 
 
 def _check_path_collisions(names: list[str]) -> None:
     if twice := [name for name, count in Counter(names).items() if count > 1]:
-        raise BundleError(f"{twice[0]!r} is in the archive twice; pack the folder again")
+        raise BundleError(Reason.of("bundle_duplicate", file=twice[0]))
     ordered = sorted(names)
     for name in names:
         place = bisect_left(ordered, f"{name}/")
         if place < len(ordered) and ordered[place].startswith(f"{name}/"):
-            raise BundleError(f"{name!r} is a file, and the folder of {ordered[place]!r}; rename one")
+            raise BundleError(Reason.of("bundle_path_collision", file=name, name=ordered[place]))
 
 
 def _read_pieces(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> Iterator[bytes]:
@@ -309,4 +309,4 @@ def _read_pieces(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> Iterator[by
             size += len(piece)
             yield piece
     if size != info.file_size:
-        raise BundleError(f"{info.filename!r} has {size} bytes but declares {info.file_size}; pack it again")
+        raise BundleError(Reason.of("bundle_size_mismatch", file=info.filename, size=size, wanted=info.file_size))

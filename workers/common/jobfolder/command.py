@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from workers.common.messages.reason import Reason
+
 PYTHON = re.compile(r"python(3(\.\d+)?)?")
 SHELLS = frozenset({"sh", "bash", "zsh", "dash"})
 ASSIGNMENT = re.compile(r"([A-Za-z_]\w*)=(.*)", re.DOTALL | re.ASCII)
@@ -20,7 +22,6 @@ MSRUN_IGNORED = re.compile(
 """Placement, rendezvous and logging options, which Muster manages itself."""
 MAX_LAUNCHER_WORDS, MAX_PYTHON_OPTIONS = 256, 32
 """Limits of the words before the script, and of the interpreter's options. Parsing them takes quadratic time."""
-EXPECTED = "use `train.py`, `-m pkg.train`, or a `python` or `msrun` command line"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,13 +62,13 @@ def parse_command(words: Sequence[str]) -> Command:
         elif PYTHON.fullmatch(name):
             command = _take_python_options(replace(command, python=word if "/" in word else None), rest)
         elif name != "env":
-            raise ValueError(f"cannot launch {word!r}; {EXPECTED}")
-    raise ValueError(f"the command has no script or module; {EXPECTED}")
+            raise ValueError(Reason.of("command_unknown", name=word))
+    raise ValueError(Reason.of("command_no_entry"))
 
 
 def _check_launcher_length(count: int) -> None:
     if count > MAX_LAUNCHER_WORDS:
-        raise ValueError(f"has more than {MAX_LAUNCHER_WORDS} words before the script; set variables in `environment`")
+        raise ValueError(Reason.of("command_too_long", most=MAX_LAUNCHER_WORDS))
 
 
 def _has_launcher(words: Sequence[str]) -> bool:
@@ -83,7 +84,7 @@ def apply_command(fields: dict[str, Any], command: Command) -> dict[str, Any]:
         target = (merged.get(section) or {}) if section else merged
         current = target.get(name) if isinstance(target, dict) else target
         if not isinstance(target, dict) or (current is not None and str(current) != str(value)):
-            raise ValueError(f"the command sets {path} to {value}, but the job sets it to {current}; remove one")
+            raise ValueError(Reason.of("command_conflict", field=path, value=value, wanted=str(current)))
         merged |= {section: target | {name: value}} if section else {name: value}
     return merged
 
@@ -96,13 +97,13 @@ def _set_variable(command: Command, name: str, value: str) -> Command:
 
 def _take_value(option: str, rest: list[str]) -> str:
     if not rest:
-        raise ValueError(f"option {option} needs a value")
+        raise ValueError(Reason.of("command_option_value", option=option))
     return rest.pop(0)
 
 
 def _check_module(name: str) -> str:
     if not re.fullmatch(r"\w[\w-]*(\.[\w-]+)*", name) or name.endswith(".py"):
-        raise ValueError(f"{name!r} is not a module name; write pkg/train.py as `-m pkg.train`")
+        raise ValueError(Reason.of("command_module_invalid", name=name))
     return name
 
 
@@ -110,7 +111,7 @@ def _shell_words(rest: list[str]) -> tuple[str, ...]:
     while rest and re.fullmatch("-[eluvx]+", rest[0]):
         rest.pop(0)
     if not rest or rest[0].startswith("-"):
-        raise ValueError(f"the command has no script or module; {EXPECTED}")
+        raise ValueError(Reason.of("command_no_entry"))
     return ("bash", posixpath.normpath(rest[0]), *rest[1:])
 
 
@@ -119,7 +120,7 @@ def _take_python_options(command: Command, rest: list[str]) -> Command:
     count = 0
     while rest and rest[0].startswith("-") and rest[0] != "-m":
         if (count := count + 1) > MAX_PYTHON_OPTIONS:
-            raise ValueError(f"has more than {MAX_PYTHON_OPTIONS} Python options; remove the repeated ones")
+            raise ValueError(Reason.of("command_python_options", most=MAX_PYTHON_OPTIONS))
         word = rest.pop(0)
         option, attached = word[:2], word[2:]
         if attached:
@@ -132,7 +133,7 @@ def _take_python_options(command: Command, rest: list[str]) -> Command:
         elif option == "-B":
             command = _set_variable(command, "PYTHONDONTWRITEBYTECODE", "1")
         elif option != "-u":
-            raise ValueError(f"Python option {word} is not supported; remove it, or set its variable in `environment`")
+            raise ValueError(Reason.of("command_python_option", option=word))
     return command
 
 
@@ -144,10 +145,10 @@ def _take_msrun_options(rest: list[str]) -> int:
         value = value if equals else _take_value(option, rest)
         if option == "--worker_num":
             if not value.isdecimal() or (workers := int(value)) < 1:
-                raise ValueError(f"--worker_num is {value!r}; it must be a positive integer")
+                raise ValueError(Reason.of("command_worker_num", value=value))
         elif option == "--node_rank":
             if value not in ("0", "-1"):
-                raise ValueError(f"--node_rank is {value}; one job starts the ranks of all nodes, so submit it once")
+                raise ValueError(Reason.of("command_node_rank", value=value))
         elif not MSRUN_IGNORED.fullmatch(option):
-            raise ValueError(f"msrun option {option} is not supported; remove it")
+            raise ValueError(Reason.of("command_msrun_option", option=option))
     return workers

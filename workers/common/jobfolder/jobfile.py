@@ -45,7 +45,6 @@ HINTS = (
     (re.compile(r"^[^\S\n]*//", re.MULTILINE), "a comment begins with #"),
 )
 """Common causes of YAML syntax errors, as (pattern, remedy)."""
-EXAMPLE = "it must be KEY=VALUE, for example steps=100"
 
 
 def read_spec(path: Path) -> tuple[dict[str, Any], Path]:
@@ -167,14 +166,13 @@ def with_field(body: dict[str, Any], change: str) -> dict[str, Any]:
     name, separator, text = change.partition("=")
     names = name.strip().split(".", 1 if name.strip().startswith("data.") else -1)  # file names contain dots
     if not (separator and all(names)):
-        raise ValueError(f"--set {change}: {EXAMPLE}")
+        raise ValueError(Reason.of("override_malformed", value=change))
     if len(names) > yaml_text.MAX_NESTING:
-        raise ValueError(f"--set {change}: the key is nested too deeply; flatten it")
+        raise ValueError(Reason.of("override_too_deep", value=change))
     try:
         value = _parse_value(text.strip(), is_text=names[0] in STRING_FIELDS)
     except ValueError as error:
-        text = f"the value {error}; to pass a string, quote it: '{name}=\"text\"'"
-        raise ValueError(f"--set {change}: {text}") from error
+        raise ValueError(Reason.of("override_unreadable", value=change, why=error, name=name)) from error
     body = rename_aliases(body)
     if names == [MICRO_BATCH] or name.strip().removeprefix("layout.") in LAYOUT_ALIASES:
         return override_fields(body, {names[-1]: value})

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
 
 from workers.common.jobfolder.aliases import ALIASES
+from workers.common.messages.reason import Reason
 
 Fields = Mapping[str, Sequence[str]]
 """Each top-level spec field, with the names of its nested fields."""
@@ -16,17 +17,17 @@ WITHIN, OUTSIDE, ANYWHERE = 0.6, 0.7, 0.85
 def did_you_mean(name: str, there: Iterable[str]) -> str:
     """Return "did you mean X? " for the closest candidate, or "" if none is close."""
     near = get_close_matches(name, list(there), n=1, cutoff=WITHIN)
-    return f"did you mean {near[0]}? " if near else ""
+    return Reason.of("did_you_mean", name=near[0]) if near else ""
 
 
-def describe_unknown_field(place: Sequence[str], fields: Fields) -> str:
+def describe_unknown_field(place: Sequence[str], fields: Fields) -> Reason:
     """Return the error message for the unknown field at path `place`, with a suggestion."""
     *outer, name = place
     if found := suggest_field(place, fields):
-        return f"unknown field; did you mean {found}?"
+        return Reason.of("field_misspelled", name=found)
     if here := _section_fields(outer, fields):
-        return f"unknown field; {outer[0]} accepts {', '.join(here)}"
-    return f"unknown field; is it a program parameter, params.{name}?"
+        return Reason.of("field_unknown_in_section", field=outer[0], names=", ".join(here))
+    return Reason.of("field_maybe_parameter", name=name)
 
 
 def suggest_field(place: Sequence[str], fields: Fields) -> str | None:

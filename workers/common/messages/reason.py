@@ -68,6 +68,10 @@ class Reason(str):
         """Join several messages into one."""
         return cls.of("all", reasons=list(reasons)) if len(reasons) != 1 else cls(reasons[0], parts_of(reasons[0]))
 
+    def with_text(self, text: str) -> Self:
+        """Return the same code and arguments with another English text."""
+        return type(self)(text, self.parts)
+
 
 NOTHING: Final = Reason("")
 

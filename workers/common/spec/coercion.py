@@ -18,6 +18,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
 from workers.common.jobfolder.aliases import DURATION
 from workers.common.jobfolder.command import apply_command, parse_command
 from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS, as_text
+from workers.common.messages.reason import Reason
 from workers.common.spec.errors import shorten
 from workers.common.spec.quantities import MIN_MEMORY_BYTES as MIN_MEMORY_BYTES
 from workers.common.spec.quantities import SIZE, to_bytes, to_seconds
@@ -49,14 +50,14 @@ def to_checkpoint_step(value: Any) -> Any:
     """Convert a step number or `best`. Raises ValueError for anything else."""
     step = to_int(value)
     if step != "best" and not (type(step) is int and 0 <= step < MAX_NUMBER):
-        raise ValueError("must be the step of a checkpoint, or best")
+        raise ValueError(Reason.of("resume_step_invalid"))
     return step
 
 
 def to_str(value: Any) -> Any:
     """Convert a number or boolean to a string."""
     if value is None:
-        raise ValueError('is empty; write "" for an empty string, or remove it')
+        raise ValueError(Reason.of("string_is_null"))
     return value if isinstance(value, dict | list) else as_text(value)
 
 
@@ -64,7 +65,7 @@ def normalize_speeds(value: Any) -> str:
     """Convert rank speeds, given as a list or a string, to the form `2-1`. Raises ValueError."""
     found = "-".join(map(str, value)) if isinstance(value, list | tuple) else str(to_str(value))
     if not re.fullmatch(SPEEDS, found):
-        raise ValueError("must be one positive integer per rank of a model copy, such as 2-1")
+        raise ValueError(Reason.of("layout_speeds_invalid"))
     return found
 
 
@@ -74,9 +75,9 @@ def normalize_name(value: str) -> str:
     if len(value) <= 4 * MAX_NAME_CHARACTERS:  # normalizing takes quadratic time, and merges at most four characters
         value = unicodedata.normalize("NFC", value)
     if not 1 <= len(value) <= MAX_NAME_CHARACTERS or len(value.encode("utf-8", "replace")) > MAX_NAME_BYTES:
-        raise ValueError(f"must have 1 to {MAX_NAME_CHARACTERS} characters, and at most {MAX_NAME_BYTES} bytes")
+        raise ValueError(Reason.of("invalid_name_length", most=MAX_NAME_CHARACTERS, size=MAX_NAME_BYTES))
     if not value.translate(JOINERS).isprintable() or "/" in value or "\\" in value:
-        raise ValueError("must be one printable line without / and \\, because it is used in file names")
+        raise ValueError(Reason.of("invalid_name_characters"))
     return value
 
 
@@ -87,7 +88,7 @@ def split_command(value: Any) -> Any:
     try:
         return json.loads(value) if value.startswith("[") else list(_split_words(value))
     except RecursionError as error:
-        raise ValueError("is nested too deeply; write a flat list of arguments") from error
+        raise ValueError(Reason.of("command_too_deep")) from error
 
 
 @lru_cache(maxsize=4)  # validation splits an invalid command several times, and shlex is slow on a long word
@@ -108,42 +109,41 @@ def check_command(value: list[str]) -> list[str]:
     """Return an expanded command. Raises ValueError if it is invalid, or if a conflict prevented its expansion."""
     if value and (settings := parse_command(value).settings):
         implied = ", ".join(f"{name}={item}" for name, item in settings.items())
-        raise ValueError(f"implies {implied}, but the job sets a different value; remove one")
+        raise ValueError(Reason.of("command_implies_other", settings=implied))
     return value
 
 
 def check_variables(value: dict[str, str]) -> dict[str, str]:
     """Return the environment variables. Raises ValueError if one is invalid or reserved."""
     if len(value) > MAX_VARIABLES:
-        raise ValueError(f"has {len(value)} variables, above {MAX_VARIABLES}; pass data through params")
+        raise ValueError(Reason.of("variable_count", count=len(value), most=MAX_VARIABLES))
     for name, text in value.items():
         if not VARIABLE.fullmatch(name):
-            raise ValueError(
-                f"{name!r} is not a valid variable name; use letters, digits and '_', with no leading digit"
-            )
+            raise ValueError(Reason.of("variable_name_invalid", name=name))
         if name in FIXED and name.endswith("_NUM_THREADS"):
-            raise ValueError(f"{name} is set by Muster; use the `threads` field to set the threads per rank")
+            raise ValueError(Reason.of("variable_threads", name=name))
         if name == "MUSTER_RENDEZVOUS":
             if text != "scheduler":
-                raise ValueError(f"{name} is {text!r}; set it to 'scheduler' or remove it")
+                raise ValueError(Reason.of("variable_rendezvous", name=name, value=text))
             continue
         if (name in FIXED and name != "PYTHONPATH") or name.startswith("MUSTER_"):
-            raise ValueError(f"{name} is set by Muster for reproducibility or internal use; remove it")
+            raise ValueError(Reason.of("variable_reserved", name=name))
         if len(text) > MAX_VARIABLE_CHARACTERS:
-            raise ValueError(f"{name} must be at most {MAX_VARIABLE_CHARACTERS} characters")
+            raise ValueError(Reason.of("variable_too_long", name=name, most=MAX_VARIABLE_CHARACTERS))
     return value
 
 
-def find_param_warnings(params: dict[str, Any], path: str = "params") -> Iterator[str]:
+def find_param_warnings(params: dict[str, Any], path: str = "params") -> Iterator[Reason]:
     """Yield a warning for each string in `params` that looks like a number or None."""
     for key, value in params.items():
+        field = f"{path}.{shorten(key)}"
         match value:
             case dict():
                 yield from find_param_warnings(value, shorten(f"{path}.{key}"))
             case "None":
-                yield f"{path}.{shorten(key)} is the string 'None'; write null for no value"
+                yield Reason.of("warning_none_string", field=field)
             case str() if NUMBER.fullmatch(value):
-                yield f"{path}.{shorten(key)} is the string {shorten(value)!r}; write numbers without quotes or commas"
+                yield Reason.of("warning_number_string", field=field, value=shorten(value))
 
 
 def list_levels(value: Any, limit: int) -> list[list[Any]]:
@@ -161,17 +161,17 @@ def check_storable(value: Any) -> None:
     """Raise ValueError unless the value can be stored as UTF-8 JSON in a database column."""
     levels = list_levels(value, MAX_NESTING + 1)
     if len(levels) > MAX_NESTING and any(isinstance(item, CONTAINERS) for item in levels[-1]):
-        raise ValueError(f"is nested deeper than {MAX_NESTING}; flatten it")
+        raise ValueError(Reason.of("json_too_deep", most=MAX_NESTING))
     if any(isinstance(item, int) and not -(1 << 63) <= item < 1 << 63 for level in levels for item in level):
-        raise ValueError("contains an integer beyond 64 bits; write it as a string")
+        raise ValueError(Reason.of("json_large_integer"))
     try:
         text = json.dumps(value, allow_nan=False, ensure_ascii=False, default=lambda part: None).encode()
     except ValueError as error:  # NaN, infinity, a lone surrogate, an integer of thousands of digits
-        raise ValueError(f"cannot be stored as JSON in UTF-8 ({error}); remove that value") from error
+        raise ValueError(Reason.of("json_unstorable", why=error)) from error
     if len(text) > MAX_JSON_BYTES:
-        raise ValueError(f"has {len(text)} bytes as JSON, above {MAX_JSON_BYTES}; put data into the code folder")
+        raise ValueError(Reason.of("json_too_large", size=len(text), most=MAX_JSON_BYTES))
     if b"\\u0000" in text:
-        raise ValueError("contains a NUL character, which the database cannot store; remove it")
+        raise ValueError(Reason.of("json_contains_nul"))
 
 
 MAX_NUMBER = 1 << 31

@@ -1,9 +1,11 @@
 """Field-level validation errors, shared by API responses and CLI output."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from math import isfinite
 from typing import Any
+
+from workers.common.messages.reason import Reason
 
 Json = dict[str, Any]
 CROSS_FIELD = "(whole)"
@@ -13,11 +15,16 @@ MAX_ERRORS = 25
 MAX_QUOTED_CHARACTERS, MAX_PROBLEM_CHARACTERS = 200, 2000
 
 
-def field_error(field: str, value: Any, problem: str) -> Json:
-    """Build an entry for a response's `errors` list. Long parts are shortened."""
+def field_error(field: str, value: Any, problem: Reason) -> Json:
+    """Build an entry for a response's `errors` list. Long parts are shortened. A library's text gets a generic code."""
+    coded = problem if problem.parts else Reason.of("value_invalid", why=problem)
     if isinstance(value, str) or len(str(value)) > MAX_QUOTED_CHARACTERS:
         value = shorten(str(value))
-    return {"field": shorten(field), "value": value, "problem": shorten(problem, MAX_PROBLEM_CHARACTERS)}
+    return {
+        "field": shorten(field),
+        "value": value,
+        "problem": coded.with_text(shorten(problem, MAX_PROBLEM_CHARACTERS)),
+    }
 
 
 def shorten(text: str, limit: int = MAX_QUOTED_CHARACTERS) -> str:
@@ -30,7 +37,7 @@ def shorten(text: str, limit: int = MAX_QUOTED_CHARACTERS) -> str:
 def limit_errors(errors: Iterable[Json]) -> list[Json]:
     """Return the first MAX_ERRORS errors, followed by a note if there are more."""
     first = list(islice(errors, MAX_ERRORS + 1))
-    note = field_error(CROSS_FIELD, None, f"there are more errors; correct these {MAX_ERRORS} first")
+    note = field_error(CROSS_FIELD, None, Reason.of("more_errors", count=MAX_ERRORS))
     return first if len(first) <= MAX_ERRORS else [*first[:MAX_ERRORS], note]
 
 
@@ -45,6 +52,12 @@ def to_json_scalar(value: Any) -> str | int | float | None:
             return value
         case _:
             return None
+
+
+def describe_errors(errors: Sequence[Json]) -> Reason:
+    """Return the message of a response that lists field errors."""
+    fields = ", ".join(dict.fromkeys(item["field"] for item in errors[:MAX_ERRORS]))
+    return Reason.of("invalid_fields", fields=fields).with_text(format_errors(errors))
 
 
 def format_errors(errors: Iterable[Json], between: str = "; ") -> str:

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal, Self, get_args
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
 from workers.common.jobfolder.aliases import rename_layout_aliases
+from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import (
     HIDDEN,
     MAX_NUMBER,
@@ -63,7 +64,7 @@ class Section(BaseModel):
             return value
         if not isinstance(value, dict):
             names = list(cls.model_fields)
-            raise ValueError(f"must be a mapping with the fields {', '.join(names)}: write {{{names[0]}: ...}}")
+            raise ValueError(Reason.of("section_not_mapping", names=", ".join(names), name=names[0]))
         return {key: item for key, item in value.items() if item is not None or key not in cls.model_fields}
 
     @field_validator("*")
@@ -128,16 +129,15 @@ class Layout(Section):
         if not isinstance(value, str):
             return value
         if value.strip().lower() != "auto":
-            raise ValueError("must be auto, or a mapping such as {tensor: 2}")
+            raise ValueError(Reason.of("layout_invalid"))
         return {"choice": "auto"}
 
     @model_validator(mode="after")
     def _check_rank_counts(self) -> Self:
         if self.min is not None and self.min > self.ranks:
-            raise ValueError(f"layout.min is {self.min}, but a replica has only {self.ranks} ranks; lower it")
+            raise ValueError(Reason.of("layout_min_too_large", value=self.min, count=self.ranks))
         if self.speeds is not None and len(self.wire.speeds) != self.network:
-            raise ValueError(f"layout.speeds is {self.speeds}, but a model copy has {self.network} ranks; "
-                             "give one speed per rank")  # fmt: skip
+            raise ValueError(Reason.of("layout_speeds_count", value=self.speeds, count=self.network))
         return self
 
     @property
@@ -219,14 +219,14 @@ class Resources(Section):
     @classmethod
     def _check_device_fraction(cls, value: float) -> float:
         if value > 1 and value != int(value):
-            raise ValueError("must be an integer if above 1, because only a single device can be shared")
+            raise ValueError(Reason.of("resource_fraction"))
         return value
 
     @field_validator("cpu", "gpu", "npu")
     @classmethod
     def _check_granularity(cls, value: float) -> float:
         if abs(value * UNIT - round(value * UNIT)) > 1e-6 * max(1.0, value):
-            raise ValueError(f"is finer than Ray's resource granularity of 1/{UNIT}; round it")
+            raise ValueError(Reason.of("resource_too_fine", unit=UNIT))
         return value
 
     @field_validator("custom")
@@ -234,9 +234,7 @@ class Resources(Section):
     def _check_custom_names(cls, value: dict[str, float]) -> dict[str, float]:
         for name in value:
             if not name.strip() or name in ("CPU", "GPU", "NPU", "memory"):
-                raise ValueError(
-                    f"{name!r} is empty or reserved; use another name, or the cpu, npu, gpu or memory field"
-                )
+                raise ValueError(Reason.of("resource_name_reserved", name=name))
             cls._check_granularity(value[name])
         return value
 
@@ -284,7 +282,7 @@ class KeepBest(Section):
     @model_validator(mode="after")
     def _require_mode(self) -> Self:
         if self.mode is None and not self.metric.lower().endswith("loss"):
-            raise ValueError(f"keep_best.mode is required for the metric {self.metric!r}; set it to min or max")
+            raise ValueError(Reason.of("metric_mode_required", name=self.metric))
         return self
 
 
@@ -520,15 +518,14 @@ class JobFields(Section):
         if not value and info.data.get("script", True):  # absent if `script` failed validation
             return value
         if not PROGRAM.fullmatch(value):
-            raise ValueError("must be 'module:function', for example 'program:build'")
+            raise ValueError(Reason.of("program_invalid"))
         return value
 
     @field_validator("python")
     @classmethod
     def _python(cls, value: str | None) -> str | None:
         if value is not None and not (value.startswith("/") or value.endswith(".txt")):
-            raise ValueError("must be an absolute interpreter path, such as /opt/envs/ms/bin/python, or a file in the "
-                             "code folder, such as requirements.txt")  # fmt: skip
+            raise ValueError(Reason.of("python_invalid"))
         return value
 
     @field_validator("data")
@@ -536,14 +533,14 @@ class JobFields(Section):
     def _data(cls, value: dict[str, str]) -> dict[str, str]:
         for name, digest in value.items():
             if not DIGEST.fullmatch(digest):
-                raise ValueError(f"{name!r} must map to the SHA-256 of an upload; `muster submit` uploads local paths")
+                raise ValueError(Reason.of("data_digest_invalid", name=name))
         return value
 
     @field_validator("bundle")
     @classmethod
     def _bundle(cls, value: str) -> str:
         if not DIGEST.fullmatch(value):
-            raise ValueError("must be the 64 hex digits of an uploaded bundle; `muster submit` uploads and fills it in")
+            raise ValueError(Reason.of("bundle_field_invalid"))
         return value
 
     @property
@@ -591,7 +588,7 @@ class JobSpec(JobFields):
     @model_validator(mode="after")
     def _check_conflicts(self) -> Self:
         if found := [text for _, text in find_conflicts(self)]:
-            raise ValueError("; ".join(found))
+            raise ValueError(Reason.all(found))
         return self
 
     def in_layout(self, layout: Layout) -> Self:
@@ -603,12 +600,12 @@ class JobSpec(JobFields):
         return self.budgets.get(kind, BUDGETS[kind])  # type: ignore[call-overload, no-any-return]
 
 
-def check_replica_multiple(ranks: int, each: int) -> str | None:
+def check_replica_multiple(ranks: int, each: int) -> Reason | None:
     """Return an error with the nearest valid counts if `ranks` is not a multiple of the replica size `each`."""
     if ranks % each == 0:
         return None
-    near = " or ".join(str(number) for number in (ranks - ranks % each, ranks - ranks % each + each) if number)
-    return f"must be a multiple of the replica size ({each} ranks); use {near}"
+    near = Reason.of("either_count", first=lower, second=lower + each) if (lower := ranks - ranks % each) else each
+    return Reason.of("ranks_not_multiple", each=each, near=near)
 
 
 def _without_auto_layout(spec: JobFields) -> JobFields:
@@ -616,16 +613,16 @@ def _without_auto_layout(spec: JobFields) -> JobFields:
     return spec if spec.layout.choice == "given" else spec.model_copy(update={"layout": Layout()})
 
 
-def _length_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+def _length_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
     if (spec.epochs is None) == (spec.steps is None):
-        yield ("epochs", "steps", "script"), "set exactly one of epochs and steps"
+        yield ("epochs", "steps", "script"), Reason.of("steps_or_epochs")
 
 
-def _script_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+def _script_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
     """Yield an error for each program-only field that a script job sets."""
     usual = spec.model_construct(shards=None)
     if spec.conformance == "on":
-        yield ("script", "conformance"), "conformance applies only to programs; a script already is plain MindSpore"
+        yield ("script", "conformance"), Reason.of("script_conformance")
     for name in (*SCRIPT_ARGUMENT_FIELDS, *PROGRAM_ONLY_FIELDS):
         value = getattr(spec, name)
         if value in (PROGRAM_FIELDS.get(name), getattr(usual, name, None)) or (name, value) == (
@@ -633,30 +630,28 @@ def _script_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
             spec.most_ranks,
         ):
             continue
-        remedy = "applies only to programs; remove it, or remove `script`"
         if name in SCRIPT_ARGUMENT_FIELDS:
             entry = " ".join(spec.script[: 1 if spec.script[0].endswith(".py") else 2])
-            remedy = f"is controlled by the script; pass it as an argument, as in `script: {entry} --{name} …`"
-        yield ("script", name), f"{name} {remedy}"
+            yield ("script", name), Reason.of("script_argument_field", field=name, script=entry)
+        else:
+            yield ("script", name), Reason.of("script_program_field", field=name)
 
 
-def _resume_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+def _resume_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
     if spec.resume != "auto" and not spec.script:
-        yield ("script", "resume"), f"resume is {spec.resume}, but applies only to scripts; remove it"
+        yield ("script", "resume"), Reason.of("resume_needs_script", value=spec.resume)
     elif spec.resume == "script" and spec.start_from is not None:
-        yield ("start_from", "resume"), "resume is script, which ignores the checkpoint in start_from; remove one"
+        yield ("start_from", "resume"), Reason.of("resume_ignores_source")
 
 
-def _hardware_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+def _hardware_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
     if spec.precision.compute == "bf16" and spec.resources.device == "cpu" and not spec.script:
-        problem = "precision.compute is bf16, for which MindSpore has no CPU kernels"
-        yield ("precision", "resources"), f"{problem}; use fp16, or set resources.npu or resources.gpu"
+        yield ("precision", "resources"), Reason.of("precision_bf16_on_cpu")
     if spec.determinism == "relaxed" and spec.script and spec.ranks.most > 1:
-        problem = "determinism is relaxed, but Muster cannot keep a script's replicas identical across numeric classes"
-        yield ("determinism", "script", "ranks"), f"{problem}; use strict, or set ranks to 1"
+        yield ("determinism", "script", "ranks"), Reason.of("script_relaxed_ranks")
 
 
-def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
+def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason]]:
     """Yield each cross-field error as (the fields involved, message)."""
     spec = _without_auto_layout(spec)
     yield from _script_conflicts(spec) if spec.script else _length_conflicts(spec)
@@ -664,28 +659,27 @@ def find_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], str]]:
     yield from _hardware_conflicts(spec)
     low, first, most = spec.ranks.min, spec.ranks.initial, spec.ranks.most
     if low > most:
-        yield ("ranks",), f"ranks.min is {low}, above ranks.max {most}; lower min or raise max"
+        yield ("ranks",), Reason.of("ranks_min_above_max", least=low, most=most)
     elif not low <= first <= most:
-        yield ("ranks",), f"ranks.initial is {first}, outside [{low}, {most}]; choose a value in that range"
+        yield ("ranks",), Reason.of("ranks_initial_outside", value=first, least=low, most=most)
     each = spec.layout.ranks
     # layout.min permits fewer ranks than one replica. Out-of-range counts were reported above.
     least, begin = 1 if low <= (spec.layout.min or 0) else low, first if low <= first <= most else 1
     for name, ranks in (("min", least), ("initial", begin), ("max", most)):
-        if ranks > 1 and (text := check_replica_multiple(ranks, each)) is not None:
-            yield ("ranks", "layout"), f"ranks.{name} is {ranks}, but {text}"
+        if ranks > 1 and (why := check_replica_multiple(ranks, each)) is not None:
+            yield ("ranks", "layout"), Reason.of("ranks_layout_conflict", field=name, value=ranks, why=why)
             break
     if spec.layout.min is not None and low > spec.layout.min:
-        text = f"ranks.min is {low}, so a degraded replica can never be used; remove one of the two"
-        yield ("ranks", "layout"), f"layout.min is {spec.layout.min}, and {text}"
+        yield ("ranks", "layout"), Reason.of("layout_min_unused", value=spec.layout.min, least=low)
     if spec.redundancy and spec.first_ranks < 2 * each:
-        text = f"a hot standby needs a second one; raise ranks.initial to {2 * each}"
         yield (
             ("ranks", "layout", "redundancy"),
-            f"redundancy is 1, and ranks.initial {first} gives only one replica: {text}",
+            Reason.of("redundancy_one_replica", value=first, least=2 * each),
         )
     if spec.busy_ranks < most:
-        text = "each rank needs at least one micro-batch: raise shards or lower ranks.max"
-        yield ("ranks", "shards"), f"shards is {spec.shard_count}, below ranks.max {most}; {text}"
+        yield ("ranks", "shards"), Reason.of("shards_below_ranks", value=spec.shard_count, most=most)
     if spec.shard_count * spec.shard_batch >= MAX_NUMBER:
-        batch = f"{spec.shard_count} × {spec.shard_batch}, a global batch of {MAX_NUMBER} or more samples"
-        yield ("ranks", "shards", "shard_batch"), f"shards × shard_batch is {batch}; lower one of them"
+        yield (
+            ("ranks", "shards", "shard_batch"),
+            Reason.of("batch_too_large", shards=spec.shard_count, size=spec.shard_batch, most=MAX_NUMBER),
+        )

@@ -10,6 +10,7 @@ from decimal import Decimal, InvalidOperation
 from typing import Any
 
 from workers.common.jobfolder.aliases import MAX_QUANTITY_CHARACTERS, parse_duration
+from workers.common.messages.reason import Reason
 
 SIZE = r"[0-9]+(\.[0-9]+)? ?([kKmMgGtT][iI]?)?[bB]?"
 POWERS = {"k": 1, "m": 2, "g": 3, "t": 4}
@@ -29,7 +30,7 @@ def to_float(value: Any) -> Any:
 def to_seconds(value: Any) -> Any:
     """Convert a number or a duration such as `2h` to seconds. Raises ValueError for any other string."""
     if isinstance(parsed := to_float(parse_duration(value)), str):
-        raise ValueError("must be a number of seconds or a duration, such as 90s, 10m, 2h or 1h30m")
+        raise ValueError(Reason.of("duration_invalid"))
     return parsed
 
 
@@ -42,7 +43,7 @@ def to_int(value: Any) -> Any:
 def _parse_decimal(value: str | float) -> Decimal | None:
     """Return the exact value, or None unless it is a finite number below 10^20. Raises ValueError for a comma."""
     if isinstance(value, str) and "," in value:
-        raise ValueError("contains a comma; write numbers as 1000 or 0.25")
+        raise ValueError(Reason.of("number_has_comma"))
     try:
         found = Decimal(value)
     except InvalidOperation:
@@ -64,7 +65,7 @@ def parse_memory_limit(value: str) -> int:
     """Return a memory limit in bytes, or 0 for "". Raises ValueError for an invalid size or a missing unit."""
     found = to_bytes(value or 0)
     if not isinstance(found, int) or found < 0 or (value.isdecimal() and 0 < found < MIN_MEMORY_BYTES):
-        raise ValueError("write a size with its unit: 2GB, 500MiB")
+        raise ValueError(Reason.of("size_needs_unit"))
     return found
 
 

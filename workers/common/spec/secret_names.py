@@ -7,6 +7,7 @@ from typing import Annotated, Any
 from pydantic import BeforeValidator
 
 from workers.common.jobfolder.aliases import AliasError
+from workers.common.messages.reason import Reason
 from workers.common.spec.errors import Json, field_error
 
 MAX_JOB_SECRETS, MAX_NAME_CHARACTERS = 32, 128
@@ -20,15 +21,12 @@ RESERVED = re.compile(
 """Variables that Muster sets, or that a process reads before it receives its secrets."""
 
 
-def find_name_problem(name: str) -> str | None:
+def find_name_problem(name: str) -> Reason | None:
     """Return why a secret cannot have this name, or None."""
     if len(name) > MAX_NAME_CHARACTERS or not NAME.fullmatch(name):
-        return (
-            f"a secret's name must be 1 to {MAX_NAME_CHARACTERS} ASCII letters, digits and '_', with no leading digit; "
-            "give only the name here, and set the value with `muster secret set NAME`"
-        )
+        return Reason.of("secret_name_invalid", most=MAX_NAME_CHARACTERS)
     if RESERVED.fullmatch(name):
-        return f"{name} is set by Muster or read at process startup; choose another name for the secret"
+        return Reason.of("secret_name_reserved", name=name)
     return None
 
 
@@ -37,11 +35,11 @@ def parse_names(value: Any) -> list[str]:
     names = value.replace(",", " ").split() if isinstance(value, str) else [] if value is None else value
     # Unlike other errors, an AliasError chooses the value that the response shows.
     if not isinstance(names, list | tuple) or not all(isinstance(name, str) for name in names):
-        problem = "must be a list of names, such as [HF_TOKEN]; set each value with `muster secret set NAME`"
+        problem = Reason.of("secret_names_invalid")
         raise AliasError("secrets", None, problem)
     names = list(dict.fromkeys(names))
     if len(names) > MAX_JOB_SECRETS:
-        raise AliasError("secrets", None, f"has {len(names)} names, above {MAX_JOB_SECRETS}; remove the unused ones")
+        raise AliasError("secrets", None, Reason.of("secret_names_count", count=len(names), most=MAX_JOB_SECRETS))
     if found := next(filter(None, map(find_name_problem, names)), None):
         raise AliasError("secrets", None, found)
     return names
@@ -51,7 +49,7 @@ def check_clashes(secrets: Collection[str], environment: Collection[str]) -> Ite
     """Yield an error for each secret that the spec also sets as a plain variable."""
     for name in secrets:
         if name in environment:
-            yield field_error("secrets", name, "`environment` sets this variable too; remove it there")
+            yield field_error("secrets", name, Reason.of("secret_in_environment"))
 
 
 SecretNames = Annotated[list[str], BeforeValidator(parse_names)]

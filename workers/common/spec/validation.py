@@ -12,6 +12,7 @@ from pydantic_core import ErrorDetails, core_schema
 
 from workers.common.jobfolder.aliases import AliasError, resolve_aliases
 from workers.common.jobfolder.names import describe_unknown_field, did_you_mean, suggest_field
+from workers.common.messages.reason import MESSAGES, Reason
 from workers.common.spec.coercion import expand_command
 from workers.common.spec.errors import CROSS_FIELD, MAX_ERRORS, field_error, to_json_scalar
 from workers.common.spec.model import PROGRAM_FIELDS, JobFields, JobSpec, Resources, find_conflicts
@@ -40,35 +41,44 @@ def convert_error(item: ErrorDetails, known: Collection[str] | None = None) -> J
     """Convert a pydantic error to {field, value, problem}. `known` defaults to the fields of a job spec."""
     if isinstance(cause := item.get("ctx", {}).get("error"), AliasError):
         return field_error(cause.field, to_json_scalar(cause.value), cause.problem)
-    place, text = _error_path(item), item["msg"].removeprefix("Value error, ")
+    place, text = _error_path(item), describe_value_error(item)
     if item["type"] == "json_invalid":
-        place, text = place[:-1], f"the body is not JSON: {item['ctx']['error']}, at character {place[-1]}"
+        place, text = place[:-1], Reason.of("body_not_json", why=item["ctx"]["error"], offset=place[-1])
     if item["type"] == "extra_forbidden":
         text = _describe_unknown_field(place, known)
     return field_error(".".join(place) or CROSS_FIELD, to_json_scalar(item.get("input")), text)
 
 
-def _describe_unknown_field(place: Sequence[str], known: Collection[str] | None) -> str:
+def describe_value_error(item: ErrorDetails) -> Reason:
+    """Return pydantic's message with the code of the validator that raised it, or else with that of its error type."""
+    text, context = item["msg"].removeprefix("Value error, "), item.get("ctx", {})
+    if isinstance(cause := context.get("error"), ValueError):
+        return Reason.from_error(cause).with_text(text)
+    code = f"value_{item['type']}"
+    return Reason.of(code, **context).with_text(text) if code in MESSAGES else Reason(text)
+
+
+def _describe_unknown_field(place: Sequence[str], known: Collection[str] | None) -> Reason:
     if known is not None:
-        return f"unknown field; {did_you_mean(place[-1], known)}valid fields: {', '.join(known)}"
+        return Reason.of("field_unknown", hint=did_you_mean(place[-1], known), names=", ".join(known))
     text = describe_unknown_field(place, FIELDS)
-    return f"{text} See /v1/schema/job for all fields" if text.endswith("?") else text
+    return text.with_text(f"{text} See /v1/schema/job for all fields") if text.endswith("?") else text
 
 
 def check_resources(resources: Resources) -> Iterator[Json]:
     """Yield errors for unsupported devices. The model accepts them so that stored specs still load."""
     if resources.gpu and resources.npu:
-        yield field_error("resources.gpu", resources.gpu, "a job uses NPUs or GPUs, not both; remove one of the two")
+        yield field_error("resources.gpu", resources.gpu, Reason.of("resource_mixed_devices"))
     for kind, amount in (("npu", resources.npu), ("gpu", resources.gpu)):
         if amount > 1:
-            text = f"each rank uses at most one {kind.upper()}; set 1 and add ranks"
+            text = Reason.of("resource_many_devices", kind=kind.upper())
             yield field_error(f"resources.{kind}", amount, text)
 
 
 def check_labels(labels: Collection[str]) -> Iterator[Json]:
     """Yield an error for too many labels. The model accepts them so that stored specs still load."""
     if len(labels) > MAX_LABELS:
-        yield field_error("labels", None, f"has {len(labels)} labels, above {MAX_LABELS}; move data to params")
+        yield field_error("labels", None, Reason.of("label_count", count=len(labels), most=MAX_LABELS))
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,7 +74,7 @@ def list_retained(storage: Storage) -> list[str]:
 def check_digest(digest: str, found: str) -> None:
     """Raise UploadRejected unless the received data has the announced SHA-256."""
     if found != digest:
-        raise UploadRejected(f"the data's SHA-256 is {found}, not {digest}; if it changed meanwhile, upload it again")
+        raise UploadRejected(Reason.of("upload_digest_mismatch", value=found, wanted=digest))
 
 
 class FolderUploads:
@@ -129,7 +129,7 @@ class FolderUploads:
 
     def _check_space(self, needed: int) -> None:
         if needed > (free := max(0, shutil.disk_usage(self._pending).free - RESERVED_BYTES)):
-            raise UploadRejected(f"the upload needs {needed} more bytes, but the storage has {free}; free disk space")
+            raise UploadRejected(Reason.of("upload_disk_full", size=needed, free=free))
 
     def retain(self, digest: str) -> None:
         """See UploadStore.retain."""

@@ -70,10 +70,17 @@ def list_options(owner: type) -> list[Option]:
     ]
 
 
+class OptionError(ValueError):
+    """An invalid value. `args` holds its name, the value as text and what was expected, which the API reports."""
+
+    def __str__(self) -> str:
+        return "{} is {}; expected {}".format(*self.args)
+
+
 def require(condition: object, name: str, value: object, expected: str) -> None:
     """Raise ValueError unless the condition holds."""
     if not condition:
-        raise ValueError(f"{name} is {'not set' if value is None else repr(value)}; expected {expected}")
+        raise OptionError(name, "not set" if value is None else repr(value), expected)
 
 
 def require_choice(name: str, value: object, choices: Sequence[object]) -> None:
