@@ -73,7 +73,7 @@ class World:
             "key": "piece",
             "size": len(state),
             "sha256": bundle.digest_of(state),
-            "tensors": {"w": {"shape": [3]}},
+            "tensors": {"w": {"dtype": "float32", "shape": [3]}},
         }
         publish(storage, job, {"kind": "checkpoint", "job": job, "step": 4, "generation": 1, "pieces": [piece],
                                "head": {}})  # fmt: skip
