@@ -79,6 +79,7 @@ nav:
       - architecture.md
       - contributing/model-family.md
       - contributing/objective.md
+      - contributing/rest-resource.md
       - Design decisions:
           - decisions/numbers.md
           - decisions/samples.md
