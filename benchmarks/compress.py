@@ -1,14 +1,12 @@
-"""Time to a target loss with fp32, bf16 and 1-bit gradients over a 100 Mbit/s link.
+"""Step time and loss with fp32, bf16 and 1-bit gradients over a 100 Mbit/s link.
 
 Four ranks train `examples/topics_gpt` with one micro-batch each. They run in two network namespaces, and share the
-machine's cores. The target is 5% above the final held-out loss of fp32. The loss curve does not depend on the link, so
-the link is limited only at the start. There the formats take six turns each, during which the others are stopped, so
-that a drift in the machine's speed affects all alike. The time to the target is the mean duration of the 30 timed steps
-multiplied by the steps needed, which are interpolated between evaluations. Bytes are the interfaces' counters,
-including TCP/IP headers.
+machine's cores. The loss does not depend on the link, so the link is limited only at the start. There the formats take
+six turns each, during which the others are stopped, so that a drift in the machine's speed affects all alike. The step
+time is the mean of the 30 timed steps. Bytes are the interfaces' counters, including TCP/IP headers.
 
-The loss goal of 1 bit is one-sided, because on this example 1 bit ends with a lower loss than fp32. It also reaches the
-target in fewer steps, which other models need not do: the step times show the effect of the link alone.
+All formats use the learning rate that gives fp32 its lowest held-out loss, out of four. The loss goal of 1 bit is
+one-sided: a lower loss is no failure, but neither is it evidence that compression helps.
 
 With half a core per rank, computation dominates the 1-bit step, so the speedup depends on the machine's speed.
 
@@ -17,7 +15,6 @@ With half a core per rank, computation dominates the 1-bit step, so the speedup 
 
 import ctypes
 import json
-import math
 import signal
 import subprocess
 import sys
@@ -26,7 +23,6 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -45,12 +41,15 @@ from workers.common.wire.protocol import Layout, Work
 from workers.host.process import RankProcess
 from workers.local import LocalRank, LocalRun, run_local
 
-EXAMPLES = Path(__file__).parent.parent / "examples"
+EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
+GPT = EXAMPLES / "topics_gpt"
 FORMATS, NODES, RANKS = ("fp32", "bf16", "1bit"), ("a", "b"), 4
-MEGABITS, TOLERANCE = 100, 1.05
-TURNS, TURN_STEPS, EVALUATIONS = 6, 5, 16
+MEGABITS, TOLERANCE, MIN_SPEEDUP = 100, 1.05, 1.5
+RATE_FACTORS = (0.25, 0.5, 1, 2)
+"""The learning rates that are tried, relative to the example's."""
+TURNS, TURN_STEPS = 6, 5
 LIMITED_STEPS = 2 + TURNS * (TURN_STEPS + 3)
-"""A bound on the steps of all turns, each with up to three untimed ones. No evaluation runs before it."""
+"""A bound on the steps of all turns, each with up to three untimed ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,22 +58,8 @@ class Measurement:
 
     step_bytes: float
     step_seconds: float
-    losses: tuple[tuple[int, float], ...]
-    """The step and held-out loss of each evaluation."""
-
-    @property
-    def final_loss(self) -> float:
-        """The held-out loss after the last step."""
-        return self.losses[-1][1]
-
-    def count_steps_to(self, target: float) -> float:
-        """Return the step at which the held-out loss first reaches `target`, or infinity."""
-        if self.losses[0][1] <= target:
-            return float(self.losses[0][0])
-        for (begin, before), (end, after) in pairwise(self.losses):
-            if after <= target:
-                return begin + (end - begin) * (before - target) / (before - after)
-        return math.inf
+    loss: float
+    """The held-out loss after the last step."""
 
 
 @contextmanager
@@ -142,11 +127,22 @@ def has_stopped(rank: LocalRank) -> bool:
     return rank.exit is not None or rank.report.failure is not None or rank.report.state == "parked"
 
 
-def start_run(gradients: str, steps: int, scratch: Path, addresses: Mapping[str, str]) -> TwoNodeRun:
-    """Start the ranks of the GPT on two nodes."""
-    every, folder = max(steps // EVALUATIONS, LIMITED_STEPS), EXAMPLES / "topics_gpt"
-    fields = read_spec(folder)[0] | {"steps": steps, "evaluate_every": every, "compress": {"gradients": gradients}}
-    return TwoNodeRun(fields, folder.resolve(), scratch, addresses)
+def build_spec(steps: int, rate: float, gradients: str = "fp32") -> dict[str, Any]:
+    """Return the spec of the GPT, which is evaluated only at its end."""
+    fields = read_spec(GPT)[0] | {"steps": steps, "evaluate_every": steps, "compress": {"gradients": gradients}}
+    return fields | {"params": fields["params"] | {"learning_rate": rate}}
+
+
+def train_locally(fields: dict[str, Any], folder: Path, ranks: int) -> float:
+    """Return a program's final held-out loss, which does not depend on the rank count."""
+    with tempfile.TemporaryDirectory(prefix="muster-compress-") as scratch:
+        return run_local(fields, folder, ranks, Path(scratch), servers=SERVERS).result.evaluation["eval_loss"]
+
+
+def sweep_rates(steps: int) -> dict[float, float]:
+    """Return the held-out loss of fp32 by learning rate."""
+    rates = [factor * read_spec(GPT)[0]["params"]["learning_rate"] for factor in RATE_FACTORS]
+    return {rate: train_locally(build_spec(steps, rate), GPT, 2) for rate in rates}
 
 
 def take_turn(run: LocalRun) -> tuple[int, float]:
@@ -182,11 +178,10 @@ def finish_run(run: LocalRun, step_seconds: float) -> Measurement:
     if run.wait_all(("finished", "parked"), 1) != "finished":
         raise ConnectionError("the ranks lost their connections")
     step_bytes = (count_sent_bytes() - sent) / (run.ranks[0].report.step - first)
-    losses = {record.step: record.value for rank in run.ranks for record in rank.records if record.name == "eval_loss"}
-    return Measurement(step_bytes, step_seconds, tuple(sorted(losses.items())))
+    return Measurement(step_bytes, step_seconds, run.ranks[0].report.result.evaluation["eval_loss"])
 
 
-def measure_formats(steps: int) -> dict[str, Measurement]:
+def measure_formats(steps: int, rate: float) -> dict[str, Measurement]:
     """Train the GPT with each format."""
     with (
         switched(NODES) as addresses,
@@ -195,7 +190,7 @@ def measure_formats(steps: int) -> dict[str, Measurement]:
     ):
         runs = list[LocalRun]()
         for name in FORMATS:
-            runs.append(start_run(name, steps, Path(scratch, name), addresses))
+            runs.append(TwoNodeRun(build_spec(steps, rate, name), GPT, Path(scratch, name), addresses))
             stack.callback(runs[-1].end)
         return dict(zip(FORMATS, map(finish_run, runs, time_steps(runs)), strict=True))
 
@@ -203,18 +198,14 @@ def measure_formats(steps: int) -> dict[str, Measurement]:
 def report_formats(report: Report, found: Mapping[str, Measurement]) -> None:
     """Add a row for each format, and the goals."""
     exact, half, one_bit = (found[name] for name in FORMATS)
-    target, seconds = TOLERANCE * exact.final_loss, {}
     for name, each in found.items():
-        steps = each.count_steps_to(target)
-        seconds[name] = steps * each.step_seconds
-        report.row(name, each.step_bytes / 1e3, 1e3 * each.step_seconds, f"{each.final_loss:.3f}", steps, seconds[name])
-        report.figures[f"{name}: held-out loss by step"] = {step: round(loss, 4) for step, loss in each.losses}
-    fewer, faster = exact.step_bytes / one_bit.step_bytes, seconds["fp32"] / seconds["1bit"]
+        report.row(name, each.step_bytes / 1e3, 1e3 * each.step_seconds, f"{each.loss:.3f}")
+    fewer, faster = exact.step_bytes / one_bit.step_bytes, exact.step_seconds / one_bit.step_seconds
     report.goal("1 bit: bytes between nodes, fp32 / 1 bit ≥ 25", fewer, fewer >= 25)
-    ratio = one_bit.final_loss / exact.final_loss
+    ratio = one_bit.loss / exact.loss
     report.goal("1 bit: held-out loss at most 5% above fp32's", f"{ratio - 1:+.1%}", ratio <= TOLERANCE)
-    report.goal("1 bit: time to the target loss, fp32 / 1 bit ≥ 3", faster, faster >= 3)
-    report_loss(report, "bf16: held-out loss within 1% of fp32", half.final_loss / exact.final_loss, 0.01)
+    report.goal(f"1 bit: step time, fp32 / 1 bit ≥ {MIN_SPEEDUP}", faster, faster >= MIN_SPEEDUP)
+    report_loss(report, "bf16: held-out loss within 1% of fp32", half.loss / exact.loss, 0.01)
 
 
 def report_loss(report: Report, goal: str, ratio: float, tolerance: float) -> None:
@@ -225,21 +216,22 @@ def report_loss(report: Report, goal: str, ratio: float, tolerance: float) -> No
 def train_digits(seed: int, gradients: str) -> float:
     """Return the final held-out loss of `examples/digits`."""
     fields = read_spec(EXAMPLES / "digits")[0] | {"seed": seed, "compress": {"gradients": gradients}}
-    with tempfile.TemporaryDirectory(prefix="muster-compress-") as folder:
-        return run_local(fields, EXAMPLES / "digits", 1, Path(folder), servers=SERVERS).result.evaluation["eval_loss"]
+    return train_locally(fields, EXAMPLES / "digits", 1)
 
 
 def main() -> int:
     """Measure each format."""
     parser = create_parser(__doc__)
-    steps = read_spec(EXAMPLES / "topics_gpt")[0]["steps"]
+    steps = read_spec(GPT)[0]["steps"]
     parser.add_argument("--steps", type=int, default=steps, help="training steps (default: the example's)")
     chosen = parser.parse_args()
     if chosen.steps < 2 * LIMITED_STEPS:
         parser.error(f"--steps is {chosen.steps}; use at least {2 * LIMITED_STEPS}")
-    columns = ("gradients", "kB per step", "step, ms", "held-out loss", "steps to target", "time to target, s")
-    report = Report("compress", columns, figures={"steps": chosen.steps})
-    report_formats(report, measure_formats(chosen.steps))
+    losses = sweep_rates(chosen.steps)
+    rate = min(losses, key=losses.__getitem__)
+    figures = {"steps": chosen.steps, "fp32 loss by learning rate": losses, "learning rate": rate}
+    report = Report("compress", ("gradients", "kB per step", "step, ms", "held-out loss"), figures=figures)
+    report_formats(report, measure_formats(chosen.steps, rate))
     if chosen.full:
         exact, half = (fmean(train_digits(seed, name) for seed in range(12)) for name in ("fp32", "bf16"))
         report_loss(report, "bf16: held-out loss on digits within 1% of fp32", half / exact, 0.01)

@@ -4,6 +4,8 @@ The commands are the README's: SmolLM2-135M-Instruct, already downloaded, with L
 Losses are compared on the same chats, with warmup, cosine decay, weight decay and clipping, and with the same initial
 adapter. The Qwen models are small and random. Peak RSS is that of one rank with 112 tokens per micro-batch; it
 covers startup, training, evaluation and a checkpoint for Muster, and startup and training for peft.
+
+AutoTokenizer replaces the pre-tokenizer in SmolLM2's `tokenizer.json`. With that put back, all chats must match.
 """
 
 import os

@@ -1,11 +1,12 @@
 """Goodput under random rank failures.
 
-A paced job with one to four ranks loses random ranks in a Poisson process. Stall time is time beyond a normal step
+A paced job with one to four ranks loses random ranks at random times. Stall time is time beyond a normal step
 during which a rank is alive but no step commits. Attainable throughput for each rank count comes from the same run's
 fault-free intervals of at least two seconds.
 
-Each failure rate runs for two minutes. The goals are stated for the ten minutes of `--full`, so the default run has few
-kills. A checkpoint is due every five seconds.
+The kill times are those of a Poisson process with exactly the expected count, so each run has the failure rate that its
+goals name. A run has ten kills, which take ten minutes at the lower rate. With `--full`, both rates run for ten
+minutes. A checkpoint is due every five seconds.
 """
 
 import os
@@ -29,6 +30,9 @@ RANKS, SHARDS = 4, 8
 STRETCH = 2.0
 """Minimum length of an interval used to estimate throughput, in seconds."""
 SAVE_EVERY = 5.0
+KILLS, FULL_SECONDS = 10, 600
+LAST_RECOVERY = 5.0
+"""No kill falls in the last seconds of a run, so that the measurement includes every recovery."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +59,8 @@ class Run:
     oldest_save: float
 
 
-def run(service: Service, mean: float, minutes: float, seed: int) -> Run:
-    """Train for `minutes`, killing a rank every `mean` seconds on average."""
+def run(service: Service, mean: float, count: int, seed: int) -> Run:
+    """Train through `count` kills, one every `mean` seconds on average."""
     draw = random.Random(seed)
     job = service.submit(
         DIGITS, ranks={"initial": RANKS, "min": 1, "max": RANKS}, shards=SHARDS, shard_batch=4, steps=1_000_000,
@@ -68,15 +72,15 @@ def run(service: Service, mean: float, minutes: float, seed: int) -> Run:
     time.sleep(3 * STRETCH)
     began, kills, ranks = time.time(), list[float](), _live(service, job)
     watch = Watch(lambda: [page_of(service, job, row["host"]) for row in ranks])
-    due = began + draw.expovariate(1 / mean)
-    while time.time() < began + minutes * 60:
+    due = sorted(began + draw.uniform(0, count * mean - LAST_RECOVERY) for _ in range(count))
+    while time.time() < began + count * mean:
         live = _live(service, job)
         ranks = live or ranks
-        if time.time() >= due and live:
+        if due and time.time() >= due[0] and live:
             with suppress(ProcessLookupError):  # the rank has just exited
                 os.kill(draw.choice(live)["pid"], signal.SIGKILL)
             kills.append(time.time())
-            due = time.time() + draw.expovariate(1 / mean)
+            del due[0]
         time.sleep(0.02)
     ended, times = time.time(), watch.end()
     rows, redone = service.client.rows(job, "generations"), service.client.job(job)["steps_redone"]
@@ -149,7 +153,6 @@ def main() -> int:
     parser = create_parser(__doc__)
     parser.add_argument("--seed", type=int, default=1)
     chosen = parser.parse_args()
-    minutes = 10.0 if chosen.full else 2.0
     columns = (
         "kill interval",
         "kills",
@@ -162,7 +165,7 @@ def main() -> int:
     report = Report("goodput", columns)
     with running(cpus=8) as service:
         for mean, still, least in ((60.0, 0.01, 0.98), (15.0, 0.05, 0.95)):
-            got = run(service, mean, minutes, chosen.seed)
+            got = run(service, mean, round(FULL_SECONDS / mean) if chosen.full else KILLS, chosen.seed)
             shares = [100 * share for share in (got.still, got.done, got.raw)]
             report.row(f"{mean:g} s", got.kills, *shares, got.redone, got.oldest_save)
             report.figures[f"{mean:g} s"] = {

@@ -97,7 +97,8 @@ def compare_with_torch(report: Report, execution: str, mine: dict[str, float], t
         label = name if execution == "graph" else f"{name}, {execution} mode"
         report.row(label, ours_ms, gain, peer_ms, peer_gain)
         report.figures[label] = {"ms": ours_ms, "gain": gain, "torch_ms": peer_ms, "torch_gain": peer_gain}
-        report.compare(f"GPT micro-batch, {label}", "ms", ours_ms, {"PyTorch": peer_ms})
+        if label != "one rank, blocks mode":  # the `blocks` benchmark owns that comparison
+            report.compare(f"GPT micro-batch, {label}", "ms", ours_ms, {"PyTorch": peer_ms})
         if label == "one rank" and IS_FULL:  # these runs explain the speedups, but decide no goal
             most = 2 * seconds / apart(ROUNDS)
             report.row("two independent one-rank jobs", 1000 * seconds / SPEC["shards"] * 2 / most, most, "-", "-")

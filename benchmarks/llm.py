@@ -1,10 +1,14 @@
 """Fine-tuning SmolLM2-135M-Instruct, compared with transformers on PyTorch.
 
-Both train all 30 layers in fp32 with AdamW; Muster runs its own recipe as a service job. Throughput uses 8 × 256
-tokens per step. PyTorch gets the faster of threads and DDP, each with its best micro-batch size, which is selected on a
-tenth of the model (with `--full`, on all of it). The other rows use one rank, one thread and 2 × 128 tokens. Muster's
-peak RSS covers startup, training, save and restore; PyTorch's covers startup and training. Startup is the median of
-five alternating starts, each on a new service.
+Both train all 30 layers in fp32 with AdamW; Muster runs its own recipe as a job on a new service, and PyTorch runs
+without `torch.compile`. The frameworks alternate for three runs, or five with `--full`. Startup always has five.
+
+Throughput is the median of three steps of 8 × 256 tokens per run. PyTorch is first tuned on the whole model, over
+threads or DDP and all micro-batch sizes, and keeps freed memory in its heap to avoid page faults.
+
+The other rows use one rank, one thread and 2 × 128 tokens, and PyTorch's default allocator settings. The first run has
+ten steps, for the comparison of losses, and the others have four. Muster's peak RSS covers startup, training, save and
+restore; PyTorch's covers startup and training.
 
 The `transfer` benchmark repeats the throughput job in the copying mode that accelerators use.
 """

@@ -1,80 +1,97 @@
 """Peak memory per rank under tensor parallelism, pipeline parallelism and optimizer state sharding (ZeRO-1).
 
-The weights and Adam's two moments total 400 MB. Checkpoints stream, so graph mode peaks in the startup probe: the
-estimate assumes two copies of this state, four of the gradients, and stages of equal size.
-
-Restoring a checkpoint is not measured.
+The weights and Adam's two moments total 400 MB. Each job trains and saves a checkpoint, which new ranks restore and
+train on. The peak is the highest RSS of any rank in either run, above that of a rank with a trivial model in the same
+mode. The goals apply to blocks mode, which is meant for large models. In graph mode every rank builds the whole model.
 """
 
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
+from math import prod
 from pathlib import Path
-from typing import Any
 
-from benchmarks.report import Report, options
+from benchmarks.report import Json, Report, options
 from service.settings import ROOT
-from workers.common.wire.forks import GROUP_FILE
-from workers.host.forking import ForkServers
-from workers.local import run_local
+from tests.fork_servers import SERVERS
+from workers.common.storage.folder import FolderStorage
+from workers.common.storage.lineage import read_lineage
+from workers.local import LocalRun
 from workers.memory.system import read_counters
 
 CODE = ROOT / "benchmarks" / "programs" / "wide"
-BLOCKS = 8
-MB = 1 << 20
-WEIGHTS = BLOCKS * 4 * 1024 * 1024 * 4 / MB
-"""Size of the weights, in MB."""
-STATES, GRADIENTS, COPIES = 2, 4, 2
-"""Adam moments per weight, gradient buffers per weight, and copies of the state."""
+BLOCKS, STEPS, MB = 8, 3, 1 << 20
+MOMENTS_MB = 2 * BLOCKS * 4 * 1024 * 1024 * 4 / MB
 LAYOUTS: dict[str, dict[str, int]] = {
     "one rank": {}, "tensor 2, stages 2": {"tensor": 2, "stages": 2}, "optimizer 2": {"optimizer": 2},
 }  # fmt: skip
+PEAK = "peak per rank above an idle rank, MB"
 
 
-def measure_peaks(spec: dict[str, Any], code: Path, ranks: int, servers: ForkServers | None = None) -> list[int]:
-    """Train locally, and return each rank's peak RSS in bytes. Ranks are not descendants of this process."""
-    peaks = [0] * ranks
-    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(1) as pool:
-        run = pool.submit(run_local, spec, code, ranks, Path(folder), servers=servers)
-        while wait([run], 0.02).not_done:
-            for rank in range(ranks):
-                with suppress(FileNotFoundError, ProcessLookupError):  # it has not started, or has exited
-                    pid = Path(folder, f"rank-{rank}", GROUP_FILE).read_text()
-                    peaks[rank] = read_counters(Path(f"/proc/{pid}/status")).get("VmHWM", peaks[rank])
-        run.result()
+def watch_peak(run: LocalRun) -> float:
+    """Train to the end, and return the highest peak RSS of any rank, in MB."""
+
+    def train() -> None:
+        run.wait_all(("ready",))
+        run.send_plan(1)
+        if run.wait_all(("finished", "parked"), 1) != "finished":
+            raise ConnectionError("the ranks lost their connections")
+
+    peaks = [0] * len(run.ranks)
+    with ThreadPoolExecutor(1) as pool:
+        training = pool.submit(train)
+        try:
+            while wait([training], 0.02).not_done:
+                for index, rank in enumerate(run.ranks):
+                    with suppress(FileNotFoundError, ProcessLookupError):  # it has exited
+                        peaks[index] = read_counters(Path(f"/proc/{rank.process.pid}/status")).get(
+                            "VmHWM", peaks[index]
+                        )
+            training.result()
+        finally:
+            run.end()
     if not all(peaks):
         raise RuntimeError("a rank was never observed")
-    return peaks
+    return max(peaks) / MB
 
 
-def peak(blocks: int, layout: dict[str, int]) -> float:
-    """Return the highest peak memory of any rank, in MB."""
-    ranks = layout.get("tensor", 1) * layout.get("stages", 1) * layout.get("optimizer", 1)
-    spec: dict[str, Any] = {"name": "wide", "program": "program:build", "shards": 2, "shard_batch": 8, "steps": 3,
-                            "params": {"blocks": blocks}, "layout": layout}  # fmt: skip
-    return max(measure_peaks(spec, CODE, ranks)) / MB
+def measure_peaks(execution: str, blocks: int, layout: dict[str, int]) -> tuple[float, float]:
+    """Return the peak memory of a new job and of one that restores its checkpoint, in MB."""
+    spec: Json = {"name": "wide", "program": "program:build", "shards": 2, "shard_batch": 8, "execution": execution}
+    spec |= {"params": {"blocks": blocks}, "layout": layout, "checkpoint": {"every_steps": STEPS}}
+    ranks = prod(layout.values())
+    with tempfile.TemporaryDirectory() as folder:
+        first = watch_peak(LocalRun(spec | {"steps": STEPS}, CODE, ranks, Path(folder), SERVERS))
+        below = max(entry.number for entry in read_lineage(FolderStorage(Path(folder, "storage")), "local")) + 1
+        run = LocalRun(spec | {"steps": STEPS + 2}, CODE, ranks, Path(folder), SERVERS)
+        run.below = below
+        second = watch_peak(run)
+    if any(rank.report.restored is None or rank.report.restored.step != STEPS for rank in run.ranks):
+        raise RuntimeError(f"the second run did not restore step {STEPS}")
+    return first, second
 
 
-def formula(layout: dict[str, int]) -> float:
-    """Estimate a rank's memory above that of a bare process, in MB."""
-    share = WEIGHTS / layout.get("tensor", 1) / layout.get("stages", 1)
-    return share * (COPIES * (1 + STATES / layout.get("optimizer", 1)) + GRADIENTS)
+def measure_mode(report: Report, execution: str) -> dict[str, float]:
+    """Add a row for each layout, and return the peaks above an idle rank, in MB."""
+    idle, found = max(measure_peaks(execution, 0, {})), {}
+    for name, layout in LAYOUTS.items():
+        peaks = [peak - idle for peak in measure_peaks(execution, BLOCKS, layout)]
+        found[name] = max(peaks)
+        report.row(f"{name}, {execution} mode", found[name], *peaks)
+    report.figures[f"idle rank, {execution} mode"] = idle
+    return found
 
 
 def main() -> int:
     """Run the benchmark and report its goals."""
     chosen = options(__doc__)
-    report = Report("memory", ("layout", "peak per rank above an idle rank, MB", "estimate, MB"))
-    bare = peak(0, {})
-    found = {name: peak(BLOCKS, layout) - bare for name, layout in LAYOUTS.items()}
-    for name, megabytes in found.items():
-        report.row(name, megabytes, formula(LAYOUTS[name]))
-    report.figures = found | {"bare": bare}
-    whole = found["one rank"]
-    share = found["tensor 2, stages 2"] / whole
+    report = Report("memory", ("layout", PEAK, "new job, MB", "restored job, MB"))
+    found = measure_mode(report, "blocks")
+    measure_mode(report, "graph")
+    share = found["tensor 2, stages 2"] / found["one rank"]
     report.goal("tensor 2, stages 2: at most 0.35 × single-rank memory", share, share <= 0.35)
-    saved = (whole - found["optimizer 2"]) / (STATES * WEIGHTS)
+    saved = (found["one rank"] - found["optimizer 2"]) / MOMENTS_MB
     report.goal("ZeRO-1 on 2 ranks: saves at least 0.4 × the optimizer state size", saved, saved >= 0.4)
     return report.end(chosen.check)
 

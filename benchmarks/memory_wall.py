@@ -1,7 +1,11 @@
-"""Trains a Llama that fits no single rank: 1.7 B generated parameters (6.8 GB) on 4 ranks of at most 3 GB each.
+"""Trains Llamas that fit no single rank, on 4 ranks of at most 3 GB each.
 
-Only the last layer is trained. The job loses a rank, restores its checkpoint into another layout, and is exported.
-`muster plan` runs first, in its own process. Nothing is timed. The run needs 13 GB of memory and 25 GB of disk.
+The weights are generated. The 1.7 B model has 6.8 GB of them, and trains only its last layer on 16-token sequences. The
+0.3 B model trains all layers on 256-token sequences; its weights, gradients and Adam moments take 5.1 GB.
+
+Each job loses a rank, restores its checkpoint into another layout, and is exported. Its weights must equal those of an
+uninterrupted job. `muster plan` runs first, in its own process. Nothing is timed. The run needs 13 GB of memory and
+25 GB of disk.
 """
 
 import json
@@ -60,7 +64,13 @@ class Shape:
         return spec | {"execution": "blocks", "shards": 2, "shard_batch": 1}
 
 
-SHAPES = {"1.7b": Shape(24, 23, 2048, 49152, 16, 3 * 10**9), "small": Shape(8, 0, 512, 8192, 128, 750 * 10**6)}
+SHAPES = {
+    "1.7b": Shape(24, 23, 2048, 49152, 16, 3 * 10**9),
+    "0.3b": Shape(16, 0, 1024, 49152, 256, 3 * 10**9),
+    "small": Shape(8, 0, 512, 8192, 128, 750 * 10**6),
+}
+PUBLISHED = ["1.7b", "0.3b"]
+FIXED_RANKS = {"initial": RANKS, "min": RANKS, "max": RANKS}
 
 
 def run_plan(spec: Json) -> list[list[int]]:
@@ -95,7 +105,7 @@ def train_through_failure(service: Service, spec: Json) -> tuple[str, list[list[
         PROGRAM,
         **spec,
         layout=LAYOUTS[0],
-        ranks={"initial": RANKS, "min": RANKS, "max": RANKS},
+        ranks=FIXED_RANKS,
         checkpoint={"every_seconds": 0, "every_steps": CHECKPOINT_STEP},
         backoff={"RANK_CRASH": {"initial": 5}},  # time for the layout request
         pace_ms=500,  # a small model must not finish before the kill
@@ -105,6 +115,13 @@ def train_through_failure(service: Service, spec: Json) -> tuple[str, list[list[
     watch_peaks(service, job, 0, lambda: client.job(job)["phase"] != "RUNNING")
     client.layout(job, **LAYOUTS[1])
     return job, [before, watch_peaks(service, job, 1, lambda: client.job(job)["phase"] == "SUCCEEDED")]
+
+
+def train_uninterrupted(spec: Json) -> str:
+    """Return the weights hash of a job without failures. It has its own service, whose files are then deleted."""
+    with running(RANKS) as service:
+        service.finish(job := service.submit(PROGRAM, **spec, layout=LAYOUTS[0], ranks=FIXED_RANKS))
+        return service.client.job(job)["result"]["weights_sha256"]
 
 
 def count_exported_parameters(service: Service, job: str) -> int:
@@ -119,14 +136,14 @@ def count_exported_parameters(service: Service, job: str) -> int:
     return int(count)
 
 
-def measure_memory_wall(name: str = "1.7b") -> Report:
+def measure_shape(report: Report, name: str) -> None:
     """Plan, train, fail, restore and export one of the shapes."""
-    shape, columns = SHAPES[name], ("layout", "rank", "peak RSS, MB", "muster plan, MB", "error, %")
-    report = Report("memory_wall" if name == "1.7b" else f"memory_wall_{name}", columns)
+    shape = SHAPES[name]
     with tempfile.TemporaryDirectory(prefix="muster-tokens-") as folder:
         text = "\n".join(topics[topic] for topic in sorted(topics))
         np.save(tokens := Path(folder, "tokens.npy"), np.frombuffer(text.encode(), np.uint8))
         planned = run_plan(spec := shape.build_spec(tokens))
+        expected = train_uninterrupted(spec)
         with running(RANKS) as service:
             job, measured = train_through_failure(service, spec)
             last, status = service.finish(job), service.client.job(job)
@@ -135,26 +152,33 @@ def measure_memory_wall(name: str = "1.7b") -> Report:
     for layout, peaks, estimates in zip(LAYOUTS, measured, planned, strict=True):
         for rank, (peak, estimate) in enumerate(zip(peaks, estimates, strict=True)):
             errors.append(100 * (estimate / peak - 1))
-            report.row(
-                "tensor {tensor}, stages {stages}".format(**layout), rank, peak / 1e6, estimate / 1e6, errors[-1]
-            )
+            label = "{name}, tensor {tensor}, stages {stages}".format(name=name, **layout)
+            report.row(label, rank, peak / 1e6, estimate / 1e6, errors[-1])
     highest, worst, loss = max(map(max, measured)), max(map(abs, errors)), status["metrics"]["loss"]
     is_restored = last["from_step"] == CHECKPOINT_STEP and LAYOUTS[1].items() <= status["spec"]["layout"].items()
-    report.goal(f"peak RSS of each rank at most {shape.limit / 1e9:g} GB", highest / 1e9, highest <= shape.limit)
-    report.goal(f"muster plan within {100 * MAX_ERROR:g} % for each rank", worst, worst <= 100 * MAX_ERROR)
-    report.goal("resumes in another layout after losing a rank", f"from step {last['from_step']}", is_restored)
-    report.goal("the final loss is finite", f"{loss}"[:5], loss is not None and isfinite(loss))
-    report.goal(f"exports all {shape.parameters:,} parameters", f"{exported:,}", exported == shape.parameters)
-    report.figures = {"parameters": shape.parameters, "measured": measured, "planned": planned}
-    return report
+    digest = status["result"]["weights_sha256"]
+    for goal, value, is_met in (
+        (f"peak RSS of each rank at most {shape.limit / 1e9:g} GB", highest / 1e9, highest <= shape.limit),
+        (f"muster plan within {100 * MAX_ERROR:g} % for each rank", worst, worst <= 100 * MAX_ERROR),
+        ("resumes in another layout after losing a rank", f"from step {last['from_step']}", is_restored),
+        ("same weights as an uninterrupted job", digest[:8], digest == expected),
+        ("the final loss is finite", f"{loss}"[:5], loss is not None and isfinite(loss)),
+        (f"exports all {shape.parameters:,} parameters", f"{exported:,}", exported == shape.parameters),
+    ):
+        report.goal(f"{name}: {goal}", value, is_met)
+    report.figures[name] = {"parameters": shape.parameters, "measured": measured, "planned": planned}
 
 
 def main() -> int:
     """Run the benchmark and report its goals."""
     parser = create_parser(__doc__)
-    parser.add_argument("--shape", choices=SHAPES, default="1.7b", help="the small model trains all its layers")
+    parser.add_argument("--shape", choices=SHAPES, help="run only this model; the result is not published")
     options = parser.parse_args()
-    return measure_memory_wall(options.shape).end(options.check)
+    columns = ("layout", "rank", "peak RSS, MB", "muster plan, MB", "error, %")
+    report = Report(f"memory_wall_{options.shape}" if options.shape else "memory_wall", columns)
+    for name in [options.shape] if options.shape else PUBLISHED:
+        measure_shape(report, name)
+    return report.end(options.check)
 
 
 if __name__ == "__main__":

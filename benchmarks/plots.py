@@ -72,6 +72,12 @@ def create_ratio_bar(comparison: Json) -> Bar:
     return Bar(comparison["measurement"], ratio, whisker, ORANGE if ratio > 1 else BLUE)
 
 
+def create_stall_bar(row: dict[str, str]) -> Bar:
+    """Return the stall of a rescale, with its range if it was repeated."""
+    whisker = (float(row["min"]), float(row["max"])) if int(row["runs"]) > 1 else None
+    return Bar(f"{row['job']}: {row['change']}", float(row["stall, s"]), whisker)
+
+
 def list_rows(result: Json) -> list[dict[str, str]]:
     """Return the cells of each row by column."""
     return [dict(zip(result["columns"], row, strict=True)) for row in result["rows"]]
@@ -84,7 +90,7 @@ def render_plots(results: dict[str, Json], comparisons: Iterable[Json]) -> dict[
         Bar(row["job"], delay := float(row["added delay, s"]), (delay, float(row["p95"])))
         for row in list_rows(results["recovery"])
     ]
-    stalls = [Bar(f"{row['job']}: {row['change']}", float(row["stall, s"])) for row in list_rows(results["rescale"])]
+    stalls = [create_stall_bar(row) for row in list_rows(results["rescale"])]
     return {
         "peers": draw_chart("Muster's time or memory relative to the strongest peer (lower is better)", ratios, 1),
         "recovery": draw_chart("Delay added by a killed rank, in seconds (median, and p95 or maximum)", delays),

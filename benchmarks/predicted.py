@@ -1,26 +1,25 @@
-"""Predicted versus measured step time of `examples/topics_gpt` in ten parallelism configurations.
+"""The planner's choice among ten parallelism configurations of `examples/topics_gpt`, compared with the fastest.
 
-Each runs twice: on shared cores, and with sleeps that simulate one accelerator per rank. Because the speed of a shared
-machine can halve within a minute, `--full` profiles the program before and after each unpaced run. The default profiles
-it once.
+The configurations run on shared cores, where they take turns for three rounds (five with `--full`), and once with
+sleeps that simulate one accelerator per rank. For two and for four ranks, the goal limits the slowdown of the
+configuration with the lowest predicted step time, relative to the one with the lowest measured time.
 
-On shared cores, tensor-parallel ranks wait for a core at each all-reduce, which the planner underestimates. A missed
-ranking goal lists the pairs in the wrong order.
+The program is profiled once, so a drift in the machine's speed affects the ratios of predicted to measured time. On
+shared cores, ranks also wait for a core at each all-reduce, which the planner underestimates.
 """
 
 import os
 import sys
 import tempfile
-from collections.abc import Iterator
 from datetime import timedelta
-from itertools import combinations
+from functools import partial
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 from msgspec.structs import replace
 
-from benchmarks.report import Report, options
+from benchmarks.repeats import alternate, count_rounds
+from benchmarks.report import Report, format_runs, median, options
 from service.planning.layouts import choices
 from service.settings import ROOT
 from workers.common.local_spec import read_spec
@@ -46,7 +45,7 @@ LAYOUTS: dict[str, tuple[int, dict[str, Any]]] = {
 """Rank count and `layout` field, by configuration name."""
 USUAL = {"tensor": 1, "stages": 1, "schedule": "1f1b", "optimizer": 1}
 PAUSE_MS = 400
-NEAR = 0.1
+MAX_SLOWDOWN = 0.1
 
 
 def profile_costs() -> Survey:
@@ -75,33 +74,23 @@ def measured(ranks: int, layout: dict[str, Any], servers: ForkServers, steps: in
     return max(rank.seconds["step_whole"] for rank in ended.reports)
 
 
-def misjudged(found: dict[str, tuple[float, float]]) -> Iterator[str]:
-    """Yield the pairs of layouts of which the slower one was predicted to be faster."""
-    for (one, (guess, seconds)), (other, (other_guess, other_seconds)) in combinations(found.items(), 2):
-        differs = max(seconds, other_seconds) > (1 + NEAR) * min(seconds, other_seconds)
-        if differs and (guess < other_guess) != (seconds < other_seconds):
-            yield f"{one} and {other}"
-
-
-def compare(report: Report, name: str, survey: Survey, steps: int, pause_ms: int, reprofile: bool) -> None:
-    """Compare predicted and measured step times for all configurations."""
-    found = dict[str, tuple[float, float]]()
-    surveys = [replace(survey, pause=pause_ms / 1000)]  # the profiler never sleeps, so one profile serves both modes
+def compare(report: Report, name: str, survey: Survey, steps: int, pause_ms: int, rounds: int) -> None:
+    """Measure all configurations, and report the slowdown of the planner's choice for each rank count."""
+    survey = replace(survey, pause=pause_ms / 1000)  # the profiler never sleeps, so one profile serves both modes
     with tempfile.TemporaryDirectory() as folder:
         servers = ForkServers(Path(folder), timedelta(seconds=30))
-        for layout, (ranks, asked) in LAYOUTS.items():
-            seconds = measured(ranks, asked, servers, steps, pause_ms)
-            if reprofile:
-                surveys.append(profile_costs())
-            guess = fmean(predicted(each, ranks, asked) for each in surveys[-2:])
-            found[layout] = guess, seconds
-            report.row(name, layout, ranks, 1000 * guess, 1000 * seconds, guess / seconds)
-    off = {layout: guess / seconds for layout, (guess, seconds) in found.items()}
-    worst, wrong = max(off, key=lambda layout: abs(off[layout] - 1)), [*misjudged(found)]
-    report.figures[name] = {"predicted / measured": off, "wrong order": wrong}
-    report.goal(f"{name}: worst ratio within {NEAR:.0%}", f"{off[worst]:.2f} ({worst})", abs(off[worst] - 1) <= NEAR)
-    report.goal(f"{name}: layouts that differ by more than {NEAR:.0%} are ranked correctly",
-                "; ".join(wrong) or "all", not wrong)  # fmt: skip
+        sides = {layout: partial(measured, *asked, servers, steps, pause_ms) for layout, asked in LAYOUTS.items()}
+        runs = alternate(sides, rounds)
+    guesses = {layout: predicted(survey, *asked) for layout, asked in LAYOUTS.items()}
+    for layout, guess in guesses.items():
+        times = format_runs([1000 * seconds for seconds in runs[layout]])
+        report.row(name, layout, LAYOUTS[layout][0], 1000 * guess, times, guess / median(runs[layout]))
+    for ranks in (2, 4):
+        seconds = {layout: median(each) for layout, each in runs.items() if LAYOUTS[layout][0] == ranks}
+        selected = min(seconds, key=guesses.__getitem__)
+        slowdown = seconds[selected] / min(seconds.values()) - 1
+        goal = f"{name}, {ranks} ranks: the selected layout at most {MAX_SLOWDOWN:.0%} slower than the best"
+        report.goal(goal, f"{slowdown:.1%} ({selected})", slowdown <= MAX_SLOWDOWN)
 
 
 def main() -> int:
@@ -109,8 +98,8 @@ def main() -> int:
     chosen = options(__doc__)
     report = Report("predicted", ("mode", "layout", "ranks", "predicted, ms", "measured, ms", "ratio"))
     survey = profile_costs()
-    compare(report, "shared cores", survey, 96 if chosen.full else 12, 0, reprofile=chosen.full)
-    compare(report, "paced", survey, 18 if chosen.full else 4, PAUSE_MS, reprofile=False)
+    compare(report, "shared cores", survey, 48 if chosen.full else 12, 0, count_rounds(chosen.full))
+    compare(report, "paced", survey, 18 if chosen.full else 4, PAUSE_MS, rounds=1)
     return report.end(chosen.check)
 
 

@@ -16,7 +16,7 @@ from benchmarks.plots import render_plots
 from benchmarks.report import Json, format_cell, format_runs, judge_result, load_result, read_method, record_result
 
 ROOT = Path(__file__).parent.parent
-FIRST = ("llm", "step", "layouts", "reduce", "checkpoint", "memory", "recovery", "hang", "rescale", "restart")
+FIRST = ("llm", "blocks", "step", "layouts", "reduce", "checkpoint", "memory", "recovery", "hang", "rescale", "restart")
 """The order of the first sections. The others follow alphabetically."""
 ON_REQUEST = ("compress", "environments", "false_alarms", "scheduler", "soak")
 """Benchmarks that `make bench` omits by default."""

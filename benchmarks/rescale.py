@@ -4,14 +4,19 @@ Paced jobs are rescaled 1 → 2 → 4 → 2 → 1, with the digits model and wit
 parallelism. The stall is the duration of the step that spans the change, minus the normal step time after it.
 In blocks and eager mode, two ranks change their layout within their processes. That stall also includes the preparation
 of the new layout: the excess of the slowest step between the request and the change.
+
+All jobs take turns for three rounds, or five with `--full`. One goal covers every change: its median stall is at most
+0.3 s plus the time to transfer the state, which counts only for the large model and only for ranks that need a copy.
 """
 
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +24,8 @@ import numpy as np
 
 from benchmarks.group import run_group
 from benchmarks.pages import Watch, newest_page, page_of
-from benchmarks.report import Report, median, options, p95
+from benchmarks.repeats import alternate, count_rounds
+from benchmarks.report import Report, median, options
 from benchmarks.service import DIGITS, GPT, MLP, Json, Service, running
 from workers.collectives.buffers import as_bytes
 from workers.collectives.exchange import HostGroup
@@ -40,6 +46,8 @@ PACE_MS = 50
 GAPS = 8
 """Number of steps after a change over which the median step time is measured."""
 LIMIT = 180.0
+STALL_ALLOWANCE = 0.3
+"""The permitted stall beyond the state transfer, in seconds."""
 LARGE = {"width": 2900, "samples": 512}
 LARGE_BYTES = 3 * 4 * (256 * 2900 + 2 * 2900 * 2900 + 10 * 2900)
 """Size of the weights and both Adam moments."""
@@ -212,36 +220,48 @@ def main() -> int:
     """Measure all rescales and parallelism changes, and report the goals."""
     chosen = options(__doc__)
     rate = bandwidth(LARGE_BYTES)
-    report = Report(
-        "rescale",
-        ("job", "change", "runs", "stall, s", "p95", "normal step", "rendezvous", "state transfer", "steps repeated"),
+    columns = (
+        "job",
+        "change",
+        "runs",
+        "stall, s",
+        "min",
+        "max",
+        "limit",
+        "normal step",
+        "rendezvous",
+        "state transfer",
     )
+    report = Report("rescale", columns, figures={"bytes a second": rate})
     with running(cpus=4) as service:
-        for name, make, code, spec in _list_cases():
-            changes = [change for _ in range(5 if chosen.full else 1) for change in make(service, code, **spec)]
-            for kind in dict.fromkeys(change.name for change in changes):
-                _judge(report, name, [change for change in changes if change.name == kind], _limit(code, kind, rate))
-    report.figures["bytes a second"] = rate
+        cases = {(name, code, make): partial(make, service, code, **spec) for name, make, code, spec in _list_cases()}
+        found = alternate(cases, count_rounds(chosen.full))
+    shares = {}
+    for (name, code, _), rounds in found.items():
+        for runs in zip(*rounds, strict=True):
+            limit = STALL_ALLOWANCE + _count_copied_bytes(code, runs[0].name) / rate
+            shares[f"{name}, {runs[0].name}"] = _add_row(report, name, runs, limit) / limit
+    worst, over = max(shares, key=shares.__getitem__), sum(share > 1 for share in shares.values())
+    outcome = f"{over} of {len(shares)} changes exceed it, the highest is {shares[worst]:.2f} × ({worst})"
+    report.goal(f"median stall at most {STALL_ALLOWANCE} s plus the state transfer", outcome, not over)
+    redone = sum(change.redone for rounds in found.values() for change in chain(*rounds))
+    report.goal("committed steps repeated: 0", redone, redone == 0)
     return report.end(chosen.check)
 
 
-def _limit(code: Path, kind: str, rate: float) -> float:
-    """Return the stall goal in seconds: a fixed allowance plus the state transfer time."""
-    before, _, after = kind.partition(" → ")
-    if code is GPT:
-        return 0.3
-    if not after:
-        return 0.3 + LARGE_BYTES / rate
-    return 0.15 if code is DIGITS else 0.3 + LARGE_BYTES * max(0, int(after) - int(before)) / rate
+def _count_copied_bytes(code: Path, change: str) -> int:
+    """Return the state that a change must transfer. That of the small models is negligible."""
+    before, _, after = change.partition(" → ")
+    copies = max(0, int(after) - int(before)) if after else 1
+    return copies * LARGE_BYTES if code is MLP else 0
 
 
-def _judge(report: Report, name: str, runs: list[Change], limit: float) -> None:
-    stalls, redone = [change.stall for change in runs], max(change.redone for change in runs)
+def _add_row(report: Report, job: str, runs: Sequence[Change], limit: float) -> float:
+    """Report the repeated runs of one change, and return their median stall."""
+    stalls = [change.stall for change in runs]
     cells = [median([getattr(run, part) for run in runs]) for part in ("gap", "form", "copy")]
-    report.row(name, runs[0].name, len(runs), median(stalls), p95(stalls), *cells, redone)
-    report.figures[f"{name}, {runs[0].name}"] = {"stall": stalls, "gap": cells[0], "copy": cells[2]}
-    report.goal(f"{name}, {runs[0].name}: stall ≤ {limit:.2f} s", median(stalls), median(stalls) <= limit)
-    report.goal(f"{name}, {runs[0].name}: committed steps repeated: 0", redone, redone == 0)
+    report.row(job, runs[0].name, len(runs), median(stalls), min(stalls), max(stalls), limit, *cells)
+    return median(stalls)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Restart time of an unmodified script after SIGKILL of a rank, compared with msrun in a retry loop.
 
 The script logs the time of each step. As soon as msrun reports a lost worker, the loop kills the remaining processes,
-as Muster does, and relaunches it.
+as Muster does, and relaunches it. The launchers alternate for three runs (five with `--full`) of two kills each.
 """
 
 import os
@@ -11,18 +11,21 @@ import tempfile
 import threading
 import time
 from datetime import timedelta
+from functools import partial
+from itertools import chain
 from pathlib import Path
 
 import psutil
 
 from benchmarks.peers.msrun import msrun_command, msrun_environment, wait_for_report
-from benchmarks.report import Report, median, options, p95
+from benchmarks.repeats import alternate, count_rounds
+from benchmarks.report import Report, format_runs, median, options
 from benchmarks.service import Service, running
 from service.settings import ROOT
 
 SCRIPT = ROOT / "benchmarks" / "programs" / "restart" / "train.py"
 RANKS = 2
-STEPS_BEFORE = 20
+STEPS_BEFORE, KILLS = 20, 2
 LIMIT = 180.0
 
 
@@ -49,13 +52,14 @@ def kill_and_wait(clock: Path, pid: int) -> float:
     return wait_steps(clock, len(steps(clock)) + 1) - killed
 
 
-def under_muster(service: Service, clock: Path, kills: int) -> list[float]:
+def under_muster(service: Service, scratch: Path) -> list[float]:
     """Return the restart times under Muster, in seconds."""
+    clock = Path(tempfile.mkdtemp(dir=scratch), "steps")
     job = service.client.run(SCRIPT, str(clock), ranks=RANKS, budgets={"RANK_CRASH": None},
                              backoff={"RANK_CRASH": {"initial": 0.2, "most": 0.2}}, checkpoint={"every_seconds": 1}
                              )["id"]  # fmt: skip
     found = []
-    for _ in range(kills):
+    for _ in range(KILLS):
         wait_steps(clock, len(steps(clock)) + STEPS_BEFORE)
         found.append(kill_and_wait(clock, service.client.rows(job, "ranks")[-1]["pid"]))
     service.client.cancel(job)
@@ -63,9 +67,10 @@ def under_muster(service: Service, clock: Path, kills: int) -> list[float]:
     return found
 
 
-def under_msrun(folder: Path, kills: int) -> list[float]:
+def under_msrun(scratch: Path) -> list[float]:
     """Return the restart times under msrun, in seconds."""
-    clock, mark, found, is_over = folder / "steps", "restart-benchmark", list[float](), threading.Event()
+    folder = Path(tempfile.mkdtemp(dir=scratch))
+    clock, mark, found, is_over = folder / "steps", folder.name, list[float](), threading.Event()
 
     def loop() -> None:
         while not is_over.is_set():
@@ -75,7 +80,7 @@ def under_msrun(folder: Path, kills: int) -> list[float]:
 
     thread = threading.Thread(target=loop)
     thread.start()
-    for _ in range(kills):
+    for _ in range(KILLS):
         wait_steps(clock, len(steps(clock)) + STEPS_BEFORE)
         found.append(kill_and_wait(clock, _last_worker(mark)))
     is_over.set()
@@ -99,15 +104,13 @@ def _last_worker(mark: str) -> int:
 def main() -> int:
     """Compare the restart times of both launchers."""
     chosen = options(__doc__)
-    report, kills = Report("restart", ("launcher", "kills", "restart, s", "p95")), 8 if chosen.full else 4
+    report = Report("restart", ("launcher", "kills", "restart, s"))
     with tempfile.TemporaryDirectory(prefix="muster-restart-") as name, running(cpus=RANKS) as service:
-        folder = Path(name)
-        mine = under_muster(service, folder / "steps-of-muster", kills)
-        theirs = under_msrun(folder, kills)
+        sides = {"Muster": partial(under_muster, service, Path(name)), "msrun": partial(under_msrun, Path(name))}
+        mine, theirs = ([*chain(*runs)] for runs in alternate(sides, count_rounds(chosen.full)).values())
     for who, found in (("Muster", mine), ("msrun in a loop", theirs)):
-        report.row(who, len(found), median(found), p95(found))
-        report.figures[who] = [round(value, 2) for value in found]
-    report.compare("Script restart after a rank is killed", "s", median(mine), {"MindSpore msrun": median(theirs)})
+        report.row(who, len(found), format_runs(found))
+    report.compare("Script restart after a rank is killed", "s", mine, {"MindSpore msrun": theirs})
     share = median(mine) / median(theirs)
     report.goal("restart time below 0.5 × msrun's", share, share < 0.5)
     return report.end(chosen.check)

@@ -2,10 +2,12 @@
 
 import time
 from datetime import datetime
+from functools import partial
 
 from benchmarks.finetuning.single_rank import BATCH, STEPS
 from benchmarks.finetuning.throughput import CORES
 from benchmarks.finetuning.workload import TIMEOUT, Batch, Workload
+from benchmarks.repeats import alternate
 from benchmarks.report import Report, median
 from benchmarks.service import running
 
@@ -14,13 +16,12 @@ ROUNDS, MAX_RATIO = 5, 1.5
 
 def compare_startup(workload: Workload, report: Report) -> None:
     """Alternate between the frameworks. Page faults dominate a start, and their cost varies on a virtual machine."""
-    theirs, ours = zip(*((time_baseline_start(workload), time_job_start(workload)) for _ in range(ROUNDS)), strict=True)
+    sides = {"PyTorch": partial(time_baseline_start, workload), "Muster": partial(time_job_start, workload)}
+    theirs, ours = alternate(sides, ROUNDS).values()
     ratio = median(ours) / median(theirs)
     report.row("submit to first step, s", median(ours), median(theirs), ratio)
-    report.row("its range, s", *(f"{min(each):.3g} to {max(each):.3g}" for each in (ours, theirs)), "")
-    report.compare("SmolLM2-135M, submit to first step", "s", median(ours), {"PyTorch": median(theirs)})
+    report.compare("SmolLM2-135M, submit to first step", "s", ours, {"PyTorch": theirs})
     report.goal(f"submit to first step at most {MAX_RATIO} × PyTorch", ratio, ratio <= MAX_RATIO)
-    report.figures["startup"] = {"muster": ours, "pytorch": theirs}
 
 
 def time_baseline_start(workload: Workload) -> float:

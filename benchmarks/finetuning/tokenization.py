@@ -1,14 +1,13 @@
 """Token ids and loss masks of packed samples, compared with transformers for each record schema and file format.
 
 The reference is PreTrainedTokenizerFast, which runs tokenizer.json unchanged. AutoTokenizer in transformers 5 drops
-SmolLM2's digit pre-tokenizer, so it splits whitespace before a digit differently. Those conversations are counted, and
-all others must match AutoTokenizer too.
+SmolLM2's digit pre-tokenizer, so it splits whitespace before a digit differently. Those conversations are counted. With
+the file's pre-tokenizer put back, AutoTokenizer must match in every conversation.
 """
 
 import csv
 import json
 import random
-import re
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -41,16 +40,19 @@ def compare_tokenization(service: Service, workload: Workload, report: Report) -
     chats, path = create_chats(), workload.scratch / "reference-chats.json"
     path.write_text(json.dumps(chats))
     result = run_torch(str(PEERS / "chat_tokens.py"), 1, [f"--model={workload.model}", f"--chats={path}"], TIMEOUT)
-    fast, auto = ([(tuple(ids), (*labels[1:], -100)) for ids, labels in result[name]] for name in ("fast", "auto"))
-    expected = Counter(fast)
+    expected, auto, repaired = (
+        Counter((tuple(ids), (*labels[1:], -100)) for ids, labels in result[name])
+        for name in ("fast", "auto", "repaired")
+    )
     for name, file in write_files(workload.scratch, chats).items():
         found = Counter(unpack_documents(load_dataset([file], workload.model, TextOptions(LENGTH)).train))
         equal = f"{(found & expected).total()} of {CHATS} chats"
         report.goal(f"{name}: token ids and loss masks equal PreTrainedTokenizerFast's", equal, found == expected)
-    differing = [chat for chat, document in zip(chats, auto, strict=True) if document not in found]
-    report.row("chats with AutoTokenizer's token ids and loss masks", CHATS - len(differing), CHATS, "")
-    others = sum(not any(re.search(r"\s\s\d", "\n" + item["content"]) for item in chat) for chat in differing)
-    report.goal("AutoTokenizer differs only in chats with repeated whitespace before a digit", others, not others)
+    report.row("chats with AutoTokenizer's token ids and loss masks", (found & auto).total(), CHATS, "")
+    equal = f"{(found & repaired).total()} of {CHATS} chats"
+    report.goal(
+        "token ids and loss masks equal AutoTokenizer's with the file's pre-tokenizer", equal, found == repaired
+    )
 
 
 def create_chats() -> list[list[Json]]:

@@ -33,8 +33,11 @@ def main() -> None:
         parser.add_argument(name, type=Path, required=True)
     options, _ = parser.parse_known_args()
     chats, results = json.loads(options.chats.read_bytes()), {}
-    for name, loader in (("fast", PreTrainedTokenizerFast), ("auto", AutoTokenizer)):
-        tokenizer = loader.from_pretrained(options.model)
+    fast, auto, repaired = (
+        loader.from_pretrained(options.model) for loader in (PreTrainedTokenizerFast, AutoTokenizer, AutoTokenizer)
+    )
+    repaired.backend_tokenizer.pre_tokenizer = fast.backend_tokenizer.pre_tokenizer
+    for name, tokenizer in (("fast", fast), ("auto", auto), ("repaired", repaired)):
         results[name] = [encode_chat(tokenizer, messages) for messages in chats]
     options.out.write_text(json.dumps(results))
 

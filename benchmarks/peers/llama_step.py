@@ -4,6 +4,7 @@ Launched by torch_run with one process per rank. Rank 0 writes one JSON line to 
 """
 
 import argparse
+import ctypes
 import json
 import re
 import time
@@ -16,7 +17,9 @@ import torch.distributed as dist
 import transformers
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from transformers import LlamaConfig, LlamaForCausalLM
+from transformers import LlamaForCausalLM
+
+M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4
 
 
 def parse_options() -> argparse.Namespace:
@@ -26,7 +29,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--batches", required=True, help="token ids of shape (steps, samples, length + 1)")
     parser.add_argument("--learning-rate", type=float, required=True)
     parser.add_argument("--micro-batch", type=int, nargs="+", default=[1], help="sizes, which the steps cycle through")
-    parser.add_argument("--shrink", type=int, default=1, help="divide the depth and the vocabulary by this factor")
+    parser.add_argument("--keep-heap", action="store_true", help="do not return freed memory to the system")
     parser.add_argument("--threads", type=int, default=1)
     parser.add_argument("--ranks", type=int, required=True)
     parser.add_argument("--rank", type=int, required=True)
@@ -35,13 +38,15 @@ def parse_options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def load_model(folder: str, shrink: int) -> LlamaForCausalLM:
-    """Load the pretrained model, or build a smaller one with the same layer shapes."""
-    if shrink > 1:
-        config = LlamaConfig.from_pretrained(folder)
-        config.num_hidden_layers = max(1, config.num_hidden_layers // shrink)
-        config.vocab_size //= shrink
-        return LlamaForCausalLM(config).float()
+def keep_heap() -> None:
+    """Make glibc reuse freed tensors. By default it unmaps the large ones, and every step faults their pages in."""
+    for option, value in ((M_MMAP_MAX, 0), (M_TRIM_THRESHOLD, -1)):
+        if not ctypes.CDLL(None).mallopt(option, value):
+            raise RuntimeError(f"mallopt({option}, {value}) failed")
+
+
+def load_model(folder: str) -> LlamaForCausalLM:
+    """Load the pretrained model."""
     model, problems = LlamaForCausalLM.from_pretrained(folder, dtype=torch.float32, output_loading_info=True)
     if any(problems.values()):
         raise RuntimeError(f"{folder} does not match its configuration: {problems}")
@@ -68,10 +73,12 @@ def train_step(model: nn.Module, optimizer: torch.optim.Optimizer, batch: torch.
 def main() -> None:
     """Train on this rank, and report from rank 0."""
     options = parse_options()
+    if options.keep_heap:
+        keep_heap()
     torch.set_num_threads(options.threads)
     torch.set_flush_denormal(True)  # as Muster does; denormal gradients slow the matmuls down
-    model = load_model(options.model, options.shrink)
-    batches = torch.from_numpy(np.load(options.batches)).long() % model.config.vocab_size
+    model = load_model(options.model)
+    batches = torch.from_numpy(np.load(options.batches)).long()
     if options.ranks > 1:
         dist.init_process_group("gloo", f"file://{options.meet}", rank=options.rank, world_size=options.ranks)
         model = DistributedDataParallel(model, gradient_as_bucket_view=True, broadcast_buffers=False)

@@ -1,0 +1,36 @@
+"""Step time of blocks mode on a small GPT, compared with PyTorch.
+
+The model and batches are those of `layouts`: four blocks of width 256, and eight micro-batches of 8 × 128 tokens per
+step. Both frameworks use one rank with one thread. They alternate for three runs, or five with `--full`, and each run
+counts with its median step time.
+"""
+
+import sys
+from functools import partial
+
+from benchmarks.layouts import GPT, PEERS, SPEC, ours, peers
+from benchmarks.peers.torch_run import python
+from benchmarks.repeats import alternate, count_rounds
+from benchmarks.report import Report, format_runs, median, options
+
+MAX_RATIO = 1.2
+
+
+def main() -> int:
+    """Run the benchmark and report its goal."""
+    chosen = options(__doc__)
+    python()
+    report = Report("blocks", ("framework", "ms per micro-batch"))
+    sides = {"Muster": partial(ours, GPT, {}, execution="blocks"), "PyTorch": partial(peers, *PEERS["one rank"])}
+    steps = alternate(sides, count_rounds(chosen.full))
+    runs = {name: [1000 * seconds / SPEC["shards"] for seconds in each] for name, each in steps.items()}
+    for name, each in runs.items():
+        report.row(name, format_runs(each))
+    report.compare("GPT micro-batch, one rank, blocks mode", "ms", runs["Muster"], {"PyTorch": runs["PyTorch"]})
+    ratio = median(runs["Muster"]) / median(runs["PyTorch"])
+    report.goal(f"step time at most {MAX_RATIO} × PyTorch's", ratio, ratio <= MAX_RATIO)
+    return report.end(chosen.check)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
