@@ -19,6 +19,8 @@ NUMPY_2_SYMPTOM = re.compile(
 DEBUG_VARIABLE = "MUSTER_DEBUG"
 """If it is set, tracebacks keep all frames."""
 OWN_FOLDER = f"{Path(__file__).parents[1]}/"
+GRAPH_FRAME = re.compile(r"^# (?:\d+ )?In file (.+)\n(?: {2,}.*\n)*", re.MULTILINE)
+"""A frame of a compiled graph in MindSpore's message, with its source lines."""
 IMPORT_MACHINERY = re.compile(r"^<frozen (importlib|runpy)|/importlib/__init__\.py$")
 
 
@@ -66,18 +68,18 @@ def format_traceback(error: BaseException, code: str | Path, *, is_script: bool 
             return ""
         error, trace = error.__cause__, trace.__cause__
     _drop_own_frames(trace, folder)
-    return "".join(trace.format())
+    return GRAPH_FRAME.sub(lambda frame: "" if _is_own(frame[1], folder) else frame[0], "".join(trace.format()))
 
 
-def _is_own(frame: traceback.FrameSummary, folder: str) -> bool:
-    return frame.filename.startswith(OWN_FOLDER) and not frame.filename.startswith(folder)
+def _is_own(file: str, folder: str) -> bool:
+    return file.startswith(OWN_FOLDER) and not file.startswith(folder)
 
 
 def _is_own_crash(trace: traceback.TracebackException, folder: str) -> bool:
-    """Return whether a statement of Muster's failed, other than a `raise` or the compilation of a script."""
-    if not trace.stack or hasattr(trace, "lineno"):
+    """Return whether a statement of Muster's failed, other than a `raise` or the compilation of the user's code."""
+    if not trace.stack or folder in "".join(trace.format_exception_only()):
         return False
-    return _is_own(trace.stack[-1], folder) and not (trace.stack[-1].line or "").startswith("raise ")
+    return _is_own(trace.stack[-1].filename, folder) and not (trace.stack[-1].line or "").startswith("raise ")
 
 
 def _drop_own_frames(trace: traceback.TracebackException, folder: str) -> None:
@@ -86,7 +88,7 @@ def _drop_own_frames(trace: traceback.TracebackException, folder: str) -> None:
     trace.stack[:] = [
         frame
         for frame in trace.stack[first:]
-        if not (_is_own(frame, folder) or IMPORT_MACHINERY.search(frame.filename))
+        if not (_is_own(frame.filename, folder) or IMPORT_MACHINERY.search(frame.filename))
     ]
     for linked in filter(None, (trace.__cause__, trace.__context__, *(trace.exceptions or ()))):
         _drop_own_frames(linked, folder)

@@ -68,6 +68,13 @@ def test_an_internal_error_keeps_all_frames(user, own):
     assert list_files(format_traceback(catch(user, own), "/job"))[0] == "caller.py"
 
 
+def test_a_compiler_error_in_user_code_shows_only_user_frames_of_the_graph():
+    own, users = (f"# 0 In file {file}:8, 1~5\n    f(x)\n    ^~~~\n" for file in (OWN, "/job/program.py"))
+    message = f"shapes differ\n{own}{users}"
+    error = catch("", f"(_ for _ in ()).throw(ValueError({message!r}))")  # like native code, not by `raise`
+    assert format_traceback(error, "/job") == f"ValueError: shapes differ\n{users}\n"
+
+
 def test_a_diverged_loss_has_no_traceback_unless_debugging(capsys, monkeypatch):
     error = catch("", "raise LossNotFinite('the loss is nan')")
     assert (log_error(error, "/job"), capsys.readouterr().err) == ("", "the loss is nan\n")
