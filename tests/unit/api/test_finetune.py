@@ -161,8 +161,9 @@ def test_a_bundle_of_release_0_2_0_is_recognized_as_the_recipe(tmp_path):
 @pytest.mark.endurance
 def test_an_unsupported_model_is_refused_before_a_large_upload(sdk, bench, monkeypatch):
     monkeypatch.setattr(client, "LARGE_UPLOAD_BYTES", 100)
-    with pytest.raises(client.MusterError, match="gpt2"):
+    with pytest.raises(client.MusterError, match="gpt2") as caught:
         sdk.finetune("other", "chats.jsonl")
+    assert (caught.value.code, caught.value.params["value"]) == ("finetune_option", "'gpt2'")
     assert sdk.jobs() == bench.storage.list("uploads") == []
 
 
