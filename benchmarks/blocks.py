@@ -1,10 +1,12 @@
-"""Step time of blocks mode on a small GPT, compared with PyTorch.
+"""Step time of blocks mode on a small GPT, compared with PyTorch and plain MindSpore.
 
 The model and batches are those of `layouts`: four blocks of width 256, and eight micro-batches of 8 × 128 tokens per
-step. Both frameworks use one rank with one thread. They alternate for three runs, or five with `--full`, and each run
-counts with its median step time.
+step. All use one rank with one thread. They alternate for three runs, or five with `--full`, and each run counts with
+its median step time. Plain MindSpore runs the same kernels as one graph, which shows what the executor adds.
 """
 
+import os
+import subprocess
 import sys
 from functools import partial
 
@@ -12,20 +14,27 @@ from benchmarks.layouts import GPT, PEERS, SPEC, ours, peers
 from benchmarks.peers.torch_run import python
 from benchmarks.repeats import alternate, count_rounds
 from benchmarks.report import Report, format_runs, median, options
+from workers.common.wire.forks import FIXED
 
 MAX_RATIO = 1.2
+
+
+def measure_plain_mindspore() -> float:
+    """Return the step time of the same model without Muster's executor, in seconds."""
+    command = [sys.executable, "-m", "benchmarks.peers.mindspore_gpt_step", f"--count={SPEC['shards']}"]
+    return float(subprocess.check_output(command, env=os.environ | FIXED | {"GLOG_v": "3"}).split()[-1])
 
 
 def main() -> int:
     """Run the benchmark and report its goal."""
     chosen = options(__doc__)
     python()
-    report = Report("blocks", ("framework", "ms per micro-batch"))
+    report = Report("blocks", ("framework", "ms per micro-batch", "× PyTorch"))
     sides = {"Muster": partial(ours, GPT, {}, execution="blocks"), "PyTorch": partial(peers, *PEERS["one rank"])}
-    steps = alternate(sides, count_rounds(chosen.full))
+    steps = alternate(sides | {"plain MindSpore": measure_plain_mindspore}, count_rounds(chosen.full))
     runs = {name: [1000 * seconds / SPEC["shards"] for seconds in each] for name, each in steps.items()}
     for name, each in runs.items():
-        report.row(name, format_runs(each))
+        report.row(name, format_runs(each), median(each) / median(runs["PyTorch"]))
     report.compare("GPT micro-batch, one rank, blocks mode", "ms", runs["Muster"], {"PyTorch": runs["PyTorch"]})
     ratio = median(runs["Muster"]) / median(runs["PyTorch"])
     report.goal(f"step time at most {MAX_RATIO} × PyTorch's", ratio, ratio <= MAX_RATIO)
