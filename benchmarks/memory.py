@@ -3,13 +3,14 @@
 The weights and Adam's two moments total 400 MB. Each job trains and saves a checkpoint, which new ranks restore and
 train on. The peak is the highest RSS of any rank in either run, above that of a rank with a trivial model in the same
 mode. The goals apply to blocks mode, which is meant for large models. In graph mode every rank builds the whole model.
+
+ZeRO-1 is compared with data parallelism on as many ranks, because RSS includes the all-reduce buffers of peers.
 """
 
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
-from math import prod
 from pathlib import Path
 
 from benchmarks.report import Json, Report, options
@@ -23,9 +24,13 @@ from workers.memory.system import read_counters
 CODE = ROOT / "benchmarks" / "programs" / "wide"
 BLOCKS, STEPS, MB = 8, 3, 1 << 20
 MOMENTS_MB = 2 * BLOCKS * 4 * 1024 * 1024 * 4 / MB
-LAYOUTS: dict[str, dict[str, int]] = {
-    "one rank": {}, "tensor 2, stages 2": {"tensor": 2, "stages": 2}, "optimizer 2": {"optimizer": 2},
-}  # fmt: skip
+LAYOUTS: dict[str, tuple[int, dict[str, int]]] = {
+    "one rank": (1, {}),
+    "tensor 2, stages 2": (4, {"tensor": 2, "stages": 2}),
+    "data parallel 2": (2, {}),
+    "optimizer 2": (2, {"optimizer": 2}),
+}
+"""Rank count and `layout` field, by configuration name."""
 PEAK = "peak per rank above an idle rank, MB"
 
 
@@ -56,11 +61,10 @@ def watch_peak(run: LocalRun) -> float:
     return max(peaks) / MB
 
 
-def measure_peaks(execution: str, blocks: int, layout: dict[str, int]) -> tuple[float, float]:
+def measure_peaks(execution: str, blocks: int, ranks: int, layout: dict[str, int]) -> tuple[float, float]:
     """Return the peak memory of a new job and of one that restores its checkpoint, in MB."""
     spec: Json = {"name": "wide", "program": "program:build", "shards": 2, "shard_batch": 8, "execution": execution}
     spec |= {"params": {"blocks": blocks}, "layout": layout, "checkpoint": {"every_steps": STEPS}}
-    ranks = prod(layout.values())
     with tempfile.TemporaryDirectory() as folder:
         first = watch_peak(LocalRun(spec | {"steps": STEPS}, CODE, ranks, Path(folder), SERVERS))
         below = max(entry.number for entry in read_lineage(FolderStorage(Path(folder, "storage")), "local")) + 1
@@ -74,9 +78,9 @@ def measure_peaks(execution: str, blocks: int, layout: dict[str, int]) -> tuple[
 
 def measure_mode(report: Report, execution: str) -> dict[str, float]:
     """Add a row for each layout, and return the peaks above an idle rank, in MB."""
-    idle, found = max(measure_peaks(execution, 0, {})), {}
-    for name, layout in LAYOUTS.items():
-        peaks = [peak - idle for peak in measure_peaks(execution, BLOCKS, layout)]
+    idle, found = max(measure_peaks(execution, 0, 1, {})), {}
+    for name, (ranks, layout) in LAYOUTS.items():
+        peaks = [peak - idle for peak in measure_peaks(execution, BLOCKS, ranks, layout)]
         found[name] = max(peaks)
         report.row(f"{name}, {execution} mode", found[name], *peaks)
     report.figures[f"idle rank, {execution} mode"] = idle
@@ -91,7 +95,7 @@ def main() -> int:
     measure_mode(report, "graph")
     share = found["tensor 2, stages 2"] / found["one rank"]
     report.goal("tensor 2, stages 2: at most 0.35 × single-rank memory", share, share <= 0.35)
-    saved = (found["one rank"] - found["optimizer 2"]) / MOMENTS_MB
+    saved = (found["data parallel 2"] - found["optimizer 2"]) / MOMENTS_MB
     report.goal("ZeRO-1 on 2 ranks: saves at least 0.4 × the optimizer state size", saved, saved >= 0.4)
     return report.end(chosen.check)
 
