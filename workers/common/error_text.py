@@ -60,7 +60,11 @@ def format_traceback(error: BaseException, code: str | Path, *, is_script: bool 
     full = "".join(trace.format())
     # MindSpore's errors from a compiled graph name the user's file in their message only.
     is_from_user_code = (is_script or folder in full) and not isinstance(error, WorkerError)
-    is_users = isinstance(error, ProgramError) or (is_from_user_code and not _is_own_crash(trace, folder))
+    is_users = (
+        isinstance(error, ProgramError)
+        or (is_from_user_code and not _is_own_crash(trace, folder))
+        or (_is_from_builtin_cell(trace) and not isinstance(error, WorkerError))
+    )
     if os.environ.get(DEBUG_VARIABLE) or not is_users:
         return full
     while isinstance(error, ProgramError) and not any(frame.filename.startswith(folder) for frame in trace.stack):
@@ -73,6 +77,12 @@ def format_traceback(error: BaseException, code: str | Path, *, is_script: bool 
 
 def _is_own(file: str, folder: str) -> bool:
     return file.startswith(OWN_FOLDER) and not file.startswith(folder)
+
+
+def _is_from_builtin_cell(trace: traceback.TracebackException) -> bool:
+    """Return whether a graph failed in `mindspore.nn`. Muster calls the user's cells, so no user frame need appear."""
+    files = GRAPH_FRAME.findall("".join(trace.format_exception_only()))
+    return bool(files) and "/mindspore/nn/" in files[-1]
 
 
 def _is_own_crash(trace: traceback.TracebackException, folder: str) -> bool:

@@ -75,6 +75,15 @@ def test_a_compiler_error_in_user_code_shows_only_user_frames_of_the_graph():
     assert format_traceback(error, "/job") == f"ValueError: shapes differ\n{users}\n"
 
 
+@pytest.mark.parametrize(("module", "is_users"), [("nn/loss/loss.py", True), ("ops/function/math_func.py", False)])
+def test_a_compiler_error_without_user_frames_is_the_users_if_a_builtin_cell_failed(module, is_users):
+    frames = "".join(f"# 0 In file {file}:8, 1~5\n    f(x)\n" for file in (OWN, f"/lib/mindspore/{module}"))
+    message = f"wrong label type\n{frames}"
+    text = format_traceback(catch("", f"(_ for _ in ()).throw(TypeError({message!r}))"), "/job")
+    assert module in text
+    assert (OWN not in text) == is_users
+
+
 def test_a_diverged_loss_has_no_traceback_unless_debugging(capsys, monkeypatch):
     error = catch("", "raise LossNotFinite('the loss is nan')")
     assert (log_error(error, "/job"), capsys.readouterr().err) == ("", "the loss is nan\n")
