@@ -294,21 +294,23 @@ class Progress:
 
     def __init__(self) -> None:
         self._next = 0.0
+        self._line = ""
         self._notes: tuple[str, ...] = ()
 
     def show(self, report: RankReport) -> None:
-        """Print the step and metrics, at most once per second."""
+        """Print the step and metrics if they changed, at most once per second."""
         if report.notes != self._notes:
             self._notes = report.notes
             print(*(f"note: {note}" for note in report.notes), sep="\n", file=sys.stderr)
         now = time.monotonic()
         if now < self._next:
             return
-        self._next = now + 1.0
         metrics = "  ".join(f"{name} {value:.4g}" for name, value in sorted(report.metrics.items()))
         place = f"step {report.step}/{report.steps_total}  {metrics}" if report.steps_total else ""
         state = report.progress.describe() if report.progress else report.state
-        print(f"{state}  {place}".rstrip(), file=sys.stderr)
+        if (line := f"{state}  {place}".rstrip()) != self._line:
+            self._line, self._next = line, now + 1.0
+            print(line, file=sys.stderr)
 
 
 def told(error: LocalFailed) -> str:

@@ -1,7 +1,9 @@
 """`muster local` reports its outcome once, in the same way as `muster submit --follow`."""
 
 import json
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,7 +14,7 @@ import api.cli.__main__  # noqa: F401 - its commands belong to the app
 from api.cli.shell import app
 from workers.common.local_spec import LocalFailed
 from workers.common.wire.reports import RankReport, Result
-from workers.local import LocalResult
+from workers.local import LocalResult, Progress
 
 JOB = "name: x\nprogram: program:build\nshard_batch: 4\nsteps: 3\n"
 LEFT = Result(3, 12, {"eval_accuracy": 0.97}, "ab" * 32, "", 1)
@@ -51,6 +53,14 @@ def test_failure_is_printed_once_and_differs_from_a_refusal(tmp_path: Path, monk
     assert (refused.exit_code, refused.output.splitlines()) == (
         3, ["error: --set steps: it must be KEY=VALUE, for example steps=100"],
     )  # fmt: skip
+
+
+def test_unchanged_progress_is_printed_once(monkeypatch, capsys):
+    monkeypatch.setattr("workers.local.time", SimpleNamespace(monotonic=count(step=2).__next__))
+    progress = Progress()
+    for step in (1, 1, 1, 2):
+        progress.show(RankReport(state="training", step=step, steps_total=2))
+    assert capsys.readouterr().err.splitlines() == ["training  step 1/2", "training  step 2/2"]
 
 
 def test_help_text_is_user_facing() -> None:
