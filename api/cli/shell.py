@@ -42,7 +42,8 @@ err = Console(markup=False, emoji=False, stderr=True)
 Job = Annotated[str, typer.Argument(help="job id, or a unique job name or id prefix")]
 Jobs = Annotated[list[str], typer.Argument(metavar="JOB...", help="job ids, or unique job names or id prefixes")]
 Changes = Annotated[
-    list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="override a field: steps=100, params.rate=0.1")
+    list[str] | None,
+    typer.Option("--set", metavar="KEY=VALUE", help="override a field: steps=100, params.learning_rate=0.001"),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="print JSON instead of a table")]
 ACTIVE_PHASES = [phase for phase in get_args(Phase) if phase not in TERMINAL_PHASES]

@@ -50,6 +50,11 @@ def run_dry(line):
     return CliRunner().invoke(app, ["finetune", *line.split(), "--dry-run"])
 
 
+def test_an_abbreviated_field_is_answered_with_its_full_name(bench):
+    refused = bench.user.post("/v1/finetune", json={"model": "m", "data": ["/d.txt"], "lr": 0.1})
+    assert has_code(refused.json()["detail"], "did_you_mean", name="learning_rate")
+
+
 def test_the_rank_count_changes_no_other_field():
     one, four = (build_spec(FinetuneRequest(model="m", data=["/d.txt"], lora=8, ranks=ranks)) for ranks in (1, 4))
     assert one | {"ranks": {"initial": 4, "max": 4}} == four

@@ -15,8 +15,10 @@ WITHIN, OUTSIDE, ANYWHERE = 0.6, 0.7, 0.85
 
 
 def did_you_mean(name: str, there: Iterable[str]) -> str:
-    """Return "did you mean X? " for the closest candidate, or "" if none is close."""
-    near = get_close_matches(name, list(there), n=1, cutoff=WITHIN)
+    """Return "did you mean X? " for the closest candidate, or "" if none is close. Initials such as lr come first."""
+    names = list(there)
+    near = [each for each in names if "_" in each and name == "".join(word[:1] for word in each.split("_"))]
+    near = near or get_close_matches(name, names, n=1, cutoff=WITHIN)
     return Reason.of("did_you_mean", name=near[0]) if near else ""
 
 
