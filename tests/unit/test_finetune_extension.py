@@ -39,6 +39,7 @@ for index, lang in enumerate(["en", "zh"]):
 found["rest"] = FinetuneRequest.model_json_schema()["properties"]
 config = json.load(open("variant/config.json")) | {"num_key_value_heads": 1}
 found["weights"] = [parse_config(config, {"model_type": name}, 8).model.weights for name in ("my_llama", "qwen2")]
+found["default_weights"] = parse_config({"model_type": "my_llama"}, {}, 8).model.weights
 for line in sys.argv[2:]:
     found[line] = CliRunner().invoke(app, ["finetune", *line.split(), "--dry-run"], env={"COLUMNS": "200"}).output
 print(json.dumps(found))
@@ -96,6 +97,7 @@ def test_a_family_reaches_the_checks_the_help_and_the_planner(extended):
     assert all("MyLlama" in extended[name] for name in ("help", "en", "zh"))
     variant, with_the_same_biases = extended["weights"]
     assert variant == with_the_same_biases
+    assert extended["default_weights"] > variant
 
 
 def test_an_option_reaches_the_command_the_request_and_the_form(extended):
