@@ -44,6 +44,9 @@ class Muster:
                     job.version += 1
                 if offer.suspends:
                     self._record_suspension(name, _to_time(cluster.now))
+                elif job.training and offer.is_sized and (offer.released or offer.ranks > self._rows[name].wanted):
+                    self._rows[name] = replace(self._rows[name], aim=offer.ranks)
+                    job.version += 1
                 if offer.suspends or offer.released:
                     cluster.release(job, job.nodes if offer.suspends else offer.released)
                 if offer.nodes:
@@ -52,7 +55,9 @@ class Muster:
 
     def _record_suspension(self, name: str, now: datetime) -> None:
         row = self._rows[name]
-        self._rows[name] = replace(row, suspensions=row.suspensions + 1, queued_at=now, runtime=row.runtime_at(now))
+        self._rows[name] = replace(
+            row, suspensions=row.suspensions + 1, queued_at=now, runtime=row.runtime_at(now), aim=None
+        )
 
     def _get_claim(self, job: SimulatedJob, now: float) -> Claim:
         name = job.submission.name
@@ -77,7 +82,8 @@ class Muster:
         )  # fmt: skip
         generation = Generation(1, GenerationState.LIVE, job.training or tuple(job.nodes), NOTHING, _to_time(now), "")
         hosts = tuple(Host(number, 1, node) for number, node in job.nodes.items())
-        return Snapshot(row, generation if hosts else None, hosts)
+        rescaled_at = tuple(_to_time(when) for when, _ in job.resized[1:])
+        return Snapshot(row, generation if hosts else None, hosts, rescaled_at=rescaled_at)
 
 
 @cache

@@ -41,6 +41,8 @@ class SimulatedJob:
     next_host: int = 1
     rescales: int = -1
     """Changes of the training ranks after the first start."""
+    resized: list[tuple[float, int]] = field(default_factory=list)
+    """The time and the rank count of the first start, and of each later change of that count."""
     attained: float = 0.0
     """Device-seconds held."""
     version: int = 0
@@ -89,6 +91,8 @@ class Cluster:
             job.step_seconds, job.measured_at, job.started_at = inf, inf, None
             return
         job.rescales += 1
+        if not job.resized or job.resized[-1][1] != len(training):
+            job.resized.append((self.now, len(training)))
         job.started_at = self.now if job.started_at is None else job.started_at
         job.step_seconds = job.submission.times[self._get_placement(job)][1]
         job.measured_at = job.resumes_at + max(MEASURED_SECONDS, MEASURED_STEPS * job.step_seconds)

@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
 from service.control.lifecycle.draft import Decision
-from service.control.lifecycle.goodput import measure_generations
+from service.control.lifecycle.goodput import find_disruptions, measure_generations
 from service.control.state.job import Event, Generation, GenerationState, Host, HostState, PastFailure, Phase, Snapshot
 from service.control.state.observation import Node
 from service.errors import Fenced
@@ -270,6 +270,7 @@ def _load(connection: Connection, job: str, known: Sequence[Generation] = ()) ->
         before,
         bool(row["spec"].get("script")) and connection.scalar(LAST_RESUME_EVENT, of) == "RESUMABLE",
         row["changed"],
+        find_disruptions(loaded)[1],
     )
     return Versioned(snapshot, row["version"], row["desired_version"], loaded)
 

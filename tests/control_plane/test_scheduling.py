@@ -39,6 +39,26 @@ def test_a_newcomer_gets_its_request_from_a_job_that_has_grown(policy, sizes):
         assert (set(cluster.outcomes("first")), cluster.count_redone()) == ({"RESCALE"}, 0)
 
 
+def test_a_new_controller_knows_how_often_a_job_was_rescaled(monkeypatch):
+    counts = []
+
+    def record_count(claims, *arguments, **options):
+        counts.extend(claim.curve.rescales for claim in claims if claim.job == "long" and claim.curve)
+        return allocate(claims, *arguments, **options)
+
+    with shared_cluster(a=2) as cluster:
+        cluster.submit("long", 2, 1)
+        cluster.reach(long=2)
+        cluster.submit("short")
+        cluster.reach(long=1, short=1)
+        cluster.cancel("short")
+        cluster.reach(long=2)
+        cluster.restart_controller()
+        monkeypatch.setattr(scheduler, "allocate", record_count)
+        cluster.advance(2)
+        assert set(counts) == {2}
+
+
 def test_a_model_parallel_job_shrinks_by_whole_replicas_and_grows_back():
     with shared_cluster(a=4) as cluster:
         cluster.submit("pairs", 4, 2, layout={"tensor": 2})

@@ -61,12 +61,13 @@ def summarize_goodput(generations: Iterable[Generation], until: datetime) -> Goo
     end = last.ended_at if last.ended_at is not None and last.outcome == "FINISHED" else until
     whole = (end - lived[0].live_at).total_seconds() - paused
     goodput = None if whole <= 0 else min(1.0, max(0.0, 1 - (stalled + replayed) / whole))
-    return GoodputSummary(goodput, stalled, redone, *_count_disruptions(generations))
+    faults, rescaled_at = find_disruptions(generations)
+    return GoodputSummary(goodput, stalled, redone, faults, len(rescaled_at))
 
 
-def _count_disruptions(generations: Iterable[Generation]) -> tuple[int, int]:
-    """Count recovered faults and rescales. Replacing a lost rank is not a rescale."""
-    faults, rescales, size = 0, 0, 0
+def find_disruptions(generations: Iterable[Generation]) -> tuple[int, tuple[datetime, ...]]:
+    """Return the number of recovered faults, and the time of each rescale. Replacing a lost rank is not a rescale."""
+    faults, rescaled_at, size = 0, list[datetime](), 0
     met = set[str]()
     is_counted = False  # the restart after a closing generation repeats that generation's reason
     for item in generations:
@@ -75,12 +76,12 @@ def _count_disruptions(generations: Iterable[Generation]) -> tuple[int, int]:
             faults += len(met) or (is_struck and not is_counted)
             is_counted = is_struck and item.is_closing
             if not is_struck:
-                rescales += size not in (0, len(item.hosts))
+                rescaled_at += [item.live_at] if size not in (0, len(item.hosts)) else []
                 size = len(item.hosts)
             met = set()
         if item.outcome in FAILURES:  # one fault may end two generations: the live one, and the planned one after it
             met.add(item.cause)
-    return faults, rescales
+    return faults, tuple(rescaled_at)
 
 
 def measure_throughput(generations: Iterable[Generation], step: int, until: datetime) -> float | None:

@@ -145,11 +145,13 @@ class Admission:
             add_usage(used, claim.needs, size - have)
 
     def _get_useful_size(self, claim: Claim) -> int:
-        """Return the requested size, unless the elastic policy keeps the job on one node because that is faster."""
+        """Return the requested size, unless the elastic policy would leave some of these ranks unused."""
         if claim.curve is None or not claim.curve.is_settled:
             return claim.own
         scaling = scaling_of(claim, self._fleet.count_per_node(claim.needs))
-        return min(claim.own, scaling.options[-1][0]) if scaling and scaling.is_confined else claim.own
+        if scaling is None or not (scaling.is_confined or scaling.is_held):
+            return claim.own
+        return max(ranks for ranks, _ in scaling.options if ranks <= claim.own)
 
     def _commit(self, claim: Claim, packing: Packing, *, is_minimum: bool) -> None:
         self._fleet.commit(packing, claim.needs, is_minimum=is_minimum)

@@ -20,6 +20,9 @@ ASSUMED_STARTUP_SECONDS = 30.0
 """Startup time of a joining rank, until the job has measured one."""
 VALUES_PER_DOUBLING = 4
 """Resolution of the remaining work in a claim. Exact values would trigger a scheduling pass after every step."""
+RESCALE_WINDOW = timedelta(hours=24)
+"""How long a rescale adds to a job's hysteresis (see utility.py)."""
+COOLDOWN_PER_RESCALE = timedelta(minutes=7)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +37,10 @@ class Curve:
     least_gain: float
     is_settled: bool
     """Whether the job has trained for `scaling.patience`, after which it may exceed its request or change nodes."""
+    rescales: int = 0
+    """Number of rescales within `RESCALE_WINDOW`."""
+    cooldown_size: int | None = None
+    """During the cooldown after a rescale, the assigned rank count. The job exceeds it only for a large gain."""
 
 
 class Constraint(NamedTuple):
@@ -258,9 +265,12 @@ def _build_curve(snapshot: Snapshot, claim: Claim, now: datetime) -> Curve:
     have = len(claim.staying) - len(claim.staying) % claim.replica
     most = claim.most if is_settled else min(claim.most, max(claim.own, have))
     sizes = predict_sizes(Batch.of(job.spec), claim.least, most, have, job.step_times)
-    steps = _round_coarsely(job.steps_total - job.step)
+    steps = _round_coarsely((job.steps_total or job.spec.steps or 0) - job.step)
     startup = estimate_startup(snapshot.lived, ASSUMED_STARTUP_SECONDS)
-    return Curve(sizes, bool(job.step_times), steps, startup, job.spec.scaling.least_gain, is_settled)
+    recent = [when for when in snapshot.rescaled_at if now - when < RESCALE_WINDOW]
+    is_in_cooldown = bool(recent) and now - recent[-1] < len(recent) * COOLDOWN_PER_RESCALE
+    hysteresis = len(recent), job.wanted if is_in_cooldown else None
+    return Curve(sizes, bool(job.step_times), steps, startup, job.spec.scaling.least_gain, is_settled, *hysteresis)
 
 
 def _estimate_seconds_left(snapshot: Snapshot, now: datetime) -> float | None:

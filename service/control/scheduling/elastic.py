@@ -2,7 +2,7 @@
 
 Every job first gets its minimum size. The remaining ranks maximize the sum of
 
-    speedup ** SPEEDUP_EXPONENT * (2 + jobs with more work left) ** ORDER_EXPONENT / work left ** WORK_EXPONENT
+    speedup * (ORDER_OFFSET + jobs with more work left) ** ORDER_EXPONENT
 
 greedily, by utility per unit of capacity. See docs/decisions/scheduler.md for the origin of the constants.
 """
@@ -14,13 +14,14 @@ from service.control.scheduling.ledger import Grant
 from service.control.scheduling.requests import Request, request_minimums, request_opportunistic, request_up_to
 from service.control.scheduling.utility import Options, Scaling
 
-ORDER_EXPONENT, WORK_EXPONENT = 0.5, 0.15
+ORDER_OFFSET, ORDER_EXPONENT = 3.5, 1.5
 
 
-def request_elastic(grants: Sequence[Grant], *, is_last: bool) -> Iterator[Request]:
+def request_elastic(grants: Sequence[Grant], *, is_last: bool, is_shared: bool) -> Iterator[Request]:
     """Yield the requests of one team.
 
-    `is_last` says that no jobs of lower priority follow, so that opportunistic ranks may be granted.
+    `is_last` says that no jobs of lower priority follow, so that opportunistic ranks may be granted. `is_shared` says
+    that other teams take turns with this one, so that a large step must be split for the shares to stay fair.
     """
     yield from request_minimums(grants)
     admitted = [grant for grant in grants if grant.nodes or grant.claim.staying]
@@ -28,27 +29,29 @@ def request_elastic(grants: Sequence[Grant], *, is_last: bool) -> Iterator[Reque
     for grant in fixed:
         yield from request_up_to(grant, grant.claim.own)
     scalings = [(grant, grant.scaling) for grant in admitted if grant.scaling is not None]
-    yield from _request_by_utility(scalings, is_last=is_last)
+    yield from _request_by_utility(scalings, is_last, is_shared)
     for grant, scaling in scalings:
-        if len(grant.nodes) < grant.claim.own and not scaling.is_confined:
+        if len(grant.nodes) < grant.claim.own and not (scaling.is_confined or scaling.is_held):
             yield from _request_remainder(grant)
     if is_last:
         yield from request_opportunistic(fixed)
 
 
-def _request_by_utility(scalings: Sequence[tuple[Grant, Scaling]], *, is_last: bool) -> Iterator[Request]:
+def _request_by_utility(scalings: Sequence[tuple[Grant, Scaling]], is_last: bool, is_shared: bool) -> Iterator[Request]:
     """Yield the step with the most utility per unit of capacity, until no step is left."""
     by_work = sorted(scalings, key=lambda item: -item[1].work * item[0].cost)
     heap = []
     for longer, (grant, scaling) in enumerate(by_work):
         most = grant.claim.most if is_last else grant.claim.own
         if len(grant.nodes) < most and (step := _find_best_step(scaling.options, len(grant.nodes), most)):
-            weight = (2 + longer) ** ORDER_EXPONENT / (scaling.work * grant.cost) ** WORK_EXPONENT / grant.cost
+            weight = (ORDER_OFFSET + longer) ** ORDER_EXPONENT / grant.cost
             heap.append((-step[0] * weight, longer, step[1], weight, most))
     heapify(heap)
     while heap:
         _, longer, ranks, weight, most = heappop(heap)
         grant, scaling = by_work[longer]
+        if is_shared:
+            yield from (Request(grant, size) for size, _ in scaling.options if len(grant.nodes) < size < ranks)
         yield Request(grant, ranks)
         most = most if len(grant.nodes) >= ranks else ranks - 1
         if step := _find_best_step(scaling.options, len(grant.nodes), most):

@@ -128,9 +128,7 @@ class Rounds:
             # The last round includes all priorities, since none of them has a right to opportunistic ranks.
             is_last = priority == priorities[-1]
             active = _select(queues, priority, priorities[0]) if is_last else level
-            self._share_fairly(
-                [self._list_requests(queue, is_last=is_last) for queue in active.values()], is_guaranteed
-            )
+            self._share_fairly(self._list_requests(active, is_last=is_last), is_guaranteed)
 
     def _list_first_requests(self, level: Queues, *, is_guaranteed: bool) -> Iterator[Request]:
         """Yield the requests that precede fair sharing.
@@ -144,10 +142,11 @@ class Rounds:
             heads.sort(key=lambda grant: (grant.claim.ticket, grant.claim.created))
             yield from request_minimums(head for head in heads if head.account.share < self._fair_share - EPSILON)
 
-    def _list_requests(self, queue: Sequence[Grant], *, is_last: bool) -> Iterator[Request]:
+    def _list_requests(self, queues: Queues, *, is_last: bool) -> list[Iterator[Request]]:
+        teams = [queue for queue in queues.values() if queue]
         if self._policy == "fifo":
-            return request_fifo(queue, is_last=is_last)
-        return request_elastic(queue, is_last=is_last)
+            return [request_fifo(queue, is_last=is_last) for queue in teams]
+        return [request_elastic(queue, is_last=is_last, is_shared=len(teams) > 1) for queue in teams]
 
     def _share_fairly(self, teams: Sequence[Iterator[Request]], is_guaranteed: bool) -> None:
         """Serve the teams' requests in ascending order of the weighted share that each one results in."""

@@ -1,18 +1,29 @@
-"""A job's utility by rank count, for the elastic policy: its speedup, with the cost of changing its size."""
+"""A job's utility by rank count, for the elastic policy: its speedup, with the cost of changing its size.
+
+The cost rises with the job's recent rescales, so that no single job absorbs all arrivals and departures.
+"""
 
 from collections.abc import Mapping
 from functools import lru_cache
+from math import inf
 from typing import NamedTuple
 
 from service.control.scheduling.claims import Claim, Curve
 
-SPEEDUP_EXPONENT = 0.8
-ASSUMED_WORK_SECONDS = 3000.0
-"""Remaining work of a job that has no measurements yet, on one rank."""
-HORIZON_SECONDS = 300.0
+HORIZON_SECONDS = 720.0
 """The time for which a new rank is expected to stay, against which its startup time is weighed."""
-STAYING_BONUS = 0.03
+STAYING_BONUS = 0.07
 """Relative utility of keeping the current size. This hysteresis prevents rescales for small gains."""
+HOLDER_WORK_FACTOR = 0.8
+"""Scales the remaining work of a job above its minimum size, so that a slightly shorter job does not pass it."""
+RESCALES_PER_DOUBLING, MAX_DOUBLINGS = 4, 16
+"""The bonus for not shrinking doubles with each such number of recent rescales."""
+GAIN_PER_RESCALE = 0.025
+"""During a cooldown, growth must add this fraction of the job's best throughput for each recent rescale."""
+RESCALES_TO_HOLD = 12
+"""Recent rescales from which a job is not moved for other jobs."""
+RESCALE_BUDGET = 26
+"""Recent rescales from which a job is not moved at all, and does not grow during a cooldown."""
 ONE_NODE_GAIN = 0.1
 """Minimum reduction in step time for which a job is moved to one node."""
 
@@ -29,7 +40,9 @@ class Scaling(NamedTuple):
     is_confined: bool
     """Whether the job is fastest on one node."""
     work: float
-    """Remaining rank-seconds."""
+    """Remaining rank-seconds. Until the job is measured, a micro-batch counts as one second."""
+    is_held: bool
+    """Whether the job was rescaled so often that it neither makes way for a move, nor takes ranks without a speedup."""
 
 
 def scaling_of(claim: Claim, per_node: int) -> Scaling | None:
@@ -45,22 +58,34 @@ def scaling_of(claim: Claim, per_node: int) -> Scaling | None:
 def compute_scaling(curve: Curve, have: int, is_on_one_node: bool, per_node: int) -> Scaling:
     """Return the utilities of a job that has `have` ranks."""
     seconds, one_node = dict[int, float](), set[int]()
+    may_move = curve.is_settled and curve.rescales < RESCALE_BUDGET
     for size in curve.sizes:
-        is_faster = curve.is_settled and size.on_one_node <= size.across_nodes * (1 - ONE_NODE_GAIN)
+        is_faster = may_move and size.on_one_node <= size.across_nodes * (1 - ONE_NODE_GAIN)
         if 1 < size.ranks <= per_node and is_faster:
             one_node.add(size.ranks)
         is_local = size.ranks in one_node or (is_on_one_node and size.ranks <= have)
         seconds[size.ranks] = size.on_one_node if is_local else size.across_nodes
     slowest, useful = seconds[curve.sizes[0].ranks], _drop_useless(seconds, have, curve.least_gain)
-    values = {ranks: (slowest / seconds[ranks]) ** SPEEDUP_EXPONENT for ranks in useful}
+    values = {ranks: slowest / seconds[ranks] for ranks in useful}
     if have:
-        base = max(value for ranks, value in values.items() if ranks <= have)
-        for ranks in (ranks for ranks in useful if ranks > have):
-            values[ranks] = base + (values[ranks] - base) * _discount(curve, seconds.get(have, slowest))
-        if have in values:
-            values[have] *= 1 + STAYING_BONUS
-    work = curve.steps_left * slowest * curve.sizes[0].ranks if curve.is_measured else ASSUMED_WORK_SECONDS
-    return Scaling(tuple(values.items()), frozenset(one_node), useful[-1] in one_node, work)
+        values = _add_hysteresis(values, curve, have, _discount(curve, seconds.get(have, slowest)))
+    least, is_held = curve.sizes[0].ranks, curve.rescales >= RESCALES_TO_HOLD
+    work = curve.steps_left * slowest * least * (HOLDER_WORK_FACTOR if have > least else 1.0)
+    return Scaling(tuple(values.items()), frozenset(one_node), useful[-1] in one_node, work, is_held)
+
+
+def _add_hysteresis(speedups: Mapping[int, float], curve: Curve, have: int, discount: float) -> dict[int, float]:
+    """Return the utilities of a running job. Larger sizes share the bonus, so that it does not block growth."""
+    base, best = max(value for ranks, value in speedups.items() if ranks <= have), max(speedups.values())
+    bonus = base * STAYING_BONUS * (2 ** min(MAX_DOUBLINGS, curve.rescales / RESCALES_PER_DOUBLING) - 1)
+    worthwhile = min(best, base + best * GAIN_PER_RESCALE * curve.rescales) if curve.rescales < RESCALE_BUDGET else inf
+    values = {}
+    for ranks, value in speedups.items():
+        if ranks <= have:
+            values[ranks] = value * (1 + STAYING_BONUS) + bonus if ranks == have else value
+        elif curve.cooldown_size is None or ranks <= curve.cooldown_size or value >= worthwhile:
+            values[ranks] = base + (value - base) * discount + bonus
+    return values
 
 
 def _drop_useless(seconds: Mapping[int, float], have: int, least_gain: float) -> list[int]:

@@ -402,6 +402,8 @@ class Snapshot:
     """Whether a script has reported that Muster can resume it from a checkpoint."""
     changed: datetime | None = field(default=None, compare=False)
     """When the controller last wrote the job's row."""
+    rescaled_at: tuple[datetime, ...] = ()
+    """The time of each rank count change that no fault caused, oldest first."""
 
 
 @dataclass(frozen=True, slots=True)

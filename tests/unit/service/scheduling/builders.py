@@ -29,14 +29,14 @@ def claim(job, least=1, own=None, most=None, *, on="", resources=None, priority=
     return Claim(job, needs, least, own, most or own, tuple(on), tuple(range(len(on))), **values)
 
 
-def sized(claim, *times, steps=100_000.0, is_settled=True):
+def sized(claim, *times, steps=100_000.0, is_settled=True, **hysteresis):
     """Hand a job to the elastic policy, with one micro-batch per rank at its maximum size."""
     have = len(claim.staying) - len(claim.staying) % claim.replica
     batch = Batch(claim.most // claim.replica, claim.replica, claim.replica, 0)
     is_settled = is_settled and bool(times) and not claim.is_waiting
     most = claim.most if is_settled else max(claim.own, have)
     curve = Curve(predict_sizes(batch, claim.least, most, have, times), bool(times), steps, 30.0, 0.05, is_settled)
-    return replace(claim, curve=curve)
+    return replace(claim, curve=replace(curve, **hysteresis))
 
 
 def offers_for(claims, capacity, config=FIFO, past=None):

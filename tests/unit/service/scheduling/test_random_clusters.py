@@ -37,7 +37,7 @@ def draw_cluster(random):
 
 
 def draw_job(random, number, teams, is_mixed):
-    """Return a claim, and the step times that it measures."""
+    """Return a claim, and the step times and other inputs of its curve."""
     replica = random.choice((1, 1, 1, 2))
     least = replica * random.choice((1, 1, 1, 2, 3))
     own = least + replica * random.choice((0, 0, 1, 3))
@@ -52,7 +52,8 @@ def draw_job(random, number, teams, is_mixed):
     if random.random() >= 0.8:
         return made, None
     exponent = random.randint(2, 6)
-    return replace(made, is_short=exponent < 4, yields=exponent > 4), (times, 10.0**exponent)
+    hysteresis = {"rescales": (0, 0, 8, 16, 28)[number % 5], "cooldown_size": own if number % 3 == 2 else None}
+    return replace(made, is_short=exponent < 4, yields=exponent > 4), (times, {"steps": 10.0**exponent, **hysteresis})
 
 
 def count_usage(claims, key):
@@ -86,7 +87,7 @@ def settle(claims, curves, cluster, now, is_deferred):
     approval, history = Approval() if is_deferred else None, History()
     for number in range(MAX_PASSES):
         if settings.policy == "elastic":
-            claims = [sized(item, *curves[item.job][0], steps=curves[item.job][1]) if curves[item.job] else item
+            claims = [sized(item, *curves[item.job][0], **curves[item.job][1]) if curves[item.job] else item
                       for item in claims]  # fmt: skip
         history = count_losses(history, claims)
         inputs = damp_cycles(history, claims), capacity, settings, past, now + number
