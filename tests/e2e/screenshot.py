@@ -44,6 +44,7 @@ def main() -> None:
     spec, code = read_spec(DIGITS)
     # Pacing keeps the job running until the capture, and the long window keeps the autoscaler from rescaling first.
     spec |= {"epochs": 60, "evaluate_every": 0, "pace_ms": 60, "scaling": {"patience": 3600}}
+    spec["conformance"] = "on"  # the benchmarks' service turns it off by default
     with running(cpus=4) as service:
         client = service.client
         job = client.submit(spec, code)["id"]
@@ -53,6 +54,7 @@ def main() -> None:
         train(client, job, ranks=2, steps=10)
         client.scale(job, 3)
         train(client, job, ranks=3, steps=10)
+        eventually(lambda: "agree" in (client.job(job)["conformance"] or ""), TIMEOUT_SECONDS)
         capture(client, load_settings(service.home).url, job)
 
 
