@@ -67,9 +67,11 @@ class S3Server:
 def run_moto(address: str = LOOPBACK) -> Iterator[S3Server]:
     """Run moto's S3 server in a thread. It checks no signatures."""
     from moto.moto_server.werkzeug_app import create_backend_app
+    from moto.s3.models import s3_backends
     from werkzeug.serving import make_server
 
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
+    s3_backends.reset()  # all servers of a process share their objects
     app, lock = create_backend_app("s3"), threading.Lock()
 
     def serve(environ, respond):
