@@ -19,7 +19,6 @@ from workers.compute.device.cuda import Cuda
 from workers.compute.device.host_cpu import Cpu, SimulatedAccelerator
 from workers.compute.device.interface import Device, get_target
 from workers.compute.device.npu import Ascend
-from workers.compute.internals.memory_pool import use_huge_pages
 from workers.compute.internals.runtime import dispatch_inline
 from workers.compute.internals.scalar_leak import patch_scalar_leak
 
@@ -92,8 +91,6 @@ def reset_modes(execution: Execution) -> tuple[str, ...]:
     if execution == "graph" and not is_graph_mode():
         notes.append(Reason.of("note_pynative"))
     set_mode(execution)
-    if execution != "graph" and is_cpu_target():
-        use_huge_pages()  # not before `build`, which may change settings that the first operator freezes
     if ms.get_auto_parallel_context("parallel_mode") != ms.ParallelMode.STAND_ALONE:
         ms.reset_auto_parallel_context()
         notes.append(Reason.of("note_parallel"))

@@ -1,4 +1,4 @@
-"""Usage statistics and page size of MindSpore's memory pool.
+"""Usage statistics of MindSpore's memory pool.
 
 The CPU pool never returns pages to the OS, so the RSS does not show what is in use, and `ms.runtime.memory_allocated`
 is always 0 there. Its C++ accessors are exported, but its instance is not: it is found by its run-time type.
@@ -6,16 +6,14 @@ is always 0 there. Its C++ accessors are exported, but its instance is not: it i
 
 import ctypes
 import mmap
-import re
 import struct
 from collections.abc import Iterator, Sequence
 from functools import cache
-from pathlib import Path
 
 import mindspore as ms
 from mindspore import Tensor
 
-from workers.compute.internals.linking import LIBC, Region, list_regions, open_loaded
+from workers.compute.internals.linking import Region, list_regions, open_loaded
 
 LIBRARY, TYPE_NAME = "libmindspore_cpu.so", b"N9mindspore6device3cpu13CPUMemoryPoolE\0"
 USED = "_ZNK9mindspore6device21DynamicMemPoolBestFit22TotalUsedMemStatisticsEv"
@@ -37,16 +35,6 @@ def read_pool(accessor: str) -> int:
     if (found := _find_pool()) is None or not hasattr(found[0], accessor):
         return 0
     return int(ctypes.CFUNCTYPE(ctypes.c_size_t, ctypes.c_void_p)((accessor, found[0]))(found[1]))
-
-
-def use_huge_pages() -> None:
-    """Advise transparent huge pages for the CPU pool's present block, which saves TLB misses. A kernel may refuse."""
-    if mmap.PAGESIZE != 4096:  # with 64 KiB pages, a huge page takes 512 MiB
-        return
-    address = (Tensor([1.0]) + 1).asnumpy().ctypes.data
-    for span in re.findall(rb"^(\w+)-(\w+)", Path("/proc/self/maps").read_bytes(), re.MULTILINE):
-        if (begin := int(span[0], 16)) <= address < (end := int(span[1], 16)):
-            LIBC.madvise(ctypes.c_void_p(begin), ctypes.c_size_t(end - begin), mmap.MADV_HUGEPAGE)
 
 
 def probe_pool() -> bool:
