@@ -33,6 +33,12 @@ LONG: Json = {"epochs": 100}
 TWO: Json = {"initial": 2, "min": 2, "max": 2}
 
 
+@pytest.fixture(scope="module", autouse=True)
+def earlier_jobs(muster: Muster) -> set[str]:
+    """The jobs of the test files that ran before this one, some of which hang on purpose."""
+    return {job["id"] for job in muster.client.jobs(limit=1000)}
+
+
 def test_two_kills_and_two_rescales_preserve_the_weights(muster: Muster, tmp_path: Path) -> None:
     random = Random(20261201)
     first, second = 5 + random.randint(4, 12), 25 + random.randint(4, 12)
@@ -357,8 +363,9 @@ def test_a_user_may_watch_but_not_scale(muster: Muster) -> None:
     muster.client.wait(job, 300)
 
 
-def test_no_healthy_rank_was_declared_hung(muster: Muster) -> None:
+def test_no_healthy_rank_was_declared_hung(muster: Muster, earlier_jobs: set[str]) -> None:
     """Other test files load the CPU cores at the same time."""
-    ended = {row["outcome"] for job in muster.client.jobs() for row in muster.client.rows(job["id"], "generations")}
+    jobs = {job["id"] for job in muster.client.jobs(limit=1000)} - earlier_jobs
+    ended = {row["outcome"] for job in jobs for row in muster.client.rows(job, "generations")}
     assert "RANK_CRASH" in ended
     assert "HANG" not in ended
