@@ -16,7 +16,7 @@ from service.settings import load_settings, read_token
 from service.store.engine import open_engine
 from service.store.queries import Queries
 from tests.deploy.image import Containers, Image
-from tests.e2e.jobs import AT_MOST_TWO, undisturbed, wait_step
+from tests.e2e.jobs import AT_MOST_TWO, held, undisturbed, wait_step
 from tests.eventually import eventually
 from tests.network import needs_root, switched
 from tests.postgres import Postgres
@@ -57,20 +57,20 @@ def leader(muster: Muster) -> tuple[int, psutil.Process]:
 
 @pytest.mark.parametrize("seconds", [15, pytest.param(60, marks=pytest.mark.endurance)])
 def test_job_survives_controller_failover_and_a_database_outage(
-    containers: Containers, postgres: Postgres, seconds: int
+    containers: Containers, postgres: Postgres, seconds: int, tmp_path: Path
 ) -> None:
     home, token = containers.home, read_token(containers.home, "operator")
     with ExitStack() as stack:
         first, second = (stack.enter_context(Client(f"http://{name}:8080", token)) for name in containers.names)
-        live(Muster(home, first), second, postgres, seconds)
+        live(Muster(home, first), second, postgres, seconds, tmp_path)
 
 
-def live(muster: Muster, second: Client, postgres: Postgres, seconds: int) -> None:
+def live(muster: Muster, second: Client, postgres: Postgres, seconds: int, gate: Path) -> None:
     """Run one job and observe it through two API servers."""
     first = muster.client
     # Ray gives up on a node that has not started within 30 s, as on a busy machine; its supervisor tries again.
     eventually(lambda: first.is_ready() and second.is_ready() and len(first.nodes()) == 5, 300)
-    job = muster.submit(pace_ms=100, ranks=AT_MOST_TWO, **LONG)
+    job = muster.submit(params=held(gate, 0.025), ranks=AT_MOST_TWO, **LONG)
     assert second.job(job)["id"] == job, "what one API was told the other one knows"
     wait_step(muster, job, 10)
 
@@ -92,6 +92,7 @@ def live(muster: Muster, second: Client, postgres: Postgres, seconds: int) -> No
     eventually(lambda: first.is_ready() and second.is_ready(), 60)
     eventually(lambda: first.job(job)["step"] > before + seconds / 2, 30)
 
+    (gate / "held").unlink()
     ended = second.wait(job, 300)
     assert ended["phase"] == "SUCCEEDED", ended["reason"]
     assert ended["steps_redone"] == 0
