@@ -269,8 +269,10 @@ def _build_curve(snapshot: Snapshot, claim: Claim, now: datetime) -> Curve:
     startup = estimate_startup(snapshot.lived, ASSUMED_STARTUP_SECONDS)
     recent = [when for when in snapshot.rescaled_at if now - when < RESCALE_WINDOW]
     is_in_cooldown = bool(recent) and now - recent[-1] < len(recent) * COOLDOWN_PER_RESCALE
-    hysteresis = len(recent), job.wanted if is_in_cooldown else None
-    return Curve(sizes, bool(job.step_times), steps, startup, job.spec.scaling.least_gain, is_settled, *hysteresis)
+    return Curve(
+        sizes, bool(job.step_times), steps, startup, job.spec.scaling.least_gain, is_settled,
+        rescales=len(recent), cooldown_size=job.wanted if is_in_cooldown else None,
+    )  # fmt: skip
 
 
 def _estimate_seconds_left(snapshot: Snapshot, now: datetime) -> float | None:
