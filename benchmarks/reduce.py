@@ -20,7 +20,7 @@ from benchmarks.peers.msrun import run_with_retries
 from benchmarks.peers.torch_run import python, run_torch
 from benchmarks.report import Report, median, options, p95
 from workers.collectives import tree
-from workers.collectives.exchange import HostGroup
+from workers.collectives.group import Group
 from workers.collectives.reduce import create_all_reduce
 from workers.common.wire.headers import Header, ShardRecord
 from workers.common.wire.protocol import Plan
@@ -41,7 +41,7 @@ MCCL = str(Path(__file__).parent / "peers" / "mccl_reduce.py")
 GLOO = str(Path(__file__).parent / "peers" / "gloo_reduce.py")
 
 
-def reduce_seconds(group: HostGroup, plan: Plan, size: int, shards: int, repeats: int) -> list[float]:
+def reduce_seconds(group: Group, plan: Plan, size: int, shards: int, repeats: int) -> list[float]:
     """Return this rank's all-reduce latencies in seconds, with a barrier before each call. Verifies the first sum."""
     layout = lay_out([("values", "gradient", (size // 4,))])
     place = find_groups(plan, group.rank)
@@ -67,7 +67,7 @@ def reduce_seconds(group: HostGroup, plan: Plan, size: int, shards: int, repeats
     return seconds[2:]
 
 
-def limit_bandwidth(group: HostGroup) -> None:
+def limit_bandwidth(group: Group) -> None:
     """Rate-limit this rank's connections."""
     for link in group.links.values():
         link.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, CABLE)
@@ -80,7 +80,7 @@ def compute_for(seconds: float) -> None:
         np.cos(values, out=values)
 
 
-def time_backward(group: HostGroup, plan: Plan, size: int, overlaps: bool, repeats: int) -> list[float]:
+def time_backward(group: Group, plan: Plan, size: int, overlaps: bool, repeats: int) -> list[float]:
     """Return the seconds of each simulated backward pass and its all-reduce. Verifies every result."""
     limit_bandwidth(group)
     layout = lay_out([(str(layer), "gradient", (size // 4 // LAYERS,)) for layer in range(LAYERS)])
@@ -115,7 +115,7 @@ def report_overlap(report: Report, repeats: int) -> None:
     report.goal(text, speedup, speedup >= 1.3)
 
 
-def over_a_cable(group: HostGroup, plan: Plan, piece: int, size: int, shards: int, repeats: int) -> list[float]:
+def over_a_cable(group: Group, plan: Plan, piece: int, size: int, shards: int, repeats: int) -> list[float]:
     """Return all-reduce latencies over rate-limited links, with chunks of `piece` floats."""
     limit_bandwidth(group)
     tree.PIECE = piece

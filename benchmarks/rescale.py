@@ -28,8 +28,7 @@ from benchmarks.repeats import alternate, count_rounds
 from benchmarks.report import Report, median, options
 from benchmarks.service import DIGITS, GPT, MLP, Json, Service, running
 from workers.collectives.buffers import as_bytes
-from workers.collectives.exchange import HostGroup
-from workers.collectives.group import Outgoing
+from workers.collectives.group import Group, Outgoing
 from workers.common.local_spec import read_spec
 from workers.common.wire.protocol import Plan
 
@@ -65,7 +64,7 @@ class Change:
     redone: int
 
 
-def bandwidth_body(group: HostGroup, _plan: Plan, size: int, repeats: int) -> list[float]:
+def bandwidth_body(group: Group, _plan: Plan, size: int, repeats: int) -> list[float]:
     """Time transfers of `size` bytes from rank 0 to rank 1, in seconds."""
     data, seconds = np.ones(size // 4, np.float32), []
     for _ in range(repeats):

@@ -14,7 +14,7 @@ from pathlib import Path
 from benchmarks.control import Plane, kill
 from benchmarks.group import run_group
 from benchmarks.report import Report, median, options
-from workers.collectives.exchange import HostGroup
+from workers.collectives.group import Group
 from workers.collectives.reduce import Reduce, create_all_reduce
 from workers.common.errors import PeerLost
 from workers.common.wire.headers import Header, ShardRecord
@@ -35,7 +35,7 @@ def waited_for_a_core() -> float:
     return int(Path("/proc/self/schedstat").read_text().split()[1]) / 1e9
 
 
-def exchange(group: HostGroup, plan: Plan) -> tuple[float, float, float]:
+def exchange(group: Group, plan: Plan) -> tuple[float, float, float]:
     """Return the CPU seconds for rendezvous and for one header exchange, and the time of failure detection."""
     formed, place = time.process_time(), find_groups(plan, group.rank)
     reduce = create_all_reduce(plan, group, place, lay_out([]), aligned_zeros)
@@ -49,7 +49,7 @@ def exchange(group: HostGroup, plan: Plan) -> tuple[float, float, float]:
     return formed, spent, dies(group) if group.rank == group.size // 2 else knows(group, reduce, header)
 
 
-def dies(group: HostGroup) -> float:
+def dies(group: Group) -> float:
     """Simulate a crash by closing all connections, and return its time."""
     time.sleep(AT_REST)
     at = time.monotonic()
@@ -57,7 +57,7 @@ def dies(group: HostGroup) -> float:
     return at
 
 
-def knows(group: HostGroup, reduce: Reduce, header: Header) -> float:
+def knows(group: Group, reduce: Reduce, header: Header) -> float:
     """Return the time at which this rank detected the lost peer, excluding run-queue wait."""
     before: list[float] = []
     rest = threading.Timer(AT_REST / 2, lambda: before.append(waited_for_a_core()))

@@ -23,7 +23,7 @@ from benchmarks.peers.msrun import run_with_retries
 from benchmarks.peers.torch_run import python, run_torch
 from benchmarks.report import Report, median, options, p95
 from benchmarks.service import DIGITS, MLP, Service, environment_of, running
-from workers.collectives.exchange import HostGroup
+from workers.collectives.group import Group
 from workers.common.wire.protocol import Plan
 from workers.numerics.mesh import find_groups
 
@@ -34,7 +34,7 @@ WARM = 5
 Json = dict[str, Any]
 
 
-def bare_steps(group: HostGroup, plan: Plan, code: str, batch: int, steps: int, road: str) -> list[float]:
+def bare_steps(group: Group, plan: Plan, code: str, batch: int, steps: int, road: str) -> list[float]:
     """Return the step times, in seconds, of a rank with no host, reporting, ledger or header payload.
 
     `road` is the host-device transfer mode; `copied` simulates device memory (workers/compute/device/transfer.py).

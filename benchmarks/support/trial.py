@@ -23,7 +23,6 @@ from workers.compute.engine.step import Step
 from workers.compute.graph.construction import create_graph_executor
 from workers.compute.graph.partition import WHOLE
 from workers.compute.loading.building import refuse_lambdas, seed_everything
-from workers.compute.optimizers.sharding import Placement
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.conformance.recorder import Inventory
 from workers.data.feed import Feed
@@ -68,8 +67,8 @@ def attempt(make: Make, plain: Make, compared: Callable[[str], bool]) -> TrialRe
     Raises ProgramError if Muster rejects the program.
     """
     program = _build(make)
-    placement, tp_group = Placement(UnshardedNetwork(program), Mesh(Layout())), TensorParallelGroup()
-    executor = create_graph_executor(program, placement, [WHOLE], Precision(), tp_group)
+    unsharded, tp_group = UnshardedNetwork(program), TensorParallelGroup()
+    executor = create_graph_executor(program, unsharded, Mesh(Layout()), [WHOLE], Precision(), tp_group)
     model = executor.model
     state = State(model.views, model.weight_names())
     feed = Feed(program.dataset, program, SEED)

@@ -17,9 +17,8 @@ from mindspore import Tensor
 
 from workers.common.errors import ProgramError
 from workers.common.local_spec import checked, read_spec, work_of
-from workers.compute.device.arrays import to_host
+from workers.compute.device.arrays import digest_arrays, to_host
 from workers.compute.engine.executor import MicroBatch
-from workers.compute.engine.side_effects import digest_arrays
 from workers.rank.preparation import prepare
 
 CODE = Path(__file__).parents[1] / "programs" / "python_blocks"

@@ -9,7 +9,7 @@ from mindspore import Tensor
 
 from workers.compute.device import arithmetic
 from workers.compute.device.arrays import LINK, DeviceArray, download, set_copying, to_host, upload
-from workers.compute.device.downloads import BlockingStream, delivers_values
+from workers.compute.device.downloads import CopyStream, delivers_values
 from workers.compute.engine.accumulation import DeviceAccumulator, Pool, find_device_kinds
 from workers.numerics.flat_buffer import lay_out, merged
 from workers.numerics.reduction import combine_below, cover
@@ -29,7 +29,7 @@ def _copying():
     arithmetic.adds_like_host.cache_clear()
 
 
-class SlowStream(BlockingStream):
+class SlowStream(CopyStream):
     """Copies only when the host waits, as if the device were far behind."""
 
     def copy(self, after, value, into):
@@ -56,7 +56,7 @@ def sum_in_numpy(slot, node):
     return combine_below(node, leaves, lambda left, right: merged(slot.kind, left, right, None))
 
 
-@pytest.mark.parametrize("stream", [BlockingStream(), SlowStream()], ids=["blocking", "asynchronous"])
+@pytest.mark.parametrize("stream", [CopyStream(), SlowStream()], ids=["blocking", "asynchronous"])
 @pytest.mark.parametrize(("shards", "begin", "end"), [(1, 0, 1), (11, 0, 11), (13, 3, 12)])
 def test_each_subtree_is_summed_in_tree_order_and_downloaded_once(shards, begin, end, stream):
     nodes, reported, before = cover(shards, begin, end), {}, LINK.downloaded
@@ -73,7 +73,7 @@ def test_each_subtree_is_summed_in_tree_order_and_downloaded_once(shards, begin,
 
 
 def test_a_complete_slot_is_reported_while_others_are_still_computed():
-    sums, reported, (first, second, _) = create_accumulator([(0, 1)], BlockingStream()), [], LAYOUT.slots
+    sums, reported, (first, second, _) = create_accumulator([(0, 1)], CopyStream()), [], LAYOUT.slots
     sums.on_ready = reported.append
     sums.push(0, first.name, upload(draw(first, 0)))
     assert reported == []  # the next block is launched first
@@ -93,7 +93,7 @@ def test_an_aborted_step_waits_for_its_copies_and_reports_nothing():
 
 
 def test_a_stream_that_loses_its_copies_is_detected():
-    class Lossy(BlockingStream):
+    class Lossy(CopyStream):
         def copy(self, after, value, into):
             download(value.tensor, into.copy())
 

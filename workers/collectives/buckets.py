@@ -20,7 +20,7 @@ import msgspec
 
 from workers.collectives.grid_reduce import GridReduce, slice_layout
 from workers.collectives.group import Group
-from workers.collectives.tree import Accumulator, Totals, TreeReduce
+from workers.collectives.tree import Accumulator, ReduceTimes, Totals, TreeReduce
 from workers.common.wire.headers import Header
 from workers.numerics.flat_buffer import FlatLayout, Floats, average
 from workers.numerics.reduction import Subtree
@@ -55,10 +55,8 @@ class BucketedReduce:
         self._slot_counts = Counter(bucket for buckets in self._buckets.values() for bucket in buckets)
         self._order = tuple(reversed(range(len(self._cuts))))
         self._is_order_observed = False
-        self.exchanging = 0.0
-        """Seconds of communication that computation did not hide."""
-        self.adding = 0.0
-        """Seconds of summation and normalization that computation did not hide."""
+        self.times = ReduceTimes()
+        """Only what computation did not hide."""
 
     def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
         """Start a step, in which `sums` reports each complete slot to `mark_ready`."""
@@ -79,7 +77,7 @@ class BucketedReduce:
         """All-gather the headers and return them in rank order."""
         began = time.perf_counter()
         headers = self._reduces[0].gather_headers(header)
-        self.exchanging += time.perf_counter() - began
+        self.times.exchanging += time.perf_counter() - began
         return headers
 
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
@@ -91,21 +89,21 @@ class BucketedReduce:
         if not self._is_order_observed and len(self._ready) == len(self._order):
             header = msgspec.structs.replace(header, bucket_order=tuple(self._ready))
         totals = self._reduces[last].collect(header, shards, self._cut(mine, last))
-        self.exchanging += time.perf_counter() - began
+        self.times.exchanging += time.perf_counter() - began
         return totals
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Complete and normalize all buckets. `result` is the buffer given to `begin`."""
-        began, added, last = time.perf_counter(), self.adding, self._order[-1]
-        summed = sum(reduce.adding for reduce in self._distinct)
+        began, added, last = time.perf_counter(), self.times.adding, self._order[-1]
+        summed = sum(reduce.times.adding for reduce in self._distinct)
         self._reduces[last].finish(totals, result[self._cuts[last]])
         for bucket in self._order[self._started : -1]:
             self._reduce_bucket(bucket, totals.weight, totals.samples)
         for bucket in self._order[: self._started]:
             self._normalize(bucket, totals, result)
         self._adopt_order(totals.headers)
-        self.adding += sum(reduce.adding for reduce in self._distinct) - summed
-        self.exchanging += time.perf_counter() - began - (self.adding - added)
+        self.times.adding += sum(reduce.times.adding for reduce in self._distinct) - summed
+        self.times.exchanging += time.perf_counter() - began - (self.times.adding - added)
 
     def _start_ready_buckets(self) -> None:
         if self._is_one_node:
@@ -124,7 +122,7 @@ class BucketedReduce:
         for section in self._layouts[bucket].sections:
             values = result[self._cuts[bucket]][section.begin : section.end]
             average(section.kind, values, totals.weight, totals.samples, values)
-        self.adding += time.perf_counter() - began
+        self.times.adding += time.perf_counter() - began
 
     def _cut(self, mine: Mapping[Subtree, Floats], bucket: int) -> dict[Subtree, Floats]:
         return {node: flat[self._cuts[bucket]] for node, flat in mine.items()}

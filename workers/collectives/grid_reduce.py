@@ -7,6 +7,7 @@ all-reduce.
 """
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 
 import numpy as np
@@ -14,7 +15,7 @@ from msgspec import Raw
 
 from workers.collectives.buffers import GradientCodec, copy_received
 from workers.collectives.group import Group, Outgoing, Received
-from workers.collectives.tree import CHUNK, Accumulator, Totals, TreeReduce, sum_subtree, totals_of
+from workers.collectives.tree import CHUNK, Accumulator, ReduceTimes, Totals, TreeReduce, sum_subtree, totals_of
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import decode, encode
 from workers.numerics.flat_buffer import FlatLayout, Floats, Section, slices
@@ -63,18 +64,10 @@ class GridReduce:
         self._span = spans[grid.block_of(group.rank)]
         """The block's range of micro-batches."""
         self._lane = TreeReduce(group, self._layout, spans, shared, lane) if lane else None
-        self._inbox: dict[tuple[int, Subtree], Floats] = {}
-        self._exchanging = self._adding = 0.0
-
-    @property
-    def exchanging(self) -> float:
-        """Seconds spent in exchanges: sending, receiving, and waiting for peers."""
-        return self._exchanging + (self._lane.exchanging if self._lane is not None else 0.0)
-
-    @property
-    def adding(self) -> float:
-        """Seconds spent adding along the tree."""
-        return self._adding + (self._lane.adding if self._lane is not None else 0.0)
+        size = self._layout.size
+        self._inbox = defaultdict[tuple[int, Subtree], Floats](lambda: np.empty(size, np.float32))
+        """The receive buffers for the peers' partial sums. Unused with shared memory."""
+        self.times = ReduceTimes() if self._lane is None else self._lane.times
 
     def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
         """Do nothing: the all-reduce starts in `collect`."""
@@ -135,7 +128,7 @@ class GridReduce:
             return {}
         nodes = {peer: cover(shards, *self._ranges[peer]) for peer in self._mates}
         places = {
-            peer: [pack.place(peer, self._place(peer, node), own.start) for node in theirs]
+            peer: [pack.place(peer, self._inbox[peer, node], own.start) for node in theirs]
             for peer, theirs in nodes.items()
         }
         received = self._exchange(b"", sent, places)
@@ -143,9 +136,9 @@ class GridReduce:
         parts = {node: flat[own] for node, flat in mine.items()}
         for peer, arrival in received.items():
             for node, buffer in zip(nodes[peer], arrival.buffers, strict=True):
-                parts[node] = pack.taken(peer, buffer, self._place(peer, node), own.start)
+                parts[node] = pack.taken(peer, buffer, self._inbox[peer, node], own.start)
         sums = {node: self._sum(place, node, parts) for place, node in enumerate(cover(shards, *self._span))}
-        self._adding += time.perf_counter() - began
+        self.times.adding += time.perf_counter() - began
         # Validate shared-memory reads before sending anything derived from them.
         self._group.confirm()
         return sums
@@ -163,17 +156,8 @@ class GridReduce:
                     np.copyto(target, found)
         return total
 
-    def _place(self, peer: int, node: Subtree) -> Floats:
-        """Return the receive buffer for a peer's partial sum. Unused with shared memory."""
-        if (peer, node) not in self._inbox:
-            self._inbox[peer, node] = np.empty(self._layout.size, dtype=np.float32)
-        return self._inbox[peer, node]
-
     def _exchange(self, header: bytes, sent: Buffers, places: Buffers) -> dict[int, Received]:
-        began = time.perf_counter()
-        received = self._group.exchange({peer: Outgoing(header, buffers) for peer, buffers in sent.items()}, places)
-        self._exchanging += time.perf_counter() - began
-        return received
+        return self.times.exchange(self._group, {peer: Outgoing(header, each) for peer, each in sent.items()}, places)
 
 
 def slice_layout(layout: FlatLayout, cut: slice) -> FlatLayout:

@@ -20,16 +20,8 @@ DIGEST_BYTES = 32
 HELLO = struct.Struct("!4sIII")
 MAGIC = b"MSTR"
 ACK = b"\1"
-
-
-@dataclass(frozen=True, slots=True)
-class AuthenticatedPeer:
-    """An authenticated peer's rank and shared-memory locator."""
-
-    rank: int
-    place: bytes
-
-
+AuthenticatedPeer = tuple[int, bytes]
+"""A peer's rank and shared-memory locator."""
 HandshakeSteps = Generator[bytes | int, bytes, AuthenticatedPeer]
 """One side of the handshake. Yields bytes to send or a byte count to receive, and returns the peer."""
 
@@ -119,7 +111,7 @@ def run_client_handshake(plan: Plan, me: int, peer: int, place: bytes) -> Handsh
     yield place + _sign(plan, me, peer, answer[:NONCE_BYTES] + place)
     if (yield len(ACK)) != ACK:
         raise WireError("the peer refused the handshake")
-    return AuthenticatedPeer(peer, theirs)
+    return peer, theirs
 
 
 def run_server_handshake(plan: Plan, me: int, place: bytes) -> HandshakeSteps:
@@ -135,7 +127,7 @@ def run_server_handshake(plan: Plan, me: int, place: bytes) -> HandshakeSteps:
     if not hmac.compare_digest(proof, _sign(plan, peer, me, nonce + theirs)):
         raise WireError("authentication failed: the caller has the wrong secret")
     yield ACK
-    return AuthenticatedPeer(int(peer), theirs)
+    return int(peer), theirs
 
 
 def _sign(plan: Plan, sender: int, receiver: int, payload: bytes) -> bytes:

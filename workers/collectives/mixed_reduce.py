@@ -6,13 +6,14 @@ then routed separately (workers/numerics/routes.py), with the usual summation or
 
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from functools import cache
 
 import numpy as np
 
 from workers.collectives.buffers import GradientCodec, copy_received
 from workers.collectives.grid_reduce import SharedBuffers
-from workers.collectives.group import Group, Outgoing, Received
+from workers.collectives.group import Group, Outgoing
 from workers.collectives.tree import Accumulator, Totals, TreeReduce, sum_subtree, totals_of
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan, decode, encode
@@ -32,12 +33,11 @@ class MixedReduce:
         self._packing = GradientCodec(layout, group.far)
         self._result = lent.floats("result", layout.size)
         """Shared buffer from which peers read this rank's results."""
-        self._inbox: dict[tuple[int, str, Subtree], Floats] = {}
+        self._place = cache(lambda peer, slot, node: np.empty(slot.end - slot.begin, np.float32))
+        """Returns the receive buffer for a peer's partial sum. Unused with shared memory."""
         self._sums: dict[str, dict[Subtree, Floats]] = {}
         """All replicas' partial sums of the tensors that this rank reduces."""
-        self._exchanging = 0.0
-        self.adding = 0.0
-        """Seconds spent adding along the tree."""
+        self.times = self._headers.times
         self._adds = list[Slot]()
         self._sums_out, self._sums_in, self._results_out, self._results_in = (
             defaultdict[int, list[Slot]](list) for _ in range(4)
@@ -63,11 +63,6 @@ class MixedReduce:
                 if peer != rank:
                     self._results_out[peer].append(slot)
 
-    @property
-    def exchanging(self) -> float:
-        """Seconds spent in exchanges: sending, receiving, and waiting for peers."""
-        return self._exchanging + self._headers.exchanging
-
     def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
         """Do nothing: the all-reduce starts in `collect`."""
 
@@ -92,7 +87,7 @@ class MixedReduce:
             peer: [pack.place(peer, self._place(peer, *each), each[0].begin) for each in parts]
             for peer, parts in asked.items()
         }
-        received = self._exchange(sent, places)
+        received = self.times.exchange(self._group, sent, places)
         self._sums = {slot.name: {node: slot.cut(flat) for node, flat in mine.items()} for slot in self._adds}
         for peer, arrival in received.items():
             for (slot, node), buffer in zip(asked[peer], arrival.buffers, strict=True):
@@ -108,7 +103,7 @@ class MixedReduce:
             average(slot.kind, sum_subtree(slot.kind, (0, totals.shards), self._sums[slot.name], total),
                     totals.weight, totals.samples, total)  # fmt: skip
             np.copyto(slot.cut(result), total)
-        self.adding += time.perf_counter() - began
+        self.times.adding += time.perf_counter() - began
         # Validate shared-memory reads before sending or applying anything derived from them.
         self._group.confirm()
         sent = {
@@ -119,25 +114,11 @@ class MixedReduce:
             peer: [pack.place(peer, slot.cut(result), slot.begin) for slot in slots]
             for peer, slots in self._results_in.items()
         }
-        for peer, arrival in self._exchange(sent, places).items():
+        for peer, arrival in self.times.exchange(self._group, sent, places).items():
             copy_received(arrival, places[peer])
             for slot in self._results_in[peer]:
                 pack.open(peer, slot.cut(result), slot.begin)
         self._group.confirm()
-
-    def _place(self, peer: int, slot: Slot, node: Subtree) -> Floats:
-        """Return the receive buffer for a peer's partial sum. Unused with shared memory."""
-        if (peer, slot.name, node) not in self._inbox:
-            self._inbox[peer, slot.name, node] = np.empty(slot.end - slot.begin, dtype=np.float32)
-        return self._inbox[peer, slot.name, node]
-
-    def _exchange(
-        self, sent: Mapping[int, Outgoing], places: Mapping[int, Sequence[memoryview]]
-    ) -> dict[int, Received]:
-        began = time.perf_counter()
-        received = self._group.exchange(sent, places)
-        self._exchanging += time.perf_counter() - began
-        return received
 
 
 def agree_on_routes(group: Group, plan: Plan, sizes: Mapping[str, int]) -> dict[str, Route]:

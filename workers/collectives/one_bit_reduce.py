@@ -79,18 +79,8 @@ class OneBitReduce:
         self._codes = CodeStore()
         for shard in (*self._shards, MEAN):
             self._codes.get(shard, range(len(self._identities)))
-        self._exchanging = self._adding = 0.0
+        self.times = self._inner.times
         self._key, self._pushed = (0, 0), 0
-
-    @property
-    def exchanging(self) -> float:
-        """Seconds spent in exchanges: sending, receiving, and waiting for peers."""
-        return self._exchanging + self._inner.exchanging
-
-    @property
-    def adding(self) -> float:
-        """Seconds spent decoding, adding and quantizing the mean."""
-        return self._adding + self._inner.adding
 
     def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
         """Start a step, in which `sums` passes each micro-batch of the quantized slots to `push`."""
@@ -119,14 +109,14 @@ class OneBitReduce:
         self._inner.finish(totals, rest)
         for slot in self._rest.slots:
             np.copyto(self._slots[slot.name].cut(result), slot.cut(rest))
-        began, exchanged = time.perf_counter(), self._exchanging
+        began, exchanged = time.perf_counter(), self.times.exchanging
         self._exchange(self._routes.scatter, totals.shards)
         for blocks in self._routes.reduces:
             self._reduce_blocks(blocks, totals)
         self._exchange(self._routes.gather, totals.shards)
         for name in self._blocks:
             self._decode_mean(self._slots[name], result)
-        self._adding += time.perf_counter() - began - (self._exchanging - exchanged)
+        self.times.adding += time.perf_counter() - began - (self.times.exchanging - exchanged)
 
     def _extract_rest(self, flat: Floats) -> Floats:
         rest = self._rest.empty()
@@ -168,7 +158,7 @@ class OneBitReduce:
                 peer: Outgoing(b"", buffers) for peer, buffers in self._list_buffers(each.sends, shards).items()
             }
             self._group.exchange(outgoing, self._list_buffers(each.receives, shards))
-        self._exchanging += time.perf_counter() - began
+        self.times.exchanging += time.perf_counter() - began
 
     def _list_buffers(self, transfers: Sequence[Transfer], shards: int) -> Mapping[int, Sequence[memoryview]]:
         """Return the buffers by peer. An epoch's last step may have only `shards` micro-batches."""

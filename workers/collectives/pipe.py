@@ -10,16 +10,13 @@ from typing import Any
 
 import msgspec
 import numpy as np
-from numpy.typing import NDArray
 
 from workers.collectives.buffers import as_bytes, copy_received
 from workers.collectives.group import Group, Outgoing
 from workers.common.wire.activity import Activity, ActivityPage
 from workers.common.wire.protocol import decode, encode
-from workers.numerics.flat_buffer import Floats, aligned_bytes, aligned_zeros
-
-Array = NDArray[Any]
-
+from workers.numerics.flat_buffer import Floats, aligned_empty, aligned_zeros
+from workers.numerics.state import Array
 
 TransferId = tuple[str, int, int]
 """Identifies a transfer: "input" or "gradient" (of the output), the stage, and the micro-batch."""
@@ -112,13 +109,13 @@ class StageChannel:
             if form == ACK:
                 self._free.append(self._unread[rank].popleft())
                 return
-            taken = _aligned(form.kind, form.shape)
+            taken = aligned_empty(form.shape, form.kind)
             places = [as_bytes(taken)]
             copy_received(group.exchange({}, {rank: places})[rank], places)
             group.confirm()
         group.post(rank, Outgoing(encode(ACK)))
         if taken.dtype == self._kind != np.float32:
-            narrow, taken = taken, _aligned("float32", form.shape)
+            narrow, taken = taken, aligned_empty(form.shape, np.float32)
             taken[...] = narrow
         self._received[form.what].append(taken)
 
@@ -126,9 +123,3 @@ class StageChannel:
         needed = 1 << (-(-size // 4) - 1).bit_length()  # powers of two improve buffer reuse
         fitting = [index for index, buffer in enumerate(self._free) if len(buffer) >= needed]
         return self._free.pop(fitting[0]) if fitting else self._zeros(needed)
-
-
-def _aligned(kind: str, shape: tuple[int, ...]) -> Array:
-    """Allocate an array with MindSpore's alignment, since kernel rounding can depend on alignment."""
-    size = int(np.prod(shape, dtype=np.int64)) * np.dtype(kind).itemsize
-    return aligned_bytes(size, np.empty).view(kind).reshape(shape)

@@ -8,7 +8,7 @@ from workers.collectives.grid_reduce import GridReduce, SharedBuffers
 from workers.collectives.group import Group
 from workers.collectives.mixed_reduce import MixedReduce
 from workers.collectives.one_bit_reduce import OneBitReduce
-from workers.collectives.tree import Accumulator, Totals, TreeReduce
+from workers.collectives.tree import Accumulator, ReduceTimes, Totals, TreeReduce
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan
 from workers.numerics.flat_buffer import LINE, FlatLayout, Floats
@@ -19,34 +19,22 @@ from workers.numerics.reduction import Subtree
 class Reduce(Protocol):
     """Header all-gather and deterministic gradient all-reduce for one generation."""
 
-    @property
-    def exchanging(self) -> float:
-        """Seconds spent in exchanges: sending, receiving, and waiting for peers."""
-        ...
-
-    @property
-    def adding(self) -> float:
-        """Seconds spent adding along the tree."""
-        ...
+    times: ReduceTimes
 
     def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
         """Start a step of `shards` micro-batches, before `sums` gets a gradient. `key` is (seed, step).
 
         The all-reduce may subscribe to `sums` and write to `result` from now on. `collect` and `finish` follow.
         """
-        ...
 
     def gather_headers(self, header: Header) -> tuple[Header, ...]:
         """All-gather the headers and return them in rank order."""
-        ...
 
     def collect(self, header: Header, shards: int, mine: Mapping[Subtree, Floats]) -> Totals:
         """All-gather the headers and start the reduce-scatter of `mine`, this rank's partial sums."""
-        ...
 
     def finish(self, totals: Totals, result: Floats) -> None:
         """Reduce this rank's slice and all-gather the slices into `result`, which may be one of `mine`."""
-        ...
 
 
 def create_all_reduce(  # noqa: PLR0913

@@ -11,11 +11,11 @@ import socket
 import time
 from dataclasses import dataclass, field
 from datetime import timedelta
+from typing import Any
 
-from workers.collectives.exchange import Connections, HostGroup
+from workers.collectives.group import Group
 from workers.collectives.links import (
     AbortSignal,
-    AuthenticatedPeer,
     Handshake,
     Listener,
     family_of,
@@ -40,21 +40,14 @@ SOCKET_BUFFER_BYTES = 4 << 20
 
 def form_group(
     plan: Plan, rank: int, listener: Listener, limit: timedelta, abort_signal: AbortSignal | None = None
-) -> HostGroup:
+) -> Group:
     """Connect a member to its peers and return the process group, which takes ownership of `abort_signal`.
 
     Raises PeerLost if a member is dead or times out, and StepAborted if `abort_signal` is signalled.
     """
-    rendezvous = _Rendezvous(
-        plan,
-        rank,
-        listener,
-        abort_signal or AbortSignal(),
-        time.monotonic() + limit.total_seconds(),
-        peers_of(plan, rank),
-    )
+    rendezvous = _Rendezvous(plan, rank, listener, abort_signal or AbortSignal(), peers_of(plan, rank))
     try:
-        rendezvous.run()
+        rendezvous.run(time.monotonic() + limit.total_seconds())
     except BaseException:
         for link in rendezvous.links.values():
             link.close()
@@ -65,7 +58,7 @@ def form_group(
         for unverified in (*rendezvous.handshakes, *rendezvous.probes):
             unverified.close()
     near = {peer: memory for peer, place in rendezvous.places.items() if (memory := map_peer_memory(place)) is not None}
-    return HostGroup(plan, rank, Connections(rendezvous.links, near, listener.memory), rendezvous.abort_signal)
+    return Group(plan, rank, rendezvous.links, near, listener.memory, rendezvous.abort_signal)
 
 
 @dataclass(slots=True)
@@ -74,7 +67,6 @@ class _Rendezvous:
     rank: int
     listener: Listener
     abort_signal: AbortSignal
-    deadline: float
     peers: frozenset[int]
     selector: selectors.BaseSelector = field(default_factory=selectors.DefaultSelector)
     links: dict[int, socket.socket] = field(default_factory=dict)
@@ -83,14 +75,14 @@ class _Rendezvous:
     """Handshakes in progress. None while the socket is still connecting."""
     dialled: dict[socket.socket, int] = field(default_factory=dict)
     """The peer of each outgoing connection."""
-    since: dict[int, float] = field(default_factory=dict)
-    """Time of the first connection attempt, for peers not yet reached."""
+    give_up_at: dict[int, float] = field(default_factory=dict)
+    """Time at which each peer that was dialled, and has not been reached yet, counts as unreachable."""
     retry_at: dict[int, float] = field(default_factory=dict)
     """Time of the next connection attempt or probe, by peer."""
     probes: dict[socket.socket, int] = field(default_factory=dict)
     """Liveness probes: idle connections that close when the peer exits."""
 
-    def run(self) -> None:
+    def run(self, deadline: float) -> None:
         """Wait for connections until every peer is linked."""
         self.selector.register(self.listener.socket, selectors.EVENT_READ)
         self.selector.register(self.abort_signal.reader, selectors.EVENT_READ)
@@ -98,44 +90,37 @@ class _Rendezvous:
         self.retry_at = {peer: 0.0 if peer < self.rank else probe_at for peer in sorted(self.peers)}
         while len(self.links) < len(self.peers):
             now = time.monotonic()
-            if now > self.deadline:
+            if now > deadline:
                 raise PeerLost(min(self.peers - self.links.keys()), Reason.of("not_connected"))
             for peer in [peer for peer, when in self.retry_at.items() if when <= now]:
                 del self.retry_at[peer]
                 if peer not in self.links:
                     self._dial(peer)
-            for peer, since in self.since.items():
-                if now >= since + CONNECT_TIMEOUT_SECONDS:
-                    raise PeerLost(
-                        peer, Reason.of("heard_unreached", seconds=f"{CONNECT_TIMEOUT_SECONDS:g}"), is_cut=True
-                    )
-            due = min(
-                [
-                    self.deadline,
-                    *self.retry_at.values(),
-                    *(since + CONNECT_TIMEOUT_SECONDS for since in self.since.values()),
-                ]
-            )
+            for peer, when in self.give_up_at.items():
+                if now >= when:
+                    why = Reason.of("heard_unreached", seconds=f"{CONNECT_TIMEOUT_SECONDS:g}")
+                    raise PeerLost(peer, why, is_cut=True)
+            due = min([deadline, *self.retry_at.values(), *self.give_up_at.values()])
             for key, _ in self.selector.select(max(0.0, due - time.monotonic())):
                 self._serve(key.fileobj)
 
-    def _serve(self, ready: object) -> None:
+    def _serve(self, ready: Any) -> None:
         if ready is self.abort_signal.reader:
             raise StepAborted(self.abort_signal.why or "the rendezvous was aborted")
         if ready is self.listener.socket:
             self._accept()
-        elif isinstance(ready, socket.socket) and ready in self.probes:
+        elif ready in self.probes:
             self._check_probe(ready)
-        elif isinstance(ready, socket.socket) and ready in self.handshakes:
+        elif ready in self.handshakes:
             self._advance_handshake(ready)
-        elif isinstance(ready, socket.socket):
+        else:
             self._watch(ready)
 
     def _dial(self, peer: int) -> None:
         host, port = self.plan.members[peer].address.rsplit(":", 1)
         sock = socket.socket(family_of(host))
         sock.setblocking(False)
-        self.since.setdefault(peer, time.monotonic())
+        self.give_up_at.setdefault(peer, time.monotonic() + CONNECT_TIMEOUT_SECONDS)
         code = sock.connect_ex((host, int(port)))
         if code not in (0, errno.EINPROGRESS):
             sock.close()
@@ -151,7 +136,7 @@ class _Rendezvous:
         """Keep a probe connection open, and schedule another probe when it closes."""
         peer, code = self.probes[sock], sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code == 0 and self.selector.get_key(sock).events == selectors.EVENT_WRITE:
-            self.since.pop(peer, None)
+            self.give_up_at.pop(peer, None)
             self.selector.modify(sock, selectors.EVENT_READ)
             return
         del self.probes[sock]
@@ -181,30 +166,31 @@ class _Rendezvous:
                 if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                     raise OSError(code, errno.errorcode.get(code, "?"))
                 # The peer is alive, so the connect timeout no longer applies. It may have to finish a step first.
-                self.since.pop(self.dialled[sock], None)
+                self.give_up_at.pop(self.dialled[sock], None)
                 calls = run_client_handshake(self.plan, self.rank, self.dialled[sock], self.place)
                 handshake = self.handshakes[sock] = Handshake(sock, calls)
-            peer = handshake.advance()
-            if peer is not None:
-                self._link(sock, peer)
+            if (proven := handshake.advance()) is not None:
+                self._link(sock, *proven)
             else:
                 events = selectors.EVENT_WRITE if handshake.wants_to_send else selectors.EVENT_READ
                 self.selector.modify(sock, events)
         except (OSError, WireError) as error:
-            self._failed(sock, error)
+            del self.handshakes[sock]
+            self._drop_socket(sock)
+            if sock in self.dialled:  # otherwise the client is not a member of this generation
+                self._try_later(self.dialled.pop(sock), getattr(error, "errno", None))
 
     @property
     def place(self) -> bytes:
         """The locator of this rank's shared memory."""
         return self.listener.memory.place if self.listener.memory is not None else NO_LOCATOR
 
-    def _link(self, sock: socket.socket, proven: AuthenticatedPeer) -> None:
-        peer = proven.rank
+    def _link(self, sock: socket.socket, peer: int, place: bytes) -> None:
         if peer not in self.peers:
             raise WireError(f"an authenticated peer sent the unexpected rank {peer}")
         del self.handshakes[sock]
         self.dialled.pop(sock, None)
-        self.since.pop(peer, None)
+        self.give_up_at.pop(peer, None)
         before = self.links.get(peer)
         if before is not None:
             # The authenticated peer has abandoned its earlier connection.
@@ -213,7 +199,7 @@ class _Rendezvous:
         keep_alive(sock)
         for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
             sock.setsockopt(socket.SOL_SOCKET, option, SOCKET_BUFFER_BYTES)
-        self.links[peer], self.places[peer] = sock, proven.place
+        self.links[peer], self.places[peer] = sock, place
         self.selector.modify(sock, selectors.EVENT_READ)
 
     def _watch(self, sock: socket.socket) -> None:
@@ -228,14 +214,6 @@ class _Rendezvous:
             peer = next(rank for rank, link in self.links.items() if link is sock)
             raise PeerLost(peer, Reason.of("left_forming"))
         self.selector.unregister(sock)
-
-    def _failed(self, sock: socket.socket, error: OSError | WireError) -> None:
-        del self.handshakes[sock]
-        self._drop_socket(sock)
-        peer = self.dialled.pop(sock, None)
-        if peer is None:
-            return  # the client is not a member of this generation
-        self._try_later(peer, getattr(error, "errno", None))
 
     def _drop_socket(self, sock: socket.socket) -> None:
         if sock in self.selector.get_map():

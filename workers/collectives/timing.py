@@ -6,8 +6,7 @@ from datetime import timedelta
 
 import msgspec
 
-from workers.collectives.exchange import HostGroup
-from workers.collectives.group import Outgoing
+from workers.collectives.group import Group, Outgoing
 from workers.collectives.links import Listener
 from workers.collectives.rendezvous import form_group
 from workers.common.errors import PeerLost
@@ -45,7 +44,7 @@ def time_link(pair: Plan, host: int, listener: Listener) -> Link | None:
     return Link(turn, LOAD_BYTES / max(load - turn, load / 2))
 
 
-def _seconds(group: HostGroup, other: int, times: int, size: int) -> float:
+def _seconds(group: Group, other: int, times: int, size: int) -> float:
     """Return the mean seconds per exchange of `size` bytes each way. Socket buffers could absorb a single exchange."""
     sent, taken = memoryview(bytes(size)), memoryview(bytearray(size))
     began = time.perf_counter()

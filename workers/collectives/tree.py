@@ -56,6 +56,25 @@ class Totals:
     """The first piece of the peers' sums for this rank's slice."""
 
 
+@dataclass(slots=True)
+class ReduceTimes:
+    """The seconds that an all-reduce has taken. One that is built on another shares its times."""
+
+    exchanging: float = 0.0
+    """Sending, receiving, and waiting for peers."""
+    adding: float = 0.0
+    """Summation and normalization, including quantization."""
+
+    def exchange(
+        self, group: Group, outgoing: Mapping[int, Outgoing], incoming: Mapping[int, Sequence[memoryview]]
+    ) -> dict[int, Received]:
+        """Run and time an exchange."""
+        began = time.perf_counter()
+        received = group.exchange(outgoing, incoming)
+        self.exchanging += time.perf_counter() - began
+        return received
+
+
 class TreeReduce:
     """All-reduce for one fully connected generation, with buffers allocated once.
 
@@ -91,10 +110,7 @@ class TreeReduce:
         self._packing = GradientCodec(layout, group.far)
         self._shared = shared
         self._inbox: dict[tuple[int, Subtree], Floats] = {}
-        self.exchanging = 0.0
-        """Seconds spent in exchanges: sending, receiving, and waiting for peers."""
-        self.adding = 0.0
-        """Seconds spent adding along the tree."""
+        self.times = ReduceTimes()
 
     def begin(self, key: tuple[int, int], shards: int, result: Floats, sums: Accumulator) -> None:
         """Do nothing: the all-reduce starts in `collect`."""
@@ -131,7 +147,7 @@ class TreeReduce:
                     self._packing.open(peer, result[cut], cut.start)
             # Validate shared-memory reads before sending or applying anything derived from them.
             self._group.confirm()
-            self.exchanging += time.perf_counter() - began
+            self.times.exchanging += time.perf_counter() - began
 
     def _load(self, turn: int, shards: int, mine: Mapping[Subtree, Floats], result: Floats | None = None) -> Load:
         """Return one round's buffers: the partial sums of piece `turn` and the result of piece `turn - 2`."""
@@ -158,14 +174,14 @@ class TreeReduce:
 
     def _exchange(self, header: bytes, load: Load, work: Iterable[None] = ()) -> dict[int, Received]:
         """Exchange `load`, if any, and complete `work`, overlapping the two."""
-        began, added = time.perf_counter(), self.adding
+        began, added = time.perf_counter(), self.times.adding
         rest, received = iter(work), dict[int, Received]()
         if load:
             outgoing = {peer: Outgoing(header, sent) for peer, (sent, _) in load.items()}
             received = self._group.exchange(outgoing, {peer: places for peer, (_, places) in load.items()}, rest)
         for _ in rest:
             pass
-        self.exchanging += time.perf_counter() - began - (self.adding - added)
+        self.times.exchanging += time.perf_counter() - began - (self.times.adding - added)
         return received
 
     def _sums(self, shards: int, received: Mapping[int, Received], piece: int) -> dict[Subtree, Floats]:
@@ -191,7 +207,7 @@ class TreeReduce:
                 average(kind, total, totals.weight, totals.samples, scratch)
                 if self._peers:
                     np.copyto(target, scratch)
-                self.adding += time.perf_counter() - began
+                self.times.adding += time.perf_counter() - began
                 yield
 
     def _stretches(self, base: int, limit: int) -> Iterator[tuple[Kind, int, int]]:

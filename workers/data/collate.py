@@ -9,12 +9,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.numerics.state import Array
 
-Array = NDArray[Any]
 NUMBERS = "biufcV"
 """The kinds of numpy types that a network can take; bfloat16 has the kind V."""
 

@@ -3,24 +3,22 @@
 Each batch carries the ids that were actually read, from which the sample ledger is computed.
 """
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.data.collate import get_argument_names, order_columns, stack
 from workers.data.dataset import Columns, as_indexable
 from workers.data.seeding import GENERATOR_MONITOR, seed_sample
-from workers.numerics.flat_buffer import aligned_bytes
+from workers.numerics.flat_buffer import aligned_empty
 from workers.numerics.sampling import Ids
+from workers.numerics.state import Array
 from workers.program import Program
 
-Array = NDArray[Any]
 UNSEEDED = Reason.of("refused_reread")
 
 
@@ -37,20 +35,15 @@ def to_aligned(array: Array) -> Array:
     plain = np.ascontiguousarray(array)
     if plain.ctypes.data % 64 == 0:
         return plain
-    copy = _empty(plain.shape, plain.dtype)
+    copy = aligned_empty(plain.shape, plain.dtype)
     np.copyto(copy, plain)
     return copy
-
-
-def _empty(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
-    """Allocate an uninitialized, 64-byte-aligned array."""
-    return aligned_bytes(math.prod(shape) * dtype.itemsize).view(dtype).reshape(shape)
 
 
 def _rows(column: Array, ids: Ids) -> Array:
     """Return the column's rows with these ids, copied once, into an aligned array."""
     # With "clip" numpy writes into `out` without a buffer. The sampler's ids are never out of range.
-    return np.take(column, ids, axis=0, out=_empty((len(ids), *column.shape[1:]), column.dtype), mode="clip")
+    return np.take(column, ids, axis=0, out=aligned_empty((len(ids), *column.shape[1:]), column.dtype), mode="clip")
 
 
 class Feed:
@@ -106,20 +99,17 @@ class Feed:
     def _read(self, ids: Ids, epoch: int) -> LoadedBatch:
         if hasattr(self.dataset, "read_ahead"):
             self.dataset.read_ahead(ids)
-        items: list[Any] = []
-        fed: list[int] = []
-        for index in ids.tolist():
-            items.append(self._item(index, epoch))
-            fed.append(index)
+        indices = ids.tolist()
+        items = [self._item(index, epoch) for index in indices]
         if self._collate is None:
             batch = stack(items, *self._takes)
         else:
-            seed_sample(self._seed, epoch, fed[0], len(fed))
+            seed_sample(self._seed, epoch, indices[0], len(indices))
             batch = self._ordered(self._collate(items))
         for array in batch:
             if len(array) != len(ids):
                 raise ProgramError(Reason.of("refused_collated", found=len(array), wanted=len(ids)))
-        return LoadedBatch(np.asarray(fed, dtype=np.int64), tuple(to_aligned(np.asarray(array)) for array in batch))
+        return LoadedBatch(np.array(indices, np.int64), tuple(to_aligned(np.asarray(array)) for array in batch))
 
     def _item(self, index: int, epoch: int) -> Any:
         seed_sample(self._seed, epoch, index)

@@ -10,15 +10,13 @@ from typing import Any, Protocol
 
 import numpy as np
 from mindspore.dataset.engine import datasets as nodes
-from numpy.typing import NDArray
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.data.order import map_permutation
-from workers.data.sources import open_source
+from workers.data.sources import Row, open_source
+from workers.numerics.sampling import Ids
 
-Row = dict[str, Any]
-Ids = NDArray[np.int64]
 REFUSED = {
     "FilterDataset": Reason.of("refused_filter"),
     "BucketBatchByLengthDataset": Reason.of("refused_buckets"),

@@ -18,14 +18,13 @@ import mindspore.dataset as ds
 import numpy as np
 from mindspore.dataset import config
 from mindspore.dataset.engine import datasets as nodes
-from numpy.typing import NDArray
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.data.sequential import SequentialSource
+from workers.numerics.sampling import Ids
 
 Row = dict[str, Any]
-Ids = NDArray[np.int64]
 FIXED = (ds.SequentialSampler, ds.RandomSampler, ds.SubsetSampler, ds.SubsetRandomSampler, ds.DistributedSampler)
 """Samplers that give the same samples in every epoch, in whatever order."""
 

@@ -106,11 +106,11 @@ def fork(request: Fork, files: Sequence[int], env: Mapping[str, str], servers: F
         except ConnectionError:
             pass
         server.close()
-    raise ForkFailed(
-        Reason.of(
-            "mindspore_load_failed", why=(place / LOG).read_text("utf-8", "replace")[-MAX_LOG_CHARACTERS:].strip()
-        )
-    )
+    raise ForkFailed(Reason.of("mindspore_load_failed", why=_read_log(place)))
+
+
+def _read_log(place: Path) -> str:
+    return (place / LOG).read_text("utf-8", "replace")[-MAX_LOG_CHARACTERS:].strip()
 
 
 def _get_server_folder(servers: ForkServers, early: Mapping[str, str]) -> Path:
@@ -157,9 +157,5 @@ def _start(place: Path, early: Mapping[str, str], servers: ForkServers) -> socke
         # The server daemonizes, because Ray kills the children of a host that exits.
         subprocess.run(command, cwd=place, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False)
         if (made := _connect(place)) is None:
-            raise ForkFailed(
-                Reason.of(
-                    "fork_server_failed", why=(place / LOG).read_text("utf-8", "replace")[-MAX_LOG_CHARACTERS:].strip()
-                )
-            )
+            raise ForkFailed(Reason.of("fork_server_failed", why=_read_log(place)))
         return made

@@ -1,4 +1,4 @@
-"""Hang detection rules: pure functions of a rank's process samples and reported activity.
+"""Hang detection rules: pure decisions from a rank's process samples, reported activity and startup progress.
 
 A rank that is waiting for its peers is not at fault. Its wait is evidence against those peers.
 """
@@ -6,7 +6,7 @@ A rank that is waiting for its peers is not at fault. Its wait is evidence again
 from dataclasses import dataclass
 
 from workers.common.wire.activity import Activity
-from workers.common.wire.reports import Stuck
+from workers.common.wire.reports import RankReport, Stuck
 
 STOPPED_SECONDS = 1.0
 """Minimum time in the stopped state, since a shell may suspend a process briefly."""
@@ -103,3 +103,29 @@ def detect_hang(standing: SampleHistory, usual: float, patience: float) -> Stuck
         or since("busy", standing.compiled, max(BUSY_SHARES[phase] * patience, least))
         or since("busy", standing.entered, max(BUSY_SHARES[Activity.COMPILE] * patience, least))
     )
+
+
+class StartupClock:
+    """Records when a starting rank last made progress, for the startup deadline. Times are monotonic seconds."""
+
+    def __init__(self, launched_at: float, step_timeout: float) -> None:
+        self._launched_at = self._reported_at = launched_at
+        self._compile_timeout = BUSY_SHARES[Activity.COMPILE] * step_timeout
+        self._report = RankReport()
+        self._cpu_seconds = 0.0
+        self.progress_seconds = 0.0
+        """See `RankReport.progress_seconds`."""
+
+    def observe_report(self, report: RankReport, now: float) -> None:
+        """Count a change of the reported progress. The first report shows that installation and imports are done."""
+        if (report.pid, report.progress) != (self._report.pid, self._report.progress):
+            self._reported_at, self.progress_seconds = now, now - self._launched_at
+        self._report = report
+
+    def observe_cpu(self, cpu_seconds: float, now: float, *, compiles_operators: bool = False) -> None:
+        """Count CPU use as progress while a compiler runs, since one graph can take minutes without any report."""
+        progress = self._report.progress
+        is_compiling = compiles_operators or (progress is not None and progress.phase == "compiling")
+        is_busy = cpu_seconds - self._cpu_seconds >= MIN_CPU_SECONDS
+        if is_busy and is_compiling and now - self._reported_at < self._compile_timeout:
+            self._cpu_seconds, self.progress_seconds = cpu_seconds, now - self._launched_at

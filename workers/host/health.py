@@ -37,7 +37,8 @@ def examine(folder: Path, storage: Storage, nonce: str, peer: str) -> Health:
     _write(folder / "health")
     written = time.perf_counter()
     try:
-        wrong = wrong or _other_storage(storage, nonce)
+        if nonce and not wrong and storage.read("nonce") != nonce.encode():
+            wrong = Reason.of("storage_mismatch")
     except StorageError as error:  # the outage may affect all nodes
         away = Reason.from_error(error)
     read = time.perf_counter()
@@ -77,12 +78,6 @@ def _write(path: Path) -> None:
         file.flush()
         os.fsync(file.fileno())
     path.unlink()
-
-
-def _other_storage(storage: Storage, nonce: str) -> str:
-    if not nonce or storage.read("nonce") == nonce.encode():
-        return ""
-    return Reason.of("storage_mismatch")
 
 
 def _unreachable(peer: str) -> str:

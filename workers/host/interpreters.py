@@ -14,8 +14,7 @@ from workers.common.storage.lineage import folder
 from workers.common.wire.protocol import Work
 from workers.host.environment import environment
 from workers.host.packages.cache import ensure_environment
-from workers.host.packages.errors import UnfitPython
-from workers.host.packages.installer import NEEDED, NUMPY
+from workers.host.packages.installer import NEEDED, NUMPY, UnfitPython
 from workers.host.storage_access import open_host_storage
 
 MIN_PYTHON = 3, 11

@@ -24,6 +24,7 @@ from workers.host.environment import LATE, MARK
 from workers.host.forking import Forked, ForkServers, fork
 from workers.host.output import Output
 from workers.host.redactor import Redactor
+from workers.memory.system import count_oom_kills
 
 NEWCOMER_NICENESS = 10
 """The niceness of a joining rank while it starts."""
@@ -74,9 +75,8 @@ class RankProcess:
         code = self.forked.wait(limit)
         if code is None:
             return None
-        return Exit(
-            code if code >= 0 else None, -code if code < 0 else None, self._out_of_memory(code), self.output.tail()
-        )
+        is_out_of_memory = code == -signal.SIGKILL and count_oom_kills() > self.kills
+        return Exit(code if code >= 0 else None, -code if code < 0 else None, is_out_of_memory, self.output.tail())
 
     @property
     def pid(self) -> int:
@@ -96,25 +96,6 @@ class RankProcess:
         """Close the connections to the process, which terminates it if it is still running."""
         self.channel.close()
         self.forked.server.close()
-
-    def _out_of_memory(self, code: int) -> bool:
-        return code == -signal.SIGKILL and count_oom_kills() > self.kills
-
-
-def count_oom_kills() -> int:
-    """Return this cgroup's out-of-memory kill count."""
-    for line in Path("/proc/self/cgroup").read_text().splitlines():
-        _, controllers, path = line.split(":", 2)
-        if controllers not in ("", "memory"):
-            continue
-        # In a container the path may be the machine's: then the container's own group is the root that it sees.
-        top = Path("/sys/fs/cgroup", controllers)
-        name = "memory.oom_control" if controllers else "memory.events"
-        for file in (top / path.lstrip("/") / name, top / name):
-            with contextlib.suppress(OSError):
-                counts = dict(item.split() for item in file.read_text().splitlines())
-                return int(counts.get("oom_kill", 0))
-    return 0
 
 
 def spawn(
@@ -180,7 +161,7 @@ def marked(*marks: str, name: str = MARK, below: Path | None = None) -> list[psu
         with contextlib.suppress(OSError, psutil.Error):
             environ = Path(f"/proc/{process.pid}/environ").read_bytes().split(b"\0")
             is_ours = wanted.intersection(environ) or (below is not None and _is_of_rank(process, below))
-            if is_ours and process.pid != os.getpid() and not _is_zombie(process):
+            if is_ours and process.pid != os.getpid() and process.status() != psutil.STATUS_ZOMBIE:
                 found.append(process)
     return found
 
@@ -194,10 +175,6 @@ def _is_of_rank(process: psutil.Process, below: Path) -> bool:
         if (folder / GROUP_FILE).exists():
             return (folder / GROUP_FILE).read_text() == str(os.getpgid(process.pid))
     return False
-
-
-def _is_zombie(process: psutil.Process) -> bool:
-    return bool(process.status() == psutil.STATUS_ZOMBIE)
 
 
 def sweep(*marks: str, name: str = MARK, below: Path | None = None, limit: timedelta = timedelta(seconds=10)) -> bool:

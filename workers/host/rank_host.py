@@ -46,13 +46,13 @@ from workers.host.devices import wait_free
 from workers.host.environment import environment
 from workers.host.fault_injection import strike
 from workers.host.forking import ForkServers
+from workers.host.hang_rules import StartupClock
 from workers.host.health import examine
 from workers.host.interpreters import check_imports, has_own_python, has_started, job_interpreter, record_start
 from workers.host.outbox import Outbox
-from workers.host.packages.errors import UnfitPython
+from workers.host.packages.installer import UnfitPython
 from workers.host.process import RankProcess, folder_of, mark_of, spawn, sweep
 from workers.host.redactor import Redactor
-from workers.host.startup_clock import StartupClock
 from workers.host.storage_access import export_access, install_uploads, locate_cache, open_host_storage
 from workers.host.supervised_rank import SupervisedRank
 from workers.host.telemetry import read_devices

@@ -17,11 +17,11 @@ from workers.common.wire.protocol import Work
 from workers.common.wire.reports import Exit, RankReport, Record, Stuck, Usage
 from workers.host.cann import CompilerWatcher
 from workers.host.hang_evidence import IN_STEPS, HangWatcher, sample_process
+from workers.host.hang_rules import StartupClock
 from workers.host.outbox import Outbox
 from workers.host.output import RateLimit
 from workers.host.process import RankProcess
 from workers.host.redactor import Redactor
-from workers.host.startup_clock import StartupClock
 
 RANK_POLL_SECONDS = 0.5
 """Polling interval for the rank's process and output."""

@@ -7,7 +7,7 @@ tested with recorded output, not on hardware.
 import os
 import re
 import subprocess
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -102,7 +102,15 @@ def parse_npu_smi(text: str) -> list[DeviceStatus]:
 
 def parse_nvidia_smi(text: str) -> list[DeviceStatus]:
     """Parse the CSV output of a query for GPU_FIELDS. A GPU that has left the bus gives an error line instead."""
-    return list(_parse_gpu_lines(text.splitlines()))
+    devices = []
+    for line in text.splitlines():
+        cells, fault = [cell.strip() for cell in line.split(",")], GPU_FAULT.search(line)
+        if len(cells) == len(GPU_FIELDS) and cells[0].isdecimal():
+            devices.append(_parse_gpu(cells, fault[0] if fault else ""))
+        elif fault:
+            index = re.search(r"GPU(\d+): ", line)  # older drivers give only the bus id
+            devices.append(DeviceStatus("gpu", index and int(index[1]), health="failed", detail=_shorten(line)))
+    return devices
 
 
 TOOLS: Mapping[DeviceKind, tuple[tuple[str, ...], Callable[[str], list[DeviceStatus]]]] = {
@@ -123,16 +131,6 @@ def _parse_npu(index: int, driver: str, card: Sequence[str], usage: str) -> Devi
         "npu", index, model, driver, health, "" if health == "ok" else status,
         _parse_number(_get_word(usage, 0), 100), used, total, _parse_number(_get_word(sensors, 1)),
     )  # fmt: skip
-
-
-def _parse_gpu_lines(lines: Sequence[str]) -> Iterator[DeviceStatus]:
-    for line in lines:
-        cells, fault = [cell.strip() for cell in line.split(",")], GPU_FAULT.search(line)
-        if len(cells) == len(GPU_FIELDS) and cells[0].isdecimal():
-            yield _parse_gpu(cells, fault[0] if fault else "")
-        elif fault:
-            index = re.search(r"GPU(\d+): ", line)  # older drivers give only the bus id
-            yield DeviceStatus("gpu", int(index[1]) if index else None, health="failed", detail=_shorten(line))
 
 
 def _parse_gpu(cells: Sequence[str], fault: str) -> DeviceStatus:
@@ -167,31 +165,23 @@ def _query(kind: DeviceKind, timeout: float) -> list[DeviceStatus]:
 
 
 def _read_tool(command: Sequence[str], timeout: float) -> str:
-    """Return a tool's output, or why it gave none."""
-    try:
-        return _run_tool(command, timeout)
+    """Return a tool's output whatever its exit code, or why it gave none."""
+    timed_out = f"timed out after {timeout:g} s"
+    if command[0] in _abandoned and _abandoned[command[0]].poll() is None:
+        return timed_out
+    try:  # not `subprocess.run`, which waits without a timeout for the process that it has killed
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
+        )
+        assert process.stdout is not None
+        with process.stdout:
+            return process.communicate(timeout=timeout)[0]
     except subprocess.TimeoutExpired:
-        return f"timed out after {timeout:g} s"
+        process.kill()
+        _abandoned[command[0]] = process
+        return timed_out
     except OSError as error:
         return error.strerror or str(error)
-
-
-def _run_tool(command: Sequence[str], timeout: float) -> str:
-    """Return a tool's output whatever its exit code. Raises OSError and TimeoutExpired."""
-    if command[0] in _abandoned and _abandoned[command[0]].poll() is None:
-        raise subprocess.TimeoutExpired(command, timeout)
-    # Not `subprocess.run`, which waits without a timeout for the process that it has killed.
-    process = subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
-    )
-    assert process.stdout is not None
-    with process.stdout:
-        try:
-            return process.communicate(timeout=timeout)[0]
-        except subprocess.TimeoutExpired:
-            process.kill()
-            _abandoned[command[0]] = process
-            raise
 
 
 def _select_visible(devices: Sequence[DeviceStatus], kind: DeviceKind, timeout: float) -> list[DeviceStatus]:

@@ -45,6 +45,14 @@ def read_available_memory(root: Path = Path("/")) -> int:
     return min(available)
 
 
+def count_oom_kills() -> int:
+    """Return the out-of-memory kill count of this process's cgroup, or of the innermost one that is visible."""
+    for file in _list_cgroup_files(Path("/"), "memory", "memory.oom_control", "memory.events"):
+        with suppress(OSError):  # hidden from a container
+            return int(dict(line.split() for line in file.read_text().splitlines()).get("oom_kill", 0))
+    return 0
+
+
 def count_cores(root: Path = Path("/")) -> int:
     """Return the cores that this process can keep busy, given its affinity mask and its cgroup CPU quotas."""
     cores = len(os.sched_getaffinity(0))

@@ -3,13 +3,14 @@
 Every tensor is 64-byte aligned, so kernels see the same alignment on every rank.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Literal
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from workers.numerics.rounding import round_to_bf16
 
@@ -61,6 +62,11 @@ def aligned_bytes(size: int, make: Callable[..., Bytes] = np.empty) -> Bytes:
     raw = make(size + 64, dtype=np.uint8)
     skip = -raw.ctypes.data % 64
     return raw[skip : skip + size]
+
+
+def aligned_empty(shape: tuple[int, ...], dtype: DTypeLike) -> NDArray[Any]:
+    """Allocate an uninitialized array with MindSpore's alignment, on which a kernel's rounding can depend."""
+    return aligned_bytes(math.prod(shape) * np.dtype(dtype).itemsize).view(dtype).reshape(shape)
 
 
 def aligned_zeros(size: int) -> Floats:

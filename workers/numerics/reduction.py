@@ -65,20 +65,13 @@ def merges_after(node: Subtree, shard: int) -> int:
     Pushing all micro-batches of `node` in order yields its sum in tree order, with logarithmic stack depth.
     """
     begin, end = node
-    path: list[int] = []
+    due = 0  # the number of right turns with which the path from the node to the micro-batch ends
     while end - begin > 1:
         middle = split(begin, end)
         if shard < middle:
-            end = middle
-            path.append(0)
+            end, due = middle, 0
         else:
-            begin = middle
-            path.append(1)
-    due = 0
-    for turn in reversed(path):
-        if turn == 0:
-            break
-        due += 1
+            begin, due = middle, due + 1
     return due
 
 

@@ -53,7 +53,8 @@ class HostChannel:
         self.wanted_profile = (0, 0)
         """The latest profile request: its number and step count."""
         self._interrupt: Callable[[Plan], None] | None = None
-        self._report = RankReport()
+        self.report = RankReport()
+        """The latest report. Change it with `update_report`."""
         self._records: list[Record] = []
         self._sent_at = 0.0
         self._storage_errors: dict[object, str] = {}
@@ -68,28 +69,23 @@ class HostChannel:
         threading.Thread(target=self._listen, name="channel", daemon=True).start()
         return work
 
-    @property
-    def report(self) -> RankReport:
-        """The latest report."""
-        return self._report
-
     def update_report(self, **changes: Any) -> None:
         """Update the report and send it. Routine progress updates are rate-limited."""
         # The checkpoint and preemption threads also update the report.
         with self._report_lock:
-            fresh = msgspec.structs.replace(self._report, **changes)
-            is_routine = fresh.state == self._report.state == "training" and fresh.notice == self._report.notice
+            fresh = msgspec.structs.replace(self.report, **changes)
+            is_routine = fresh.state == self.report.state == "training" and fresh.notice == self.report.notice
             # Progress is also not sent while the socket is full: a stopped host must not block its rank.
             quiet = is_routine and (
                 time.monotonic() - self._sent_at < MIN_REPORT_INTERVAL_SECONDS or not self._is_writable()
             )
-            self._report = fresh
+            self.report = fresh
         if not quiet:
             self.flush()
 
     def report_durations(self, **seconds: float) -> None:
         """Add named durations, in seconds, to the report."""
-        self.update_report(seconds=self._report.seconds | seconds)
+        self.update_report(seconds=self.report.seconds | seconds)
 
     def _is_writable(self) -> bool:
         return bool(select.select((), (self._sock,), (), 0)[1])
@@ -108,7 +104,7 @@ class HostChannel:
             try:
                 for begin in range(0, len(records), MAX_RECORDS_PER_FRAME):
                     send_frame(self._sock, b"B" + encode(records[begin : begin + MAX_RECORDS_PER_FRAME]))
-                send_frame(self._sock, b"R" + encode(self._report))
+                send_frame(self._sock, b"R" + encode(self.report))
             except OSError:
                 self._host_gone()
 
@@ -125,13 +121,13 @@ class HostChannel:
                 self._storage_errors[source] = why
             else:
                 self._storage_errors.pop(source, None)
-            trouble = why if why and is_vague(self._report.trouble) else self._report.trouble
+            trouble = why if why and is_vague(self.report.trouble) else self.report.trouble
             self.update_report(trouble=trouble if self._storage_errors else "")
         self.flush()
 
     def report_storage_delay(self, why: str, request: object) -> None:
         """Report that a storage request is being retried, or "" for its end. See workers/common/storage/retrying.py."""
-        code = "checkpoints_delayed" if self._report.lived else "storage_awaited"
+        code = "checkpoints_delayed" if self.report.lived else "storage_awaited"
         self.report_storage_error(why and Reason.of(code, why=why), request)
 
     def newest_plan(self) -> int:

@@ -102,10 +102,10 @@ def run(channel: HostChannel, work: Work) -> None:
     channel.update_report(state="building")
     STARTUP.handler = lambda progress: channel.update_report(progress=progress)
     if work.goal == "plan":
-        from workers.rank.planning_job import measure
+        from workers.rank.profiling.cost_profile import run_planning_job
 
         with report_compilations():
-            measure(work, channel, listener)
+            run_planning_job(work, channel, listener)
         return
     with report_compilations():
         with STARTUP.track("building"):
@@ -124,12 +124,9 @@ def run(channel: HostChannel, work: Work) -> None:
                           load=prepared.step.load)  # fmt: skip
     session = Session(work, prepared, channel, open_job_storage(work.storage), page)
     del prepared  # the session frees it after a layout change
-    generation = 0
-    is_done = False
-    while not is_done:
-        plan = session.wait_plan(generation)
-        generation = plan.generation
-        is_done = _run_generation(session, plan, listener, channel)
+    plan = session.wait_plan(0)
+    while not _run_generation(session, plan, listener, channel):
+        plan = session.wait_plan(plan.generation)
 
 
 def _run_generation(session: "Session", plan: Plan, listener: "Listener", channel: HostChannel) -> bool:
@@ -149,19 +146,20 @@ def _run_generation(session: "Session", plan: Plan, listener: "Listener", channe
     return False
 
 
+def classify_error(error: WorkerError) -> str:
+    """Return the failure kind of an error that Muster raised."""
+    if isinstance(error, ProgramError):
+        return "user"
+    return "storage" if isinstance(error, StorageError | PartitionReleased) else "muster"
+
+
 def _failure(error: BaseException, channel: HostChannel, text: str) -> Failure:
-    match error:
-        case ProgramError():
-            kind = "user"
-        case StorageError() | PartitionReleased():
-            kind = "storage"
-        case WorkerError():
-            kind = "muster"
-        case _ if channel.report.state == "importing":
-            kind = "storage"  # no user code has run yet, so retry on another node
-        case _:
-            # An error before the first step is a user error. During a step, the node may be the cause.
-            kind = "step" if channel.report.state in ("training", "evaluating", "saving") else "user"
+    if isinstance(error, WorkerError):
+        kind = classify_error(error)
+    elif channel.report.state == "importing":
+        kind = "storage"  # no user code has run yet, so retry on another node
+    else:  # An error before the first step is a user error. During a step, the node may be the cause.
+        kind = "step" if channel.report.state in ("training", "evaluating", "saving") else "user"
     cause = error.__cause__
     summary = Reason.from_error(error) if isinstance(error, WorkerError) else f"{type(error).__name__}: {error}"
     if cause is not None and str(cause) not in summary and summary not in str(cause):

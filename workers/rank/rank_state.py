@@ -25,7 +25,7 @@ from workers.rank.preparation import Prepared
 from workers.rank.reporting import Reporting
 from workers.rank.restoring import describe_numeric_changes, restore
 from workers.rank.resuming import apply_settings, digest_tensors
-from workers.rank.saving import Checkpointing, TensorRoles
+from workers.rank.saving import Checkpointing
 from workers.rank.state_sync import StateExtras
 from workers.rank.step_commit import StepCommit
 from workers.rank.step_profiler import Profiling
@@ -69,14 +69,14 @@ class RankState:
             notes=report.notes + tuple(note for note in found if note not in report.notes),
         )  # fmt: skip
 
-    def describe_checkpoint(self) -> tuple[TensorRoles, Json]:
-        """Return the roles of the tensors in a checkpoint, and the metadata that `load` reads."""
+    def describe_checkpoint(self) -> tuple[frozenset[str], frozenset[str], Json]:
+        """Return a checkpoint's stable and frozen tensors, and the metadata that `load` reads."""
         model = self.step.model
         stable = frozenset(self.state.names).difference(model.buffers)
         # An accelerator's state does not compete for host memory, so a snapshot is cheaper than waiting for storage.
-        roles = TensorRoles(frozenset() if isinstance(model.transfer, CopyTransfer) else stable, self.list_frozen())
+        stable = frozenset() if isinstance(model.transfer, CopyTransfer) else stable
         extras = {"evaluation": self.evaluation, "monitor": msgspec.to_builtins(self.monitor)}
-        return roles, extras if self.is_reproducible else extras | {"bitwise_reproducible": False}
+        return stable, self.list_frozen(), extras if self.is_reproducible else extras | {"bitwise_reproducible": False}
 
     def list_frozen(self) -> frozenset[str]:
         """Return the weights that training does not change."""

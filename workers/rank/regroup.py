@@ -11,7 +11,6 @@ from workers.common.errors import DivergenceError
 from workers.common.messages.reason import Reason
 from workers.common.wire.headers import Header
 from workers.common.wire.protocol import Plan
-from workers.common.wire.reports import Result
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,31 +29,6 @@ class LeaveFor:
 
 
 Verdict = Continue | LeaveFor
-
-
-@dataclass(frozen=True, slots=True)
-class Finished:
-    """All steps are committed and the final checkpoint is published."""
-
-    result: Result
-
-
-@dataclass(frozen=True, slots=True)
-class Stopped:
-    """All members have come to this step, and its checkpoint is published."""
-
-    step: int
-
-
-@dataclass(frozen=True, slots=True)
-class Left:
-    """All members have left after this step, for the generation of a newer plan."""
-
-    step: int
-
-
-Outcome = Finished | Stopped | Left
-"""The ways in which a generation ends gracefully."""
 
 
 def after_step(generation: int, headers: Sequence[Header]) -> Verdict:

@@ -21,11 +21,9 @@ class Partitioner(Protocol[Partition]):
 
     def prepare(self, mesh: Mesh, active: Partition) -> Partition:
         """Build a partition that shares tensors with `active`. Its other tensors use no memory until written."""
-        ...
 
     def release_except(self, active: Partition) -> None:
         """Free the tensors of all other partitions."""
-        ...
 
 
 class Partitions(Generic[Partition]):

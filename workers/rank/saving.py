@@ -43,14 +43,6 @@ class StartedSave:
     hosts: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class TensorRoles:
-    """When the tensors of a state change. See the fields of `Save` with the same names."""
-
-    stable: frozenset[str] = frozenset()
-    frozen: frozenset[str] = frozenset()
-
-
 class SaveRequest:
     """Tracks whether a requested checkpoint is still outstanding."""
 
@@ -222,10 +214,13 @@ class Checkpointing:
         finally:
             self.blocked_seconds += time.perf_counter() - began
 
-    def begin(self, state: State, roles: TensorRoles, extras: Json, plan: Plan, group: Group) -> None:
-        """Begin a save of the state. `extras` are added to the manifest's metadata."""
+    def begin(
+        self, state: State, stable: frozenset[str], frozen: frozenset[str], extras: Json, plan: Plan, group: Group
+    ) -> None:
+        """Begin a save of the state. `extras` join the manifest's metadata. See `Save` for `stable` and `frozen`."""
         began = time.perf_counter()
-        roles = TensorRoles() if self._is_legacy else roles
+        if self._is_legacy:
+            stable = frozen = frozenset()
         head = {
             "samples": self._sampling.samples_before(state.step),
             "ledger": state.ledger.hex(),
@@ -250,8 +245,8 @@ class Checkpointing:
             share,
             self.duplicates,
             origins,
-            roles.stable,
-            roles.frozen,
+            stable,
+            frozen,
         )
         others = frozenset(state.names) if plan.is_smaller(group.rank) else state.others  # full replicas write these
         mine = {name: state.read(name) for name in state.arrays if name not in others}

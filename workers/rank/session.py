@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import timedelta
 from functools import partial
 
@@ -25,7 +25,7 @@ from workers.rank.handover import hand_over, plan_transfer
 from workers.rank.host_channel import HostChannel
 from workers.rank.preparation import Prepared
 from workers.rank.rank_state import RankState
-from workers.rank.regroup import Finished, Left, Stopped, aborts_generation
+from workers.rank.regroup import aborts_generation
 from workers.rank.resharding import Partitions
 from workers.rank.trainer import Trainer
 
@@ -84,17 +84,14 @@ class Session:
             )
         with self._connected(plan, rank, listener) as group:
             outcome = Trainer(self._local, plan, group).run(self._before_step)
-        if not isinstance(outcome, Left):
-            self._local.profiling.end()
-        match outcome:
-            case Finished(result):
-                self._end(plan, result)
-                return True
-            case Stopped(step):
-                self._channel.update_report(state="stopped", generation=plan.generation, step=step)
-                return True
-            case Left():
-                return False
+        if outcome == "left":
+            return False
+        self._local.profiling.end()
+        if isinstance(outcome, Result):
+            self._end(plan, outcome)
+        else:
+            self._channel.update_report(state="stopped", generation=plan.generation, step=self._local.state.step)
+        return True
 
     def _hand_over(self, plan: Plan, listener: Listener) -> None:
         """Send and receive the state in a temporary process group."""
@@ -159,17 +156,17 @@ class Session:
     def _connected(self, plan: Plan, rank: int, listener: Listener, *, is_short: bool = False) -> Iterator[Group]:
         """Open a process group for the context. With `is_short`, any newer plan aborts it immediately."""
         began, abort_signal = time.monotonic(), AbortSignal()
-        self._channel.interrupt_by(lambda newer: _abort_if(abort_signal, aborts_generation(plan, False, newer), newer))
+
+        def abort(newer: Plan, is_formed: bool = False) -> None:
+            if aborts_generation(plan, is_formed, newer):
+                abort_signal.set(f"generation {newer.generation} is planned")
+
+        self._channel.interrupt_by(abort)
         try:
-            group = form_group(plan, rank, listener, RENDEZVOUS_TIMEOUT, abort_signal)
-            self._channel.report_durations(form=time.monotonic() - began)
-            self._channel.interrupt_by(
-                lambda newer: _abort_if(abort_signal, aborts_generation(plan, not is_short, newer), newer)
-            )
-            try:
+            with closing(form_group(plan, rank, listener, RENDEZVOUS_TIMEOUT, abort_signal)) as group:
+                self._channel.report_durations(form=time.monotonic() - began)
+                self._channel.interrupt_by(partial(abort, is_formed=not is_short))
                 yield group
-            finally:
-                group.close()
         finally:
             # The generation may have ended in the middle of a step; from now on the rank waits for a plan.
             self._local.page.enter(Activity.IDLE, self._local.state.step)
@@ -196,8 +193,3 @@ class Session:
         """Write the end record, then report the end. All ranks write the same record; the first write counts."""
         put_result(self._storage, plan.job, msgspec.to_builtins(result))
         self._channel.update_report(state="finished", generation=plan.generation, result=result)
-
-
-def _abort_if(abort_signal: AbortSignal, is_over: bool, newer: Plan) -> None:
-    if is_over:
-        abort_signal.set(f"generation {newer.generation} is planned")

@@ -27,15 +27,15 @@ class StepWatch:
     """Times one step. A discarded step is not counted."""
 
     def __init__(self, clock: Clock, reduce: Reduce, group: Group) -> None:
-        self._clock, self._reduce, self._group = clock, reduce, group
-        self._before, self._among = replace(clock), (reduce.exchanging, reduce.adding, group.waiting)
+        self._clock, self._times, self._group = clock, reduce.times, group
+        self._before, self._among = replace(clock), (reduce.times.exchanging, reduce.times.adding, group.waiting)
         self._began = time.perf_counter()
 
     def end(self) -> Clock:
         """Count the step and return its time breakdown."""
         clock, (exchanging, adding, waiting) = self._clock, self._among
-        clock.exchange += self._reduce.exchanging - exchanging
-        clock.add += self._reduce.adding - adding
+        clock.exchange += self._times.exchanging - exchanging
+        clock.add += self._times.adding - adding
         clock.wait += self._group.waiting - waiting
         clock.whole += time.perf_counter() - self._began
         clock.steps += 1

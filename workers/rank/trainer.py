@@ -7,6 +7,7 @@ generation and leaves the state at the last applied step.
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import Literal
 
 from workers.collectives.group import Group
 from workers.collectives.reduce import create_all_reduce
@@ -23,9 +24,12 @@ from workers.rank.evaluating import run_evaluation
 from workers.rank.generation import Generation
 from workers.rank.rank_state import RankState
 from workers.rank.reconciliation import create_step_sync, reconcile
-from workers.rank.regroup import Continue, Finished, LeaveFor, Left, Outcome, Stopped, Verdict, after_step
+from workers.rank.regroup import Continue, LeaveFor, Verdict, after_step
 from workers.rank.replica_sync import ReplicaSync
 from workers.rank.step_times import StepWatch
+
+Outcome = Result | Literal["stopped", "left"]
+"""How a generation ends: with the job's result, at a published checkpoint, or by leaving for a newer plan."""
 
 
 class Trainer:
@@ -46,7 +50,8 @@ class Trainer:
         local, generation, plan = self.local, self.generation, self.generation.plan
         self._enter()
         if plan.is_closing:
-            return self._close()
+            self._close()
+            return "stopped"
         shards = range(*generation.groups.shards)
         local.conformance.enter(local.step, plan.generation, shards, is_restart=plan.restore is not None)
         # The previous generation may have ended during this step's evaluation or save, so repeat them.
@@ -56,7 +61,7 @@ class Trainer:
             match self._run_step():
                 case LeaveFor():
                     generation.commit(generation.gather_headers())
-                    return Left(local.state.step)
+                    return "left"
                 case Continue(save):
                     self._after_step(is_save_requested=save)
         return self._finish()
@@ -168,16 +173,15 @@ class Trainer:
         if not self.local.saving.has(self.local.state.step):
             self.generation.begin_save()
 
-    def _close(self) -> Stopped:
+    def _close(self) -> None:
         """Save the state that all members hold, and end once it is published."""
         self.generation.commit(self.generation.gather_headers())
         self.local.channel.update_report(state="saving")
         self._save()
         self.generation.wait_saved()
         self.generation.gather_headers()  # no member exits before rank 0 has published the checkpoint
-        return Stopped(self.local.state.step)
 
-    def _finish(self) -> Finished:
+    def _finish(self) -> Result:
         """Evaluate and save the last step, and wait for the conformance check."""
         local, generation, step = self.local, self.generation, self.local.state.step
         local.conformance.flush(generation.group.poll)
@@ -197,9 +201,8 @@ class Trainer:
         local.channel.report_durations(
             checkpoint_final=time.perf_counter() - began - checking, **local.reporting.times.summary(local.step.clock)
         )
-        result = Result(
+        return Result(
             step, local.step.sampling.samples_before(step), local.evaluation, generation.hash_weights(),
             local.state.ledger.hex(), number_of(local.storage, local.work.job, step), stopped_early, local.monitor.best,
             bitwise_reproducible=local.is_reproducible, conformance=local.conformance.read_verdicts(),
         )  # fmt: skip
-        return Finished(result)

@@ -6,13 +6,13 @@ It uses float32 all-gathers at steps that every rank can compute in advance.
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-Array = NDArray[Any]
+from workers.numerics.state import Array
+
 Gather = Callable[[Array], Array]
 """All-gathers an array as float32, stacked in rank order."""
 POLL_INTERVAL_SECONDS = 0.5

@@ -1,9 +1,11 @@
-"""Barriers through the storage at the end of a script's attempt.
+"""Barriers through the storage between a script's ranks.
 
-Each rank writes a marker when its script exits. Rank 0 writes the job's result once all markers exist.
+At the end of an attempt, each rank writes a marker when its script exits.
+Rank 0 writes the job's result once all markers exist.
 """
 
 import contextlib
+import math
 import sys
 import time
 
@@ -37,18 +39,19 @@ def await_completion(attempt: Attempt, weights: str, checkpoint: int) -> Result:
             if outputs is not None:  # this deletes all other file versions
                 StoredWorkspace(storage, job).start_generation(attempt.plan.generation + 1, outputs)
             storage.delete_tree(resume_folder(job))
-    return msgspec.json.decode(_wait_for(storage, result_key(job)), type=Result)
+    return msgspec.json.decode(wait_for_key(storage, result_key(job), POLL_SECONDS) or b"", type=Result)
 
 
 def wait_for_markers(attempt: Attempt, kind: str) -> None:
     """Wait until every rank has written its marker of this kind."""
     for rank in range(len(attempt.plan.members)):
-        _wait_for(attempt.storage, attempt.name_marker(kind, rank))
+        wait_for_key(attempt.storage, attempt.name_marker(kind, rank), POLL_SECONDS)
 
 
-def _wait_for(storage: Storage, key: str) -> bytes:
-    intervals = poll_intervals(storage, POLL_SECONDS)
-    while (data := storage.read(key)) is None:
+def wait_for_key(storage: Storage, key: str, interval: float, deadline: float = math.inf) -> bytes | None:
+    """Poll until a key exists, and return its value, or None at the monotonic time `deadline`."""
+    intervals = poll_intervals(storage, interval)
+    while (data := storage.read(key)) is None and time.monotonic() < deadline:
         time.sleep(next(intervals))
     return data
 

@@ -11,11 +11,9 @@ class Listener(Protocol):
 
     def resume(self, *cells: Any) -> int:
         """See `resume`."""
-        ...
 
     def note(self, epoch: int, metrics: dict[str, float]) -> None:
         """See `step`."""
-        ...
 
 
 _listener: Listener | None = None

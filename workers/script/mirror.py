@@ -1,4 +1,4 @@
-"""A node's copy of a script's working directory, which is mirrored to an object store.
+"""A script's working directory: a folder in the shared storage, or a node's copy that is mirrored to an object store.
 
 The node's ranks share the copy. Any of them may restore or upload it, under a file lock. An upload first copies the
 changed files to a staging folder, so that it stores them as they were at one time, however slow the store is.
@@ -9,6 +9,7 @@ import logging
 import os
 import shutil
 import stat
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -24,7 +25,11 @@ from workers.common.storage.threads import map_ahead
 from workers.common.storage.workspace import FILES, RESUME, Entry, Index, StoredWorkspace
 from workers.common.wire.progress import STARTUP
 from workers.data.cache import locked
+from workers.script.attempt import Attempt
 from workers.script.file_tree import Stamp, create_path, describe_path, hash_chunks, make_stamp, read_chunks, scan_tree
+from workers.script.rank_environment import list_nodes
+from workers.script.snapshots import resume_folder
+from workers.snapshot.files import FileTracker
 
 MAX_PASSES = 5
 """A file that never stops changing, such as a log, ends the staging after this many scans."""
@@ -32,6 +37,8 @@ CLOCK_TICK_SECONDS = 0.02
 """File times are this coarse. A write after this delay is sure to change them."""
 PARALLEL_FILES, MAX_PARALLEL_FILE_BYTES = 8, 4 << 20
 """Larger files are transferred one at a time, since the storage splits each into parallel requests."""
+DEFAULT_UPLOAD_SECONDS = 60.0
+"""The upload interval of a job without time-based checkpoints."""
 log = logging.getLogger(__name__)
 
 
@@ -192,6 +199,30 @@ class Mirror:
     def _save_state(self, state: UploadState) -> None:
         (self._root / "uploaded.partial").write_text(json.dumps(asdict(state)))
         (self._root / "uploaded.partial").replace(self._root / "uploaded.json")
+
+
+def open_workspace(attempt: Attempt) -> tuple[Path, FileTracker]:
+    """Return the working directory and the tracker of its files. A mirror is restored, and uploaded periodically."""
+    work, storage = attempt.work, attempt.storage
+    if isinstance(storage, FolderStorage):
+        return Path(work.code), FileTracker(Path(work.code), storage.place(resume_folder(work.job)), attempt.rank)
+    nodes = list_nodes(attempt.plan)
+    mirror = Mirror(StoredWorkspace(storage, work.job), Path(work.workspace), attempt.plan.generation)
+    is_first = mirror.restore(Path(work.code), attempt.rank)
+    files = FileTracker(mirror.files, mirror.resume, attempt.rank)
+    mirror.untracked, attempt.upload_files = files.suspended, mirror.upload
+    if len(set(nodes)) > 1:
+        note = Reason.of("workspace_per_node", nodes=len(set(nodes)))
+        attempt.channel.update_report(notes=(*attempt.channel.report.notes, note))
+    if is_first:
+        threading.Thread(target=_upload_periodically, args=(attempt,), name="workspace", daemon=True).start()
+    return mirror.files, files
+
+
+def _upload_periodically(attempt: Attempt) -> None:
+    while True:
+        time.sleep(attempt.work.checkpoint.every_seconds or DEFAULT_UPLOAD_SECONDS)
+        attempt.persist_files()
 
 
 def _copy_writable(source: str, target: str) -> None:

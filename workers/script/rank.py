@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from workers.common.error_text import log_error
-from workers.common.errors import ProgramError, StorageError, WorkerError
+from workers.common.errors import WorkerError
 from workers.common.messages.reason import Reason
 from workers.common.storage.config import is_s3
 from workers.common.storage.retrying import DELAYS, open_job_storage
@@ -35,13 +35,13 @@ from workers.rank.notice import has_own_handler, on_notice
 from workers.script import hooks, running
 from workers.script.attempt import Attempt
 from workers.script.completion import await_completion, wait_for_markers
+from workers.script.mirror import open_workspace
 from workers.script.output_capture import OutputParser, capture_stream
 from workers.script.rank_environment import build_backend_defaults, build_rank_variables, find_interface, get_local_rank
 from workers.script.rendezvous import Rendezvous
 from workers.script.running import seed_generators
 from workers.script.start_checkpoint import load_start
 from workers.script.training import Stopped, Training
-from workers.script.workspace import open_workspace
 from workers.snapshot.secret_references import SECRET_REFERENCES
 
 FAILURE_UPLOAD_SECONDS = 30.0
@@ -95,20 +95,8 @@ def main(channel_number: int) -> int:
         except WorkerError as error:
             folder = work.workspace if is_s3(work.storage) else work.code
             summary, text = Reason.from_error(error), log_error(error, folder)
-            return _fail(channel, rank_main.failure_of(_classify(error), summary, text, -1))
-
-
-def _classify(error: WorkerError) -> str:
-    """Return the failure kind of an error that Muster raised."""
-    match error:
-        case ProgramError():
-            return "user"
-        case RendezvousFailed():
-            return "rendezvous"
-        case StorageError():
-            return "storage"
-        case _:
-            return "muster"
+            kind = "rendezvous" if isinstance(error, RendezvousFailed) else rank_main.classify_error(error)
+            return _fail(channel, rank_main.failure_of(kind, summary, text, -1))
 
 
 def _reserved(host: str) -> socket.socket:

@@ -10,13 +10,13 @@ import msgspec
 from workers.common.error_text import summarize
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.common.storage.retrying import poll_intervals
 from workers.common.wire.devices import VISIBLE_VARIABLES
 from workers.compute.internals.communication import join_through_store, supports_store
 from workers.compute.internals.runtime import read_chip_family
 from workers.compute.script.errors import RendezvousFailed
 from workers.host.devices import list_device_files
 from workers.script.attempt import Attempt
+from workers.script.completion import wait_for_key
 from workers.script.placement import RankPlacement, find_placement_problem
 from workers.script.rank_environment import build_scheduler_environment
 from workers.script.scheduler import Scheduler
@@ -93,12 +93,10 @@ class Rendezvous:
         return RankPlacement(node, device, read_chip_family())
 
     def _wait_for_ranks(self, ranks: Iterable[int], deadline: float) -> list[RankPlacement]:
-        placements, intervals = [], poll_intervals(self._attempt.storage, POLL_SECONDS)
+        placements = []
         for rank in ranks:
-            while (data := self._attempt.storage.read(self._key(rank))) is None:
-                if time.monotonic() > deadline:
-                    raise RendezvousFailed(self._explain_timeout())
-                time.sleep(next(intervals))
+            if (data := wait_for_key(self._attempt.storage, self._key(rank), POLL_SECONDS, deadline)) is None:
+                raise RendezvousFailed(self._explain_timeout())
             placements.append(msgspec.json.decode(data, type=RankPlacement))
         return placements
 

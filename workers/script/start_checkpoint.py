@@ -14,8 +14,8 @@ from workers.common.storage.index import read_specs
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Checkpoint
 from workers.common.storage.loading import Loaded, load_newest
-from workers.common.storage.retrying import poll_intervals
 from workers.numerics.state import Array
+from workers.script.completion import wait_for_key
 from workers.script.snapshots import resume_folder
 
 RANK_PREFIX = re.compile(r"rank-(\d+)/")
@@ -48,10 +48,5 @@ def _is_agreed(storage: Storage, prefix: str, rank: int, ranks: int, number: int
     """Publish this rank's choice, and return whether all ranks have published the same one in time."""
     choice = str(number).encode()
     storage.put(f"{prefix}-{rank}", choice)
-    deadline, intervals = time.monotonic() + AGREEMENT_TIMEOUT_SECONDS, poll_intervals(storage, POLL_SECONDS)
-    for peer in range(ranks):
-        while (found := storage.read(f"{prefix}-{peer}")) is None and time.monotonic() < deadline:
-            time.sleep(next(intervals))
-        if found != choice:
-            return False
-    return True
+    deadline = time.monotonic() + AGREEMENT_TIMEOUT_SECONDS
+    return all(wait_for_key(storage, f"{prefix}-{peer}", POLL_SECONDS, deadline) == choice for peer in range(ranks))

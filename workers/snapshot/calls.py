@@ -19,19 +19,15 @@ class PythonState(Protocol):
     @property
     def strings(self) -> frozenset[str]:
         """The strings from which output file names may be built."""
-        ...
 
     def streams(self) -> list[Any]:
         """Return the open files that the call can write to."""
-        ...
 
     def capture(self) -> tuple[bytes, str]:
         """Return the serialized state, and why it is incomplete."""
-        ...
 
     def prepare(self, data: bytes, *, is_own: bool, is_over: bool) -> Restore:
         """Deserialize a state without applying it."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)

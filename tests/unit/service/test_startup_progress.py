@@ -9,7 +9,7 @@ from tests.builders import at, generation, host, job, report
 from tests.messages import has_code
 from workers.common.wire.progress import Progress, ProgressReporter
 from workers.common.wire.reports import RankReport
-from workers.host.startup_clock import StartupClock
+from workers.host.hang_rules import StartupClock
 
 LOADING = {
     1: report(1, "ready", progress_seconds=5.0),

@@ -1,14 +1,15 @@
 """Remedies are added to common MindSpore errors, and only where they apply."""
 
+import numpy as np
 import pytest
 
 from tests.messages import has_code
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.loading.error_hints import Given, of_build, of_graph
+from workers.compute.loading.error_hints import of_build, of_graph
 from workers.program import Program
 
-WHOLE = Given(("float32", "int32"), 8, 8)
+WHOLE = [np.zeros(8, np.float32), np.zeros(8, np.int32)]
 
 
 def advice(error: Exception, *files: str) -> str:
@@ -26,7 +27,7 @@ def advice(error: Exception, *files: str) -> str:
     ],
 )
 def test_code_that_does_not_compile_suggests_eager_mode(text: str) -> None:
-    assert has_code(of_graph(RuntimeError(text), WHOLE), "advice_eager")
+    assert has_code(of_graph(RuntimeError(text), WHOLE, 8), "advice_eager")
 
 
 def test_communication_init_gets_a_hint() -> None:
@@ -37,7 +38,7 @@ def test_communication_init_gets_a_hint() -> None:
 @pytest.mark.parametrize("text", ["program:build raised ProgramError: asset 'x' is not a file", "KeyError: 'metrics'"])
 def test_self_explanatory_error_gets_no_hint(text: str) -> None:
     assert advice(ProgramError(text)) == ""
-    assert of_graph(ValueError(text), WHOLE) == ""
+    assert of_graph(ValueError(text), WHOLE, 8) == ""
 
 
 @pytest.mark.parametrize(
@@ -59,7 +60,7 @@ def test_hint_works_with_a_space_in_the_path() -> None:
     error = ValueError("For 'load_checkpoint', the checkpoint file: my data/train.npz does not exist, please check")
     assert has_code(advice(error, "my data/train.npz"), "advice_asset", call=r"ctx.asset\('my data/train.npz'\)")
     text = "Unsupported exception\n# 5 In file /home/a b/workers/program.py:143, 8~29\n  if name"
-    assert has_code(of_graph(RuntimeError(text), WHOLE), "advice_metric")
+    assert has_code(of_graph(RuntimeError(text), WHOLE, 8), "advice_metric")
 
 
 @pytest.mark.parametrize(
@@ -87,10 +88,10 @@ def test_path_passed_instead_of_a_string_gets_a_hint() -> None:
 
 def test_loss_error_is_extracted_from_the_mindspore_message() -> None:
     text = "'Muster[refused_dict who_loss f ]'\n\n------\n- C++ Call Stack"
-    assert of_graph(TypeError(text), WHOLE) == Reason.of("refused_dict", who=Reason.of("who_loss", name="f"))
+    assert of_graph(TypeError(text), WHOLE, 8) == Reason.of("refused_dict", who=Reason.of("who_loss", name="f"))
 
 
 def test_column_hint_is_given_only_for_type_errors() -> None:
-    given = Given(("int32", "float64"), 8, 8)
-    assert has_code(of_graph(TypeError("the input type must be same"), given), "advice_wide", names=1)
-    assert of_graph(ValueError("shapes {2, 8} and {3, 8} do not match"), given) == ""
+    given = [np.zeros(8, np.int32), np.zeros(8, np.float64)]
+    assert has_code(of_graph(TypeError("the input type must be same"), given, 8), "advice_wide", names=1)
+    assert of_graph(ValueError("shapes {2, 8} and {3, 8} do not match"), given, 8) == ""

@@ -40,7 +40,7 @@ INSIDE_LARGE = slice(256, 384)
 def small_messages(monkeypatch):
     monkeypatch.setattr("workers.collectives.buckets.BUCKET", 128)
     monkeypatch.setattr("workers.collectives.tree.PIECE", 16)
-    monkeypatch.setattr("workers.collectives.exchange.MIN_SHARED_BYTES", 1)
+    monkeypatch.setattr("workers.collectives.group.MIN_SHARED_BYTES", 1)
 
 
 LEAVES = np.random.default_rng(0).standard_normal((3, 7, LAYOUT.size), np.float32)

@@ -16,8 +16,7 @@ import pytest
 
 from tests.eventually import eventually
 from tests.messages import pattern
-from workers.collectives.exchange import HostGroup
-from workers.collectives.group import Outgoing
+from workers.collectives.group import Group, Outgoing
 from workers.collectives.links import AbortSignal, Listener, listen
 from workers.collectives.memory import SharedMemory
 from workers.collectives.reduce import create_all_reduce
@@ -71,7 +70,7 @@ def members(
                 listener.memory.close()
 
 
-def together(ranks: list[Rank], act: Callable[[Rank, HostGroup], Any]) -> list[Any]:
+def together(ranks: list[Rank], act: Callable[[Rank, Group], Any]) -> list[Any]:
     """Form the group with one thread per member and run `act` in each. Exceptions are returned as results."""
     results: dict[int, Any] = {}
 
@@ -95,7 +94,7 @@ def together(ranks: list[Rank], act: Callable[[Rank, HostGroup], Any]) -> list[A
 
 
 def test_ranks_connect_over_ipv6() -> None:
-    def swap(rank: Rank, group: HostGroup) -> bytes:
+    def swap(rank: Rank, group: Group) -> bytes:
         peer = 1 - rank.rank
         return group.exchange({peer: Outgoing(b"from %d" % rank.rank)}, {peer: ()})[peer].header
 
@@ -127,7 +126,7 @@ def sums_of(shards: int, begin: int, end: int) -> dict[Subtree, Floats]:
 def reduce_with(count: int, occupied: int, *, near: int = 0, nodes: int = 1, is_grid: bool = False) -> bytes:
     """Run two all-reduces, and check that all ranks hold the same bytes."""
 
-    def act(rank: Rank, group: HostGroup) -> bytes:
+    def act(rank: Rank, group: Group) -> bytes:
         ranges = tuple((member.begin, member.end) for member in rank.plan.members)
         begin, end = ranges[rank.rank]
         records = tuple(ShardRecord(shard, 3 + shard, 0.5, 2.0, b"", {}) for shard in range(begin, min(end, occupied)))
@@ -161,7 +160,7 @@ def test_sum_is_independent_of_the_rank_count(occupied: int) -> None:
 
 @pytest.mark.parametrize("occupied", [1, 3, 5])
 def test_sum_is_independent_of_the_transport(occupied: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.collectives.exchange.MIN_SHARED_BYTES", 1)
+    monkeypatch.setattr("workers.collectives.group.MIN_SHARED_BYTES", 1)
     assert {reduce_with(count, occupied, near=5) for count in (1, 2, 3, 4, 5)} == {reduce_with(2, occupied)}
 
 
@@ -169,7 +168,7 @@ def test_sum_is_independent_of_the_transport(occupied: int, monkeypatch: pytest.
 def test_sum_is_independent_of_the_chunk_size(near: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Between nodes, summation overlaps the transfer of later chunks. Some ranks may also share memory."""
     whole = reduce_with(2, SHARDS)
-    monkeypatch.setattr("workers.collectives.exchange.MIN_SHARED_BYTES", 1)
+    monkeypatch.setattr("workers.collectives.group.MIN_SHARED_BYTES", 1)
     for piece in (1 << 18, 16, 5):
         monkeypatch.setattr("workers.collectives.tree.PIECE", piece)
         assert {reduce_with(count, SHARDS, near=near, nodes=2) for count in (2, 3, 4)} == {whole}
@@ -177,7 +176,7 @@ def test_sum_is_independent_of_the_chunk_size(near: int, monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize("near", [0, 7])
 def test_sum_is_independent_of_the_topology(near: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.collectives.exchange.MIN_SHARED_BYTES", 1)
+    monkeypatch.setattr("workers.collectives.group.MIN_SHARED_BYTES", 1)
     for occupied in (1, 5, SHARDS):
         found = {reduce_with(count, occupied, near=near, is_grid=True) for count in (1, 2, 3, 4, 5, 7, 9)}
         assert found == {reduce_with(2, occupied)}
@@ -186,7 +185,7 @@ def test_sum_is_independent_of_the_topology(near: int, monkeypatch: pytest.Monke
 def test_peer_death_is_detected_immediately() -> None:
     """A peer that leaves is noticed at once."""
 
-    def act(rank: Rank, group: HostGroup) -> float:
+    def act(rank: Rank, group: Group) -> float:
         peers = [peer for peer in range(3) if peer != rank.rank]
         group.exchange(dict.fromkeys(peers, Outgoing(b"all are there")), dict.fromkeys(peers, ()))
         if rank.rank == 2:
@@ -203,7 +202,7 @@ def test_peer_death_is_detected_immediately() -> None:
 
 
 def test_abort_interrupts_a_waiting_exchange() -> None:
-    def act(rank: Rank, group: HostGroup) -> str:
+    def act(rank: Rank, group: Group) -> str:
         if rank.rank == 1:
             time.sleep(0.5)
             return "slept"
@@ -218,13 +217,13 @@ def test_abort_interrupts_a_waiting_exchange() -> None:
         assert together(ranks, act) == ["aborted", "slept"]
 
 
-def look(group: HostGroup) -> bool:
+def look(group: Group) -> bool:
     group.poll()
     return False
 
 
 def test_poll_between_micro_batches_detects_a_close_behind_pending_data() -> None:
-    def act(rank: Rank, group: HostGroup) -> str:
+    def act(rank: Rank, group: Group) -> str:
         if rank.rank == 1:
             group.poll()
             group.exchange({0: Outgoing(b"last words")}, {})
@@ -310,7 +309,7 @@ def test_garbage_connections_do_not_disturb_the_rendezvous() -> None:
 
 
 def test_mismatched_sizes_are_refused() -> None:
-    def act(rank: Rank, group: HostGroup) -> str:
+    def act(rank: Rank, group: Group) -> str:
         other = 1 - rank.rank
         buffer = bytearray(8 if rank.rank == 0 else 4)
         try:

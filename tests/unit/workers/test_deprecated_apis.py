@@ -45,7 +45,7 @@ REMAINING = {
     ),
     "nn.Momentum nn.Lamb nn.AdamWeightDecay ops.clip_by_global_norm": (
         "users' programs use them, so Muster checks them",
-        f"{COMPUTE}/checks/operator_cases.py {COMPUTE}/optimizers/lr_checks.py workers/tools/workload/network.py",
+        f"{COMPUTE}/checks/operator_cases.py {COMPUTE}/optimizers/factory.py workers/tools/workload/network.py",
     ),
     "_extends.parse.resources": ("a fallback for releases before 2.9", f"{COMPUTE}/internals/compiler.py"),
     "nn.AdamWeightDecay": ("another optimizer would change the weights", "examples/gpt2_mindformers/program.py"),

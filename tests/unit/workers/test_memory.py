@@ -14,8 +14,7 @@ import pytest
 from tests.messages import pattern
 from tests.unit.workers.test_collectives import Rank, members, together
 from workers.collectives.buffers import as_bytes
-from workers.collectives.exchange import MIN_SHARED_BYTES, HostGroup
-from workers.collectives.group import Outgoing
+from workers.collectives.group import MIN_SHARED_BYTES, Group, Outgoing
 from workers.collectives.memory import (
     LOCATOR,
     NO_LOCATOR,
@@ -106,7 +105,7 @@ def test_invisible_segment_is_not_mapped(memory: SharedMemory) -> None:
 
 
 def test_large_buffer_is_read_in_place_and_small_one_is_sent() -> None:
-    def act(rank: Rank, group: HostGroup) -> tuple[bool, bool]:
+    def act(rank: Rank, group: Group) -> tuple[bool, bool]:
         assert group.memory is not None
         peer, size = 1 - rank.rank, MIN_SHARED_BYTES // 4
         mine, box = group.memory.floats(size), np.zeros(size, np.float32)
@@ -127,7 +126,7 @@ def test_stale_read_is_discarded() -> None:
     """A rank that was stopped during an all-reduce resumes after the buffer has been reused for another step."""
     has_mapped, has_left = threading.Barrier(2), threading.Event()
 
-    def act(rank: Rank, group: HostGroup) -> str:
+    def act(rank: Rank, group: Group) -> str:
         assert group.memory is not None
         peer, size = 1 - rank.rank, MIN_SHARED_BYTES // 4
         mine, box = group.memory.floats(size), np.zeros(size, np.float32)

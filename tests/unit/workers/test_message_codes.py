@@ -4,6 +4,7 @@ import ast
 from types import SimpleNamespace
 
 import msgspec
+import numpy as np
 import pytest
 
 from service.control.health.failure import Cause, select_most_severe
@@ -14,7 +15,7 @@ from workers.common.messages.compact import compact, expand
 from workers.common.messages.reason import MESSAGES, Reason, error_code, kind_of, kinds_in, parts_of
 from workers.common.wire.protocol import decode, encode
 from workers.common.wire.reports import HostReport, Lost, RankReport
-from workers.compute.loading.error_hints import Given, of_build, of_graph
+from workers.compute.loading.error_hints import of_build, of_graph
 from workers.program import Program
 from workers.rank.rank_main import _failure
 from workers.script.running import summarize_error
@@ -73,11 +74,11 @@ def test_long_and_undecodable_arguments_fit_into_a_report():
 def test_hints_have_codes():
     with pytest.raises(TypeError) as raised:
         Program(loss_fn=1)
-    batch = Given(("float64",), 3, 8)
+    batch = [np.zeros(3, np.float64)]
     assert kinds_in(of_build(raised.value, str)) == {"advice_takes", "advice_meant"}
     assert kind_of(of_build(FileNotFoundError(2, "No such file or directory", "x.npz"), str)) == "advice_asset"
-    assert kinds_in(of_graph(TypeError("type"), batch)) == {"all", "advice_wide", "advice_tail"}
-    assert kind_of(of_graph(TypeError("In file /x/workers/program.py"), batch)) == "advice_metric"
+    assert kinds_in(of_graph(TypeError("type"), batch, 8)) == {"all", "advice_wide", "advice_tail"}
+    assert kind_of(of_graph(TypeError("In file /x/workers/program.py"), batch, 8)) == "advice_metric"
     assert of_build(ValueError("unknown"), str) == ""
 
 
@@ -90,7 +91,7 @@ def test_script_messages_have_codes():
 
 def test_an_error_in_a_compiled_graph_is_reported_once():
     cause = TypeError("Muster[refused_loss_shape who_loss MSELoss (8, 1)]\n\n-----------")
-    summary = report_error(ProgramError(of_graph(cause, Given((), 0, 8))), cause).failure.summary
+    summary = report_error(ProgramError(of_graph(cause, [], 8)), cause).failure.summary
     assert summary == Reason.of("refused_loss_shape", who=Reason.of("who_loss", name="MSELoss"), shape="(8, 1)")
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.messages import pattern
 from tests.unit.workers.test_collectives import LAYOUT, Rank, members, reduce_with, sums_of, together
-from workers.collectives.exchange import HostGroup
+from workers.collectives.group import Group
 from workers.collectives.reduce import create_all_reduce
 from workers.common.errors import DivergenceError
 from workers.common.wire.headers import Header, ShardRecord
@@ -36,7 +36,7 @@ def mixed(plan: Plan) -> Plan:
 @pytest.mark.parametrize("occupied", [1, 3, 5])
 @pytest.mark.parametrize("near", [0, 3, 5])
 def test_sum_is_independent_of_the_replica_partitions(occupied: int, near: int) -> None:
-    def act(rank: Rank, group: HostGroup) -> Mapping[str, bytes]:
+    def act(rank: Rank, group: Group) -> Mapping[str, bytes]:
         plan = mixed(rank.plan)
         mine = lay_out([(slot.name, slot.kind, slot.shape) for slot in LAYOUT.slots if slot.name in HELD[rank.rank]])
         zeros = aligned_zeros if group.memory is None else group.memory.floats

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from tests.unit.workers.test_collectives import Rank, members, together
-from workers.collectives.exchange import HostGroup
+from workers.collectives.group import Group
 from workers.collectives.pipe import MAX_UNREAD, StageChannel
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import PeerLost
@@ -29,7 +29,7 @@ def test_stage_outputs_arrive_in_any_receive_order(near: int, tmp_path: Path) ->
     count = 2 * MAX_UNREAD
     given = [np.full((2, 5), shard, np.float32) for shard in range(count)]
 
-    def act(rank: Rank, group: HostGroup) -> list[float]:
+    def act(rank: Rank, group: Group) -> list[float]:
         pipe = StageChannel(zeros_of(rank))
         pipe.enter(group, 1 - group.rank, 1 - group.rank, ActivityPage(tmp_path / str(group.rank)))
         if group.rank == 0:
@@ -44,7 +44,7 @@ def test_stage_outputs_arrive_in_any_receive_order(near: int, tmp_path: Path) ->
 
 
 def test_fp16_activations_are_sent_as_fp16_and_restored_to_fp32(tmp_path: Path) -> None:
-    def act(rank: Rank, group: HostGroup) -> Any:
+    def act(rank: Rank, group: Group) -> Any:
         pipe = StageChannel(zeros_of(rank), np.float16)
         pipe.enter(group, 1 - group.rank, 1 - group.rank, ActivityPage(tmp_path / str(group.rank)))
         if group.rank == 0:
@@ -64,7 +64,7 @@ def test_fp16_activations_are_sent_as_fp16_and_restored_to_fp32(tmp_path: Path) 
 def test_partitions_are_summed_along_the_tree_on_any_rank_count(
     near: int, speeds: tuple[int, ...], tmp_path: Path
 ) -> None:
-    def act(rank: Rank, group: HostGroup) -> Any:
+    def act(rank: Rank, group: Group) -> Any:
         row = TensorParallelGroup(group.size, group.rank, zeros_of(rank), speeds[: group.size])
         row.enter(group, range(group.size), ActivityPage(tmp_path / str(group.rank)))
         mine = [sum(PARTS[slice(*node)]) for node in cover(len(PARTS), *row.parts(len(PARTS)))]
@@ -95,7 +95,7 @@ def test_steps_do_not_grow_the_tracked_memory() -> None:
 def test_lost_rank_aborts_the_step_but_not_the_graph(tmp_path: Path) -> None:
     """An exception inside a graph would prevent the process from running any further graph."""
 
-    def act(rank: Rank, group: HostGroup) -> Any:
+    def act(rank: Rank, group: Group) -> Any:
         if group.rank == 1:
             return None
         row = TensorParallelGroup(2, 0)

@@ -24,11 +24,10 @@ from workers.host import process, supervised_rank
 from workers.host.cann import CACHE_VARIABLE, CompilerWatcher, prepare_kernel_cache
 from workers.host.environment import environment
 from workers.host.forking import ForkServers
-from workers.host.hang_rules import ProcessSample
+from workers.host.hang_rules import ProcessSample, StartupClock
 from workers.host.outbox import Outbox
 from workers.host.output import Output
 from workers.host.rank_host import _update_standby
-from workers.host.startup_clock import StartupClock
 
 SETTINGS = {
     "LD_PRELOAD": "/lib/libgomp.so.1", "ASCEND_CACHE_PATH": "/cache", "ASCEND_WORK_PATH": "/work",

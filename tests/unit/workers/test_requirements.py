@@ -13,7 +13,7 @@ import pytest
 from tests.package_index import PASSWORD, build_wheel, serve_index
 from workers.host import interpreters
 from workers.host.packages import pip_config
-from workers.host.packages.errors import InstallInterrupted, UnfitPython
+from workers.host.packages.installer import InstallInterrupted, UnfitPython
 
 pytestmark = pytest.mark.slow
 OWN = [

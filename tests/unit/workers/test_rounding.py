@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from tests.unit.workers.test_collectives import Rank, members, together
 from workers.collectives.buffers import GradientCodec
-from workers.collectives.exchange import HostGroup
+from workers.collectives.group import Group
 from workers.collectives.reduce import create_all_reduce
 from workers.common.wire.headers import Header, ShardRecord
 from workers.numerics.flat_buffer import Floats, aligned_zeros, lay_out, merge
@@ -64,7 +64,7 @@ def sums_of(begin: int, end: int) -> dict[Subtree, Floats]:
 def reduced(count: int, nodes: int, *, is_grid: bool = False) -> bytes:
     """Run an all-reduce across the given number of nodes, and check that all ranks hold the same bytes."""
 
-    def act(rank: Rank, group: HostGroup) -> bytes:
+    def act(rank: Rank, group: Group) -> bytes:
         place, result = find_groups(rank.plan, rank.rank), LAYOUT.empty()
         tree = create_all_reduce(rank.plan, group, place, LAYOUT, aligned_zeros)
         records = tuple(ShardRecord(shard, 3, 0.5, 3.0, b"", {}) for shard in range(*place.shards))

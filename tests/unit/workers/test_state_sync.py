@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from tests.unit.workers.test_collectives import LAYOUT, Rank, members, together
-from workers.collectives.exchange import HostGroup
+from workers.collectives.group import Group
 from workers.collectives.tree import TreeReduce
 from workers.common.errors import PeerLost
 from workers.common.wire.headers import Header
@@ -26,7 +26,7 @@ def point(step: int) -> Record:
 def test_lagging_ranks_get_the_state_and_unreported_records() -> None:
     """The only rank that applied the latest step may die before it reports that step."""
 
-    def act(rank: Rank, group: HostGroup) -> Any:
+    def act(rank: Rank, group: Group) -> Any:
         is_ahead, holds = rank.rank == 1, rank.rank != 2
         step = 7 if is_ahead else 6
         arrays: dict[str, Array] = {"w": np.full(1000, step, np.float32), "v": np.full((3, 5), step, np.float64)}

@@ -22,8 +22,7 @@ from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.tracing import Traced, substituting_weights
 from workers.compute.blocks.trees import Tree
-from workers.compute.device.arrays import Value, borrow, is_floating, to_host, view_tensor
-from workers.compute.engine.side_effects import digest_arrays
+from workers.compute.device.arrays import Value, borrow, digest_arrays, is_floating, to_host, view_tensor
 from workers.numerics.flat_buffer import aligned_bytes
 from workers.numerics.placement import OutputId, Use, find_live_outputs, list_outputs
 from workers.numerics.stage_partition import StageRanges

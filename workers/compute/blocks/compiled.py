@@ -19,9 +19,9 @@ from workers.compute.blocks.memory import generate_values
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree, flatten
-from workers.compute.device.arrays import Value, make_tensor, read_tensor, to_device, view_tensor
+from workers.compute.device.arrays import Value, digest_arrays, make_tensor, read_tensor, to_device, view_tensor
 from workers.compute.device.runtime import is_cpu_target
-from workers.compute.engine.side_effects import READ_ONLY, digest_arrays, has_changed, take_snapshot
+from workers.compute.engine.side_effects import READ_ONLY, has_changed, take_snapshot
 from workers.compute.internals import autograd
 from workers.compute.internals.compiler import try_export
 from workers.compute.internals.runtime import share_memory
@@ -99,15 +99,8 @@ class CompiledBlock:
 
     @contextmanager
     def _aliasing(self, memories: Sequence[Tensor]) -> Iterator[None]:
-        saved = [(item, share_memory(item)) for item in self._parameters]
-        try:
-            for item, memory in zip(self._parameters, memories, strict=True):
-                autograd.rebind(item, memory)
-            with _tracking_trained(self._parameters):
-                yield
-        finally:
-            for item, memory in saved:
-                autograd.rebind(item, memory)
+        with autograd.rebinding(self._parameters, memories), _tracking_trained(self._parameters):
+            yield
 
     def _compile(self, template: Block, tree: Tree, inputs: Sequence[Variable], known: Mapping[str, Parameter]) -> None:
         described: list[Any] = [("tensor",)]

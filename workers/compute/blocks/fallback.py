@@ -28,7 +28,6 @@ from workers.compute.blocks.trees import Tree, flatten, unflatten
 from workers.compute.device.arrays import are_equal, make_tensor, to_host, view_tensor
 from workers.compute.internals import autograd
 from workers.compute.internals.cells import get_own_parameters
-from workers.compute.internals.runtime import share_memory
 from workers.numerics.state import Array
 
 MAX_ERROR_CHARACTERS = 200
@@ -62,8 +61,9 @@ def try_as_python(
     state, trial = block.capture_state(MAX_COPIED_SIZE), Trial()
     given = [make_input(item.array.copy()) for item in inputs]
     args, kwargs = arguments = unflatten(tree, given)
+    copying = autograd.rebinding(written, (make_tensor(view_tensor(item).copy()) for item in written))
     # Some code runs only when it is compiled, such as `mindspore.grad`. The compiler reports real errors again.
-    with _copying(written), _noting_assignments(trial, given), autograd.without_gradients(), suppress(Exception):
+    with copying, _noting_assignments(trial, given), autograd.without_gradients(), suppress(Exception):
         trial.outputs = sample_outputs(flatten(call(*args, **kwargs))[0])
     others = (pair for position, pair in enumerate(zip(given, inputs, strict=True)) if position not in trial.assigned)
     if changes := [change for change in state.restore() if _is_side_effect(change)]:
@@ -125,18 +125,6 @@ def _reads_moving_statistics(block: Block) -> bool:
 
 def _is_side_effect(change: Change) -> bool:
     return change.kind != "memo" and not change.name.endswith(ATTENTION_FLAGS)
-
-
-@contextmanager
-def _copying(parameters: Sequence[Parameter]) -> Iterator[None]:
-    saved = [(item, share_memory(item)) for item in parameters]
-    try:
-        for item in parameters:
-            autograd.rebind(item, make_tensor(view_tensor(item).copy()))
-        yield
-    finally:
-        for item, memory in saved:
-            autograd.rebind(item, memory)
 
 
 @contextmanager

@@ -17,7 +17,14 @@ from mindspore import Parameter, Tensor
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.blocks.differentiation import backpropagate, make_input, needs_gradient
-from workers.compute.device.arrays import Value, add_values, is_floating, may_share_memory, to_device, view_tensor
+from workers.compute.device.arrays import (
+    DeviceArray,
+    Value,
+    is_floating,
+    may_share_memory,
+    to_device,
+    view_tensor,
+)
 from workers.compute.internals import autograd
 from workers.numerics.placement import OutputId, Partition
 
@@ -178,7 +185,9 @@ class Tape:
 
 def add(total: Value | None, gradient: Value) -> Value:
     """Return the sum, without changing the operands, which other variables may share."""
-    return gradient if total is None else add_values(total, gradient)
+    if total is None:
+        return gradient
+    return total + gradient if isinstance(total, DeviceArray) else np.asarray(total + gradient)
 
 
 def _round_to_half(array: Value) -> Value:

@@ -32,10 +32,9 @@ from workers.compute.blocks.reachable import MAX_COPIED_SIZE
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree
-from workers.compute.device.arrays import Value, borrow, is_floating, to_device, to_host
+from workers.compute.device.arrays import Value, borrow, digest_arrays, is_floating, to_device, to_host
 from workers.compute.device.runtime import read_clock
 from workers.compute.engine.executor import MicroBatch
-from workers.compute.engine.side_effects import digest_arrays
 from workers.compute.internals import autograd
 from workers.compute.internals.memory_pool import USED, read_pool
 from workers.compute.tensor_parallel.sums import Sum

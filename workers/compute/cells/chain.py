@@ -1,15 +1,16 @@
 """Sequential networks (chains), which pass one tensor from cell to cell and can be split into pipeline stages."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from mindspore import Tensor, nn
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.cells.repeats import note_repeats
 from workers.compute.internals.cells import get_children
 from workers.program import Program
+
+REPEAT_MARK = "__muster_repeated"
 
 
 class CellSequence(nn.Cell):  # type: ignore[misc]
@@ -47,3 +48,22 @@ def chain_of(program: Program, field: str) -> dict[str, nn.Cell]:
         raise ProgramError(Reason.of("refused_inner_loss", wish=field))
     note_repeats(program.network)
     return dict(get_children(program.network))
+
+
+def note_repeats(container: nn.Cell, before: str | None = None) -> None:
+    """Record that Muster relies on the positions of a container's cells, or of those `before` the named one.
+
+    Muster 0.2.0 altered programs that use one cell twice in a container: MindSpore's `name_cells` omits repetitions,
+    and that release replaced or dropped layers by their position in it.
+    """
+    names, distinct = list(get_children(container)), container.name_cells()
+    if repeated := [name for name in names[: None if before is None else names.index(before)] if name not in distinct]:
+        vars(container)[REPEAT_MARK] = repeated[0]
+
+
+def find_noted_repeat(roots: Sequence[nn.Cell]) -> str:
+    """Return the path of a repetition that `note_repeats` has found, or ""."""
+    cells = (pair for root in roots for pair in root.cells_and_names())
+    return next(
+        (f"{path}.{vars(cell)[REPEAT_MARK]}".lstrip(".") for path, cell in cells if REPEAT_MARK in vars(cell)), ""
+    )

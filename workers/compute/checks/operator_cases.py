@@ -175,19 +175,26 @@ def _sort(x: Tensor) -> Tensor:
     return ops.sort(x)[0]
 
 
-def elementwise() -> list[Case]:
-    """Return the element-wise cases."""
-    plain: dict[str, Callable[[Tensor], Tensor]] = {
+class _First(nn.Cell):  # type: ignore[misc]
+    def __init__(self, inner: nn.Cell) -> None:
+        super().__init__()
+        self.inner = inner
+
+    def construct(self, x: Tensor) -> Tensor:
+        return self.inner(x)[0]
+
+
+def cases() -> list[Case]:
+    """Return every operator's case."""
+    elementwise: dict[str, Callable[[Tensor], Tensor]] = {
         "relu": ops.relu, "gelu": ops.gelu, "silu": ops.silu, "sigmoid": ops.sigmoid, "tanh": ops.tanh, "exp": ops.exp,
         "erf": ops.erf, "sin": ops.sin, "square": ops.square, "abs": ops.abs, "leaky_relu": ops.leaky_relu,
         "softplus": ops.softplus, "elu": ops.elu, "hardswish": ops.hardswish,
     }  # fmt: skip
-    return [Case(name, (ROWS,), function) for name, function in plain.items()]
-
-
-def reductions() -> list[Case]:
-    """Return the reduction cases, which are sensitive to summation order."""
+    heads, table = (3, 3, 67, 33), (127, 65)
     return [
+        *(Case(name, (ROWS,), function) for name, function in elementwise.items()),
+        # Reductions, which are sensitive to summation order
         Case("sum over all", (ROWS,), _sum_over_all),
         Case("sum over rows", (ROWS,), _sum_over_rows),
         Case("mean over columns", (ROWS,), _mean_over_columns),
@@ -198,13 +205,7 @@ def reductions() -> list[Case]:
         Case("norm", (ROWS,), _norm),
         Case("softmax", (ROWS,), _softmax),
         Case("log_softmax", (ROWS,), _log_softmax),
-    ]
-
-
-def products() -> list[Case]:
-    """Return the matmul and attention cases."""
-    heads: Shape = (3, 3, 67, 33)
-    return [
+        # Matmuls and attention
         Case("matmul", (ROWS, (301, 199)), ops.matmul),
         Case("matmul, long inner dimension", ((5, 4099), (4099, 7)), ops.matmul),
         Case("batch matmul, transposed", ((9, 128, 64), (9, 128, 128)), _transposed_batch_matmul),
@@ -214,12 +215,7 @@ def products() -> list[Case]:
         Case("Dense", (ROWS,), _cell(lambda: nn.Dense(301, 257))),
         Case("bias add", (ROWS, (301,)), _bias_add),
         Case("attention", (heads, heads, heads), _attention),
-    ]
-
-
-def convolutions() -> list[Case]:
-    """Convolutions and pooling."""
-    return [
+        # Convolutions and pooling
         Case("Conv2d same", (IMAGE,), _cell(lambda: nn.Conv2d(16, 24, 3))),
         Case("Conv2d valid, stride 2", (IMAGE,), _cell(lambda: nn.Conv2d(16, 24, 3, stride=2, pad_mode="valid"))),
         Case("Conv2d with bias", (IMAGE,), _cell(lambda: nn.Conv2d(16, 24, 1, has_bias=True))),
@@ -231,35 +227,19 @@ def convolutions() -> list[Case]:
         Case("AvgPool2d", (IMAGE,), _cell(lambda: nn.AvgPool2d(2, 2))),
         Case("AdaptiveAvgPool2d", (IMAGE,), _cell(lambda: nn.AdaptiveAvgPool2d(6))),
         Case("interpolate bilinear", (IMAGE,), _interpolate),
-    ]
-
-
-def norms() -> list[Case]:
-    """Normalisations, in training mode."""
-    return [
+        # Normalization, in training mode
         Case("BatchNorm2d", (IMAGE,), _cell(lambda: nn.BatchNorm2d(16))),
         Case("BatchNorm1d", (ROWS,), _cell(lambda: nn.BatchNorm1d(301))),
         Case("LayerNorm", (ROWS,), _cell(lambda: nn.LayerNorm((301,)))),
         Case("GroupNorm", (IMAGE,), _cell(lambda: nn.GroupNorm(4, 16))),
         Case("RMS norm", (ROWS, (301,)), _rms_norm),
-    ]
-
-
-def losses() -> list[Case]:
-    """Losses."""
-    return [
+        # Losses
         Case("cross_entropy mean", (ROWS,), _cross_entropy_mean),
         Case("cross_entropy sum", (ROWS,), _cross_entropy_sum),
         Case("mse_loss", (ROWS, ROWS), ops.mse_loss),
         Case("smooth_l1_loss", (ROWS, ROWS), _smooth_l1_loss),
         Case("kl_div", (ROWS, ROWS), _kl_div),
-    ]
-
-
-def movements() -> list[Case]:
-    """Return the indexing and data movement cases. The gradient of a gather is a sum."""
-    table: Shape = (127, 65)
-    return [
+        # Indexing and data movement. The gradient of a gather is a sum.
         Case("Embedding", (table,), _embedding),
         Case("index_add", (table, (499, 65)), _tensor_scatter),
         Case("concat", (ROWS, ROWS), _concat),
@@ -273,21 +253,6 @@ def movements() -> list[Case]:
         Case("sort", (ROWS,), _sort),
         Case("LSTM", ((19, 7, 33),), _cell(lambda: _First(nn.LSTM(33, 25)))),
     ]
-
-
-class _First(nn.Cell):  # type: ignore[misc]
-    def __init__(self, inner: nn.Cell) -> None:
-        super().__init__()
-        self.inner = inner
-
-    def construct(self, x: Tensor) -> Tensor:
-        return self.inner(x)[0]
-
-
-def cases() -> list[Case]:
-    """Every operator's case."""
-    groups = (elementwise, reductions, products, convolutions, norms, losses, movements)
-    return [case for group in groups for case in group()]
 
 
 OPTIMIZERS: dict[str, Callable[[list[Parameter]], nn.Optimizer]] = {

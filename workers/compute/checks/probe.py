@@ -7,6 +7,7 @@ determine bitwise results.
 
 import hashlib
 
+import mindspore as ms
 import numpy as np
 
 from workers.common.errors import ProgramError
@@ -14,7 +15,7 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.activity import ActivityPage
 from workers.compute.device.cpu import numeric_cpu
 from workers.compute.engine.evaluation import warm_up_evaluation
-from workers.compute.engine.model import Model, versions
+from workers.compute.engine.model import Model
 from workers.compute.engine.side_effects import refuse_undeclared
 from workers.compute.engine.step import Clock, Step
 from workers.compute.graph.executor import GraphExecutor
@@ -36,7 +37,8 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     initial = state.weights_sha256()
     warm_up_evaluation(step, step.sampling.shard_batch)
     step.drop_metrics()
-    _refuse_changed_by_evaluation(model, before)
+    if changed := _changed(model, before):
+        raise ProgramError(Reason.of("refused_evaluation_changes", names=", ".join(changed)))
     # The first run compiles and may relocate parameters. The next two must be bitwise identical.
     _one_shard(step, page)
     executor.check_shared_generators()
@@ -55,7 +57,8 @@ def probe(step: Step, state: State, page: ActivityPage) -> dict[str, str]:
     state.write(before)
     model.reduced[:] = given  # on_gradients may have overwritten it
     step.apply()
-    _refuse_detached(model)
+    if detached := model.transfer.detached():
+        raise ProgramError(Reason.of("refused_detached", names=", ".join(detached)))
     executor.refuse_hidden()
     result = sha256_of(state.arrays)
     state.write(before)
@@ -102,24 +105,13 @@ def _changed(model: Model, before: dict[str, Array]) -> list[str]:
     ]
 
 
-def _refuse_changed_by_evaluation(model: Model, before: dict[str, Array]) -> None:
-    changed = _changed(model, before)
-    if changed:
-        raise ProgramError(Reason.of("refused_evaluation_changes", names=", ".join(changed)))
-
-
-def _refuse_detached(model: Model) -> None:
-    detached = model.transfer.detached()
-    if detached:
-        raise ProgramError(Reason.of("refused_detached", names=", ".join(detached)))
-
-
 def numeric_class(code_digest: str, feed: Feed, sampling: Sampling, threads: int) -> dict[str, str]:
     """Return the properties that determine this job's bitwise results."""
     fingerprint = getattr(feed.dataset, "fingerprint", None)
     return {
         **numeric_cpu(),
-        **versions(),
+        "mindspore": ms.__version__,
+        "numpy": np.__version__,
         "threads": str(threads),
         "rules": RULES,
         "code": code_digest,

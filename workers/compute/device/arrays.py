@@ -7,7 +7,7 @@ has NumPy's interface for the few operations that Muster needs but cannot be rea
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from types import EllipsisType
@@ -15,6 +15,7 @@ from typing import Any, Never, TypeAlias
 
 import mindspore as ms
 import numpy as np
+import xxhash
 from mindspore import Tensor, mint, ops
 
 from workers.compute.device.interface import get_target
@@ -149,12 +150,8 @@ def set_copying(is_copying: bool) -> None:
     LINK.is_copying = is_copying
     if is_cpu_target():
         patch_scalar_leak()  # graph mode now runs single operators too
-        Tensor.asnumpy = _read_copy if is_copying else _read_tensor
+        Tensor.asnumpy = download if is_copying else _read_tensor
         Tensor.from_numpy = staticmethod(_wrap_copy if is_copying else wrap_array)
-
-
-def _read_copy(tensor: Tensor) -> Array:
-    return download(tensor)
 
 
 def _wrap_copy(array: Any) -> Tensor:
@@ -273,16 +270,19 @@ def make_zeros(shape: tuple[int, ...], dtype: Any) -> Value:
     return np.zeros(shape, dtype)
 
 
-def add_values(left: Value, right: Value) -> Value:
-    """Return the sum of two values in the same kind of memory, without changing them."""
-    return left + right if isinstance(left, DeviceArray) else np.asarray(left + right)
-
-
 def are_equal(left: Value, right: Value) -> bool:
     """Return whether two values are equal. NaNs are compared by their bits, which needs a download."""
     if isinstance(left, DeviceArray) and not download(_not_equal(left.tensor, _get_tensor(right)).any()):
         return True
     return to_host(left).tobytes() == to_host(right).tobytes()
+
+
+def digest_arrays(arrays: Sequence[Value]) -> bytes:
+    """Return a fast hash of the arrays' bytes."""
+    total = xxhash.xxh3_128()
+    for array in arrays:
+        total.update(np.ascontiguousarray(to_host(array)).reshape(-1).view(np.uint8).data)
+    return total.digest()
 
 
 def may_share_memory(tensor: Tensor, value: Value) -> bool:

@@ -29,13 +29,10 @@ def cpu_class(cpuinfo: str, machine: str) -> dict[str, str]:
         "device": f"CPU {first.get('model name') or machine}",
         "instructions": " ".join([machine, *(flag for flag in FLAGS if flag in flags)]),
     }
-    kinds = sorted({f"{maker}/{part}" for maker, part in zip(_all(entries, MAKER), _all(entries, PART), strict=False)})
+    makers, parts = ([value for name, value in entries if name == wanted] for wanted in (MAKER, PART))
+    kinds = sorted({f"{maker}/{part}" for maker, part in zip(makers, parts, strict=False)})
     features = set(first.get("Features", "").split())
     return found | ({"cores": " ".join([*kinds, *(flag for flag in FEATURES if flag in features)])} if kinds else {})
-
-
-def _all(entries: list[tuple[str, str]], name: str) -> list[str]:
-    return [value for given, value in entries if given == name]
 
 
 def numeric_cpu(environ: Mapping[str, str] = os.environ) -> dict[str, str]:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, Protocol
+from typing import Any
 
 import mindspore as ms
 import numpy as np
@@ -28,35 +28,25 @@ MIN_CANN_FOR_STREAMS = [8, 5]
 """The first CANN release known to define a stream's copy to unpinned memory. In 8.0, the result is unpredictable."""
 
 
-class CopyStream(Protocol):
-    """A queue of copies. Its events are opaque."""
+class CopyStream:
+    """A queue of copies, with opaque events. This one copies on the calling thread.
+
+    It serves CPUs and GPUs, where MindSpore documents no asynchronous copy to an array.
+    """
 
     def mark(self) -> Any:
         """Return an event that follows all computation launched so far."""
 
     def copy(self, after: Any, value: DeviceArray, into: Array) -> Any:
         """Start a copy after an event, and return the event of its end."""
+        download(value.tensor, into)
 
     def is_done(self, event: Any, *, waits: bool) -> bool:
         """Return whether a copy has ended."""
-
-
-class BlockingStream:
-    """Copies on the calling thread. For CPUs and GPUs, where MindSpore documents no asynchronous copy to an array."""
-
-    def mark(self) -> None:
-        """See CopyStream.mark."""
-
-    def copy(self, after: None, value: DeviceArray, into: Array) -> None:
-        """See CopyStream.copy."""
-        download(value.tensor, into)
-
-    def is_done(self, event: None, *, waits: bool) -> bool:
-        """See CopyStream.is_done."""
         return True
 
 
-class SideStream:
+class SideStream(CopyStream):
     """Copies on a second stream of an Ascend device. Not run on hardware; `open_copy_stream` tests it first."""
 
     def __init__(self) -> None:
@@ -125,7 +115,7 @@ def open_copy_stream() -> CopyStream:
             return stream
     except (AttributeError, RuntimeError, TypeError):
         log.warning("asynchronous copies failed, so gradient downloads will block", exc_info=True)
-    return BlockingStream()
+    return CopyStream()
 
 
 def delivers_values(stream: CopyStream) -> bool:

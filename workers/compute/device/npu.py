@@ -47,13 +47,8 @@ class Ascend(Accelerator):
     def find_faults(self) -> list[str]:
         """See Device.find_faults."""
         if not ms.device_context.ascend.is_available():
-            return [Reason.of("device_no_ascend_plugin", why=loading_fault())]
+            return [Reason.of("device_no_ascend_plugin", why=read_plugin_error("ascend"))]
         return [Reason.of("device_no_cann_compiler", why=fault)] if (fault := compiler_fault()) else []
-
-
-def loading_fault() -> str:
-    """Return MindSpore's error from loading the Ascend plugin, or ""."""
-    return read_plugin_error("ascend")
 
 
 def compiler_fault(module: str = "te") -> str:

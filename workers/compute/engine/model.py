@@ -3,7 +3,6 @@
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
-import mindspore as ms
 import numpy as np
 from mindspore import Parameter
 
@@ -166,8 +165,3 @@ class Model:
                 if id(parameter) not in seen:
                     seen.add(id(parameter))
                     yield prefix + parameter.name, parameter
-
-
-def versions() -> dict[str, str]:
-    """Return the library versions that affect bitwise results."""
-    return {"mindspore": ms.__version__, "numpy": np.__version__}

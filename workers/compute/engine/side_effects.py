@@ -8,14 +8,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-import numpy as np
-import xxhash
 from mindspore import nn
 from mindspore.train.anf_ir_pb2 import ModelProto
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.device.arrays import DeviceArray, Value, are_equal, to_host
+from workers.compute.device.arrays import DeviceArray, Value, are_equal, digest_arrays
 from workers.compute.device.transfer import Transfer
 from workers.compute.rng.eager_checks import read_generators
 from workers.compute.rng.graph_checks import refuse_random, serialize_subgraphs
@@ -78,14 +76,6 @@ def take_snapshot(value: Value) -> Snapshot:
 def has_changed(value: Value, snapshot: Snapshot) -> bool:
     """Return whether a value differs from a snapshot."""
     return digest_arrays([value]) != snapshot if isinstance(snapshot, bytes) else not are_equal(value, snapshot)
-
-
-def digest_arrays(arrays: Sequence[Value]) -> bytes:
-    """Return a fast hash of the arrays' bytes."""
-    total = xxhash.xxh3_128()
-    for array in arrays:
-        total.update(np.ascontiguousarray(to_host(array)).reshape(-1).view(np.uint8).data)
-    return total.digest()
 
 
 def refuse_undeclared(changed: Sequence[str]) -> None:

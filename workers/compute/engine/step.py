@@ -13,8 +13,8 @@ from numbers import Real
 
 import numpy as np
 
-from workers.collectives.all_gather import all_gather_weights
-from workers.collectives.group import Group
+from workers.collectives.buffers import as_bytes, copy_received
+from workers.collectives.group import Group, Outgoing
 from workers.collectives.pipe import StageChannel
 from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.collectives.tied import sum_tied_gradients
@@ -374,3 +374,22 @@ class Step:
         if not (isinstance(count, Real) and float(count).is_integer() and float(count) >= 0):
             raise ProgramError(Reason.of("token_count", value=repr(count)[:60]))
         return int(float(count))
+
+
+def all_gather_weights(
+    group: Group, ranks: Sequence[int], weights: Mapping[str, Array], weight_shards: Sequence[Sequence[str]]
+) -> None:
+    """All-gather weights among `ranks`. `weight_shards` lists the weights that each rank has updated.
+
+    Weights are received in place. If a rank is lost midway, all weights are transferred again before training resumes.
+    """
+
+    def buffers(place: int) -> list[memoryview]:
+        return [as_bytes(weights[name]) for name in weight_shards[place]]
+
+    mine = ranks.index(group.rank)
+    incoming = {rank: buffers(place) for place, rank in enumerate(ranks) if place != mine}
+    received = group.exchange(dict.fromkeys(incoming, Outgoing(b"", buffers(mine))), incoming)
+    for rank, arrival in received.items():
+        copy_received(arrival, incoming[rank])
+    group.confirm()

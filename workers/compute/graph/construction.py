@@ -22,7 +22,8 @@ from workers.compute.engine.network import Network
 from workers.compute.graph.executor import GraphExecutor, StageGraphs
 from workers.compute.graph.partition import WHOLE, Stage, find_stages, select_stages
 from workers.compute.graph.stage_graphs import LastStage, StageBackward, StageForward
-from workers.compute.optimizers.sharding import Placement, shard_optimizer
+from workers.compute.optimizers.sharding import shard_optimizer
+from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.data.feed import Feed
 from workers.numerics.mesh import Mesh
 from workers.numerics.sampling import Sampling
@@ -44,7 +45,12 @@ def plan_stages(work: Work, program: Program, feed: Feed, sampling: Sampling) ->
 
 
 def create_graph_executor(
-    program: Program, placement: Placement, stages: Sequence[Stage], precision: Precision, tp_group: TensorParallelGroup
+    program: Program,
+    unsharded: UnshardedNetwork,
+    mesh: Mesh,
+    stages: Sequence[Stage],
+    precision: Precision,
+    tp_group: TensorParallelGroup,
 ) -> GraphExecutor:
     """Restrict the program to `stages`, and create their optimizer and graphs."""
     if LINK.is_copying and tp_group.ranks > 1:
@@ -59,9 +65,9 @@ def create_graph_executor(
         enable_mixed_precision(cell, precision)
     network.set_train()
     held = network.list_parameters()
-    update = shard_optimizer(program, placement, held, all_stages)
-    model = Model(network, held, update, placement.mesh, precision, tp_group.zeros)
-    weights = [*model.weights, *_require_frozen_gradients(model, placement)]
+    update = shard_optimizer(program, unsharded, mesh, held, all_stages)
+    model = Model(network, held, update, mesh, precision, tp_group.zeros)
+    weights = [*model.weights, *_require_frozen_gradients(model, unsharded)]
     graphs = [_make_graphs(model, stage, cell, weights) for stage, cell in zip(stages, cells, strict=True)]
     return GraphExecutor(model, graphs, tp_group)
 
@@ -73,14 +79,14 @@ def _require_host_sums(precision: Precision) -> None:
             raise ProgramError(Reason.of("refused_device_sums", type=compute))
 
 
-def _require_frozen_gradients(model: Model, placement: Placement) -> list[Parameter]:
+def _require_frozen_gradients(model: Model, unsharded: UnshardedNetwork) -> list[Parameter]:
     """Mark and return the frozen parameters whose gradients are computed and then discarded.
 
     Otherwise the compiler would prune, on a rank with frozen partitions, all-reduces that its peers wait in.
     """
-    if placement.mesh.layout.tensor == 1:
+    if model.mesh.layout.tensor == 1:
         return []
-    names = placement.network.find_unevenly_frozen(model.update.trained) - model.buffers.keys()
+    names = unsharded.find_unevenly_frozen(model.update.trained) - model.buffers.keys()
     found = [item for item in model.network.list_parameters() if item.name in names and item.is_floating_point()]
     for item in found:
         item.requires_grad = True

@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 from mindspore import Parameter, Tensor, nn
-from numpy.typing import NDArray
 
 from workers.common.errors import ProgramError, StorageError
 from workers.common.messages.reason import Reason
@@ -26,9 +25,9 @@ from workers.compute.tensor_parallel.sums import refuse_shared
 from workers.numerics.mesh import Mesh
 from workers.numerics.schedules import count_virtual_stages
 from workers.numerics.stage_partition import compute_stage_loads, partition_stages
+from workers.numerics.state import Array
 from workers.program import Program
 
-Array = NDArray[Any]
 TensorSpec = tuple[str, tuple[int, ...]]
 """The dtype and shape of a tensor passed between cells."""
 OF_ALL, PLAIN = frozenset(vars(nn.Cell())), (int, float, str, tuple)
@@ -155,14 +154,9 @@ def _get_signature(cell: nn.Cell) -> tuple[str, tuple[tuple[int, ...], ...]]:
 
 def _seconds_of(cell: nn.Cell, x: Tensor) -> float:
     began = time.perf_counter()
-    _synchronize(cell(x))
+    if isinstance(output := cell(x), Tensor):
+        output.asnumpy()  # waits for the result
     return time.perf_counter() - began
-
-
-def _synchronize(given: Any) -> None:
-    """Block until a result has been computed."""
-    if isinstance(given, Tensor):
-        given.asnumpy()
 
 
 def _get_tensor_spec(given: Any, who: str) -> TensorSpec:

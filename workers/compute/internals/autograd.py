@@ -2,7 +2,7 @@
 
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache, partial
 from typing import Any, Never
@@ -212,6 +212,19 @@ def differentiate(
 def rebind(parameter: Parameter, memory: Tensor) -> None:
     """Make a parameter alias another tensor's memory. It stays the same leaf of the tape."""
     parameter._update_data(memory)
+
+
+@contextmanager
+def rebinding(parameters: Sequence[Parameter], memories: Iterable[Tensor]) -> Iterator[None]:
+    """Make the parameters alias other memory within the context."""
+    saved = [(item, share_memory(item)) for item in parameters]
+    try:
+        for item, memory in zip(parameters, memories, strict=True):
+            rebind(item, memory)
+        yield
+    finally:
+        for item, memory in saved:
+            rebind(item, memory)
 
 
 def get_version(tensor: Tensor) -> int:

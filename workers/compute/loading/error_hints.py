@@ -5,11 +5,12 @@ A hint is reported together with the original error.
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import fields
 from difflib import get_close_matches
 
 from workers.common.error_text import parse_graph_error
 from workers.common.messages.reason import Reason
+from workers.numerics.state import Array
 from workers.program import Evaluation, Program
 
 OF_BUILD = (
@@ -28,18 +29,6 @@ UNCOMPILABLE = re.compile(
     r"must be a Primitive ValueNode|TupleGetItem evaluator|pointer\[seq_abs\]"
 )
 """Matches the compiler's errors for code that runs in PyNative mode."""
-
-
-@dataclass(frozen=True, slots=True)
-class Given:
-    """The last batch passed to a graph."""
-
-    types: tuple[str, ...]
-    """Column dtypes."""
-    samples: int
-    """Number of samples in this batch."""
-    batch: int
-    """Configured micro-batch size."""
 
 
 def of_build(error: BaseException, brought: Callable[[str], str]) -> str:
@@ -68,8 +57,8 @@ def _of_arguments(text: str) -> Iterator[str]:
         yield Reason.of("advice_takes", form=form, what=what, names=", ".join(names))
 
 
-def of_graph(error: BaseException, given: Given) -> str:
-    """Return a remedy for an error raised while a graph was compiled or run, or ""."""
+def of_graph(error: BaseException, batch: Sequence[Array], batch_size: int) -> str:
+    """Return a remedy for an error raised while a graph was compiled or run on `batch`, or ""."""
     text = str(error)
     if own := parse_graph_error(text):
         return own
@@ -78,17 +67,15 @@ def of_graph(error: BaseException, given: Given) -> str:
     if "Can not modify tensor id of input tensor" in text:
         return Reason.of("blocks_in_place")
     found = [Reason.of("advice_eager")] if UNCOMPILABLE.search(text) else []
-    wide = [str(number) for number, kind in enumerate(given.types) if kind == "float64"]
+    wide = [str(number) for number, array in enumerate(batch) if array.dtype == "float64"]
     if wide and re.search("type|float64", text.partition("\n\n---")[0], re.IGNORECASE):
         found.append(Reason.of("advice_wide", names=", ".join(wide)))
-    if 0 < given.samples < given.batch:
-        found.append(Reason.of("advice_tail", found=given.samples, wanted=given.batch))
+    if batch and 0 < len(batch[0]) < batch_size:
+        found.append(Reason.of("advice_tail", found=len(batch[0]), wanted=batch_size))
     return Reason.all(found)
 
 
-def _chain(error: BaseException | None) -> Sequence[BaseException]:
-    found = []
+def _chain(error: BaseException | None) -> Iterator[BaseException]:
     while error is not None:
-        found.append(error)
+        yield error
         error = error.__cause__
-    return found

@@ -12,6 +12,7 @@ from workers.collectives.tensor_parallel import TensorParallelGroup
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.cells.parameters import discarding_buffer_updates
+from workers.compute.engine.notes import abridge
 from workers.compute.internals.cells import get_children, get_own_parameters
 from workers.compute.rng.substitution import replace_cell
 from workers.compute.tensor_parallel.sliced_layers import (
@@ -62,13 +63,8 @@ def slice_marked(
             yield (Reason.of("heard_untied", layers=untied))
         for path in sorted(cuts.paths()):
             owner, _, name = path.rpartition(".")
-            replace_cell(
-                known[owner],
-                name,
-                _parallelize_layer(
-                    path, layers[path], cuts, parts, TensorParallelGroup() if path in cuts.replicated else tp_group
-                ),
-            )
+            group = TensorParallelGroup() if path in cuts.replicated else tp_group
+            replace_cell(known[owner], name, _parallelize_layer(path, layers[path], cuts, parts, group))
         yield _describe_slicing(wanted, cuts, parts)
         if cuts.replicated:
             yield (Reason.of("heard_note_replicated_slices", layers=", ".join(sorted(cuts.replicated)[:MAX_NAMED])))
@@ -106,7 +102,4 @@ def _describe_slicing(wanted: Collection[str], cuts: SlicePlan, parts: int) -> s
     whole = sorted(set(wanted) - cuts.paths())
     if not whole:
         return text
-    layers = ", ".join(map(repr, whole[:MAX_NAMED]))
-    if len(whole) > MAX_NAMED:
-        layers = Reason.of("and_more", names=layers, count=len(whole) - MAX_NAMED)
-    return Reason.of("unsliced_layers", sliced=text, layers=layers)
+    return Reason.of("unsliced_layers", sliced=text, layers=abridge([*map(repr, whole)]))

@@ -1,13 +1,26 @@
-"""Construction and validation of a program's optimizer: its parameters, loss scale and learning rate schedule."""
+"""Construction and validation of a program's optimizer: its parameters, loss scale and other hyperparameters."""
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
+import numpy as np
 from mindspore import Parameter, nn
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.compute.internals.optimizers import is_rate_list
+from workers.compute.optimizers.adamw import AdamW
+from workers.numerics.optimizer_state import HYPERPARAMETER
+from workers.numerics.state import Setting
+
+USUAL_BATCH = 256
+PLAIN, ADAPTIVE = 0.1, 0.001
+"""Typical learning rates at batch size 256 for SGD and for adaptive optimizers.
+
+The first scales linearly with the batch size (Goyal et al., arXiv 1706.02677), the second with its square root.
+"""
+TOO_HIGH, TOO_LOW = 10, 1 / 100
+"""Warning thresholds relative to the typical rate. Adaptive optimizers have no lower one, to allow fine-tuning."""
 
 
 def make(optimizer: Callable[[Sequence[Any]], Any], trainable: Sequence[Parameter]) -> nn.Optimizer:
@@ -56,15 +69,33 @@ def loss_scale(optimizer: nn.Optimizer) -> float:
     """Return the optimizer's loss scale. Raise ProgramError if nested optimizers disagree."""
     found = {float(item.loss_scale) for item in _within(optimizer) if isinstance(item.loss_scale, float)}
     if len(found) > 1:
-        raise ProgramError(
-            Reason.of(
-                "refused_scales",
-                type=type(optimizer).__name__,
-                found=" and ".join(str(item) for item in sorted(found)),
-            )
-        )
+        scales = " and ".join(map(str, sorted(found)))
+        raise ProgramError(Reason.of("refused_scales", type=type(optimizer).__name__, found=scales))
     inner = found.pop() if found else 1.0
     return inner if inner != 1.0 or not isinstance(optimizer.loss_scale, float) else float(optimizer.loss_scale)
+
+
+def read_settings(optimizer: nn.Optimizer, weights: Collection[str]) -> dict[str, Setting]:
+    """Return the learning rate lists and the scalars of an unsharded optimizer that has not run yet, by state key."""
+    cells = [cell for _, cell in optimizer.cells_and_names()]
+    lists = {id(cell.learning_rate) for cell in cells if is_rate_list(cell)}
+    classes = {type(cell) for cell in cells if isinstance(cell, nn.Optimizer)}
+    is_builtin = all(each is AdamW or each.__module__.startswith("mindspore.") for each in classes)
+    settings, suffixes = {}, tuple(f"{mark}{name}" for name in weights for mark in "._")
+    for item in optimizer.get_parameters():
+        is_shared_scalar = item.size == 1 and item.name not in weights and not item.name.endswith(suffixes)
+        if (is_shared_scalar or id(item) in lists) and isinstance(value := _read_initial_value(item), np.ndarray):
+            key = f"optimizer/{item.name}"
+            is_constant = id(item) in lists or (is_builtin and HYPERPARAMETER.match(key) is not None)
+            settings[key] = Setting(np.broadcast_to(value, item.shape).copy(), is_constant)
+    return settings
+
+
+def _read_initial_value(parameter: Parameter) -> object:
+    """Never run an initializer, because that would advance the seeds of later ones."""
+    if hasattr(parameter, "initial_value"):
+        return parameter.initial_value
+    return parameter.asnumpy() if parameter.init is None else None
 
 
 def compare_schedule(optimizer: nn.Optimizer, steps: int) -> tuple[str, ...]:
@@ -75,3 +106,25 @@ def compare_schedule(optimizer: nn.Optimizer, steps: int) -> tuple[str, ...]:
     if max(rates, default=steps) == steps:
         return ()
     return (Reason.of("heard_note_rates", rates=max(rates), steps=steps),)
+
+
+def compare_rate(optimizer: nn.Optimizer, batch: int) -> tuple[str, ...]:
+    """Return a warning if the peak learning rate is far from the typical one for this batch size."""
+    rate, times = max(_rates(optimizer), default=0.0), batch / USUAL_BATCH
+    is_plain = isinstance(optimizer, nn.SGD | nn.Momentum)
+    usual = PLAIN * times if is_plain else ADAPTIVE * times**0.5
+    most = TOO_HIGH * max(usual, PLAIN if is_plain else ADAPTIVE)  # a small batch does not lower the threshold
+    if not rate or (TOO_LOW * usual if is_plain else 0.0) <= rate <= most:
+        return ()
+    if is_plain:
+        return (Reason.of("heard_note_rate", rate=f"{rate:.3g}", batch=batch, usual=f"{usual:.2g}"),)
+    return (Reason.of("heard_note_adaptive_rate", rate=f"{rate:.3g}", batch=batch, usual=f"{usual:.2g}"),)
+
+
+def _rates(optimizer: nn.Optimizer) -> Iterator[float]:
+    """Yield the learning rates that are plain numbers."""
+    given = optimizer.learning_rate
+    for each in given if isinstance(given, tuple | list | nn.CellList) else [given]:
+        value = each.learning_rate if is_rate_list(each) else each
+        if hasattr(value, "asnumpy"):
+            yield float(value.asnumpy().max())

@@ -68,11 +68,8 @@ class OptimizerSearch:
             if difference.needs_whole_tensor:
                 return Reason.of("heard_optimizer_whole_tensor", name=difference.name)
             is_sliced = difference.name in self._network.parameters and difference.name not in held
-            reasons.append(
-                Reason.of(
-                    "heard_optimizer_whole_tensor" if is_sliced else "heard_optimizer_positional", name=difference.name
-                )
-            )
+            code = "heard_optimizer_whole_tensor" if is_sliced else "heard_optimizer_positional"
+            reasons.append(Reason.of(code, name=difference.name))
         if reasons:
             return reasons[0]
         if self.is_runnable:  # raise MindSpore's own error if the optimizer does not compile in any layout

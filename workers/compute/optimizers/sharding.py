@@ -9,11 +9,11 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.storage.checkpoint import assign
 from workers.common.wire.protocol import Layout
+from workers.compute.optimizers.factory import read_settings
 from workers.compute.optimizers.gradient_hook import make_hooked_update
 from workers.compute.optimizers.joined import JoinedApply
 from workers.compute.optimizers.restriction import Restriction, get_user_name
 from workers.compute.optimizers.search import Candidate, OptimizerSearch
-from workers.compute.optimizers.settings import read_settings
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.tensor_parallel.sliced_layers import get_slice_info
 from workers.numerics.mesh import Mesh
@@ -29,14 +29,6 @@ class UnshardableOptimizer(ProgramError):
         fields = ", ".join(f"layout.{name}={degree}" for name, degree in degrees.items() if degree > 1)
         super().__init__(Reason.of("heard_optimizer_layout", fields=fields, why=reason))
         self.reason = reason
-
-
-@dataclass(frozen=True, slots=True)
-class Placement:
-    """A rank's position in a layout, and the network that the layout partitions."""
-
-    network: UnshardedNetwork
-    mesh: Mesh
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,21 +58,20 @@ class RankOptimizer:
 
 
 def shard_optimizer(
-    program: Program, placement: Placement, held: Sequence[Parameter], all_stages: Sequence[Parameter]
+    program: Program, network: UnshardedNetwork, mesh: Mesh, held: Sequence[Parameter], all_stages: Sequence[Parameter]
 ) -> RankOptimizer:
     """Return the optimizer of the rank that holds the parameters `held`. Raises UnshardableOptimizer.
 
     `all_stages`: its parameters before the other pipeline stages were dropped.
     """
-    network, layout = placement.network, placement.mesh.layout
-    search = OptimizerSearch(program, network)
+    search, layout = OptimizerSearch(program, network), mesh.layout
     trained = frozenset(item.name for item in search.trained)
     local, frozen = _split_frozen(held, trained)
     slicewise = _try_slicewise(search, layout, *_split_frozen(all_stages, trained))
     is_joined = isinstance(slicewise, str)
     units = [network.parameters[name] for name in dict.fromkeys(map(get_user_name, local))] if is_joined else local
     shares = assign({item.name: item.nbytes for item in units}, layout.optimizer)
-    mine = set(shares[placement.mesh.optimizer_rank])
+    mine = set(shares[mesh.optimizer_rank])
     if isinstance(slicewise, Candidate) and layout.ranks == 1:
         found = slicewise
     else:

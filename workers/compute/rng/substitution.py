@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 from mindspore import nn
 from mindspore.ops.operations.nn_ops import PadV3
 
-from workers.compute.cells.repeats import note_repeats
+from workers.compute.cells.chain import note_repeats
 from workers.compute.internals.cells import get_children, get_primitives
 from workers.compute.internals.compiler import substitute_in_graphs
 from workers.compute.rng.dropout import HashDropout, HashDropoutOf, Hashing, HashNormal, HashUniform

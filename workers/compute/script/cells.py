@@ -8,11 +8,9 @@ import numpy as np
 import xxhash
 from mindspore import Parameter, nn, ops
 from mindspore.communication import GlobalComm, get_group_size, get_rank
-from numpy.typing import NDArray
 
+from workers.numerics.state import Array
 from workers.snapshot.graph import array_digest
-
-Array = NDArray[Any]
 
 
 def joined() -> int:

@@ -27,27 +27,21 @@ class Training(Protocol):
     @property
     def wants_state(self) -> bool:
         """Whether the Python state of the next call must be inspected."""
-        ...
 
     def enter(self, call: Call) -> Resumption | None:
         """Start a call; return where it resumes, or None to run it as the script asked."""
-        ...
 
     def report_replay(self, batches: int) -> None:
         """Report that consumed batches are being read again."""
-        ...
 
     def begin_step(self) -> None:
         """Report that a step starts."""
-        ...
 
     def end_step(self, place: Place, steps: int, loss: Callable[[], float]) -> None:
         """Report the call's position and step count after a step. Raises if the job must stop."""
-        ...
 
     def leave(self, *, is_complete: bool) -> None:
         """Report that the call has made its last step, or has raised an exception."""
-        ...
 
 
 class _Reenter(BaseException):

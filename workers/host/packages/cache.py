@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from workers.common.messages.reason import Reason
-from workers.host.packages.errors import UnfitPython
-from workers.host.packages.installer import NEEDED, build_environment, drop_credentials
+from workers.host.packages.installer import NEEDED, UnfitPython, build_environment, drop_credentials
 from workers.host.packages.lock import freeze
 from workers.host.packages.requirements import VARIABLE, load_requirements, read_text
 

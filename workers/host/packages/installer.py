@@ -10,8 +10,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
+from workers.common.errors import WorkerError
 from workers.common.messages.reason import Reason
-from workers.host.packages.errors import InstallInterrupted, UnfitPython
 from workers.host.packages.lock import apply_lock, freeze, lock_line
 from workers.host.packages.requirements import Requirements
 from workers.host.packages.reuse import add_placeholder, fill_placeholder, find_installed
@@ -37,6 +37,14 @@ SERVICE_CREDENTIAL = re.compile(
     r"|HUAWEICLOUD_SDK_[AS]K"
 )
 DATABASE_URL = re.compile(r"postgres(ql)?(\+\w+)?://")
+
+
+class UnfitPython(WorkerError):
+    """No rank can run in the job's Python on this node, and a retry would fail the same way."""
+
+
+class InstallInterrupted(WorkerError):
+    """A network or resource error interrupted the installation; a retry may succeed."""
 
 
 def build_environment(venv: Path, requirements: Requirements, lock: str | None) -> str:

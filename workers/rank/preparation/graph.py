@@ -19,7 +19,6 @@ from workers.compute.loading.pretrained import find_file_sources, load_parameter
 from workers.compute.loading.recomputing import recompute
 from workers.compute.loading.rewriting import slice_marked
 from workers.compute.optimizers.search import OptimizerSearch
-from workers.compute.optimizers.sharding import Placement
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.compute.tensor_parallel.sums import drop_remote_partitions, refuse_tied
 from workers.memory.admission import check_graph_rank
@@ -38,7 +37,7 @@ def prepare_graph(work: Work, zeros: Callable[[int], Floats], *, for_planning: b
     refuse_tied(program.network)
     refuse_free_gradients(program, work.layout)
     pretrained = find_file_sources(program)
-    placement = Placement(UnshardedNetwork(program), mesh)
+    unsharded = UnshardedNetwork(program)
     program = drop_remote_partitions(program)
     load_parameters(program, pretrained)
     if marked := loaded.hooks.marked:
@@ -47,12 +46,12 @@ def prepare_graph(work: Work, zeros: Callable[[int], Floats], *, for_planning: b
     recompute(program.network, work.recompute)
     program = add_boundary_casts(program, work.precision)
     stages = plan_stages(work, program, feed, sampling)
-    executor = create_graph_executor(program, placement, stages, work.precision, tp_group)
+    executor = create_graph_executor(program, unsharded, mesh, stages, work.precision, tp_group)
     # A joining rank skips the loss check: the running ranks have done it and are waiting.
     run = partial(probe_graphs, code=Path(work.code), checks_loss=not work.is_newcomer and work.layout.stages == 1)
     prepared = assemble(loaded, executor, tp_group, loaded.read_numeric_class(), run)
     _check_memory(prepared, work)
-    obstacle = OptimizerSearch(program, placement.network).find_obstacle() if for_planning else ""
+    obstacle = OptimizerSearch(program, unsharded).find_obstacle() if for_planning else ""
     return replace(prepared, sharding_obstacle=obstacle)
 
 

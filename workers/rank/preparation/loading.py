@@ -14,8 +14,8 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.activity import ActivityPage
 from workers.common.wire.devices import SIMULATION_VARIABLE
 from workers.common.wire.protocol import Work
+from workers.compute.cells.chain import find_noted_repeat
 from workers.compute.cells.parameters import get_root_cells
-from workers.compute.cells.repeats import find_noted_repeat
 from workers.compute.checks.probe import numeric_class
 from workers.compute.device.runtime import (
     choose_device,
@@ -29,13 +29,12 @@ from workers.compute.engine.executor import Executor
 from workers.compute.engine.step import Step
 from workers.compute.internals.thread_pools import describe_thread_limit, run_kernels_inline
 from workers.compute.loading.building import build
-from workers.compute.loading.error_hints import Given, of_build, of_graph
+from workers.compute.loading.error_hints import of_build, of_graph
 from workers.compute.loading.export_checks import resolve_export
 from workers.compute.loading.initialization import defer_initialization
 from workers.compute.loading.prefetching import create_safeguards
 from workers.compute.loading.pretrained import describe_unused_tensors
-from workers.compute.optimizers.factory import compare_schedule
-from workers.compute.optimizers.lr_checks import compare_rate
+from workers.compute.optimizers.factory import compare_rate, compare_schedule
 from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
 from workers.compute.tensor_parallel.sums import Sum
 from workers.compute.tensor_parallel.vocabulary import refuse_parallel_loss
@@ -189,9 +188,7 @@ def explaining_pass(code: Path, get_batch: Callable[[], Sequence[Array]], batch_
     except WorkerError:
         raise
     except Exception as error:
-        arrays = get_batch()
-        given = Given(tuple(str(array.dtype) for array in arrays), len(arrays[0]) if arrays else 0, batch_size)
-        if advice := of_graph(error, given) or of_build(error, partial(_find_asset, code)):
+        if advice := of_graph(error, get_batch(), batch_size) or of_build(error, partial(_find_asset, code)):
             raise ProgramError(advice) from error
         raise
 

@@ -1,6 +1,6 @@
 """The parts of a cost profile that describe the machine and the job's settings, rather than its network."""
 
-import time
+import timeit
 from collections.abc import Callable
 
 import msgspec
@@ -36,9 +36,4 @@ def complete_profile(profile: Survey, work: Work, cores: int = 0) -> Survey:
 
 def time_fastest(run: Callable[[], object]) -> float:
     """Return the minimum duration after two warmup runs, which excludes compilation and interference."""
-    found = []
-    for _ in range(2 + RUNS):
-        began = time.perf_counter()
-        run()
-        found.append(time.perf_counter() - began)
-    return min(found[2:])
+    return min(timeit.repeat(run, number=1, repeat=2 + RUNS)[2:])

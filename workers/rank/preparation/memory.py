@@ -58,7 +58,7 @@ class MemoryPlanner:
         """Why the program supports data parallelism only, or ""."""
         if self._program.optimizers.program.on_gradients is not None:
             return Reason.of("heard_optimizer_on_gradients")
-        return self._program.optimizers.find_obstacle()
+        return self._program.optimizers.search.find_obstacle()
 
     def _check_layout(self, profile: BlockProfile, mesh: Mesh, budget: MemoryBudget) -> Reason | None:
         if not self.device_bytes:

@@ -9,7 +9,6 @@ import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
 from statistics import fmean
@@ -30,28 +29,20 @@ SECONDS, ROUNDS = 3.0, 4
 Others = Sequence[Connection]
 
 
-@dataclass(frozen=True, slots=True)
-class Contention:
-    """How ranks that share cores slow each other down."""
-
-    mean_seconds: float
-    """Mean duration of a micro-batch without other ranks."""
-    slowdown: Slowdown
-
-
 def shard_of(step: Step) -> Callable[[], object]:
     """Return a function that computes one micro-batch as in training."""
     page = ActivityPage(Path(f"phase-{os.getpid()}"))
     return lambda: step.release([*step.compute(0, (0, 1), page, lambda: None).sums.values()])
 
 
-def measure_contention(others: Others, work: Work, run: Callable[[], object]) -> Contention | None:
-    """Time a micro-batch while other processes compute it too. None without `others`, or without memory for them.
+def measure_contention(others: Others, work: Work, run: Callable[[], object]) -> tuple[float, Slowdown]:
+    """Return a micro-batch's mean seconds alone, and its slowdown while other processes compute it too.
 
-    All processes are pinned to a few neighbouring cores, which may be hardware threads of one physical core.
+    All processes are pinned to a few neighbouring cores, which may be hardware threads of one physical core. Without
+    `others`, or without memory for them, the slowdown is empty.
     """
     if not others or psutil.virtual_memory().available < RANKS[-1] * psutil.Process().memory_info().rss:
-        return None
+        return 0.0, ()
     found, cores = {ranks: list[float]() for ranks in RANKS}, _cores_for(work)
     try:
         for other in others:
@@ -59,13 +50,13 @@ def measure_contention(others: Others, work: Work, run: Callable[[], object]) ->
         for other in others:
             other.recv()
     except (EOFError, OSError):  # a process exited, presumably out of memory
-        return None
+        return 0.0, ()
     for _ in range(ROUNDS):  # interleaved, because machine speed varies over time
         for ranks, seconds in found.items():
             with _under_load(others[: ranks - 1], cores if ranks > 1 else os.sched_getaffinity(0)):
                 seconds.append(_mean(run, SECONDS / ROUNDS))
     alone = fmean(found[1])
-    return Contention(alone, tuple((ranks / len(cores), fmean(seconds) / alone) for ranks, seconds in found.items()))
+    return alone, tuple((ranks / len(cores), fmean(seconds) / alone) for ranks, seconds in found.items())
 
 
 def _mean(run: Callable[[], object], seconds: float) -> float:

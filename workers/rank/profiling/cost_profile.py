@@ -18,13 +18,18 @@ import msgspec
 import numpy as np
 import psutil
 
+from workers.collectives.links import Listener
+from workers.collectives.timing import pair_of, time_link
 from workers.common.error_text import summarize
 from workers.common.errors import WorkerError
 from workers.common.messages.reason import Reason
 from workers.common.profiler_process import encode_error, refuse_too_large
+from workers.common.storage.lineage import put_result, survey_key
+from workers.common.storage.retrying import open_job_storage
 from workers.common.wire.costs import CellCost, Cost, Survey
 from workers.common.wire.forks import JOB_PYTHONPATH
 from workers.common.wire.protocol import Layout, Work, decode
+from workers.common.wire.reports import Result
 from workers.compute.cells.chain import chain_of, is_chain
 from workers.compute.engine.step import Step
 from workers.compute.graph.partition import make_dummy_tensor, make_last_stage_runner, profile_cells
@@ -32,10 +37,11 @@ from workers.compute.optimizers.sharding import UnshardableOptimizer
 from workers.memory.system import drop_library_pages
 from workers.numerics.flat_buffer import aligned_zeros
 from workers.numerics.state import Array
+from workers.rank.host_channel import HostChannel
 from workers.rank.preparation import prepare
 from workers.rank.preparation.loading import explaining_errors
 from workers.rank.preparation.machine_costs import Slowdown, complete_profile, time_fastest
-from workers.rank.profiling.contention import Contention, Others, measure_contention, shard_of, start_load_generators
+from workers.rank.profiling.contention import Others, measure_contention, shard_of, start_load_generators
 from workers.rank.profiling.interleaved_timing import time_interleaved
 
 TIMING_SECONDS = 3.0
@@ -63,18 +69,34 @@ def survey(work: Work, others: Others = ()) -> Survey:
     return complete_profile(profile, work, len(os.sched_getaffinity(0)) if others else 0)
 
 
+def run_planning_job(work: Work, channel: HostChannel, listener: Listener) -> None:
+    """Run a rank of a planning job (`goal: plan`), which stores a cost profile instead of training.
+
+    The first rank builds the program as for training, so it reports the same errors. A rank on a second node takes part
+    only in the link measurement.
+    """
+    channel.update_report(state="ready", address=listener.address)
+    plan = channel.wait_plan(0)
+    pair, is_first = pair_of(plan), plan.members[0].host == work.host
+    link = None if pair is None or pair.member(work.host) is None else time_link(pair, work.host, listener)
+    if not is_first:
+        channel.wait_plan(plan.generation)  # blocks until the host terminates this rank
+        return
+    channel.update_report(state="building")
+    storage, nothing = open_job_storage(work.storage), Result(0, 0, {}, "", "", 0)
+    storage.put(survey_key(work.job), msgspec.json.encode(msgspec.structs.replace(survey(work), link=link)))
+    put_result(storage, work.job, msgspec.to_builtins(nothing))
+    channel.update_report(state="finished", generation=plan.generation, lived=plan.generation, result=nothing)
+
+
 def _profile_blocks(work: Work, others: Others) -> Survey:
     from workers.rank.preparation.block_costs import profile_blocks  # older versions of MindSpore cannot import them
     from workers.rank.preparation.blocks import BlockPartitioner
 
-    def measure_slowdown(run: Callable[[], object]) -> Slowdown:
-        contention = measure_contention(others, work, run)
-        return contention.slowdown if contention else ()
-
     drop_library_pages()
     with explaining_errors(Path(work.code)):
         traced = BlockPartitioner(work, aligned_zeros)
-    return profile_blocks(traced.program, traced.memory, measure_slowdown)
+    return profile_blocks(traced.program, traced.memory, lambda run: measure_contention(others, work, run)[1])
 
 
 def _profile_graphs(first: Work, others: Others) -> Survey:
@@ -113,18 +135,19 @@ def _compile(step: Step, work: Work) -> Variant:
 def _measure_costs(variants: Sequence[Variant], others: Others) -> list[Cost]:
     """Time the variants together: the choice of a layout depends on the ratio of their times."""
     runs = [shard_of(variant.step) for variant in variants]
-    contention = [measure_contention(others, variant.work, run) for variant, run in zip(variants, runs, strict=True)]
-    if contention[0] is None:
+    contention = (measure_contention(others, variant.work, run) for variant, run in zip(variants, runs, strict=True))
+    means, slowdowns = zip(*contention, strict=True)
+    if not slowdowns[0]:
         shards = time_interleaved(runs, TIMING_SECONDS)
     else:  # The machine is otherwise idle, so the mean predicts a step better than the minimum.
         ratios = time_interleaved(runs, TIMING_SECONDS) if len(runs) > 1 else [1.0]
-        shards = [contention[0].mean_seconds * ratio / ratios[0] for ratio in ratios]
+        shards = [means[0] * ratio / ratios[0] for ratio in ratios]
     updates = time_interleaved([variant.step.apply for variant in variants], 0.0)
-    return [_build_cost(*each) for each in zip(variants, shards, updates, contention, strict=True)]
+    return [_build_cost(*each) for each in zip(variants, shards, updates, slowdowns, strict=True)]
 
 
-def _build_cost(variant: Variant, shard: float, update: float, contention: Contention | None) -> Cost:
-    step, slowdown = variant.step, () if contention is None else contention.slowdown
+def _build_cost(variant: Variant, shard: float, update: float, slowdown: Slowdown) -> Cost:
+    step = variant.step
     state = sum(view.nbytes for view in step.model.views.values())
     cells, loss = _cells(step, variant.batch, shard)
     return Cost(cells, shard, update, state, variant.activation_bytes, next(step.tp_group.sums), loss, slowdown)

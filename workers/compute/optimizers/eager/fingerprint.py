@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import cache, partial
-from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -20,6 +20,7 @@ import xxhash
 from mindspore import Parameter, Tensor, nn
 
 from workers.compute.internals.cells import get_buffers, get_children, get_own_parameters
+from workers.snapshot.nodes import nested_code
 
 SCALARS = (str, int, float, complex, bytes, type(None), np.generic, itertools.count)
 FLOATS = frozenset({float, np.float32, np.float64})
@@ -118,16 +119,8 @@ def _list_variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # the variable has no value yet
             yield name, cell.cell_contents
-    yield from (
-        (name, function.__globals__[name]) for name in _list_names(function.__code__) if name in function.__globals__
-    )
-
-
-def _list_names(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for item in code.co_consts:
-        if isinstance(item, CodeType):
-            yield from _list_names(item)
+    names = (name for code in nested_code(function.__code__) for name in code.co_names)
+    yield from ((name, function.__globals__[name]) for name in names if name in function.__globals__)
 
 
 @cache

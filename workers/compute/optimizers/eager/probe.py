@@ -9,12 +9,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import numpy as np
-import xxhash
 from mindspore import Parameter, nn
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.device.arrays import Value, make_tensor, to_host
+from workers.compute.device.arrays import Value, digest_arrays, make_tensor
 from workers.compute.device.runtime import read_clock
 from workers.compute.optimizers.deferred import initialize
 from workers.compute.optimizers.eager.sharder import OptimizerSharder
@@ -123,10 +122,7 @@ class Scratch:
 
     def digest(self) -> str:
         """Hash all arrays."""
-        total = xxhash.xxh3_128()
-        for array in self._arrays.values():
-            total.update(to_host(array).reshape(-1).view(np.uint8).data)
-        return total.hexdigest()
+        return digest_arrays([*self._arrays.values()]).hex()
 
 
 def _fill_gradient(_: Parameter, array: Array) -> None:

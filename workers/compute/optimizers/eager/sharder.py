@@ -13,9 +13,9 @@ from workers.compute.optimizers.deferred import initialize
 from workers.compute.optimizers.eager.search import DeferredSearch
 from workers.compute.optimizers.eager.stock import find_user_code
 from workers.compute.optimizers.eager.update import EagerUpdate
+from workers.compute.optimizers.factory import read_settings
 from workers.compute.optimizers.memory import allocate_like, bind, unbind
 from workers.compute.optimizers.search import Candidate
-from workers.compute.optimizers.settings import read_settings
 from workers.compute.optimizers.sharding import RankOptimizer, UnshardableOptimizer
 from workers.compute.optimizers.unsharded import UnshardedNetwork
 from workers.numerics.mesh import Mesh
@@ -46,10 +46,6 @@ class OptimizerSharder:
             if owner is not None:
                 sizes[owner] += item.nbytes
         return sizes
-
-    def find_obstacle(self) -> str:
-        """Return why the optimizer supports data parallelism only, or "" if no reason is found."""
-        return self.search.find_obstacle()
 
     def shard(self, mesh: Mesh, held: Sequence[Parameter], previous: RankOptimizer | None = None) -> RankOptimizer:
         """Return the optimizer of the rank that holds the parameters `held`. Raises UnshardableOptimizer.
