@@ -9,6 +9,7 @@ import msgspec
 
 from service.control.state.job import Generation, GenerationState, Host, Job, Phase
 from service.control.state.observation import Capacity, Node, Reporting
+from service.control.state.teams import Team
 from workers.common.spec.model import JobSpec
 from workers.common.wire.features import Feature
 from workers.common.wire.reports import Exit, Failure, HostReport, RankReport, Restored
@@ -110,3 +111,11 @@ def write(folder: Path, **files: str) -> Path:
     for name, text in files.items():
         (folder / f"{name}.py").write_text(text)
     return folder
+
+
+def put_team(store, team: Team) -> None:
+    """Create a team, or replace its settings."""
+    if team.name in store.load_config().teams:
+        store.update(team.name, lambda _: team)
+    else:
+        store.create(team)

@@ -5,7 +5,6 @@ The checks are read-only and report all errors together.
 
 from collections.abc import Callable, Iterator
 from functools import cache
-from typing import Any
 
 from service.admission.sizing import check_script_devices, find_device_conflicts
 from service.admission.teams import check_minimum_size, check_priority
@@ -13,7 +12,7 @@ from service.backend import Backend
 from workers.common.errors import ProgramError
 from workers.common.jobfolder import bundle
 from workers.common.jobfolder.names import did_you_mean
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.errors import field_error, limit_errors
 from workers.common.spec.model import StartFrom
 from workers.common.spec.secret_names import check_clashes
@@ -21,8 +20,6 @@ from workers.common.spec.validation import Draft, check_labels, check_resources
 from workers.common.storage.lineage import Checkpoint
 from workers.common.storage.verifying import find
 from workers.numerics.sampling import Sampling
-
-Json = dict[str, Any]
 
 
 def check_team(draft: Draft, team: str, back: Backend) -> list[Json]:

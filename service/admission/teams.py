@@ -13,7 +13,7 @@ from service.control.state.observation import Capacity
 from service.control.state.teams import Amounts, Team
 from service.errors import InvalidFields
 from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 from workers.common.spec.coercion import MAX_NAME_BYTES
 from workers.common.spec.errors import field_error, to_json_scalar
 from workers.common.spec.model import PRIORITIES, UNIT, JobFields, Priority
@@ -26,7 +26,6 @@ from workers.common.spec.quantities import (
     to_float,
 )
 
-Json = dict[str, Any]
 MAX_RESOURCES, MAX_RESOURCE_CHARACTERS = 64, 128
 MAX_AMOUNT, MAX_BYTES = 1e9, 1e18
 WrittenAmount = Annotated[Any, WithJsonSchema({"type": ["number", "string", "null"]})]

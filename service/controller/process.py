@@ -21,7 +21,7 @@ from service.errors import ClusterUnavailable, LeaseLost, StoreUnavailable
 from service.install.storage_setup import verify_at_startup
 from service.settings import Settings
 from service.store.engine import open_databases
-from service.store.lease import ClockLease, FileLease, Lease, new_term
+from service.store.lease import ClockLease, FileLease, new_term
 from workers.common.errors import StorageRefused
 from workers.common.storage.backends import open_home_storage
 from workers.common.storage.config import find_root
@@ -65,7 +65,7 @@ def run_controller(settings: Settings) -> int:
     connect(settings.ray_address)
     holder = f"{socket.gethostname()}:{os.getpid()}"
     is_local = engine.dialect.name == "sqlite"
-    lease: Lease = FileLease(settings.home / "controller.lock") if is_local else ClockLease(engine, holder)
+    lease = FileLease(settings.home / "controller.lock") if is_local else ClockLease(engine, holder)
     log.info("ready to lead")
     while not lease.is_held():
         time.sleep(LEASE_POLL_SECONDS)

@@ -66,13 +66,9 @@ def _check_tokens(settings: Settings) -> Finding:
     missing = [path.name for path in paths if not path.exists()]
     if missing:
         return "tokens", False, f"{', '.join(missing)} missing; run `muster up` to create them"
-    open_ones = [path.name for path in paths if stat.S_IMODE(path.stat().st_mode) & 0o077]
-    text = (
-        f"{', '.join(open_ones)} accessible to other users; run chmod 600"
-        if open_ones
-        else "accessible only to the owner"
-    )
-    return "tokens", not open_ones, text
+    if exposed := [path.name for path in paths if stat.S_IMODE(path.stat().st_mode) & 0o077]:
+        return "tokens", False, f"{', '.join(exposed)} accessible to other users; run chmod 600"
+    return "tokens", True, "accessible only to the owner"
 
 
 def _check_port(name: str, host: str, port: int | str) -> Finding:

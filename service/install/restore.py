@@ -26,7 +26,7 @@ from service.settings import Settings, load_settings
 from service.store.archive import BUCKET, DUMP, SETTINGS, extract_archive
 from service.store.backup import has_leader, hide_password, replace_databases
 from service.store.cleanup import CleanupStore
-from service.store.engine import open_engine
+from service.store.engine import disposing, open_engine
 from service.store.grants import salvage_grants
 from service.store.references import ReferenceStore
 from service.store.withdrawals import CarryOver, carry_over
@@ -196,45 +196,39 @@ def _describe_withdrawals(carried: CarryOver) -> Iterator[Section]:
 
 def _check_restored(settings: Settings, now: datetime) -> Iterator[Section]:
     """Check the secrets and the files. The restore has succeeded, so an error is only a warning."""
-    engine = open_engine(settings.database_url)
-    try:
-        if undecryptable := [*find_undecryptable(ReferenceStore(engine), settings.home)]:
-            yield Section("Warning: the key of the secrets is missing or has changed:", undecryptable)
-        yield from reconcile(settings, now)
-    except ServiceError as error:
-        yield Section(f"Warning: {error}. Fix this, and run `muster storage reconcile` before you start Muster.")
-    finally:
-        engine.dispose()
+    with disposing(open_engine(settings.database_url)) as engine:
+        try:
+            if undecryptable := [*find_undecryptable(ReferenceStore(engine), settings.home)]:
+                yield Section("Warning: the key of the secrets is missing or has changed:", undecryptable)
+            yield from reconcile(settings, now)
+        except ServiceError as error:
+            yield Section(f"Warning: {error}. Fix this, and run `muster storage reconcile` before you start Muster.")
 
 
 def reconcile(
     settings: Settings, now: datetime, *, forgets_missing: bool = False, deletes_orphans: bool = False
 ) -> list[Section]:
     """Bring a stopped installation's rows up to date with its storage, and report the remaining differences."""
-    engines = open_engine(settings.database_url), open_engine(settings.metrics_url)
-    store, report = ReferenceStore(engines[0]), list[Section]()
-    try:
-        with report_as_unsupported():
-            storage = open_home_storage(settings.home)
-            catch_up(store, storage, now)
-            found = compare_files(store, storage)
-            if forgets_missing and found.missing_checkpoints:
-                for job, numbers in found.missing_checkpoints.items():
-                    store.forget_checkpoints(job, numbers)
-                report.append(Section("Marked as deleted:", [replace(found.list_missing()[0], remedy="")]))
-                found = replace(found, missing_checkpoints={})
-            if deletes_orphans and found.list_orphaned():
-                for job in found.orphaned_jobs:
-                    CleanupStore(engines).purge_records(job)
-                    abandon(storage, job)
-                report.append(_describe_deletion(found))
-                found = replace(found, orphaned_jobs=(), orphaned_inputs=())
+    engine, bulk = open_engine(settings.database_url), open_engine(settings.metrics_url)
+    store, report = ReferenceStore(engine), list[Section]()
+    with disposing(engine), disposing(bulk), report_as_unsupported():
+        storage = open_home_storage(settings.home)
+        catch_up(store, storage, now)
+        found = compare_files(store, storage)
+        if forgets_missing and found.missing_checkpoints:
+            for job, numbers in found.missing_checkpoints.items():
+                store.forget_checkpoints(job, numbers)
+            report.append(Section("Marked as deleted:", [replace(found.list_missing()[0], remedy="")]))
+            found = replace(found, missing_checkpoints={})
+        if deletes_orphans and found.list_orphaned():
+            for job in found.orphaned_jobs:
+                CleanupStore((engine, bulk)).purge_records(job)
+                abandon(storage, job)
+            report.append(_describe_deletion(found))
+            found = replace(found, orphaned_jobs=(), orphaned_inputs=())
         # While files are missing, the operator may still copy a storage that has orphans.
         if deletes_orphans or not (found.list_missing() or found.list_orphaned()):
             store.release_inputs()
-    finally:
-        for engine in engines:
-            engine.dispose()
     return [*report, *_describe_differences(found, find_root(settings.home))]
 
 

@@ -13,7 +13,7 @@ from service.errors import Unsupported
 from service.install import lifetime
 from service.install.storage_setup import SERVICE_TIMEOUTS, report_as_unsupported, save_storage
 from service.settings import Settings, service_mark
-from service.store.engine import open_databases
+from service.store.engine import disposing, open_databases
 from service.store.storage_usage import Sizes, StorageUsageStore, StoredJob
 from workers.common.spec.model import DIGEST
 from workers.common.storage.backends import open_storage
@@ -34,13 +34,9 @@ Progress = Callable[[int, int], None]
 
 def migrate_storage(settings: Settings, config: S3Config, progress: Progress) -> None:
     """Copy and verify everything, and switch the installation to the bucket. Raises Unsupported."""
-    engines = open_databases(settings.database_url, settings.metrics_url)
-    try:
-        with report_as_unsupported():
-            _migrate(settings, config, StorageUsageStore(engines[0]), progress)
-    finally:
-        for engine in engines:
-            engine.dispose()
+    engine, bulk = open_databases(settings.database_url, settings.metrics_url)
+    with disposing(engine), disposing(bulk), report_as_unsupported():
+        _migrate(settings, config, StorageUsageStore(engine), progress)
 
 
 def _migrate(settings: Settings, config: S3Config, usage: StorageUsageStore, progress: Progress) -> None:

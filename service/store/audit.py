@@ -6,11 +6,11 @@ from datetime import datetime, timedelta
 from typing import Any, Literal
 
 import sqlalchemy as sa
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 
-from service.store.engine import reading
+from service.store.engine import writing_in_turn
+from service.store.repository import Repository
 from service.store.tables.identity import audit
-from service.store.write_queue import writing_in_turn
 
 Outcome = Literal["ok", "denied", "failed"]
 REPEAT_WINDOW = timedelta(minutes=1)
@@ -46,11 +46,8 @@ class AuditFilter:
     """Matches entries with a lower id."""
 
 
-class AuditStore:
+class AuditStore(Repository):
     """Appends to and queries the audit log."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def record(self, entry: AuditEntry) -> None:
         """Append an entry."""
@@ -71,8 +68,7 @@ class AuditStore:
             None if wanted.before is None else audit.c.id < wanted.before,
         ]
         query = sa.select(audit, OUTCOME.label("outcome")).where(*[item for item in conditions if item is not None])
-        with reading(self._engine) as connection:
-            return [dict(row) for row in connection.execute(query.order_by(audit.c.id.desc()).limit(limit)).mappings()]
+        return self._read_rows(query.order_by(audit.c.id.desc()).limit(limit))
 
 
 def _count_repeat(connection: Connection, entry: AuditEntry) -> bool:

@@ -5,24 +5,20 @@ from dataclasses import asdict
 
 import msgspec
 import sqlalchemy as sa
-from sqlalchemy import Engine
 
 from service.control.state.workers import Bounds, WorkerStatus
-from service.store.engine import reading, writing
-from service.store.lease import check_term
+from service.store.engine import reading, writing_in_turn
+from service.store.lease import writing_as_leader
+from service.store.repository import Repository
 from service.store.rows import columns_of, message_from
 from service.store.tables.scheduling import autoscaling
-from service.store.write_queue import writing_in_turn
 from workers.common.messages.reason import Reason
 
 BOUNDS = sa.select(autoscaling.c.min_workers, autoscaling.c.max_workers)
 
 
-class AutoscalingStore:
+class AutoscalingStore(Repository):
     """Operators write the bounds through the API, and the controller writes the status."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def load_bounds(self) -> Bounds:
         """Return the operator's bounds."""
@@ -50,7 +46,6 @@ class AutoscalingStore:
 
     def show_status(self, status: WorkerStatus | None, problem: Reason, term: int) -> None:
         """Replace the status."""
-        with writing(self._engine) as connection:
-            check_term(connection, term)
+        with writing_as_leader(self._engine, term) as connection:
             values = columns_of("problem", problem) | {"status": msgspec.to_builtins(status)}
             connection.execute(sa.update(autoscaling).values(values))

@@ -21,7 +21,7 @@ from service.errors import Unsupported
 from service.settings import Settings
 from service.store.archive import BUCKET, DUMP, MAIN, METRICS, SETTINGS, write_archive
 from service.store.bulk_tables import bulk_metadata
-from service.store.engine import VERSION_TABLES, Schema, is_newer, open_engine, upgrade, writing
+from service.store.engine import VERSION_TABLES, Schema, disposing, is_newer, open_engine, upgrade, writing
 from service.store.lease import clock
 from service.store.postgres_dump import load_dump, write_dump
 from service.store.tables import lease, metadata
@@ -82,12 +82,8 @@ def replace_databases(
 @contextmanager
 def open_transaction(url: str) -> Iterator[Connection]:
     """Open a database for one write transaction, without migrating it."""
-    engine = open_engine(url)
-    try:
-        with writing(engine) as connection:
-            yield connection
-    finally:
-        engine.dispose()
+    with disposing(open_engine(url)) as engine, writing(engine) as connection:
+        yield connection
 
 
 def find_damage(path: Path) -> str:

@@ -17,7 +17,7 @@ from service.control.state.job import Event
 from service.store import tables as t
 from service.store.bulk_tables import points
 from service.store.engine import insert_many, reading, writing
-from service.store.lease import check_term
+from service.store.lease import writing_as_leader
 from service.store.logs import put_lines
 from service.store.metrics import update_aggregates
 from workers.common.messages.reason import Reason
@@ -39,7 +39,7 @@ class BulkStore:
         events = self._put_points(job, records, now)
         if any(record.kind == "line" for record in records):
             self._put_lines(job, host, last, records)
-        with writing(self._engine) as connection:
+        with writing_as_leader(self._engine, self._term) as connection:
             events += self._put_rows(connection, job, records, now)
             connection.execute(sa.update(t.hosts).where(*where).values(drained=last))
         return events
@@ -47,7 +47,7 @@ class BulkStore:
     def keep(self, job: str, records: Sequence[Record], now: datetime) -> list[Event]:
         """Store the records embedded in a checkpoint, which may be duplicates. Return any divergence events."""
         events = self._put_points(job, records, now)
-        with writing(self._engine) as connection:
+        with writing_as_leader(self._engine, self._term) as connection:
             return events + self._put_rows(connection, job, records, now)
 
     def _put_lines(self, job: str, host: int, last: int, records: Sequence[Record]) -> None:
@@ -60,7 +60,6 @@ class BulkStore:
             put_lines(connection, job, host, last, placed)
 
     def _put_rows(self, connection: Connection, job: str, records: Sequence[Record], now: datetime) -> list[Event]:
-        check_term(connection, self._term)
         events: list[Event] = []
         for record in records:
             match record.kind:
@@ -72,8 +71,6 @@ class BulkStore:
                     events.append(Event("RESUMABLE", Reason(record.name, record.name_parts)))
                 case "rerun" | "conformance":
                     events.append(Event(record.kind.upper(), Reason(record.name, record.name_parts)))
-                case _:
-                    pass
         return events
 
     def _put_points(self, job: str, records: Sequence[Record], now: datetime) -> list[Event]:
@@ -107,8 +104,7 @@ class BulkStore:
 
     def forget_checkpoint(self, job: str, number: int) -> None:
         """Mark a checkpoint as deleted. The caller deletes its files after that."""
-        with writing(self._engine) as connection:
-            check_term(connection, self._term)
+        with writing_as_leader(self._engine, self._term) as connection:
             where = (t.checkpoints.c.job == job, t.checkpoints.c.number == number)
             connection.execute(sa.update(t.checkpoints).where(*where).values(is_deleted=True))
 
@@ -124,9 +120,8 @@ def _known(connection: Connection, job: str, metrics: Sequence[Record]) -> dict[
     if not metrics:
         return {}
     low, high = min(item.step for item in metrics), max(item.step for item in metrics)
-    table = points
-    wanted = sa.select(table.c.name, table.c.step, table.c.value).where(
-        table.c.job == job, table.c.name.in_({item.name for item in metrics}), table.c.step.between(low, high)
+    wanted = sa.select(points.c.name, points.c.step, points.c.value).where(
+        points.c.job == job, points.c.name.in_({item.name for item in metrics}), points.c.step.between(low, high)
     )
     return {(row.name, row.step): row.value for row in connection.execute(wanted)}
 

@@ -14,18 +14,18 @@ import sqlalchemy as sa
 from sqlalchemy import Connection
 
 from service.control.state.job import OVER
-from service.errors import Conflict, NotFound
+from service.errors import Conflict
 from service.store import tables as t
 from service.store.bulk_tables import bulk_metadata
-from service.store.engine import Engines, reading, writing
+from service.store.engine import Engines, reading, writing, writing_in_turn
 from service.store.inputs import InputStore
 from service.store.logs import measure_lines
+from service.store.repository import lock_job
 from service.store.retention import RetentionStore, audit_retention
 from service.store.storage_usage import StorageUsageStore
 from service.store.summary import carry_over_counters
 from service.store.tables.cleanup import job_storage, pruned_jobs, tombstones
 from service.store.tables.identity import audit
-from service.store.write_queue import writing_in_turn
 from workers.common.messages.reason import Reason
 
 JOB_TABLES = (
@@ -131,11 +131,8 @@ def delete_rows(connection: Connection, job: str, tables: Iterable[sa.Table] = J
     connection.execute(sa.delete(t.jobs).where(t.jobs.c.id == job))
 
 
-def _lock_deletable_job(connection: Connection, job: str) -> sa.Row[Any, Any, Any]:
-    wanted = sa.select(t.jobs.c.name, t.jobs.c.phase, t.jobs.c.idempotency_key).where(t.jobs.c.id == job)
-    row = connection.execute(wanted.with_for_update()).one_or_none()
-    if row is None:
-        raise NotFound(Reason.of("job_not_found", job=job))
+def _lock_deletable_job(connection: Connection, job: str) -> sa.Row[Any]:
+    row = lock_job(connection, job)
     if row.phase not in OVER:
         raise Conflict(Reason.of("job_not_ended", job=job, phase=row.phase))
     drilled = sa.select(t.drills.c.job).join(t.jobs, t.jobs.c.id == t.drills.c.job)

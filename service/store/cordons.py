@@ -4,13 +4,14 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 
 import sqlalchemy as sa
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 
 from service.control.health.nodes import CORDON, DRAIN, QUARANTINE, RELEASE, Cordon, HostOutcome
 from service.errors import Conflict, NotFound
 from service.store import tables as t
 from service.store.engine import reading, writing
-from service.store.lease import check_term
+from service.store.lease import writing_as_leader
+from service.store.repository import Repository
 from service.store.rows import columns_of, message_from
 from workers.common.messages.reason import Reason
 
@@ -20,11 +21,8 @@ LOSS_WINDOW = timedelta(hours=1)
 ACTIVE_CORDONS = sa.select(t.cordons).where(t.cordons.c.lifted.is_(None)).order_by(t.cordons.c.id)
 
 
-class CordonStore:
+class CordonStore(Repository):
     """Repository of node cordons."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def list_active(self) -> tuple[Cordon, ...]:
         """Return the cordons that have not been lifted, the oldest first."""
@@ -52,15 +50,13 @@ class CordonStore:
 
     def add(self, cordons: Iterable[Cordon], term: int, now: datetime) -> None:
         """Store the controller's quarantines or releases."""
-        with writing(self._engine) as connection:
-            check_term(connection, term)
+        with writing_as_leader(self._engine, term) as connection:
             for cordon in cordons:
                 _add(connection, cordon, now)
 
     def delete(self, cordons: Iterable[Cordon], term: int) -> None:
         """Delete cordons that no longer apply to any node."""
-        with writing(self._engine) as connection:
-            check_term(connection, term)
+        with writing_as_leader(self._engine, term) as connection:
             for item in cordons:
                 connection.execute(sa.delete(t.cordons).filter_by(node=item.node, kind=item.kind))
 

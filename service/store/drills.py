@@ -4,14 +4,15 @@ from collections.abc import Sequence
 from datetime import datetime
 
 import sqlalchemy as sa
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 
 from service.control.health.drill import Drill, Strike
 from service.control.state.job import OVER, Generation
 from service.errors import Conflict
 from service.store import tables as t
 from service.store.engine import reading, writing
-from service.store.lease import check_term
+from service.store.lease import writing_as_leader
+from service.store.repository import Repository, lock_job
 from service.store.requests import add_event
 from service.store.rows import generation_from
 from workers.common.messages.reason import Reason
@@ -19,17 +20,13 @@ from workers.common.messages.reason import Reason
 IS_ACTIVE = t.drills.c.ended.is_(None) & t.drills.c.job.in_(sa.select(t.jobs.c.id).where(t.jobs.c.phase.not_in(OVER)))
 
 
-class DrillStore:
+class DrillStore(Repository):
     """Repository of drills and their injected faults."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def begin(self, job: str, faults: Sequence[str], seed: int, twin: str | None, now: datetime) -> int:
         """Create a drill and return its id. Raises Conflict if the job already has an active one."""
         with writing(self._engine) as connection:
-            # Lock the job's row to serialize concurrent requests.
-            connection.execute(sa.select(t.jobs.c.id).where(t.jobs.c.id == job).with_for_update())
+            lock_job(connection, job)  # serializes concurrent requests
             if any(drill.ended is None for drill in _drills(connection, t.drills.c.job == job)):
                 raise Conflict(Reason.of("drill_in_progress", job=job))
             values = {"job": job, "faults": list(faults), "seed": seed, "twin": twin, "created": now}
@@ -53,8 +50,7 @@ class DrillStore:
     def strike(self, drill: Drill, strike: Strike, now: datetime) -> None:
         """Record a fault before it is injected."""
         row = {name: getattr(strike, name) for name in Strike.__slots__}
-        with writing(self._engine) as connection:
-            check_term(connection, strike.term)
+        with writing_as_leader(self._engine, strike.term) as connection:
             connection.execute(sa.insert(t.strikes).values(drill=drill.id, job=drill.job, **row))
             message = Reason.of("struck", fault=strike.fault, host=strike.host)
             if strike.fault == "controller":
@@ -63,15 +59,13 @@ class DrillStore:
 
     def note(self, drill: Drill, number: int, term: int, **changes: object) -> None:
         """Update a fault's outcome."""
-        with writing(self._engine) as connection:
-            check_term(connection, term)
+        with writing_as_leader(self._engine, term) as connection:
             where = (t.strikes.c.drill == drill.id, t.strikes.c.number == number)
             connection.execute(sa.update(t.strikes).where(*where).values(**changes))
 
     def end(self, drill: Drill, term: int, now: datetime) -> None:
         """Mark a drill as ended."""
-        with writing(self._engine) as connection:
-            check_term(connection, term)
+        with writing_as_leader(self._engine, term) as connection:
             connection.execute(sa.update(t.drills).where(t.drills.c.id == drill.id).values(ended=now))
 
 

@@ -8,9 +8,11 @@ NORMAL for "bulk".
 import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from threading import Lock
 from typing import Any, Literal
+from weakref import WeakKeyDictionary
 
 import msgspec
 import sqlalchemy as sa
@@ -22,7 +24,7 @@ from alembic.script import ScriptDirectory
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import OperationalError
 
-from service.errors import StoreUnavailable
+from service.errors import Conflict, StoreUnavailable
 from service.store.mounts import refuse_misplaced, require_local_filesystem
 
 Durability = Literal["FULL", "NORMAL", "OFF"]
@@ -37,6 +39,7 @@ MIGRATION_LOCK = 0x6D757374
 Engines = tuple[Engine, Engine]
 """The engines of the "truth" and "bulk" schemas."""
 
+_WRITE_LOCKS: WeakKeyDictionary[Engine, Lock] = WeakKeyDictionary()
 log = structlog.get_logger()
 
 POSTGRES_OPTIONS = {
@@ -65,6 +68,15 @@ def open_engine(url: str, durability: Durability = "FULL") -> Engine:
         refuse_misplaced(Path(path))
         _prepare_sqlite(engine, durability)
     return engine
+
+
+@contextmanager
+def disposing(engine: Engine) -> Iterator[Engine]:
+    """Close an engine's connections on exit."""
+    try:
+        yield engine
+    finally:
+        engine.dispose()
 
 
 def to_json(value: Any) -> str:
@@ -104,6 +116,26 @@ def writing(engine: Engine) -> Iterator[Connection]:
     """Open a write transaction. It takes the lock up front, so that another writer cannot abort it midway."""
     with _translate_errors(), engine.connect().execution_options(muster_writes=True) as connection, connection.begin():
         yield connection
+
+
+@contextmanager
+def writing_in_turn(engine: Engine) -> Iterator[Connection]:
+    """Open a write transaction. On SQLite, only one is open at a time in this process.
+
+    SQLite's busy handler sleeps and may miss the moment when the database is free, so the API's writers share a lock.
+    """
+    turn = _WRITE_LOCKS.setdefault(engine, Lock()) if engine.dialect.name == "sqlite" else nullcontext()
+    with turn, writing(engine) as connection:
+        yield connection
+
+
+@contextmanager
+def reporting_conflict(reason: str) -> Iterator[None]:
+    """Raise Conflict if a write violates a constraint."""
+    try:
+        yield
+    except sa.exc.IntegrityError as error:
+        raise Conflict(reason) from error
 
 
 @contextmanager

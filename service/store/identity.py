@@ -5,19 +5,16 @@ from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
-from sqlalchemy.exc import IntegrityError
 
 from service.errors import Conflict, NotFound
-from service.store.engine import asking, reading
+from service.store.engine import asking, reading, reporting_conflict, writing_in_turn
 from service.store.join_tokens import JoinTokenStore
 from service.store.tables import teams
 from service.store.tables.identity import memberships, oidc, users
 from service.store.teams import TEAM_NAMES, require_team
 from service.store.tokens import TeamRole, TokenStore, lock_user
-from service.store.write_queue import writing_in_turn
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 
-Json = dict[str, Any]
 SHARED_USER, SHARED_OPERATOR = "user", "operator"
 """The user names of the shared tokens."""
 
@@ -32,25 +29,19 @@ class IdentityStore:
 
     def add_user(self, name: str, **fields: Any) -> Json:
         """Create a user. Raises Conflict if the name or the OIDC subject is taken."""
-        try:
-            with writing_in_turn(self._engine) as connection:
-                if _has_user(connection, name):
-                    raise Conflict(Reason.of("user_exists", user=name))
-                connection.execute(sa.insert(users).values(name=name, **fields))
-                return _load_users(connection, users.c.name == name)[0]
-        except IntegrityError as error:
-            raise Conflict(Reason.of("user_name_or_subject_taken")) from error
+        with reporting_conflict(Reason.of("user_name_or_subject_taken")), writing_in_turn(self._engine) as connection:
+            if _has_user(connection, name):
+                raise Conflict(Reason.of("user_exists", user=name))
+            connection.execute(sa.insert(users).values(name=name, **fields))
+            return _load_users(connection, users.c.name == name)[0]
 
     def update_user(self, name: str, **fields: Any) -> Json:
         """Change a user's fields. Raises NotFound, or Conflict if the OIDC subject is taken."""
-        try:
-            with writing_in_turn(self._engine) as connection:
-                lock_user(connection, name)
-                if fields:
-                    connection.execute(sa.update(users).where(users.c.name == name).values(**fields))
-                return _load_users(connection, users.c.name == name)[0]
-        except IntegrityError as error:
-            raise Conflict(Reason.of("user_subject_taken")) from error
+        with reporting_conflict(Reason.of("user_subject_taken")), writing_in_turn(self._engine) as connection:
+            lock_user(connection, name)
+            if fields:
+                connection.execute(sa.update(users).where(users.c.name == name).values(**fields))
+            return _load_users(connection, users.c.name == name)[0]
 
     def list_users(self) -> list[Json]:
         """Return all users with their teams, by name."""
@@ -101,18 +92,15 @@ class IdentityStore:
         An unknown identity becomes a user with the first free name in `names`. Returns None if there is none.
         """
         is_subject = (users.c.issuer == issuer) & (users.c.subject == subject)
-        try:
-            with writing_in_turn(self._engine) as connection:
-                name = connection.scalar(sa.select(users.c.name).where(is_subject).with_for_update())
+        with reporting_conflict(Reason.of("user_changed")), writing_in_turn(self._engine) as connection:
+            name = connection.scalar(sa.select(users.c.name).where(is_subject).with_for_update())
+            if name is None:
+                name = next((name for name in names if not _has_user(connection, name)), None)
                 if name is None:
-                    name = next((name for name in names if not _has_user(connection, name)), None)
-                    if name is None:
-                        return None
-                    connection.execute(sa.insert(users).values(name=name, issuer=issuer, subject=subject))
-                _sync_memberships(connection, name, roles)
-                return _load_users(connection, is_subject)[0]
-        except IntegrityError as error:
-            raise Conflict(Reason.of("user_changed")) from error
+                    return None
+                connection.execute(sa.insert(users).values(name=name, issuer=issuer, subject=subject))
+            _sync_memberships(connection, name, roles)
+            return _load_users(connection, is_subject)[0]
 
     def load_oidc(self) -> Json | None:
         """Return the OIDC configuration, or None if OIDC is off."""

@@ -11,11 +11,12 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 
 import sqlalchemy as sa
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 from sqlalchemy.exc import IntegrityError
 
 from service.store import tables as t
 from service.store.engine import reading, writing
+from service.store.repository import Repository
 from service.store.tables.cleanup import unused_inputs
 from workers.common.errors import StorageUnavailable
 from workers.common.messages.reason import Reason
@@ -28,11 +29,8 @@ HOLD = "hold"
 """The key of the row that suspends the collection after a restore, which may have lost the jobs that use the inputs."""
 
 
-class InputStore:
+class InputStore(Repository):
     """The repository of unused inputs."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def keep(self, digests: Collection[str], now: datetime) -> None:
         """Restart the grace period of inputs that are about to be used. Call this before checking that they exist.

@@ -19,9 +19,10 @@ from service.control.state.observation import Node
 from service.errors import Fenced
 from service.store import tables as t
 from service.store.cleanup import find_deleted_hosts
-from service.store.engine import reading, writing
-from service.store.lease import check_term
-from service.store.queries import TROUBLE_PARTS
+from service.store.engine import reading
+from service.store.last_events import TROUBLE_PARTS
+from service.store.lease import writing_as_leader
+from service.store.repository import lock_job_if_exists
 from service.store.rows import (
     columns_of,
     generation_from,
@@ -138,8 +139,7 @@ class JobStore:
         if is_same and is_same_code and not decision.events:
             return before
         job = decision.job.id
-        with writing(self._engine) as connection:
-            check_term(connection, self.term)
+        with writing_as_leader(self._engine, self.term) as connection:
             self._update_job(connection, before, decision, now)
             # Generations that end are written first: an index refuses two live generations of a job.
             written = [item for item in (*decision.closed, decision.generation, decision.next)
@@ -193,15 +193,13 @@ class JobStore:
         """Add events that do not come with a decision, such as a divergence. Those of a deleted job are dropped."""
         if not events:
             return
-        with writing(self._engine) as connection:
-            check_term(connection, self.term)
-            if connection.scalar(sa.select(t.jobs.c.id).where(t.jobs.c.id == job).with_for_update()) is not None:
+        with writing_as_leader(self._engine, self.term) as connection:
+            if lock_job_if_exists(connection, job):
                 _add_events(connection, job, generation, events, now)
 
     def show_ranks(self, job: str, ranks: Sequence[RankRow]) -> None:
         """Replace a job's rank status rows."""
-        with writing(self._engine) as connection:
-            check_term(connection, self.term)
+        with writing_as_leader(self._engine, self.term) as connection:
             connection.execute(sa.delete(t.ranks).where(t.ranks.c.job == job))
             if ranks:
                 rows = [{name: getattr(rank, name) for name in RankRow.__slots__} | {"job": job} for rank in ranks]
@@ -209,8 +207,7 @@ class JobStore:
 
     def show_queue(self, rows: Sequence[QueueRow]) -> None:
         """Replace the queue's status rows."""
-        with writing(self._engine) as connection:
-            check_term(connection, self.term)
+        with writing_as_leader(self._engine, self.term) as connection:
             connection.execute(sa.delete(t.queue))
             if rows:
                 values = [{name: getattr(row, name) for name in QueueRow.__slots__} for row in rows]
@@ -223,8 +220,7 @@ class JobStore:
 
     def show_nodes(self, nodes: Sequence[Node], now: datetime, usage: Mapping[str, Usage] | None = None) -> None:
         """Replace the node status rows. `usage` holds each job's resource usage, by node."""
-        with writing(self._engine) as connection:
-            check_term(connection, self.term)
+        with writing_as_leader(self._engine, self.term) as connection:
             connection.execute(sa.delete(t.nodes))
             for node in nodes:
                 values = {"id": node.id, "name": node.name, "total": dict(node.total), "is_alive": node.is_alive,

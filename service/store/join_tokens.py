@@ -10,24 +10,20 @@ from datetime import datetime, timedelta
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy import Engine
 
 from service.errors import NotFound
-from service.store.engine import asking, reading
+from service.store.engine import asking, writing_in_turn
+from service.store.repository import Repository
 from service.store.tables.identity import join_tokens
 from service.store.tokens import ENDED_RETENTION, TOKEN_ID, hash_token
-from service.store.write_queue import writing_in_turn
 from workers.common.messages.reason import Reason
 
 JOIN_TOKEN = re.compile(rf"msj_(?P<id>{TOKEN_ID})_[0-9a-f]{{64}}")
 LISTED = [column for column in join_tokens.c if column.name != "sha256"]
 
 
-class JoinTokenStore:
+class JoinTokenStore(Repository):
     """Issues, looks up and revokes join tokens."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def create(self, name: str, user: str, now: datetime, lifetime: timedelta) -> dict[str, Any]:
         """Create a token and return its row with the `token` itself. Tokens that ended long ago are deleted."""
@@ -52,9 +48,7 @@ class JoinTokenStore:
 
     def list_tokens(self) -> list[dict[str, Any]]:
         """Return all tokens, oldest first."""
-        query = sa.select(*LISTED).order_by(join_tokens.c.created, join_tokens.c.id)
-        with reading(self._engine) as connection:
-            return [dict(row) for row in connection.execute(query).mappings()]
+        return self._read_rows(sa.select(*LISTED).order_by(join_tokens.c.created, join_tokens.c.id))
 
     def revoke(self, token_id: str, now: datetime) -> dict[str, Any]:
         """Revoke a token (idempotent). Raises NotFound."""

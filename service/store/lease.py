@@ -7,9 +7,10 @@ leader gets a higher term, and every controller write checks that its term is st
 import fcntl
 import os
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Protocol
 
 import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
@@ -25,38 +26,19 @@ LEASE_DURATION = timedelta(seconds=10)
 """Lease duration after each renewal."""
 
 
-class Lease(Protocol):
-    """An exclusive leadership lease."""
-
-    def is_held(self) -> bool:
-        """Try to acquire or renew the lease. Return whether this process holds it."""
-        ...
-
-
 class FileLease:
     """A lock on a file, for the controllers of one machine. It is held until the process ends."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
-        self._file: int | None = None
+        self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
 
     def is_held(self) -> bool:
-        """See Lease.is_held."""
-        if self._file is None:
-            handle = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
-            try:
-                fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                os.close(handle)
-                return False
-            self._file = handle
+        """Try to acquire the lease. Return whether this process holds it."""
+        try:
+            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
         return True
-
-    def release(self) -> None:
-        """Release the lease."""
-        if self._file is not None:
-            os.close(self._file)
-            self._file = None
 
 
 class ClockLease:
@@ -67,7 +49,7 @@ class ClockLease:
         self._asked = -LEASE_DURATION.total_seconds()
 
     def is_held(self) -> bool:
-        """See Lease.is_held. The lease is renewed every few seconds, and always after the process was suspended."""
+        """Try to acquire the lease, or renew it every few seconds, and always after the process was suspended."""
         if time.monotonic() - self._asked < LEASE_DURATION.total_seconds() / 5:
             return True
         with writing(self._engine) as connection:
@@ -104,12 +86,13 @@ def _make_row(connection: Connection) -> None:
         connection.execute(insert(lease).values(row).on_conflict_do_nothing())
 
 
-def check_term(connection: Connection, term: int) -> None:
-    """Raise LeaseLost unless `term` is the latest.
+@contextmanager
+def writing_as_leader(engine: Engine, term: int) -> Iterator[Connection]:
+    """Open a write transaction of the controller. Raises LeaseLost unless `term` is the latest.
 
-    Every controller transaction starts with this check. The row stays locked until the transaction ends, so no newer
-    term can start in between.
+    The lease's row stays locked until the transaction ends, so no newer term can start in between.
     """
-    newest = connection.scalar(NEWEST_TERM)
-    if newest != term:
-        raise LeaseLost(f"term {term} is over, the newest is {newest}")
+    with writing(engine) as connection:
+        if (newest := connection.scalar(NEWEST_TERM)) != term:
+            raise LeaseLost(f"term {term} is over, the newest is {newest}")
+        yield connection

@@ -3,15 +3,13 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import Connection
 
 from service.store.bulk_tables import lines
+from service.store.repository import Rows
 from workers.common.wire.reports import Record
-
-Rows = list[dict[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,16 +31,13 @@ class Wanted:
 
 def put_lines(connection: Connection, job: str, host: int, last: int, records: Sequence[Record]) -> None:
     """Store the lines among a host's records, except those stored before. The last record has number `last`."""
-    numbered = [(last - len(records) + 1 + index, record) for index, record in enumerate(records)]
-    written = [(number, record) for number, record in numbered if record.kind == "line"]
-    if not written:
-        return
+    numbered = enumerate(records, last - len(records) + 1)
     newest = sa.select(sa.func.max(lines.c.number)).where(lines.c.job == job, lines.c.host == host)
     known = connection.scalar(newest) or 0
     fresh = [
         {"job": job, "host": host, "number": number, "generation": record.generation, "step": record.step,
          "at": datetime.fromtimestamp(record.value, UTC), "text": record.name}
-        for number, record in written if number > known
+        for number, record in numbered if record.kind == "line" and number > known
     ]  # fmt: skip
     if fresh:
         connection.execute(sa.insert(lines), fresh)

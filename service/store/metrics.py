@@ -12,8 +12,8 @@ import sqlalchemy as sa
 from sqlalchemy import Connection, RowMapping
 
 from service.store.bulk_tables import blocks, points
+from service.store.repository import Rows
 
-Rows = list[dict[str, Any]]
 STEPS_PER_BLOCK = 256
 PARTS = ("name", "first", "last", "least", "most", "total", "valued", "count")
 """The columns of a block's summary; `valued` counts the points that have a value."""

@@ -6,24 +6,22 @@ The API creates a request, and the controller completes it. The traces are in st
 from datetime import datetime
 
 import sqlalchemy as sa
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 
 from service.control.profile import Profile
-from service.control.state.job import OVER, TERMINAL, TRAINS, Phase
-from service.errors import Conflict, NotFound
+from service.control.state.job import OVER, TRAINS
+from service.errors import Conflict
 from service.store import tables as t
 from service.store.engine import reading, writing
-from service.store.lease import check_term
+from service.store.lease import writing_as_leader
+from service.store.repository import Repository, lock_job
 from service.store.requests import add_event
 from service.store.rows import columns_of, message_from
 from workers.common.messages.reason import Reason
 
 
-class ProfileStore:
+class ProfileStore(Repository):
     """Repository of profiling requests."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def begin(self, job: str, steps: int, now: datetime) -> int:
         """Request a profile of a job's next steps, and return its id.
@@ -31,14 +29,13 @@ class ProfileStore:
         Raises Conflict if the job runs a script, is not training, or is already being profiled.
         """
         with writing(self._engine) as connection:
-            # Lock the job's row to serialize concurrent requests.
-            wanted = sa.select(t.jobs.c.phase, t.jobs.c.spec["script"]).where(t.jobs.c.id == job).with_for_update()
-            if (row := connection.execute(wanted).one_or_none()) is None:
-                raise NotFound(Reason.of("job_not_found", job=job))
-            phase, script = row
-            if script:
+            row = lock_job(connection, job)  # serializes concurrent requests
+            if row.spec.get("script"):
                 raise Conflict(Reason.of("profile_script", job=job))
-            _require_training(job, Phase(phase))
+            if row.phase in OVER:
+                raise Conflict(Reason.of("profile_job_ended", job=job, phase=row.phase))
+            if row.phase not in TRAINS:
+                raise Conflict(Reason.of("profile_not_training", job=job, phase=row.phase))
             if any(profile.ended is None for profile in _profiles(connection, t.profiles.c.job == job)):
                 raise Conflict(Reason.of("profile_in_progress", job=job))
             values = {"job": job, "steps": steps, "created": now}
@@ -59,17 +56,9 @@ class ProfileStore:
 
     def end(self, profile: Profile, reason: Reason, term: int, now: datetime) -> None:
         """Mark a profile as ended."""
-        with writing(self._engine) as connection:
-            check_term(connection, term)
+        with writing_as_leader(self._engine, term) as connection:
             where = t.profiles.c.id == profile.id
             connection.execute(sa.update(t.profiles).where(where).values(ended=now, **columns_of("said", reason)))
-
-
-def _require_training(job: str, phase: Phase) -> None:
-    if phase in TERMINAL:
-        raise Conflict(Reason.of("profile_job_ended", job=job, phase=phase.value))
-    if phase not in TRAINS:
-        raise Conflict(Reason.of("profile_not_training", job=job, phase=phase.value))
 
 
 def _profiles(connection: Connection, where: sa.ColumnElement[bool]) -> tuple[Profile, ...]:

@@ -16,40 +16,23 @@ from service.errors import NotFound
 from service.store import tables as t
 from service.store.allocations import holders, jobs_by_node, merge_hidden_jobs
 from service.store.engine import asking, reading
+from service.store.last_events import CONFORMANCE, SUSPENSION, TROUBLE_PARTS, with_suspension
 from service.store.listing import Listing, cursor_of, select_page
 from service.store.logs import Wanted, find_lines
 from service.store.metrics import Series, find_points, split_non_finite
+from service.store.repository import Repository, Rows
 from service.store.rows import STORED_DEFAULTS, columns_of, generation_from, layout_from, message_from, spec_in_layout
 from service.store.summary import Summary, summarize
-from service.store.suspensions import SUSPENSION, with_suspension
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import Layout
 
-Rows = list[dict[str, Any]]
 JOB_COLUMNS = (
     "id", "name", "created", "changed", "phase", "reason", "reason_parts", "step", "steps_total", "epoch", "samples",
     "generation", "replaying_from", "desired_run", "desired_ranks", "desired_paused", "desired_layout", "metrics",
     "result", "failure", "spec", "layout", "whole_layout", "refused_layout", "version", "desired_version", "trouble",
     "owner", "team", "desired_priority", "is_suspended",
 )  # fmt: skip
-TROUBLE_EVENT = (
-    sa.select(t.events.c.text_parts)
-    .where(t.events.c.job == t.jobs.c.id, t.events.c.text == t.jobs.c.trouble)
-    .order_by(t.events.c.id.desc())
-    .limit(1)
-)
-TROUBLE_PARTS = sa.case((t.jobs.c.trouble != "", TROUBLE_EVENT.scalar_subquery())).label("trouble_parts")
-"""The code and arguments of what blocks a job. Only its event stores them."""
-CONFORMANCE_EVENT = [
-    sa.select(column)
-    .where(t.events.c.job == t.jobs.c.id, t.events.c.kind == "CONFORMANCE")
-    .order_by(t.events.c.id.desc())
-    .limit(1)
-    .scalar_subquery()
-    .label(name)
-    for name, column in (("conformance", t.events.c.text), ("conformance_parts", t.events.c.text_parts))
-]
-
+LAST_HEARTBEAT = sa.select(sa.func.max(t.nodes.c.seen))
 HEADS = sa.select(t.jobs.c.id, t.jobs.c.version, t.jobs.c.desired_version, t.jobs.c.owner, t.jobs.c.team).where(
     t.jobs.c.id.in_(sa.bindparam("jobs", expanding=True))
 )
@@ -64,11 +47,12 @@ class JobHead:
     team: str
 
 
-class Queries:
+class Queries(Repository):
     """The API's reads."""
 
     def __init__(self, engine: Engine, bulk: Engine) -> None:
-        self._engine, self._bulk = engine, bulk
+        super().__init__(engine)
+        self._bulk = bulk
 
     def job(self, job: str) -> dict[str, Any]:
         """Return a job with its rank count. Raises NotFound for an unknown job."""
@@ -104,11 +88,10 @@ class Queries:
 
     def generations(self, job: str) -> Rows:
         """Return the job's generations, without their secrets, with the nodes of their hosts."""
-        columns = [column for column in t.generations.c if column.name not in ("secret", "job")]
-        rows = self._of(job, sa.select(*columns).where(t.generations.c.job == job).order_by(t.generations.c.number))
+        rows = self._of(job, _select_of_job(t.generations, job, "secret").order_by(t.generations.c.number))
         name = sa.func.coalesce(t.hosts.c.node_name, t.hosts.c.node).label("node")
         joined = sa.select(t.hosts.c.number, name)
-        nodes = {row["number"]: row["node"] for row in self._rows(joined.where(t.hosts.c.job == job))}
+        nodes = {row["number"]: row["node"] for row in self._read_rows(joined.where(t.hosts.c.job == job))}
         return [row | {"nodes": [nodes.get(host) for host in row["hosts"]]} for row in rows]
 
     def ranks(self, job: str) -> Rows:
@@ -116,7 +99,7 @@ class Queries:
         rows = self._of(job, _ranks(job).where(t.ranks.c.rank.is_not(None)).order_by(t.ranks.c.rank))
         is_live = sa.and_(t.generations.c.job == t.jobs.c.id, t.generations.c.number == t.jobs.c.generation)
         wanted = sa.select(t.jobs.c.spec, t.jobs.c.layout, t.generations.c.hosts, t.generations.c.smaller)
-        [stored] = self._rows(wanted.outerjoin(t.generations, is_live).where(t.jobs.c.id == job))
+        [stored] = self._read_rows(wanted.outerjoin(t.generations, is_live).where(t.jobs.c.id == job))
         layout = Layout.model_validate(stored["layout"] or stored["spec"].get("layout", {}))
         smaller = layout_from(stored["smaller"])
         pieces = [locate_partition(row["rank"], len(stored["hosts"] or ()), layout, smaller) for row in rows]
@@ -138,13 +121,11 @@ class Queries:
 
     def checkpoints(self, job: str) -> Rows:
         """Return the job's checkpoints, oldest first."""
-        columns = [column for column in t.checkpoints.c if column.name != "job"]
-        return self._of(job, sa.select(*columns).where(t.checkpoints.c.job == job).order_by(t.checkpoints.c.number))
+        return self._of(job, _select_of_job(t.checkpoints, job).order_by(t.checkpoints.c.number))
 
     def epochs(self, job: str) -> Rows:
         """Return the ledger of each finished epoch."""
-        columns = [column for column in t.epochs.c if column.name != "job"]
-        return self._of(job, sa.select(*columns).where(t.epochs.c.job == job).order_by(t.epochs.c.epoch))
+        return self._of(job, _select_of_job(t.epochs, job).order_by(t.epochs.c.epoch))
 
     def metrics(self, job: str, series: Series) -> Rows:
         """Return metric points, or summaries of buckets of them, in order of step and name."""
@@ -192,28 +173,27 @@ class Queries:
 
     def term(self) -> dict[str, Any]:
         """Return the newest term and its holder; term 0 when no controller ever led."""
-        rows = self._rows(sa.select(t.lease.c.term, t.lease.c.holder, t.lease.c.taken))
+        rows = self._read_rows(sa.select(t.lease.c.term, t.lease.c.holder, t.lease.c.taken))
         return rows[0] if rows else {"term": 0, "holder": "", "taken": None}
 
     def heartbeat(self) -> datetime | None:
         """Return the time of the last controller heartbeat, or None if there has been none."""
         with reading(self._engine) as connection:
-            latest: datetime | None = connection.scalar(sa.select(sa.func.max(t.nodes.c.seen)))
-        return latest
+            return connection.scalar(LAST_HEARTBEAT)
 
     def _of(self, job: str, wanted: sa.Select[Any]) -> Rows:
         self.etag(job)
-        return self._rows(wanted)
+        return self._read_rows(wanted)
 
-    def _rows(self, wanted: sa.Select[Any]) -> Rows:
-        with reading(self._engine) as connection:
-            return [dict(row) for row in connection.execute(wanted).mappings()]
+
+def _select_of_job(table: sa.Table, job: str, *omitted: str) -> sa.Select[Any]:
+    """Select a job's rows of a table, without the job's id."""
+    return sa.select(*(column for column in table.c if column.name not in ("job", *omitted))).where(table.c.job == job)
 
 
 def _ranks(job: str) -> sa.Select[Any]:
-    columns = [column for column in t.ranks.c if column.name != "job"]
     name = sa.func.coalesce(t.nodes.c.name, t.ranks.c.node).label("node_name")
-    return sa.select(*columns, name).outerjoin(t.nodes, t.nodes.c.id == t.ranks.c.node).where(t.ranks.c.job == job)
+    return _select_of_job(t.ranks, job).add_columns(name).outerjoin(t.nodes, t.nodes.c.id == t.ranks.c.node)
 
 
 def _map_hosts_to_ranks(members: Mapping[int, Sequence[int]], beside: Mapping[int, int]) -> dict[tuple[int, int], int]:
@@ -302,5 +282,5 @@ def _is_parked(generations: Sequence[Generation]) -> bool:
 
 
 def _columns() -> list[sa.ColumnElement[Any]]:
-    looked = sa.select(sa.func.max(t.nodes.c.seen)).scalar_subquery().label("looked")
-    return [*[t.jobs.c[name] for name in JOB_COLUMNS], looked, TROUBLE_PARTS, *CONFORMANCE_EVENT, *SUSPENSION]
+    looked = LAST_HEARTBEAT.scalar_subquery().label("looked")
+    return [*t.jobs.c[JOB_COLUMNS], looked, TROUBLE_PARTS, *CONFORMANCE, *SUSPENSION]

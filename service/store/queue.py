@@ -1,21 +1,17 @@
-"""The repository of the published queue, and of requests that change a job's priority."""
+"""The repository of the published queue."""
 
 from collections import Counter
-from datetime import datetime
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy import Engine
 
 from service.control.state.job import Phase
 from service.store import tables as t
 from service.store.engine import reading
-from service.store.requests import _refuse_ending, _update_desired_state, add_event
+from service.store.last_events import SUSPENSION, with_suspension
+from service.store.repository import Repository
 from service.store.rows import layout_from
-from service.store.suspensions import SUSPENSION, with_suspension
-from service.store.write_queue import writing_in_turn
-from workers.common.messages.reason import Reason
-from workers.common.spec.model import JobFields, Layout, Priority, Ranks, Resources
+from workers.common.spec.model import JobFields, Layout, Ranks, Resources
 
 IS_WAITING = (t.jobs.c.phase == Phase.WAITING.value) & ~t.jobs.c.desired_paused & (t.jobs.c.desired_run == "run")
 PRIORITY = sa.func.coalesce(t.jobs.c.desired_priority, t.jobs.c.spec["priority"].as_string(), "normal")
@@ -40,11 +36,8 @@ QUEUE = (
 DEFAULTS = JobFields.model_construct()
 
 
-class QueueStore:
-    """Reads the queue that the controller publishes, and writes priorities."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+class QueueStore(Repository):
+    """Reads the queue that the controller publishes."""
 
     def list_waiting(self) -> list[dict[str, Any]]:
         """Return the waiting jobs of all teams in queue order, numbered without gaps.
@@ -66,14 +59,6 @@ class QueueStore:
         counts = sa.select(t.jobs.c.team, sa.func.count()).where(IS_WAITING).group_by(t.jobs.c.team)
         with reading(self._engine) as connection:
             return Counter(dict(connection.execute(counts).all()))
-
-    def set_priority(self, job: str, priority: Priority, user: str, now: datetime) -> None:
-        """Override a job's priority (idempotent). Raises NotFound, or Conflict if the job has ended."""
-        with writing_in_turn(self._engine) as connection:
-            _refuse_ending(connection, job, Reason.of("cannot_prioritize"))
-            if connection.scalar(sa.select(PRIORITY).where(t.jobs.c.id == job)) != priority:
-                _update_desired_state(connection, job, desired_priority=priority)
-                add_event(connection, job, now, "PRIORITY", Reason.of("asks_priority", priority=priority, user=user))
 
 
 def _describe_size(row: Any) -> dict[str, Any]:

@@ -8,15 +8,15 @@ from dataclasses import dataclass
 from datetime import datetime
 
 import sqlalchemy as sa
-from sqlalchemy import Engine
 
 from service.control.state.job import GenerationState, HostState, Phase
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.inputs import is_held, release_inputs
+from service.store.repository import Repository
 from service.store.rows import columns_of
 from service.store.tables.cleanup import job_storage, tombstones
-from service.store.tables.secrets import team_secrets
+from service.store.tables.identity import team_secrets
 from service.store.tables.webhooks import webhooks
 from workers.common.messages.reason import Reason
 from workers.common.storage.lineage import Checkpoint
@@ -53,11 +53,8 @@ class References:
     """Whether a restore has suspended the collection of unused inputs."""
 
 
-class ReferenceStore:
+class ReferenceStore(Repository):
     """The repository for comparing the database with the storage. Its writes need a stopped service."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def load(self) -> References:
         """Return all references to files."""

@@ -7,32 +7,30 @@ import hashlib
 import shlex
 from contextlib import suppress
 from datetime import datetime, timedelta
+from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 from sqlalchemy.exc import IntegrityError
 
-from service.control.state.job import SUBMITTED, TRAINS, Phase
+from service.control.state.job import OVER, SUBMITTED, TRAINS, Phase
 from service.control.state.teams import DEFAULT_TEAM
 from service.errors import Conflict, NotFound
 from service.store import tables as t
 from service.store.cleanup import refuse_deleted_key
-from service.store.engine import reading
+from service.store.engine import reading, writing_in_turn
 from service.store.identity import SHARED_OPERATOR, SHARED_USER
+from service.store.repository import Repository, lock_job
 from service.store.rows import columns_of
-from service.store.write_queue import writing_in_turn
 from workers.common.messages.reason import Reason, in_ranks
-from workers.common.spec.model import JobSpec, Layout
+from workers.common.spec.model import JobSpec, Layout, Priority
 
 USED_LINK_RETENTION = timedelta(hours=1)
 """How long used links are remembered: longer than any link is valid."""
 
 
-class RequestStore:
+class RequestStore(Repository):
     """The API's writes."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def submit(
         self, job: str, spec: JobSpec, now: datetime, key: str | None = None, *,
@@ -80,19 +78,19 @@ class RequestStore:
     def cancel(self, job: str, now: datetime, user: str = SHARED_USER) -> None:
         """Request cancellation (idempotent). Raises Conflict if the job has succeeded or failed."""
         with writing_in_turn(self._engine) as connection:
-            phase, desired = _lock_job(connection, job)
-            if phase is Phase.CANCELLED or desired == "cancel":
+            row = lock_job(connection, job)
+            if row.phase == Phase.CANCELLED or row.desired_run == "cancel":
                 return
-            if phase.is_terminal:
-                raise Conflict(Reason.of("job_already_ended", job=job, phase=phase.value.lower()))
+            if row.phase in OVER:
+                raise Conflict(Reason.of("job_already_ended", job=job, phase=row.phase.lower()))
             _update_desired_state(connection, job, desired_run="cancel")
             add_event(connection, job, now, "CANCEL", Reason.of("asks_cancel_by", user=user))
 
     def pause(self, job: str, is_paused: bool, now: datetime) -> None:
         """Request a pause or resume (idempotent). Raises Conflict if the job has ended."""
         with writing_in_turn(self._engine) as connection:
-            _refuse_ending(connection, job, Reason.of("cannot_pause" if is_paused else "cannot_resume"))
-            if connection.scalar(sa.select(t.jobs.c.desired_paused).where(t.jobs.c.id == job)) != is_paused:
+            row = _lock_open_job(connection, job, Reason.of("cannot_pause" if is_paused else "cannot_resume"))
+            if row.desired_paused != is_paused:
                 _update_desired_state(connection, job, desired_paused=is_paused)
                 text = Reason.of("asks_pause" if is_paused else "asks_resume")
                 add_event(connection, job, now, "PAUSE" if is_paused else "RESUME", text)
@@ -103,12 +101,11 @@ class RequestStore:
         `drill` is the requesting drill, or None for a user request. Raises Conflict if the job is not training.
         """
         with writing_in_turn(self._engine) as connection:
-            phase = _refuse_ending(connection, job, Reason.of("cannot_save"))
-            if phase not in TRAINS:
-                raise Conflict(Reason.of("checkpoint_not_training", job=job, phase=phase.value))
-            columns = t.jobs.c.step, t.jobs.c.replaying_from, t.jobs.c.desired_save
-            step, replaying_from, pending = connection.execute(sa.select(*columns).where(t.jobs.c.id == job)).one()
-            if replaying_from is not None and pending is not None:
+            row = _lock_open_job(connection, job, Reason.of("cannot_save"))
+            if row.phase not in TRAINS:
+                raise Conflict(Reason.of("checkpoint_not_training", job=job, phase=row.phase))
+            step, pending = row.step, row.desired_save
+            if row.replaying_from is not None and pending is not None:
                 step = max(step, pending + 1)  # ranks ignore duplicate requests, and `step` is constant during a replay
             _update_desired_state(connection, job, desired_save=step)
             text = Reason.of("asks_save", step=step or 0)
@@ -119,7 +116,7 @@ class RequestStore:
     def scale(self, job: str, ranks: int | None, now: datetime) -> None:
         """Pin the rank count, or enable autoscaling with None. Raises Conflict if the job has ended."""
         with writing_in_turn(self._engine) as connection:
-            _refuse_ending(connection, job, Reason.of("cannot_scale"))
+            _lock_open_job(connection, job, Reason.of("cannot_scale"))
             _update_desired_state(connection, job, desired_ranks=ranks)
             text = Reason.of("unpinned") if ranks is None else Reason.of("pinned", ranks=in_ranks(ranks))
             add_event(connection, job, now, "SCALE", text)
@@ -128,11 +125,18 @@ class RequestStore:
         """Request a layout change (idempotent). Raises Conflict if the job has ended."""
         desired = layout.model_dump(mode="json")
         with writing_in_turn(self._engine) as connection:
-            _refuse_ending(connection, job, Reason.of("cannot_change_layout"))
-            if connection.scalar(sa.select(t.jobs.c.desired_layout).where(t.jobs.c.id == job)) != desired:
+            if _lock_open_job(connection, job, Reason.of("cannot_change_layout")).desired_layout != desired:
                 _update_desired_state(connection, job, desired_layout=desired)
                 description = "auto" if layout.choice == "auto" else layout.cli_syntax
                 add_event(connection, job, now, "LAYOUT", Reason.of("asks_layout", layout=description))
+
+    def set_priority(self, job: str, priority: Priority, user: str, now: datetime) -> None:
+        """Override a job's priority (idempotent). Raises NotFound, or Conflict if the job has ended."""
+        with writing_in_turn(self._engine) as connection:
+            row = _lock_open_job(connection, job, Reason.of("cannot_prioritize"))
+            if (row.desired_priority or row.spec.get("priority", "normal")) != priority:
+                _update_desired_state(connection, job, desired_priority=priority)
+                add_event(connection, job, now, "PRIORITY", Reason.of("asks_priority", priority=priority, user=user))
 
     def leave(self, job: str, rank: int) -> None:
         """Request the graceful eviction of a rank (idempotent).
@@ -140,14 +144,12 @@ class RequestStore:
         Raises NotFound for an unknown rank, and Conflict if the job has ended.
         """
         with writing_in_turn(self._engine) as connection:
-            phase = _refuse_ending(connection, job, Reason.of("cannot_evict"))
-            where = (t.ranks.c.job == job, t.ranks.c.rank == rank)
-            host = connection.scalar(sa.select(t.ranks.c.host).where(*where))
+            row = _lock_open_job(connection, job, Reason.of("cannot_evict"))
+            host = connection.scalar(sa.select(t.ranks.c.host).filter_by(job=job, rank=rank))
             if host is None:
-                raise NotFound(Reason.of("rank_not_found", job=job, rank=rank, phase=phase.value))
-            before = connection.scalar(sa.select(t.jobs.c.desired_leaving).where(t.jobs.c.id == job)) or []
-            if host not in before:
-                _update_desired_state(connection, job, desired_leaving=[*before, host])
+                raise NotFound(Reason.of("rank_not_found", job=job, rank=rank, phase=row.phase))
+            if host not in row.desired_leaving:
+                _update_desired_state(connection, job, desired_leaving=[*row.desired_leaving, host])
 
     def use_link(self, nonce: str, now: datetime) -> bool:
         """Consume a one-time sign-in link. Return False if it was already used."""
@@ -190,21 +192,12 @@ def _find_by_key(connection: Connection, key: str, owner: str, spec: JobSpec | N
     return str(known.id)
 
 
-def _lock_job(connection: Connection, job: str) -> tuple[Phase, str]:
-    # Lock the row until the request is written, to exclude concurrent requests and phase changes.
-    wanted = sa.select(t.jobs.c.phase, t.jobs.c.desired_run).where(t.jobs.c.id == job).with_for_update()
-    row = connection.execute(wanted).one_or_none()
-    if row is None:
-        raise NotFound(Reason.of("job_not_found", job=job))
-    return Phase(row.phase), row.desired_run
-
-
-def _refuse_ending(connection: Connection, job: str, what: Reason) -> Phase:
-    """Return a job's phase. Raises Conflict if the job is ending or has ended."""
-    phase, desired = _lock_job(connection, job)
-    if phase.is_terminal or desired == "cancel":
-        raise Conflict(Reason.of("job_ending", job=job, phase=phase.value, what=what))
-    return phase
+def _lock_open_job(connection: Connection, job: str, what: Reason) -> sa.Row[Any]:
+    """Lock a job's row against concurrent requests and phase changes. Raises Conflict if it is ending or has ended."""
+    row = lock_job(connection, job)
+    if row.phase in OVER or row.desired_run == "cancel":
+        raise Conflict(Reason.of("job_ending", job=job, phase=row.phase, what=what))
+    return row
 
 
 def _update_desired_state(connection: Connection, job: str, **values: object) -> None:

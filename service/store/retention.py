@@ -7,7 +7,7 @@ from http import HTTPStatus
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 
 from service.control.lifecycle.retention import ClusterRule, EndedJob, Limits, RetentionClock, Rule
 from service.control.state.job import OVER, Phase
@@ -15,6 +15,7 @@ from service.errors import NotFound
 from service.store import tables as t
 from service.store.audit import AuditEntry
 from service.store.engine import reading, writing
+from service.store.repository import Repository, lock_job_if_exists
 from service.store.tables.cleanup import housekeeping, pruned_jobs, retention_rules
 from service.store.tables.identity import audit
 from workers.common.messages.reason import Reason
@@ -40,11 +41,8 @@ class Rules:
         return Limits(**{name: value for rule in rules for name in names if (value := getattr(rule, name, None))})
 
 
-class RetentionStore:
+class RetentionStore(Repository):
     """The API writes the rules, and housekeeping applies them."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def load_rules(self) -> Rules:
         """Return all rules."""
@@ -97,14 +95,14 @@ class RetentionStore:
         saved = t.checkpoints.c
         update = sa.update(t.checkpoints).where(saved.job == job, saved.number.in_(list(numbers)), ~saved.is_deleted)
         with writing(self._engine) as connection:
-            if _lock_job(connection, job) and connection.execute(update.values(is_deleted=True)).rowcount:
+            if lock_job_if_exists(connection, job) and connection.execute(update.values(is_deleted=True)).rowcount:
                 audit_retention(connection, job, "prune checkpoints", reason, now)
 
     def mark_pruned(self, job: str) -> None:
         """Record that a job's checkpoints have been pruned. Idempotent."""
         is_marked = sa.select(pruned_jobs).where(pruned_jobs.c.job == job)
         with writing(self._engine) as connection:
-            if _lock_job(connection, job) and connection.scalar(is_marked) is None:
+            if lock_job_if_exists(connection, job) and connection.scalar(is_marked) is None:
                 connection.execute(sa.insert(pruned_jobs).values(job=job))
 
 
@@ -113,10 +111,6 @@ def audit_retention(connection: Connection, job: str, action: str, reason: str, 
     name, team = connection.execute(sa.select(t.jobs.c.name, t.jobs.c.team).where(t.jobs.c.id == job)).one()
     entry = AuditEntry(now, AUDIT_USER, action, f"job={job} ({name}): {reason}", team, HTTPStatus.OK.value)
     connection.execute(sa.insert(audit), asdict(entry))
-
-
-def _lock_job(connection: Connection, job: str) -> bool:
-    return connection.scalar(sa.select(t.jobs.c.id).where(t.jobs.c.id == job).with_for_update()) is not None
 
 
 def _parse_rule(stored: Mapping[str, int | None] | None) -> Rule | None:

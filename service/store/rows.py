@@ -82,10 +82,8 @@ def row_of_job(job: Job) -> Row:
 def generation_from(row: Any) -> Generation:
     """Return the generation of a row."""
     values = {field.name: row[field.name] for field in fields(Generation)}
-    values |= {"state": GenerationState(row["state"]), "hosts": tuple(row["hosts"]),
-               "addresses": tuple(row["addresses"]), "leaving": tuple(row["leaving"]),
-               "shares": tuple(row["shares"]), "why": message_from(row, "why"),
-               "cause": message_from(row, "cause")}  # fmt: skip
+    values |= {name: tuple(row[name]) for name in ("hosts", "addresses", "leaving", "shares")}
+    values |= {"state": GenerationState(row["state"]), **{name: message_from(row, name) for name in ("why", "cause")}}
     values |= {name: layout_from(row[name]) for name in ("layout", "smaller")}
     return Generation(**values)
 
@@ -93,8 +91,7 @@ def generation_from(row: Any) -> Generation:
 def row_of_generation(job: str, generation: Generation) -> Row:
     """Return the row of a generation."""
     values = _values(generation) | {"state": generation.state.value, "job": job}
-    lists = {name: list(values[name]) for name in ("hosts", "addresses", "leaving", "shares")}
-    return values | lists | columns_of("why", generation.why) | columns_of("cause", generation.cause)
+    return values | columns_of("why", generation.why) | columns_of("cause", generation.cause)
 
 
 def host_from(row: Any) -> Host:

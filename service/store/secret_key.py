@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from service.errors import Unsupported
 from service.settings import read_credential
+from workers.common.storage.folder import sync_path
 
 KEY_FILE = "secrets.key"
 KEY_BYTES, NONCE_BYTES = 32, 12
@@ -68,8 +69,4 @@ def _create_key_file(path: Path) -> None:
         os.fsync(staging.fileno())
         with contextlib.suppress(FileExistsError):
             os.link(staging.name, path)
-    folder = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(folder)  # the key must be durable before the first ciphertext is
-    finally:
-        os.close(folder)
+    sync_path(path.parent)  # the key must be durable before the first ciphertext is

@@ -13,7 +13,7 @@ from service.control.state.job import Job
 from service.errors import Conflict, NotFound, ServiceError, Unsupported
 from service.store.engine import reading, writing
 from service.store.secret_key import SecretKey, ensure_key, load_key
-from service.store.tables.secrets import team_secrets
+from service.store.tables.identity import team_secrets
 from service.store.teams import TEAM_NAMES, require_team
 from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work

@@ -6,11 +6,11 @@ from datetime import datetime
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy import Engine
 
 from service.control.state.job import Phase
 from service.store import tables as t
 from service.store.engine import reading, writing
+from service.store.repository import Repository
 from service.store.retention import IS_PRUNED
 from service.store.tables.cleanup import job_storage, team_storage
 
@@ -45,11 +45,8 @@ class StoredJob:
     cached: Sizes | None
 
 
-class StorageUsageStore:
+class StorageUsageStore(Repository):
     """Caches measurements. All of its rows can be recomputed."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def list_jobs(self, teams: Collection[str] | None) -> tuple[list[str], list[StoredJob]]:
         """Return the names of these teams, or of all for None, and their jobs, oldest first."""

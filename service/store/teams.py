@@ -1,18 +1,18 @@
 """The repository of teams and the scheduler's settings."""
 
 from collections.abc import Callable
+from dataclasses import asdict
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy import Connection, Engine
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy import Connection
 
 from service.control.state.teams import DEFAULT_TEAM, Policy, SchedulerConfig, Team
 from service.errors import Conflict, NotFound
 from service.store import tables as t
-from service.store.engine import reading
+from service.store.engine import reading, reporting_conflict, writing_in_turn
+from service.store.repository import Repository
 from service.store.usage import recompute_means
-from service.store.write_queue import writing_in_turn
 from workers.common.messages.reason import Reason
 
 # The controller executes these twice a second.
@@ -22,11 +22,8 @@ TEAMS = sa.select(t.teams).order_by(t.teams.c.name)
 TEAM_NAMES = sa.select(t.teams.c.name)
 
 
-class TeamStore:
+class TeamStore(Repository):
     """Operators write these rows through the API, and the controller reads them."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def load_config(self) -> SchedulerConfig:
         """Return the scheduler's settings and all teams."""
@@ -54,24 +51,14 @@ class TeamStore:
 
     def create(self, team: Team) -> None:
         """Add a team. Raises Conflict if it exists."""
-        try:
-            with writing_in_turn(self._engine) as connection:
-                connection.execute(sa.insert(t.teams).values(_row_of(team)))
-        except IntegrityError as error:
-            raise Conflict(Reason.of("team_exists", team=team.name)) from error
-
-    def put(self, team: Team) -> None:
-        """Add a team, or replace its settings."""
-        try:
-            self.create(team)
-        except Conflict:
-            self.update(team.name, lambda _: team)
+        with reporting_conflict(Reason.of("team_exists", team=team.name)), writing_in_turn(self._engine) as connection:
+            connection.execute(sa.insert(t.teams).values(asdict(team)))
 
     def update(self, name: str, change: Callable[[Team], Team]) -> Team:
         """Atomically replace a team's settings with `change(team)`, and return them. Raises NotFound."""
         with writing_in_turn(self._engine) as connection:
             team = change(_load_team(connection, name, TEAMS.with_for_update()))
-            connection.execute(sa.update(t.teams).where(t.teams.c.name == name).values(_row_of(team)))
+            connection.execute(sa.update(t.teams).where(t.teams.c.name == name).values(asdict(team)))
         return team
 
     def delete(self, name: str) -> None:
@@ -101,8 +88,3 @@ def _load_team(connection: Connection, name: str, teams: sa.Select[Any]) -> Team
     if row is None:
         raise NotFound(Reason.of("team_not_found", team=name))
     return Team(**row)
-
-
-def _row_of(team: Team) -> dict[str, Any]:
-    amounts = {"quota": dict(team.quota), "limits": dict(team.limits)}
-    return amounts | {"name": team.name, "weight": team.weight, "max_priority": team.max_priority}

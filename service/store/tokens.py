@@ -13,12 +13,12 @@ from datetime import datetime, timedelta
 from typing import Any, Literal
 
 import sqlalchemy as sa
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 
 from service.errors import Conflict, NotFound
-from service.store.engine import asking, reading
+from service.store.engine import asking, writing_in_turn
+from service.store.repository import Repository
 from service.store.tables.identity import memberships, tokens, users
-from service.store.write_queue import writing_in_turn
 from workers.common.messages.reason import Reason
 
 TeamRole = Literal["member", "admin"]
@@ -52,11 +52,8 @@ class Grant:
         return self.sha256 is not None and hmac.compare_digest(self.sha256, hash_token(token))
 
 
-class TokenStore:
+class TokenStore(Repository):
     """Issues, looks up and revokes tokens."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def create(self, user: str, name: str, now: datetime, lifetime: timedelta) -> dict[str, Any]:
         """Create a token and return its row with the `token` itself. Raises NotFound or Conflict."""
@@ -93,9 +90,7 @@ class TokenStore:
 
     def list_tokens(self, user: str | None) -> list[dict[str, Any]]:
         """Return the tokens of one user, or of all users, oldest first."""
-        query = sa.select(*LISTED).where(_belongs_to(user)).order_by(tokens.c.created, tokens.c.id)
-        with reading(self._engine) as connection:
-            return [dict(row) for row in connection.execute(query).mappings()]
+        return self._read_rows(sa.select(*LISTED).where(_belongs_to(user)).order_by(tokens.c.created, tokens.c.id))
 
     def revoke(self, token_id: str, user: str | None, now: datetime) -> dict[str, Any]:
         """Revoke a token of one user, or of any user (idempotent). Raises NotFound."""
@@ -126,9 +121,8 @@ def _belongs_to(user: str | None) -> sa.ColumnElement[bool]:
 def _check_token_limit(connection: Connection, user: str, now: datetime) -> None:
     lock_user(connection, user)  # serializes a user's concurrent requests
     is_active = tokens.c.revoked.is_(None) & tokens.c.sha256.is_not(None) & (tokens.c.expires > now)
-    if connection.execute(sa.select(sa.func.count()).where(tokens.c.user == user, is_active)).scalar_one() >= (
-        MAX_ACTIVE_TOKENS
-    ):
+    count = connection.execute(sa.select(sa.func.count()).where(tokens.c.user == user, is_active)).scalar_one()
+    if count >= MAX_ACTIVE_TOKENS:
         raise Conflict(Reason.of("token_limit", user=user, most=MAX_ACTIVE_TOKENS))
 
 

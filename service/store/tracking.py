@@ -13,6 +13,7 @@ from service.store import tables as t
 from service.store.bulk_tables import points
 from service.store.engine import reading, writing
 from service.store.metrics import Series, find_points, last_step
+from service.store.repository import lock_job_if_exists
 from service.store.requests import add_event
 from workers.common.messages.reason import Reason
 
@@ -49,7 +50,7 @@ class TrackStore:
 
     def open(self) -> list[Tracked]:
         """Return the jobs with an incomplete export, oldest first."""
-        columns = [t.jobs.c[name] for name in ("id", "name", "created", "phase", "spec", "result")]
+        columns = t.jobs.c["id", "name", "created", "phase", "spec", "result"]
         wanted = sa.select(*columns).where(t.jobs.c.is_tracked.is_(False)).order_by(t.jobs.c.created)
         with reading(self._engine) as connection:
             return [_tracked(row) for row in connection.execute(wanted)]
@@ -78,7 +79,7 @@ class TrackStore:
     def add_event(self, job: str, text: str, now: datetime) -> None:
         """Report an export failure as a job event, unless the job has been deleted."""
         with writing(self._engine) as connection:
-            if connection.scalar(sa.select(t.jobs.c.id).where(t.jobs.c.id == job).with_for_update()) is not None:
+            if lock_job_if_exists(connection, job):
                 add_event(connection, job, now, "TRACKING", Reason(text))
 
 

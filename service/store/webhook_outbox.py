@@ -7,22 +7,22 @@ claims a row by incrementing `attempts` and postponing `next_attempt`. If it die
 import hashlib
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Any, Literal
+from typing import Literal
 
 import sqlalchemy as sa
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 
 from service.clock import utc_now
 from service.control.state.job import Job
 from service.store.engine import asking, to_json, writing
 from service.store.lease import clock
+from service.store.repository import Repository
 from service.store.requests import add_event
 from service.store.rows import columns_of
 from service.store.tables import generations, jobs
 from service.store.tables.webhooks import deliveries, webhooks
-from workers.common.messages.reason import Reason, parts_of
+from workers.common.messages.reason import Json, Reason, parts_of
 
-Json = dict[str, Any]
 State = Literal["pending", "delivered", "failed"]
 
 CLAIM_TIMEOUT = timedelta(seconds=60)
@@ -104,11 +104,8 @@ def _describe_job(job: Job, started: datetime | None, ended: datetime) -> Json:
     }
 
 
-class Outbox:
+class Outbox(Repository):
     """The deliverer's repository. Several deliverers may use it concurrently."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def read_clock(self) -> datetime:
         """Return the time that all deliverers share: the server's on PostgreSQL, and this machine's on SQLite."""

@@ -7,17 +7,17 @@ from datetime import datetime
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy import Connection, Engine
+from sqlalchemy import Connection
 from sqlalchemy.dialects import postgresql, sqlite
 
 from service.errors import Conflict, NotFound
 from service.store.engine import reading, writing
+from service.store.repository import Repository
 from service.store.tables import teams
 from service.store.tables.webhooks import allowlist, deliveries, webhooks
 from service.store.webhook_outbox import IS_PENDING, build_delivery
-from workers.common.messages.reason import Reason
+from workers.common.messages.reason import Json, Reason
 
-Json = dict[str, Any]
 MAX_WEBHOOKS_PER_TEAM = 20
 INTERNAL_COLUMNS = ("number", "payload", "reason_parts")
 DELIVERIES = sa.select(*(column for column in deliveries.c if column.name not in INTERNAL_COLUMNS))
@@ -38,11 +38,8 @@ class Webhook:
     is_disabled: bool = False
 
 
-class WebhookStore:
+class WebhookStore(Repository):
     """Reads and writes webhooks and the allowlist, and lists deliveries."""
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
 
     def allow(self, prefix: str, now: datetime) -> None:
         """Add a normalized URL prefix to the allowlist. Idempotent."""
@@ -58,8 +55,7 @@ class WebhookStore:
 
     def list_allowed(self) -> list[Json]:
         """Return the allowlist's entries, sorted by prefix."""
-        with reading(self._engine) as connection:
-            return [dict(row) for row in connection.execute(allowlist.select().order_by(allowlist.c.prefix)).mappings()]
+        return self._read_rows(allowlist.select().order_by(allowlist.c.prefix))
 
     def add(self, webhook: Webhook) -> None:
         """Store a webhook. Raises NotFound for an unknown team, and Conflict if the team has too many."""

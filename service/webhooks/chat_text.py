@@ -4,9 +4,7 @@ import re
 from datetime import datetime, timedelta
 from typing import Any
 
-from workers.common.messages.reason import MESSAGES, Reason, parts_of
-
-Json = dict[str, Any]
+from workers.common.messages.reason import MESSAGES, Json, Reason, parts_of
 
 MAX_TEXT_BYTES = 2048
 """WeCom's limit. Slack allows 3,000 characters, and Feishu and DingTalk about 20 KB."""

@@ -6,7 +6,6 @@ import re
 import secrets
 from base64 import b64decode, b64encode
 from datetime import datetime
-from typing import Any
 
 import httpx
 
@@ -15,9 +14,7 @@ from service.webhooks.chat_text import render_event
 from service.webhooks.encryption import Endpoint
 from service.webhooks.sender import Request
 from service.webhooks.urls import is_allowed
-from workers.common.messages.reason import Reason
-
-Json = dict[str, Any]
+from workers.common.messages.reason import Json, Reason
 
 STANDARD = "standard"
 BOT_PREFIXES = {

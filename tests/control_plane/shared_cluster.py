@@ -16,7 +16,7 @@ from service.store.cordons import CordonStore
 from service.store.engine import reading
 from service.store.requests import RequestStore
 from service.store.teams import TeamStore
-from tests.builders import spec
+from tests.builders import put_team, spec
 from tests.control_plane.run import Run
 from tests.control_plane.simulation import databases
 from tests.fakes.autoscaler import FakeAutoscaler
@@ -53,7 +53,7 @@ class SharedCluster(Run):
         return None
 
     def add_team(self, name, **settings):
-        TeamStore(self.engine).put(Team(name, **settings))
+        put_team(TeamStore(self.engine), Team(name, **settings))
 
     def configure(self, **settings):
         TeamStore(self.engine).configure(**settings)

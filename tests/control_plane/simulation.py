@@ -23,7 +23,7 @@ from service.errors import Conflict
 from service.store.cordons import CordonStore
 from service.store.requests import RequestStore
 from service.store.teams import TeamStore
-from tests.builders import spec
+from tests.builders import put_team, spec
 from tests.control_plane.happenings import happenings
 from tests.control_plane.run import SETTLE, Broken, Run
 from tests.databases import put_files
@@ -144,7 +144,9 @@ def sharing(run: Run) -> None:
     run.world.nodes, run.world.scales = {name: Node(name, f"node-{name}", {"CPU": 3}) for name in "ab"}, True
     run.limits = {"red": random.choice((3, 4)), "green": random.choice((2, 6))}
     for name, quota in {"red": {"CPU": 3}, "green": {"CPU": 2}, "default": {}}.items():
-        teams.put(Team(name, quota, {"CPU": run.limits[name]} if name in run.limits else {}, random.choice((1, 2))))
+        put_team(
+            teams, Team(name, quota, {"CPU": run.limits[name]} if name in run.limits else {}, random.choice((1, 2)))
+        )
     teams.configure(policy=random.choice(("elastic", "elastic", "fifo")), min_runtime=random.choice((0, 5)))
 
     def submit(team: str, least: int, initial: int, **changes: object) -> str:

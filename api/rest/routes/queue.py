@@ -59,5 +59,5 @@ def set_priority(job: str, body: PriorityChange, back: Back, caller: Caller) -> 
     team = back.teams.get(back.queries.job(job)["team"])
     if not caller.is_operator and (errors := check_priority(body.priority, team)):
         raise InvalidFields(*errors)
-    back.queue.set_priority(job, body.priority, caller.name, back.now())
+    back.requests.set_priority(job, body.priority, caller.name, back.now())
     return JobView(**back.queries.job(job))

@@ -1,4 +1,4 @@
-"""Tables of users, team memberships, tokens, the OIDC configuration and the audit log."""
+"""Tables of users, team memberships, tokens, team secrets, the OIDC configuration and the audit log."""
 
 import sqlalchemy as sa
 from sqlalchemy import CheckConstraint, Column, ForeignKey, Index, Table
@@ -46,6 +46,16 @@ join_tokens = Table(
     Column("created", Utc, nullable=False),
     Column("expires", Utc, nullable=False),
     Column("revoked", Utc),
+)  # fmt: skip
+
+# The cascade keeps a new team from inheriting the secrets of a deleted team of the same name.
+team_secrets = Table(
+    "secrets", metadata,
+    Column("team", sa.String(63), ForeignKey("teams.name", ondelete="CASCADE"), primary_key=True),
+    Column("name", sa.String(128), primary_key=True),
+    Column("ciphertext", sa.LargeBinary, nullable=False),
+    Column("updated_by", sa.String(255), nullable=False),
+    Column("updated", Utc, nullable=False),
 )  # fmt: skip
 
 oidc = Table(

@@ -25,7 +25,7 @@ SOURCES = (
     "workers/common/jobfolder/aliases.py", "workers/common/jobfolder/bundle.py", "workers/common/jobfolder/command.py",
 )  # fmt: skip
 """The modules whose exceptions become responses."""
-MESSAGE_POSITIONS = {
+MESSAGE_POSITIONS = {"reporting_conflict": 0, 
     **dict.fromkeys(("NotFound", "Conflict", "NotSecretOwner", "UploadRejected", "BundleError", "SlowArchive"), 0),
     "ValueError": 0, "Problem": 1, "BodyRefused": 1, "HTTPException": 1, "problem_response": 1,
     "AliasError": 2, "field_error": 2,

@@ -29,7 +29,7 @@ from service.store.engine import writing
 from service.store.jobs import JobStore
 from service.store.lease import new_term
 from service.store.summary import carry_over_counters
-from tests.builders import NOW, at
+from tests.builders import NOW, at, put_team
 from tests.sdk_contract import misfits
 from tests.unit.api.bench import Bench
 from tests.unit.service.test_usage import Ledger, add_job
@@ -127,7 +127,7 @@ def test_an_operator_creates_changes_and_deletes_a_team(any_bench, run):
     assert [operator.delete(f"/v1/teams/{name}").status_code for name in ("视觉", "default", "x")] == [409, 409, 404]
     execute(bench, sa.delete(t.jobs))
     run(operator, "team delete 视觉")
-    store.put(Team("视觉"))
+    put_team(store, Team("视觉"))
     assert sdk(member).teams() == []  # a new team of that name inherits no members
 
 
@@ -160,7 +160,7 @@ def test_scheduler_settings_change_one_at_a_time(bench, run):
 
 @slow
 def test_submissions_beyond_the_entitlement_are_refused(bench):
-    bench.backend.teams.put(Team("default", limits={"CPU": 0.3, "ssd": 0}, max_priority="normal"))
+    put_team(bench.backend.teams, Team("default", limits={"CPU": 0.3, "ssd": 0}, max_priority="normal"))
     ranks = {"min": 3, "initial": 4, "max": 4}
     assert bench.submit(ranks=ranks, resources={"cpu": 0.1}).status_code == 201
     refused = bench.submit(ranks=ranks, resources={"cpu": 0.11, "custom": {"ssd": 1}}, priority="high")
@@ -171,7 +171,7 @@ def test_submissions_beyond_the_entitlement_are_refused(bench):
 @slow
 def test_only_an_operator_exceeds_the_maximum_priority(any_bench, run):
     bench = any_bench
-    bench.backend.teams.put(Team("default", max_priority="high"))
+    put_team(bench.backend.teams, Team("default", max_priority="high"))
     add_job(bench.engine, "j1", name="tune")
     run(bench.user, "priority j1 urgent", 3)
     for http, line in ((bench.user, "tune high"), (bench.user, "j1 high"), (bench.operator, "j1 urgent")):
@@ -263,7 +263,7 @@ def test_csv_has_a_byte_order_mark_and_no_formulas(bench, run, tmp_path):
 @slow
 @pytest.mark.usefixtures("history")
 def test_metrics_show_the_shared_user_only_its_team(bench):
-    bench.backend.teams.put(Team("视觉", {"NPU": 4}, {"NPU": 6}))
+    put_team(bench.backend.teams, Team("视觉", {"NPU": 4}, {"NPU": 6}))
     everything, own = scrape(bench.reader), scrape(bench.user)
     assert everything["muster_resource_seconds_total", "bo", "cpu", "default"] == 30 * HOUR
     assert own == {key: value for key, value in everything.items() if "视觉" not in key}
@@ -274,7 +274,7 @@ def test_metrics_show_the_shared_user_only_its_team(bench):
 @slow
 @pytest.mark.usefixtures("history")
 def test_dashboard_and_alert_metrics_exist(bench):
-    bench.backend.teams.put(Team("视觉", {"NPU": 4}, {"NPU": 6}))
+    put_team(bench.backend.teams, Team("视觉", {"NPU": 4}, {"NPU": 6}))
     npu = DeviceStatus("npu", 0, health="ok", utilization=0.5, memory_used=1, memory_total=2, temperature=40.0)
     store = JobStore(bench.engine, new_term(bench.engine, "test", bench.now))
     store.show_nodes([Node("a", "node-a", {"CPU": 4, "NPU": 1}, devices=(npu,))], bench.now)

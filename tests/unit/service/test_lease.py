@@ -12,7 +12,7 @@ from sqlalchemy import Engine
 from service.errors import LeaseLost
 from service.store import lease, tables
 from service.store.engine import open_engine, writing
-from service.store.lease import ClockLease, check_term, new_term
+from service.store.lease import ClockLease, new_term, writing_as_leader
 from tests.builders import NOW
 from tests.eventually import eventually
 from tests.postgres import Postgres
@@ -45,8 +45,8 @@ def test_stopped_controller_loses_the_lease(engine: Engine) -> None:
     assert eventually(second.is_held, 5), "the first one has said nothing for a while"
     new_term(engine, "b", NOW)
     assert not first.is_held()
-    with pytest.raises(LeaseLost), writing(engine) as connection:
-        check_term(connection, term)
+    with pytest.raises(LeaseLost), writing_as_leader(engine, term):
+        pass
 
 
 def test_wrong_local_clock_does_not_extend_the_lease(engine: Engine) -> None:

@@ -12,7 +12,7 @@ from service.store.engine import writing
 from service.store.secret_key import KEY_FILE, ensure_key
 from service.store.secrets import NotSecretOwner, SecretStore
 from service.store.tables import teams
-from service.store.tables.secrets import team_secrets
+from service.store.tables.identity import team_secrets
 from tests.builders import NOW, job, spec
 from tests.databases import Databases
 

@@ -1,5 +1,6 @@
 """Fencing, versioning and idempotency of the SQL store."""
 
+import os
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise
@@ -460,9 +461,10 @@ def test_one_process_holds_the_lease(tmp_path: Path) -> None:
     first, second = FileLease(tmp_path / "lock"), FileLease(tmp_path / "lock")
     assert first.is_held()
     assert not second.is_held()
-    first.release()
+    assert first.is_held(), "it keeps the lease"
+    os.close(first._file)  # as when its process exits
     assert second.is_held()
-    second.release()
+    os.close(second._file)
 
 
 def test_terms_only_grow(bench: Bench) -> None:

@@ -1,0 +1,37 @@
+"""The base class of the repositories, and the lock that serializes the writers of a job."""
+
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy import Connection, Engine
+
+from service.errors import NotFound
+from service.store.engine import reading
+from service.store.tables import jobs
+from workers.common.messages.reason import Reason
+
+Rows = list[dict[str, Any]]
+
+
+class Repository:
+    """The transactions on a group of tables in the main database."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def _read_rows(self, query: sa.Executable) -> Rows:
+        with reading(self._engine) as connection:
+            return [dict(row) for row in connection.execute(query).mappings()]
+
+
+def lock_job(connection: Connection, job: str) -> sa.Row[Any]:
+    """Return a job's row, and block its other writers and its deletion until the transaction ends. Raises NotFound."""
+    row = connection.execute(sa.select(jobs).where(jobs.c.id == job).with_for_update()).one_or_none()
+    if row is None:
+        raise NotFound(Reason.of("job_not_found", job=job))
+    return row
+
+
+def lock_job_if_exists(connection: Connection, job: str) -> bool:
+    """Take the same lock without reading the row, and return whether the job exists."""
+    return connection.scalar(sa.select(jobs.c.id).where(jobs.c.id == job).with_for_update()) is not None
