@@ -157,11 +157,8 @@ def _check_secrets(draft: Draft, team: str, back: Backend) -> list[Json]:
     known = {secret.name: secret for secret in back.secrets.describe(team)}
     for name in names:
         if name not in known:
-            errors.append(
-                field_error(
-                    "secrets", name, Reason.of("secret_unknown", team=team, hint=did_you_mean(name, known), name=name)
-                )
-            )
+            text = Reason.of("secret_unknown", team=team, hint=did_you_mean(name, known), name=name)
+            errors.append(field_error("secrets", name, text))
         elif not known[name].is_usable:
             errors.append(field_error("secrets", name, Reason.of("secret_undecryptable", name=name)))
     return errors

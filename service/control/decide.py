@@ -97,9 +97,7 @@ def _waiting(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
         draft.explain("WAITING", paused_at(job.step))
     elif (whole := job.in_full_layout()) is not job:
         draft.job = whole  # capacity is recomputed in the next iteration, which follows immediately
-    elif job.not_before is not None and job.is_in_backoff(draft.now):
-        draft.requeue_at(job.not_before)
-    else:
+    elif not draft.awaits_backoff():
         _start_or_queue(draft, offer, secret)
 
 
@@ -153,19 +151,17 @@ def _launching(draft: Draft, offer: Offer) -> None:
     seal = draft.seen.seal
     if draft.live.seal is None and seal is not None and seal.generation == draft.live.number:
         draft.generation = replace(draft.live, seal=seal.number)
-    reports = draft.reports() or []
+    reports = [report.rank for report in draft.seen.reports(draft.live.hosts)]
+    have_all_reported = len(reports) == len(draft.live.hosts)
     latest = [get_last_report(draft.seen, number) for number in draft.live.hosts]
     reason = describe_startup(draft.job, draft.live.number, latest)
-    if kind_of(reason) in DETAILED or (reports and kind_of(draft.job.reason) in DETAILED):
+    if kind_of(reason) in DETAILED or (have_all_reported and kind_of(draft.job.reason) in DETAILED):
         draft.job = replace(draft.job, reason=reason)
     deadline = get_startup_deadline(draft.job, draft.live.planned_at, latest)
-    if draft.now >= deadline and not awaits_first_report(draft):
+    if not draft.awaits(deadline) and not awaits_first_report(draft):
         states = [_describe_host(draft.seen, number) for number in draft.live.hosts]
         fail(draft, Cause("STARTUP", Reason.of("not_ready", states=states), -1))
-        return
-    if draft.now < deadline:
-        draft.requeue_at(deadline)
-    if reports and not draft.live.addresses:
+    elif have_all_reported and not draft.live.addresses:
         _commit_addresses(draft, reports)
 
 
@@ -195,9 +191,8 @@ def _commit_addresses(draft: Draft, reports: list[RankReport]) -> None:
     numeric_class = draft.job.numeric_class or reports[0].numeric_class
     before = replace(draft.job, probe=probe, numeric_class=numeric_class)
     draft.job = adopt_numerics_version(before, reports[0])
-    if (was := find_numeric_mismatch(before, reports[0])) is not None and find_numeric_mismatch(
-        draft.job, reports[0]
-    ) is None:
+    was = find_numeric_mismatch(before, reports[0])
+    if was is not None and find_numeric_mismatch(draft.job, reports[0]) is None:
         draft.emit("UPGRADED", Reason.of("by_new_rules", why=was))
     if (refusal := _explain_mismatch(draft.job, reports)) is not None:
         fail(draft, Cause("STARTUP", refusal, -1))
@@ -272,13 +267,12 @@ def _running(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
         return
     accept_suspension(draft, offer)
     since = max(draft.live.live_at or draft.now, draft.live.symptom_at or draft.live.planned_at)
+    is_overdue = draft.now >= since + timedelta(seconds=draft.job.spec.limits.stop)
     # While the storage refuses writes, the ranks' memory holds the only copy of the newest state.
     is_held_up = bool(draft.job.trouble)
     if draft.job.spec.script:
         reconcile_script(draft, offer, secret)
-    elif (
-        draft.live.is_closing and not is_held_up and draft.now >= since + timedelta(seconds=draft.job.spec.limits.stop)
-    ):
+    elif draft.live.is_closing and is_overdue and not is_held_up:
         fail(draft, Cause("HANG", Reason.of("did_not_save"), -1))
     else:
         record_step_time(draft)

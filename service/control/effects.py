@@ -6,10 +6,9 @@ The same inputs always yield the same effects, and applying an effect twice is h
 from dataclasses import dataclass
 
 from service.control.policies.measuring import plan_measurements
-from service.control.state.devices import get_job_device
 from service.control.state.job import Generation, Host, HostState, Job, Phase, Snapshot
 from service.control.state.membership import get_host_report
-from service.control.state.observation import Dead, Reporting, Seen, Starting, Unknown
+from service.control.state.observation import Dead, Seen, Unknown
 from service.control.state.replicas import group_replicas, needs_handover
 from workers.common.spec.work import build_work
 from workers.common.wire.features import Feature
@@ -18,6 +17,7 @@ from workers.common.wire.protocol import (
     Command,
     Layout,
     Member,
+    MemoryBudget,
     Plan,
     Prepare,
     Restore,
@@ -106,16 +106,14 @@ def _standbys(snapshot: Snapshot, generation: Generation, seen: Seen, term: int)
     """Return the commands that start or stop standby ranks to match the host rows."""
     job, commands = snapshot.job, list[Effect]()
     for host in snapshot.hosts:
-        match seen.host(host.number):
-            case Reporting(report) if Feature.STANDBY in report.features and report.exit is None and not host.is_ahead:
-                reported = None if report.standby is None else (report.standby.layout, report.standby.seat)
-                is_member = _is_standby_process_member(report, generation)
-            case _:
-                continue
+        report = get_host_report(seen, host.number)
+        if report is None or Feature.STANDBY not in report.features or host.is_ahead:
+            continue
+        reported = None if report.standby is None else (report.standby.layout, report.standby.seat)
         ahead = _layout_ahead(host) if host.state is HostState.WANTED else None
         wanted = None if ahead is None else (ahead, host.next_seat or 0)
         # A standby that is already a member is about to replace its host's current rank.
-        if reported != wanted and not is_member:
+        if reported != wanted and not _is_standby_process_member(report, generation):
             # Hosts reject commands older than the latest plan they received, even if that plan never went live.
             command = Prepare(snapshot.last, term, *(wanted or (None, 0)))
             commands.append(SendCommand(job.id, host.number, command))
@@ -172,8 +170,7 @@ def _wanted_save(snapshot: Snapshot, generation: Generation) -> int:
 
 def _newest_save(generation: Generation, seen: Seen) -> int:
     """Return the latest published checkpoint step that any member reports."""
-    reports = [here.report for number in generation.hosts if isinstance(here := seen.host(number), Reporting)]
-    return max((report.rank.saved_step for report in reports), default=-1)
+    return max((report.rank.saved_step for report in seen.reports(generation.hosts)), default=-1)
 
 
 def _previously_ready_hosts(snapshot: Snapshot) -> frozenset[int]:
@@ -193,12 +190,20 @@ def work_of(
     job: Job, number: int, storage: str, is_newcomer: bool = False, seat: int = 0, layout: Layout | None = None
 ) -> Work:
     """Build the rank configuration for host `number`. The cluster adds the listen address."""
-    device, resources = get_job_device(job), job.spec.resources
+    device, resources = job.device, job.spec.resources
     return build_work(
         job.spec, job.id, number, storage, is_newcomer=is_newcomer, layout=layout or job.spec.layout.wire, seat=seat,
         npu=resources.npu if device == "npu" else 0.0, gpu=resources.gpu if device == "gpu" else 0.0,
         legacy_numerics=_has_legacy_numerics(job),
     )  # fmt: skip
+
+
+def get_memory_budget(snapshot: Snapshot, number: int) -> MemoryBudget:
+    """Return the budget of host `number`. A job has probe digests once its ranks have started in its current layout."""
+    job, host = snapshot.job, next(each for each in snapshot.hosts if each.number == number)
+    nodes = [each.node for each in snapshot.hosts if each.state is HostState.WANTED and not each.leaves]
+    is_admitted = bool(job.probe) and not host.is_ahead
+    return MemoryBudget(job.spec.resources.memory, max(1, len(nodes)), max(1, nodes.count(host.node)), is_admitted)
 
 
 def _has_legacy_numerics(job: Job) -> bool:
@@ -207,14 +212,9 @@ def _has_legacy_numerics(job: Job) -> bool:
 
 
 def _send_plan(job: str, generation: Generation, seen: Seen, plan: Plan) -> list[Effect]:
-    commands: list[Effect] = []
-    for number in (*generation.hosts, *generation.leaving):
-        match seen.host(number):
-            case Reporting(report) if report.generation < plan.generation:
-                commands.append(SendCommand(job, number, plan))
-            case Reporting() | Starting() | Dead() | Unknown():
-                pass
-    return commands
+    reports = {number: seen.report(number) for number in (*generation.hosts, *generation.leaving)}
+    behind = [number for number, report in reports.items() if report and report.generation < plan.generation]
+    return [SendCommand(job, number, plan) for number in behind]
 
 
 def plan_of(snapshot: Snapshot, generation: Generation, term: int) -> Plan:

@@ -36,7 +36,9 @@ def reconcile_script(draft: Draft, offer: Offer, secret: Callable[[], str]) -> N
         emit_evidence(draft, [other for other in causes.values() if not is_repeat(other.text, cause.text)])
         fail(draft, cause)
     elif draft.next is not None:
-        _enforce_stop_timeout(draft)
+        # Ranks that do not save and stop in time are terminated. Steps since the latest checkpoint are replayed.
+        if not draft.awaits(draft.next.planned_at + timedelta(seconds=draft.job.spec.limits.stop)):
+            end_stopped_generation(draft, draft.next.why)
     elif reasons := list(_reasons(draft, offer)):
         plan_generation(draft, draft.live.hosts, secret, Reason.all(reasons), is_closing=True)
     else:
@@ -59,22 +61,10 @@ def _deadlocked(draft: Draft) -> dict[int, Cause]:
     since = None if len(stuck) < len(members) else draft.live.symptom_at or now
     if since != draft.live.symptom_at:
         draft.generation = replace(draft.live, symptom_at=since)
-    if since is None or now < (due := since + timedelta(seconds=draft.job.spec.limits.step)):
-        if since is not None:
-            draft.requeue_at(due)
+    if since is None or draft.awaits(since + timedelta(seconds=draft.job.spec.limits.step)):
         return {}
     return {number: Cause("HANG", describe_hang(members.index(number), each), each.step, each.stack)
             for number, each in stuck.items()}  # fmt: skip
-
-
-def _enforce_stop_timeout(draft: Draft) -> None:
-    """Terminate ranks that do not save and stop in time. Steps since the latest checkpoint are replayed."""
-    assert draft.next is not None, "the stop request is sent as a planned generation"
-    due = draft.next.planned_at + timedelta(seconds=draft.job.spec.limits.stop)
-    if draft.now < due:
-        draft.requeue_at(due)
-    else:
-        end_stopped_generation(draft, draft.next.why)
 
 
 def _reasons(draft: Draft, offer: Offer) -> Iterator[Reason]:

@@ -6,7 +6,7 @@ from functools import partial
 
 from service.cluster.port import Cluster
 from service.control.state.job import Phase, Snapshot
-from service.control.state.observation import Capacity, Dead, HostSeen, Reporting, SealSeen, Seen, Unknown
+from service.control.state.observation import Capacity, HostSeen, Reporting, SealSeen, Seen, Starting, Unknown
 from service.controller.storage_tasks import StoragePending
 from service.controller.stores import Stores
 from workers.common.errors import StorageError
@@ -78,15 +78,7 @@ def _may_be_over(snapshot: Snapshot, members: list[HostSeen]) -> bool:
     """Return whether a rank may have written an end record. Storage is queried only in that case."""
     if snapshot.job.phase is Phase.WAITING and snapshot.job.generation > 0:
         return True
-    for observed in members:
-        match observed:
-            case Reporting(report) if report.rank.result is not None or report.exit is not None:
-                return True
-            case Dead() | Unknown():
-                return True
-            case _:
-                pass
-    return False
+    return not all(isinstance(observed, Starting) or _is_unfinished(observed) for observed in members)
 
 
 def _has_finished(observed: HostSeen) -> bool:

@@ -35,5 +35,3 @@ class Profiles:
                 self._cluster.send_command(HostName(job, host), command)
             case EndProfile(said):
                 self._store.end(self._profiles.pop(job), said, self._term, now)
-            case None:
-                pass

@@ -16,9 +16,17 @@ from service.clock import IntervalTimer
 from service.cluster.names import HostName
 from service.cluster.port import Cluster, LaunchRequest
 from service.control.decide import decide
-from service.control.effects import Effect, EndHost, LaunchHost, SealLineage, SendCommand, required_effects, work_of
+from service.control.effects import (
+    Effect,
+    EndHost,
+    LaunchHost,
+    SealLineage,
+    SendCommand,
+    get_memory_budget,
+    required_effects,
+    work_of,
+)
 from service.control.scheduling.claims import claim_of_unreadable
-from service.control.scheduling.memory_budget import get_memory_budget
 from service.control.state.job import Event, Phase, Snapshot
 from service.control.state.observation import Capacity, Reporting, SealSeen
 from service.control.state.workers import Provider
@@ -45,6 +53,10 @@ ROUND = timedelta(seconds=0.01)
 """Time budget per iteration for periodic resyncs."""
 STARTUP_POLL_INTERVAL = timedelta(seconds=1)
 """Resync interval of a launching or draining job."""
+RESYNC_INTERVALS = {
+    **dict.fromkeys((Phase.RUNNING, Phase.REGROUPING), PROGRESS_INTERVAL),
+    **dict.fromkeys((Phase.LAUNCHING, Phase.DRAINING), STARTUP_POLL_INTERVAL),
+}
 ORPHAN_CHECK_INTERVAL = timedelta(seconds=10)
 
 log = structlog.get_logger()
@@ -209,7 +221,8 @@ class Reconciler:
             self._perform(effect, after.snapshot, now)
         self._records.take_due(after.snapshot, seen, now)
         self._profiles.advance(after.snapshot, seen, now)
-        self._queue.add_at(job, decision.requeue_time, _next_resync(after.snapshot.job.phase, now))
+        interval = RESYNC_INTERVALS.get(after.snapshot.job.phase)
+        self._queue.add_at(job, decision.requeue_time, None if interval is None else now + interval)
         if self._drills.advance(after.snapshot, now):
             # Reload, so that the next decision knows of the injected fault and spends no retry budget on it.
             cache.known[job] = self._stores.jobs.load(job)
@@ -227,15 +240,13 @@ class Reconciler:
                 work = self._stores.secrets.attach(work, snapshot.job)
                 self._cluster.launch(LaunchRequest(work, node, snapshot.job.spec.resources, earlier))
             case EndHost(job, number, node):
-                name = HostName(job, number)
-                match self._cluster.observe(job).get(number):
-                    case Reporting(_, is_reachable=True):  # an unreachable host would block the loop
-                        if not self._collect_last_records(snapshot, number, now):
-                            self._queue.add_now(job)
-                            return
-                    case _:
-                        pass
-                self._cluster.end(name, node)
+                # Collecting the records of an unreachable host would block the loop.
+                observed = self._cluster.observe(job).get(number)
+                is_reachable = isinstance(observed, Reporting) and observed.is_reachable
+                if is_reachable and not self._collect_last_records(snapshot, number, now):
+                    self._queue.add_now(job)
+                else:
+                    self._cluster.end(HostName(job, number), node)
             case SendCommand(job, number, command):
                 self._cluster.send_command(HostName(job, number), command)
             case SealLineage(job, generation, reported):
@@ -267,17 +278,6 @@ class Reconciler:
             if (node := gone.get((name.job, name.number))) is not None:
                 log.warning("terminating an orphaned host", host=str(name))
                 self._cluster.end(name, node)
-
-
-def _next_resync(phase: Phase, now: datetime) -> datetime | None:
-    """Return the time of a job's next periodic resync, or None."""
-    match phase:
-        case Phase.RUNNING | Phase.REGROUPING:
-            return now + PROGRESS_INTERVAL
-        case Phase.LAUNCHING | Phase.DRAINING:
-            return now + STARTUP_POLL_INTERVAL
-        case _:
-            return None
 
 
 def _is_progress_only(before: Snapshot, after: Snapshot) -> bool:

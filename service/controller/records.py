@@ -49,8 +49,6 @@ class Records:
                 case Reporting(report, is_reachable=True) if report.pending > 0:
                     if self.take(snapshot, host.number, now) == "no response":  # the observations may be stale by now
                         observations = self._cluster.observe(snapshot.job.id)
-                case _:
-                    pass
 
     def take(self, snapshot: Snapshot, number: int, now: datetime) -> Collected:
         """Collect a host's next records. Requesting a batch acknowledges the previous one."""

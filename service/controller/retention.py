@@ -102,13 +102,10 @@ class Retention:
 
 def verify_latest(storage: Storage, job: str, numbers: Collection[int]) -> tuple[int | None, list[Checkpoint]]:
     """Return the newest of these checkpoints that verifies, and the job's checkpoints after the verification."""
-    return find_latest_intact(storage, job, numbers), _checkpoints(storage, job)
-
-
-def find_latest_intact(storage: Storage, job: str, numbers: Collection[int]) -> int | None:
-    """Return the newest of these checkpoints that verifies, or None. Each check reads and hashes a whole state."""
     newest = reversed([entry for entry in _checkpoints(storage, job) if entry.number in numbers])
-    return next((entry.number for entry in newest if why_broken(storage, entry) is None), None)
+    # Each check reads and hashes a whole state, so stop at the first that passes.
+    intact = next((entry.number for entry in newest if why_broken(storage, entry) is None), None)
+    return intact, _checkpoints(storage, job)
 
 
 def _checkpoints(storage: Storage, job: str) -> list[Checkpoint]:

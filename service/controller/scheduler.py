@@ -97,7 +97,8 @@ class Scheduler:
 
     def _run_pass(self, inputs: Inputs, now: datetime) -> Allocation:
         claims, capacity, config, past = inputs
-        demand = capacity, config, *self._cache.unread, *map(_get_demand, self._cache.known.values())
+        requests = ((job, item.desired_version) for job, item in self._cache.known.items())
+        demand = capacity, config, *self._cache.unread, *requests
         self._history = count_losses(self._history, claims) if demand == self._demand else History()
         approval = self._approval if len(claims) > MAX_JOBS_REVIEWED_IN_PASS else None
         damped = damp_cycles(self._history, claims)
@@ -156,8 +157,3 @@ class Scheduler:
         starts = {job: now + timedelta(seconds=min(seconds, MAX_WAIT_SECONDS)) for job, seconds in waits.items()}
         return [QueueRow(job, position, hold, starts.get(job) or backoffs.get(job))
                 for position, (job, hold) in enumerate(entries, 1)]  # fmt: skip
-
-
-def _get_demand(item: Versioned) -> tuple[str, int]:
-    """Return a value that changes whenever a user changes what the job asks for."""
-    return item.snapshot.job.id, item.desired_version

@@ -35,11 +35,9 @@ EXCLUDED_VARIABLES = (
 
 def command_of(settings: Settings, part: Component) -> list[str]:
     """Return the command line of a component."""
-    match part:
-        case "ray" | "node":
-            return _ray_command(settings, is_head=part == "ray")
-        case _:
-            return [sys.executable, "-m", "service", part, "--home", str(settings.home)]
+    if part in ("ray", "node"):
+        return _ray_command(settings, is_head=part == "ray")
+    return [sys.executable, "-m", "service", part, "--home", str(settings.home)]
 
 
 def _ray_command(settings: Settings, *, is_head: bool) -> list[str]:

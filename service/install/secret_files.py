@@ -66,11 +66,8 @@ def check_secrets(home: Path, parts: Collection[str]) -> None:
         needed.add(JOIN_TOKEN)
     seen: dict[str, Path] = {}
     for link in (home / name for name in FILES if name in needed and is_mounted(home / name)):
-        value, path, (pattern, form) = (
-            read_optional(link),
-            link.readlink(),
-            KEY_FORM if link.name == KEY else TOKEN_FORM,
-        )
+        value, path = read_optional(link), link.readlink()
+        pattern, form = KEY_FORM if link.name == KEY else TOKEN_FORM
         if not re.fullmatch(pattern, value):
             state = "malformed" if value else "missing or empty"
             raise Unsupported(f"{path} is {state}; it must hold {form}, such as the output of `openssl rand -hex 32`")

@@ -24,7 +24,8 @@ def advice(ranks: Sequence[Mapping[str, Any]], balance: str) -> list[Reason]:
     times = [rank["shard_seconds"] for rank in busy]
     if max(times) > UNEVEN * min(times) and balance == "even":
         # A straggler inflates the others' all-reduce and bubble times, so no other advice is reliable.
-        return [Reason.of("advise_balance", rank=_slowest(busy), times=f"{max(times) / min(times):.2g}")]
+        slowest = busy[times.index(max(times))]["rank"]
+        return [Reason.of("advise_balance", rank=slowest, times=f"{max(times) / min(times):.2g}")]
     stages = 1 + max(rank["stage"] for rank in busy)
     shards = max(rank["end_shard"] - rank["first_shard"] for rank in busy)
     waiting = median(rank["bubble_share"] for rank in busy)
@@ -36,7 +37,3 @@ def advice(ranks: Sequence[Mapping[str, Any]], balance: str) -> list[Reason]:
     if adding > MAX_ALL_REDUCE_SHARE:
         suggestions.append(Reason.of("advise_batch", share=f"{adding:.0%}"))
     return suggestions
-
-
-def _slowest(ranks: Sequence[Mapping[str, Any]]) -> int:
-    return int(max(ranks, key=lambda rank: rank["shard_seconds"])["rank"])

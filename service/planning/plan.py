@@ -19,9 +19,8 @@ from service.planning.accelerators import (
     step_seconds,
     update_seconds,
 )  # fmt: skip
-from service.planning.genetic import genetic
 from service.planning.needs import Needs
-from service.planning.search import Floats, Partition, Search, Stages, dynamic, exhaustive, greedy
+from service.planning.search import Floats, Partition, Search, Stages, dynamic, exhaustive, genetic, greedy
 from service.planning.spread import RECOMPUTE, Cut, Recompute, Spread, needs, spreads, stage_memory
 from service.planning.transformer import Transformer
 

@@ -69,11 +69,9 @@ def symptoms(generation: Generation, seen: Seen) -> Reason | None:
     """Return the peer losses that parked ranks report, or None."""
     texts = []
     for rank, number in enumerate(generation.hosts):
-        match seen.host(number):
-            case Reporting(report) if report.rank.lost is not None and report.rank.generation == generation.number:
-                texts.append(Reason.of("lost_its_peers", rank=rank, why=Reason.recognize(report.rank.lost.why)))
-            case _:
-                pass
+        report = seen.report(number)
+        if report is not None and report.rank.lost is not None and report.rank.generation == generation.number:
+            texts.append(Reason.of("lost_its_peers", rank=rank, why=Reason.recognize(report.rank.lost.why)))
     return Reason.all(texts) if texts else None
 
 

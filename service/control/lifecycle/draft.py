@@ -1,17 +1,16 @@
 """The result of reconciling one job: its new state and events (`Decision`), and their mutable builder (`Draft`)."""
 
-from collections.abc import KeysView, Mapping, Sequence
+from collections.abc import Container, Iterable, KeysView, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
 from service.control.health.failure import Cause
 from service.control.state.job import MOVES, Event, Generation, GenerationState, Host, HostState, Job, Phase, Snapshot
-from service.control.state.observation import Dead, Notice, Reporting, Seen, Starting, Unknown
+from service.control.state.observation import Notice, Seen
 from service.errors import InvalidTransition
 from workers.common.messages.reason import Reason, is_repeat, kinds_in
 from workers.common.spec.model import Layout
-from workers.common.wire.reports import RankReport
 
 FREE_CAPACITY_CODE = "free"
 """Code of the message that lists free capacity."""
@@ -77,6 +76,16 @@ class Draft:
         """Requeue the job no later than `when`."""
         self.requeue_time = when if self.requeue_time is None else min(self.requeue_time, when)
 
+    def awaits(self, deadline: datetime) -> bool:
+        """Return whether the deadline lies ahead, and requeue the job for it if so."""
+        if self.now < deadline:
+            self.requeue_at(deadline)
+        return self.now < deadline
+
+    def awaits_backoff(self) -> bool:
+        """Return whether the job is in backoff, and requeue it for the end if so."""
+        return self.job.not_before is not None and self.job.is_in_backoff(self.now) and self.awaits(self.job.not_before)
+
     @property
     def next_number(self) -> int:
         """The number for the next generation."""
@@ -112,26 +121,31 @@ class Draft:
                 unused.remove(host.node)
         return unused
 
+    def update_hosts(self, changed: Iterable[Host]) -> None:
+        """Replace the rows that have the numbers of these hosts."""
+        by_number = {host.number: host for host in changed}
+        self.hosts = tuple(by_number.get(host.number, host) for host in self.hosts)
+
+    def select_hosts(self, numbers: Container[int]) -> list[Host]:
+        """Return the rows of these hosts."""
+        return [host for host in self.hosts if host.number in numbers]
+
     def terminate(self, *numbers: int) -> None:
         """Mark hosts for termination. This is irreversible."""
-        self.hosts = tuple(
-            replace(host, state=HostState.DOOMED) if host.number in numbers and host.state is HostState.WANTED else host
-            for host in self.hosts
-        )
+        wanted = [host for host in self.select_hosts(numbers) if host.state is HostState.WANTED]
+        self.update_hosts(replace(host, state=HostState.DOOMED) for host in wanted)
 
     def mark_for_eviction(self, number: int, notice: Notice) -> None:
         """Mark a host for eviction as soon as the job can continue without it."""
-        self.hosts = tuple(
-            replace(host, leaves=notice.why, leaves_by=notice.by, leaves_from=self.job.step)
-            if host.number == number else host for host in self.hosts
-        )  # fmt: skip
+        hosts, step = self.select_hosts([number]), self.job.step
+        self.update_hosts(replace(host, leaves=notice.why, leaves_by=notice.by, leaves_from=step) for host in hosts)
 
     def record_faults(self, causes: Mapping[int, Cause]) -> None:
         """Record the failure kind of each lost host, as input to node quarantine (health/nodes.py)."""
-        self.hosts = tuple(
+        self.update_hosts(
             replace(host, fault=host.fault or causes[host.number].kind, lost_at=host.lost_at or self.now)
-            if host.number in causes else host for host in self.hosts
-        )  # fmt: skip
+            for host in self.select_hosts(causes)
+        )
 
     def evicted(self) -> frozenset[int]:
         """Return the wanted hosts that are marked for eviction."""
@@ -155,23 +169,11 @@ class Draft:
         """The latest step committed by this generation, which is below the job's step during a replay."""
         if self.job.replaying_from is None:
             return self.job.step
-        steps = [here.report.rank.step for number in self.live.hosts
-                 if isinstance(here := self.seen.host(number), Reporting)
-                 and here.report.rank.generation == self.live.number]  # fmt: skip
+        ranks = [report.rank for report in self.seen.reports(self.live.hosts)]
+        steps = [rank.step for rank in ranks if rank.generation == self.live.number]
         return max(steps, default=self.job.replaying_from)
 
     @property
     def generation_steps(self) -> int:
         """The number of steps that this generation has committed."""
         return self.reached - (self.live.from_step or 0)
-
-    def reports(self) -> list[RankReport] | None:
-        """Return the rank reports of the generation's hosts in rank order, or None when one has not reported."""
-        collected = []
-        for number in self.live.hosts:
-            match self.seen.host(number):
-                case Reporting(report):
-                    collected.append(report.rank)
-                case Starting() | Dead() | Unknown():
-                    return None
-        return collected

@@ -16,10 +16,9 @@ from service.control.health.failure import (
 )
 from service.control.health.nodes import UNREACHABLE
 from service.control.lifecycle.draft import Draft
-from service.control.state.job import GenerationState, Host, HostState, Phase
+from service.control.state.job import GenerationState, Host, HostState, Job, Phase
 from service.control.state.observation import Dead, Reporting
 from workers.common.messages.reason import Reason, in_ranks
-from workers.common.spec.model import Layout
 
 MAX_WAIT_FOR_CAUSE = timedelta(seconds=1)
 MAX_EVIDENCE_CHARACTERS = 8000
@@ -30,14 +29,11 @@ PAUSED, SUSPENDED = "PAUSED", "SUSPENDED"
 
 def finish_or_cancel(draft: Draft) -> bool:
     """End the generation if the job has finished or was cancelled. Return whether it is ending."""
-    finished = [report.rank.result for number in draft.live.hosts
-                if isinstance(here := draft.seen.host(number), Reporting)
-                and (report := here.report).rank.result is not None]  # fmt: skip
     if draft.seen.result is not None:
         _finish(draft, draft.seen.result)
     elif draft.job.desired_run == "cancel":
         drain(draft, Phase.CANCELLED, "CANCELLED", Reason.of("cancelled"))
-    elif finished:
+    elif any(report.rank.result is not None for report in draft.seen.reports(draft.live.hosts)):
         # A rank reports its result only after the end record is durable, so the next iteration will find the record.
         draft.requeue_at(draft.now)
     else:
@@ -67,16 +63,13 @@ def _finish(draft: Draft, result: Mapping[str, Any]) -> None:
             if isinstance(here := draft.seen.host(number), Reporting)
             and here.is_reachable and here.report.exit is None and here.report.rank.result is None]  # fmt: skip
     due = _grace_deadline(draft)
-    if late and draft.now < due:
-        draft.requeue_at(due)
-    else:
-        first = draft.seen.host(draft.live.hosts[0])
-        if isinstance(first, Reporting):
-            seconds = first.report.rank.seconds
-            clock = {name: value for name, value in seconds.items() if name.startswith(("step_", "checkpoint_"))}
-            draft.generation = replace(draft.live, seconds=draft.live.seconds | clock)
-        reason = Reason.of("stopped_early", step=result["steps"]) if result.get("stopped_early") else Reason.of("done")
-        drain(draft, Phase.SUCCEEDED, "FINISHED", reason, **result_of(result))
+    if late and draft.awaits(due):
+        return
+    if (first := draft.seen.report(draft.live.hosts[0])) is not None:
+        clock = {name: value for name, value in first.rank.seconds.items() if name.startswith(("step_", "checkpoint_"))}
+        draft.generation = replace(draft.live, seconds=draft.live.seconds | clock)
+    reason = Reason.of("stopped_early", step=result["steps"]) if result.get("stopped_early") else Reason.of("done")
+    drain(draft, Phase.SUCCEEDED, "FINISHED", reason, **result_of(result))
 
 
 def _grace_deadline(draft: Draft) -> datetime:
@@ -88,68 +81,47 @@ def _grace_deadline(draft: Draft) -> datetime:
 
 def _await_cause(draft: Draft, text: Reason) -> None:
     """Wait briefly for the lost rank's host to report the root cause, and fail with the peers' symptoms otherwise."""
-    due = _grace_deadline(draft)
-    if draft.now >= due:
+    if not draft.awaits(_grace_deadline(draft)):
         fail(draft, Cause("RANK_CRASH", Reason.of("no_cause", symptoms=text), -1))
-    else:
-        draft.requeue_at(due)
 
 
 def emit_evidence(draft: Draft, causes: Iterable[Cause]) -> None:
     """Add an event with the stack and the last lines of each lost rank."""
     for cause in causes:
-        if cause.traceback.strip():
-            draft.emit(
-                "EVIDENCE",
-                Reason.of("evidence", why=cause.text, seen=cause.traceback.strip()[-MAX_EVIDENCE_CHARACTERS:]),
-            )
+        if evidence := cause.traceback.strip()[-MAX_EVIDENCE_CHARACTERS:]:
+            draft.emit("EVIDENCE", Reason.of("evidence", why=cause.text, seen=evidence))
 
 
 def fail(draft: Draft, cause: Cause) -> None:
     """Fail the generation. The job restarts if its retry budget allows."""
-    before = draft.snapshot.before
-    is_starting = draft.job.phase is Phase.LAUNCHING
-    if cause.is_final and is_starting and draft.job.whole is not None:
-        _reject_degraded_layout(draft, cause)
-        return
-    if cause.is_final and is_starting and before and draft.job.layout_in(before) != draft.job.spec.layout:
-        _revert_layout(draft, draft.job.layout_in(before), cause)
-        return
-    past, spec = draft.snapshot.past, draft.job.spec
-    is_over = is_last(draft.snapshot, cause)
+    job, before = draft.job, draft.snapshot.before
+    if cause.is_final and job.phase is Phase.LAUNCHING:
+        if job.whole is not None:  # the job then waits for capacity, or starts with even fewer ranks
+            reason = Reason.of("cut_refused", ranks=in_ranks(job.spec.layout.ranks), why=cause.text)
+            _reject_layout(draft, job.in_full_layout(), reason)
+            return
+        if before and job.layout_in(before) != job.spec.layout:
+            _reject_layout(draft, job.in_layout(job.layout_in(before)), Reason.of("layout_refused", why=cause.text))
+            return
     failure = {"kind": cause.kind, "text": str(cause.text), "step": cause.step, "traceback": cause.traceback}
     counted = describe_budget(draft.snapshot, cause.kind)
     emit_evidence(draft, [cause])
-    if is_over:
+    if is_last(draft.snapshot, cause):
         reason = Reason.of("failed", outcome=cause.kind, why=cause.text)
         if not cause.is_final:
             reason = Reason.of("failed_last", outcome=cause.kind, why=cause.text, count=counted)
         drain(draft, Phase.FAILED, cause.kind, reason, cause, failure=failure)
     else:
-        wait = delay(spec, cause.kind, past)
+        wait = delay(job.spec, cause.kind, draft.snapshot.past)
         code = "script_restarting" if draft.job.spec.script else "failed_again"  # a script may be rerun from step 0
         reason = Reason.of(code, outcome=cause.kind, why=cause.text, count=counted)
         drain(draft, Phase.WAITING, cause.kind, reason, cause, not_before=draft.now + wait)
 
 
-def _reject_degraded_layout(draft: Draft, cause: Cause) -> None:
-    """Reject a degraded layout that the program does not support.
-
-    The job then waits for capacity, or starts with even fewer ranks.
-    """
-    reason = Reason.of("cut_refused", ranks=in_ranks(draft.job.spec.layout.ranks), why=cause.text)
+def _reject_layout(draft: Draft, fallback: Job, reason: Reason) -> None:
+    """Record that the job's layout failed to start, and restart it in the layout of `fallback`."""
     draft.emit("LAYOUT", reason)
-    refused = draft.job.spec.layout
-    draft.job = draft.job.in_full_layout()
-    drain(draft, Phase.WAITING, "RESCALE", reason, refused_layout=refused)
-
-
-def _revert_layout(draft: Draft, layout: Layout, cause: Cause) -> None:
-    """Restart in the previous layout, because the requested one failed to start."""
-    reason = Reason.of("layout_refused", why=cause.text)
-    draft.emit("LAYOUT", reason)
-    refused = draft.job.spec.layout
-    draft.job = draft.job.in_layout(layout)
+    refused, draft.job = draft.job.spec.layout, fallback
     drain(draft, Phase.WAITING, "RESCALE", reason, refused_layout=refused)
 
 
@@ -158,11 +130,10 @@ def drain(
 ) -> None:
     """End the generation and its hosts; the job enters the phase `ending` once they are gone."""
     draft.close_next("SUPERSEDED", reason)
-    seconds = dict(draft.live.seconds)
     draft.generation = replace(
         draft.live, state=GenerationState.ENDED, ended_at=draft.now, ended_step=draft.reached, outcome=outcome,
         cause=reason if cause is None else cause.text,
-        seconds=seconds | ({"cause_step": cause.step} if cause is not None else {}),
+        seconds=draft.live.seconds | ({"cause_step": cause.step} if cause is not None else {}),
     )  # fmt: skip
     draft.terminate(*draft.wanted())
     draft.job = replace(draft.job, runtime=draft.job.runtime_at(draft.now), started_at=None)
@@ -210,9 +181,7 @@ def _abandon_host(draft: Draft, host: Host) -> Host:
     if host.fault != UNREACHABLE:  # also quarantines the node, so that the job does not restart there
         draft.emit("TROUBLE", Reason.of("node_away", **arguments))
         host = replace(host, fault=UNREACHABLE, lost_at=draft.now)
-    due = (host.lost_at or draft.now) + timedelta(seconds=draft.job.spec.limits.lost_node)
-    if draft.now < due:
-        draft.requeue_at(due)
+    if draft.awaits((host.lost_at or draft.now) + timedelta(seconds=draft.job.spec.limits.lost_node)):
         return host
     draft.emit("TROUBLE", Reason.of("node_given_up", **arguments))
     return replace(host, state=HostState.GONE)

@@ -48,9 +48,10 @@ def summarize_goodput(generations: Iterable[Generation], until: datetime) -> Goo
             paused += _gap_seconds(before, after)
         else:
             stalled += _gap_seconds(before, after)
-        again = max(0, (before.ended_step or 0) - (after.from_step or 0))
-        redone += again
-        replayed += again * _seconds_per_step(after)
+        if (again := (before.ended_step or 0) - (after.from_step or 0)) > 0:
+            speed = _measure_generation(after)
+            redone += again
+            replayed += again * (speed.seconds / speed.steps) if speed.steps > 0 else 0.0
     # A generation that lost members stalls until the next one is live, which can take a long time.
     planned = [item.planned_at for item in generations if item.number > last.number and last.outcome]
     stands_since = last.ended_at or last.parked_at or min(planned, default=None)
@@ -118,10 +119,3 @@ def _gap_seconds(before: Generation, after: Generation) -> float:
         return sum(float(after.seconds.get(name, 0.0)) for name in STALL)
     assert after.live_at is not None, "it trained"
     return 0.0 if before.ended_at is None else max(0.0, (after.live_at - before.ended_at).total_seconds())
-
-
-def _seconds_per_step(generation: Generation) -> float:
-    if generation.live_at is None or generation.ended_at is None:
-        return 0.0
-    steps = (generation.ended_step or 0) - (generation.from_step or 0)
-    return (generation.ended_at - generation.live_at).total_seconds() / steps if steps > 0 else 0.0

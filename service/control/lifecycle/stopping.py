@@ -57,9 +57,7 @@ def exclude_downtime(draft: Draft) -> None:
     if until is None or not (lost := draft.seen.displaced):
         return
     until = min(until, draft.now)
-    draft.hosts = tuple(
-        replace(host, lost_at=host.lost_at or until) if host.number in lost else host for host in draft.hosts
-    )
+    draft.update_hosts(replace(host, lost_at=host.lost_at or until) for host in draft.select_hosts(lost))
     if job.started_at is not None and lost >= draft.wanted():
         draft.job = replace(job, runtime=job.runtime_at(until), started_at=None)
 

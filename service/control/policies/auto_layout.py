@@ -125,7 +125,7 @@ def _options(draft: Draft, survey: Survey, ranks: int, step: float) -> Iterator[
     if ranks == now:
         known[layout.even.wire] = step
     repeating = 1 + job.spec.redundancy  # with redundancy, half of the ranks are hot standbys
-    nodes = len({host.node for host in draft.hosts if host.number in draft.live.hosts})
+    nodes = len({host.node for host in draft.select_hosts(draft.live.hosts)})
     predicted = {_layout(job, each).wire: each.seconds for each in _choices(survey, max(1, now // repeating), nodes)}
     calibration = step / predicted.get(layout.even.wire, step)
     for choice in _choices(survey, max(1, ranks // repeating), nodes):
@@ -153,7 +153,7 @@ def _memory_budget(draft: Draft, survey: Survey) -> float:
         return USABLE_MEMORY_SHARE * survey.device_memory
     if draft.job.spec.resources.memory:
         return float(draft.job.spec.resources.memory)
-    nodes = Counter(host.node for host in draft.hosts if host.number in draft.live.hosts)
+    nodes = Counter(host.node for host in draft.select_hosts(draft.live.hosts))
     return USABLE_MEMORY_SHARE * survey.memory / max(nodes.values())
 
 

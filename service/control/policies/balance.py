@@ -18,9 +18,8 @@ from workers.numerics.sampling import split_by_cost, split_evenly
 def assign_by_speed(draft: Draft, wanted: Sequence[int]) -> tuple[int, ...]:
     """Return the number of micro-batches per data-parallel replica for the next generation's members."""
     copies = _split_replicas(draft.job.spec, wanted)
-    return assign_micro_batches(
-        draft.job.spec, [len(copy) for copy in copies], [_seconds(draft, copy) for copy in copies]
-    )
+    seconds = [_seconds(draft, copy) for copy in copies]
+    return assign_micro_batches(draft.job.spec, [len(copy) for copy in copies], seconds)
 
 
 def assign_evenly(spec: JobSpec, ranks: int) -> tuple[int, ...]:
@@ -45,9 +44,8 @@ def assign_micro_batches(spec: JobSpec, ranks: Sequence[int], seconds: Sequence[
     if any(known) or min(ranks) < max(ranks):
         # An unmeasured replica is assumed to have the median speed, scaled by its size.
         usual = median([one * count for one, count in zip(known, ranks, strict=False) if one] or [1.0])
-        shares = split_by_cost(
-            spec.shard_count, [one or usual / count for one, count in zip(known, ranks, strict=False)]
-        )
+        costs = [one or usual / count for one, count in zip(known, ranks, strict=False)]
+        shares = split_by_cost(spec.shard_count, costs)
     elif busy == len(ranks):
         return ()
     else:

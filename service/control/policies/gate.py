@@ -13,7 +13,6 @@ from statistics import median
 from service.control.lifecycle.draft import Draft
 from service.control.ranks.joining import joining_hosts
 from service.control.state.job import Job, Phase
-from service.control.state.observation import Reporting
 from workers.common.wire.features import Feature
 
 ASSUMED_STALL_SECONDS = 1.0
@@ -86,18 +85,12 @@ def is_steady(draft: Draft) -> bool:
 
 def can_reshard(draft: Draft) -> bool:
     """Return whether the job is steady and all its hosts support standby ranks."""
-    hosts = (draft.seen.host(number) for number in draft.live.hosts)
-    return is_steady(draft) and all(
-        isinstance(host, Reporting) and Feature.STANDBY in host.report.features for host in hosts
-    )
+    return is_steady(draft) and draft.seen.all_support(draft.live.hosts, Feature.STANDBY)
 
 
 def has_stabilized(draft: Draft, since: datetime | None) -> bool:
     """Return whether the stabilization window (`scaling.patience`) has elapsed. If not, requeue the job for its end."""
-    end = (since or draft.now) + timedelta(seconds=draft.job.spec.scaling.patience)
-    if draft.now < end:
-        draft.requeue_at(end)
-    return draft.now >= end
+    return not draft.awaits((since or draft.now) + timedelta(seconds=draft.job.spec.scaling.patience))
 
 
 def schedule_reevaluation(draft: Draft) -> None:

@@ -149,7 +149,7 @@ class Admission:
         if claim.curve is None or not claim.curve.is_settled:
             return claim.own
         scaling = scaling_of(claim, self._fleet.count_per_node(claim.needs))
-        if scaling is None or not (scaling.is_confined or scaling.is_held):
+        if scaling is None or not (scaling.is_confined or scaling.is_often_rescaled):
             return claim.own
         return max(ranks for ranks, _ in scaling.options if ranks <= claim.own)
 

@@ -20,7 +20,6 @@ from service.control.ranks.standby import (
 )
 from service.control.scheduling.claims import Offer
 from service.control.scheduling.degraded_layout import find_degraded_layout
-from service.control.state.devices import supports_standby
 from service.control.state.job import Generation, Host, HostState, Phase
 from workers.common.messages.reason import Reason, in_ranks
 from workers.common.spec.model import Layout
@@ -33,7 +32,7 @@ def prepare_survivors(draft: Draft, offer: Offer) -> None:
     """Assign standby ranks to the hosts outside full replicas, according to the available capacity."""
     job, layout = draft.job, draft.job.spec.layout
     is_steady = draft.next is None and job.phase is Phase.RUNNING and not job.is_in_backoff(draft.now)
-    is_steady &= supports_standby(job)
+    is_steady &= job.supports_standby
     if not is_steady or layout.ranks == 1 or job.whole is not None or job.spec.redundancy or draft.live.is_grid:
         return
     _note_refusal(draft)
@@ -42,11 +41,7 @@ def prepare_survivors(draft: Draft, offer: Offer) -> None:
               and not host.is_ahead and host.number not in members]  # fmt: skip
     copies = (len(others) + len(offer.nodes)) // layout.ranks
     seats = _seats_in_full_replicas(others, copies, layout) if copies else _seats_in_degraded_replica(draft, others)
-    numbers = {host.number for host in others}
-    draft.hosts = tuple(
-        assign_standby(draft, host, *seats.get(host.number, (None, None))) if host.number in numbers else host
-        for host in draft.hosts
-    )
+    draft.update_hosts(assign_standby(draft, host, *seats.get(host.number, (None, None))) for host in others)
 
 
 def _seats_in_full_replicas(others: Iterable[Host], copies: int, layout: Layout) -> Seats:
@@ -83,14 +78,10 @@ def _note_refusal(draft: Draft) -> None:
     """Record a degraded layout as rejected if a standby reports that the program does not support it."""
     whole = draft.job.spec.layout
     for host in hosts_with_standby(draft):
-        if (
-            host.next_layout is not None
-            and host.next_layout != whole
-            and (why := get_refusal_reason(draft, host)) is not None
-        ):
-            ranks = in_ranks(host.next_layout.ranks)
-            draft.emit("LAYOUT", Reason.of("rest_refused", ranks=ranks, why=why))
-            draft.job = replace(draft.job, refused_layout=host.next_layout)
+        layout, why = host.next_layout, get_refusal_reason(draft, host)
+        if layout is not None and layout != whole and why is not None:
+            draft.emit("LAYOUT", Reason.of("rest_refused", ranks=in_ranks(layout.ranks), why=why))
+            draft.job = replace(draft.job, refused_layout=layout)
             return
 
 
@@ -106,11 +97,9 @@ def get_available_seats(draft: Draft) -> dict[int, int]:
 def promote_standbys(draft: Draft, after: Generation) -> None:
     """Update the seats of the hosts that entered the generation with their standby ranks."""
     each, rest = draft.job.spec.layout.ranks, after.rest
-    seats = {host.number: (host.next_seat or 0) + (each if host.number in rest else 0)
-             for host in hosts_to_promote(draft, after)}  # fmt: skip
-    draft.hosts = tuple(
-        replace(assign_standby(draft, host, None), seat=seats[host.number]) if host.number in seats else host
-        for host in draft.hosts
+    draft.update_hosts(
+        replace(assign_standby(draft, host, None), seat=(host.next_seat or 0) + (each if host.number in rest else 0))
+        for host in hosts_to_promote(draft, after)
     )
 
 

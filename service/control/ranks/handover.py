@@ -10,7 +10,6 @@ from service.control.lifecycle.draft import Draft
 from service.control.ranks.standby import get_unready_reason, hosts_to_promote
 from service.control.state.job import Generation
 from service.control.state.membership import get_failure_reason
-from service.control.state.observation import Reporting
 from service.control.state.replicas import needs_handover
 from workers.common.messages.reason import Reason
 from workers.common.wire.reports import RankReport
@@ -53,8 +52,7 @@ def has_lost_peer(draft: Draft) -> bool:
 def _ranks(draft: Draft) -> list[RankReport]:
     """Return the reports of all ranks in the handover, including standbys."""
     numbers = {*draft.live.hosts, *(draft.next.hosts if draft.next is not None else ())}
-    observations = [draft.seen.host(number) for number in sorted(numbers)]
-    reports = [observed.report for observed in observations if isinstance(observed, Reporting)]
+    reports = draft.seen.reports(sorted(numbers))
     return [report.rank for report in reports] + [report.standby.rank for report in reports if report.standby]
 
 

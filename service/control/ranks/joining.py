@@ -71,11 +71,10 @@ def admit_joining_hosts(draft: Draft) -> tuple[int, ...]:
                 ready.append(number)
                 continue
         deadline = get_startup_deadline(draft.job, _join_timeout_start(draft, rows[number]) or draft.now, [report])
-        if why or draft.now >= deadline:
+        if why or not draft.awaits(deadline):
             reject_host(draft, number, why or Reason.of("late"))
         else:
             is_waiting = True
-            draft.requeue_at(deadline)
     return () if is_waiting else tuple(ready)
 
 
@@ -93,12 +92,9 @@ def drop_late_hosts(draft: Draft) -> None:
     deadline = after.planned_at + MAX_WAIT_FOR_JOIN
     for number in after.hosts:
         report = get_rank_report(draft.seen, number)
-        if number in draft.live.hosts or report is None or report.state != "ready":
-            continue
-        if draft.now >= deadline:
+        is_pending = number not in draft.live.hosts and report is not None and report.state == "ready"
+        if is_pending and not draft.awaits(deadline):
             reject_host(draft, number, Reason.of("did_not_form", seconds=f"{MAX_WAIT_FOR_JOIN.total_seconds():g}"))
-        else:
-            draft.requeue_at(deadline)
 
 
 def reject_host(draft: Draft, number: int, why: str) -> None:
@@ -124,31 +120,27 @@ def launch_joining_hosts(draft: Draft, offer: Offer) -> None:
     if surplus == 0:
         report_missing_capacity(draft, 0, offer)
         return
-    settled = _earliest_launch(draft)
-    if settled is not None and draft.now < settled:
-        draft.requeue_at(settled)
+    if draft.awaits(_earliest_launch(draft)):
         return
     nodes = draft.select_unused(offer.nodes)[:-surplus]
     if not nodes:
         report_missing_capacity(draft, -surplus, offer)
         return
-    there = {*staying, *coming}
-    layout = draft.job.spec.layout
-    taken = [(host.node, (host.next_seat or 0) if host.next_layout == layout else host.seat)
-             for host in draft.hosts if host.number in there]  # fmt: skip
+    layout, there = draft.job.spec.layout, draft.select_hosts({*staying, *coming})
+    taken = [(host.node, (host.next_seat or 0) if host.next_layout == layout else host.seat) for host in there]
     evicted = [host.seat for host in draft.hosts if host.number in asked and host.number in newest_plan.hosts]
     draft.launch(newest_plan.number, assign_seats(nodes, taken, layout.ranks, evicted))
     draft.emit("JOINING", Reason.of("joining", ranks=in_ranks(len(nodes)), others=len(staying)))
 
 
-def _earliest_launch(draft: Draft) -> datetime | None:
+def _earliest_launch(draft: Draft) -> datetime:
     """Return the earliest launch time allowed by the failure backoff and the regroup cooldown."""
     times = [draft.job.not_before if draft.job.is_in_backoff(draft.now) else None]
     if draft.next is not None:
         times.append(draft.next.planned_at + REGROUP_COOLDOWN)
     elif draft.live.is_in_place and draft.live.live_at is not None:
         times.append(draft.live.live_at + REGROUP_COOLDOWN)
-    return max((when for when in times if when is not None), default=None)
+    return max((when for when in times if when is not None), default=draft.now)
 
 
 def report_missing_capacity(draft: Draft, missing: int, offer: Offer) -> None:

@@ -14,8 +14,8 @@ from service.control.ranks.degraded_replica import get_available_seats
 from service.control.ranks.joining import joining_hosts
 from service.control.scheduling.claims import Offer
 from service.control.state.job import Generation, Host
-from service.control.state.membership import get_last_report, get_rank_report
-from service.control.state.observation import Notice, Reporting, Starting
+from service.control.state.membership import get_host_report, get_last_report, get_rank_report
+from service.control.state.observation import Notice, Starting
 from service.control.state.replicas import group_replicas, has_full_state
 from workers.common.messages.reason import Reason, in_ranks
 
@@ -47,9 +47,8 @@ def _notice_to(draft: Draft, number: int) -> Notice | None:
     notices = [draft.seen.notices[number]] if number in draft.seen.notices else []
     if report is not None and report.notice:
         # A signal carries no deadline, so `limits.notice` supplies one.
-        notices.append(
-            Notice(Reason.recognize(report.notice), draft.now + timedelta(seconds=draft.job.spec.limits.notice))
-        )
+        deadline = draft.now + timedelta(seconds=draft.job.spec.limits.notice)
+        notices.append(Notice(Reason.recognize(report.notice), deadline))
     if number in draft.job.desired_leaving:
         notices.append(Notice(Reason.of("operator_asks")))
     return min(notices, key=lambda notice: (notice.by is None, notice.by or draft.now), default=None)
@@ -65,13 +64,11 @@ def finish_evictions(draft: Draft) -> None:
     since = draft.live.live_at or draft.now
     deadline = since + timedelta(seconds=draft.job.spec.limits.stop)
     for number in set(draft.live.leaving) & set(draft.wanted()):
-        match draft.seen.host(number):
-            case Reporting(report) if report.exit is None and report.rank.state != "stopped" and draft.now < deadline:
-                draft.requeue_at(deadline)
-            case Starting() if draft.now < deadline:  # it has not reported to this controller yet
-                draft.requeue_at(deadline)
-            case _:
-                draft.terminate(number)
+        report = get_host_report(draft.seen, number)
+        is_running = report is not None and report.rank.state != "stopped"
+        is_unreported = isinstance(draft.seen.host(number), Starting)  # this controller may be new
+        if not ((is_running or is_unreported) and draft.awaits(deadline)):
+            draft.terminate(number)
 
 
 def reason_to_close(
@@ -103,8 +100,7 @@ def _count_usable(draft: Draft, numbers: Iterable[int]) -> int:
 def _check_parking_timeout(draft: Draft, since: datetime, staying: Sequence[int], least: int) -> Reason | None:
     """Return a reason to checkpoint now if the job has been parked for `limits.park_for`."""
     limit = timedelta(seconds=draft.job.spec.limits.park_for)
-    if draft.now < since + limit:
-        draft.requeue_at(since + limit)
+    if draft.awaits(since + limit):
         return None
     count = len(staying) if len(staying) < least else _count_usable(draft, staying)
     return Reason.of("parked_long", count=count, least=in_ranks(least), seconds=f"{limit.total_seconds():g}")
@@ -127,12 +123,9 @@ def _check_eviction_deadline(draft: Draft, asked: Sequence[int], count: int, lea
         return None
     times = [host.leaves_by for host in draft.hosts if host.number in asked and host.leaves_by is not None]
     due = min(times, default=None)
-    if due is None:
+    if due is None or draft.awaits(due - SAVE_BEFORE_DEADLINE):
         return None
-    if draft.now >= due - SAVE_BEFORE_DEADLINE:
-        return Reason.of("places_go", time=f"{due:%H:%M:%S}")
-    draft.requeue_at(due - SAVE_BEFORE_DEADLINE)
-    return None
+    return Reason.of("places_go", time=f"{due:%H:%M:%S}")
 
 
 def release_hosts(draft: Draft) -> bool:

@@ -17,19 +17,15 @@ def promote_next_generation(draft: Draft) -> None:
     The previous generation ends at the step at which the new one started.
     """
     after = draft.next
-    if after is None:
-        return
-    trained = find_trained_ranks(after, draft.seen)
-    if not trained:
+    if after is None or not (trained := find_trained_ranks(after, draft.seen)):
         return
     before, step = draft.live, trained[0].entered
     outcome, cause = (before.outcome, before.cause) if before.outcome else ("RESCALE", after.why)
     draft.closed.append(replace(
         before, state=GenerationState.ENDED, ended_at=draft.now, ended_step=step, outcome=outcome, cause=cause
     ))  # fmt: skip
-    seconds = {name: max(report.seconds.get(name, 0.0) for report in trained) for name in STALL} | _measure_startup(
-        draft, after
-    )
+    seconds = {name: max(report.seconds.get(name, 0.0) for report in trained) for name in STALL}
+    seconds |= _measure_startup(draft, after)
     seconds["regroup"] = (draft.now - after.planned_at).total_seconds()
     if draft.job.layout_in(after) != draft.job.layout_in(before):
         enter_layout(draft, after)

@@ -25,16 +25,13 @@ from service.control.ranks.standby import (
 )
 from service.control.scheduling.claims import Offer
 from service.control.scheduling.degraded_layout import degrade_job
-from service.control.state.devices import get_job_device, supports_standby
 from service.control.state.features import find_missing_support
 from service.control.state.job import Generation, GenerationState, Host, HostState, Job
 from service.control.state.membership import find_numeric_mismatch, forms_grid
-from service.control.state.observation import Reporting
 from service.control.state.replicas import assign_seats, group_replicas
 from workers.common.messages.reason import Reason, in_ranks, kind_of
 from workers.common.spec.model import Layout
 from workers.common.wire.features import Feature
-from workers.common.wire.reports import RankReport
 
 PENDING_CHANGE_CODES = ("layout_prepared", "layout_waits")
 """Message codes of a running job with a pending layout change."""
@@ -51,11 +48,10 @@ def change_layout(draft: Draft, staying: Sequence[int], offer: Offer, secret: Ca
         if kind_of(draft.job.reason) in PENDING_CHANGE_CODES:
             draft.job = replace(draft.job, reason=Reason.of("in_training", ranks=in_ranks(len(staying))))
         return None
-    if any(isinstance(here := draft.seen.host(number), Reporting) and Feature.STANDBY not in here.report.features
-           for number in staying):  # fmt: skip
-        if supports_standby(draft.job):
+    if any(Feature.STANDBY not in report.features for report in draft.seen.reports(staying)):
+        if draft.job.supports_standby:
             return Reason.of("layout_unknown")
-        return Reason.of("device_graph_restart", kind=get_job_device(draft.job).upper())
+        return Reason.of("device_graph_restart", kind=draft.job.device.upper())
     if (ended := _find_failed_standby(draft)) is not None:
         host, why = ended
         if aimed is None:  # an automatic change must never cost a step
@@ -113,10 +109,9 @@ def _choose_target(job: Job, ranks: int) -> Job | None:
 def _cancel_other_standbys(draft: Draft, target: Layout | None) -> None:
     """Cancel standbys for any other layout. ranks/degraded_replica.py manages hosts outside full replicas."""
     draft.terminate(*(host.number for host in draft.hosts if host.is_ahead and host.next_layout != target))
-    draft.hosts = tuple(
-        host if host.next_layout in (None, target) or (target is None and host.number not in draft.live.whole)
-        else assign_standby(draft, host, None) for host in draft.hosts
-    )  # fmt: skip
+    others = [host for host in draft.hosts if host.next_layout not in (None, target)]
+    cancelled = [host for host in others if target is not None or host.number in draft.live.whole]
+    draft.update_hosts(assign_standby(draft, host, None) for host in cancelled)
 
 
 def _is_refused(draft: Draft, target: Layout) -> bool:
@@ -144,8 +139,7 @@ def _find_failed_standby(draft: Draft) -> tuple[int, Reason] | None:
     for host in hosts_with_standby(draft):
         why = get_unready_reason(draft, host)
         deadline = get_startup_deadline(draft.job, host.next_since or draft.now, reports)
-        if why is None and draft.now < deadline:
-            draft.requeue_at(deadline)
+        if why is None and draft.awaits(deadline):
             continue
         why = why or Reason.of("late")
         if not host.is_ahead:
@@ -156,10 +150,7 @@ def _find_failed_standby(draft: Draft) -> tuple[int, Reason] | None:
 
 def _launch_ahead(draft: Draft, offer: Offer, there: Sequence[Host], most: int, target: Layout) -> list[Host]:
     """Launch the additional hosts that the new layout needs, as far as capacity allows."""
-    if len(there) >= most:
-        return []
-    if draft.job.not_before is not None and draft.job.is_in_backoff(draft.now):
-        draft.requeue_at(draft.job.not_before)
+    if len(there) >= most or draft.awaits_backoff():
         return []
     nodes = offer.nodes[: most - len(there)]
     each = target.ranks
@@ -251,9 +242,10 @@ def _describe_change(job: Job, layout: Layout) -> Reason:
 
 def enter_layout(draft: Draft, after: Generation) -> None:
     """Switch the job and its hosts to the layout of a generation that has gone live."""
-    ranks = [_get_new_rank(draft, host) for host in draft.hosts if host.number in after.hosts]
+    # A host lists its new rank as a standby until it sees that rank train.
+    ranks = [(report.standby or report).rank for report in draft.seen.reports(sorted(after.hosts))]
     draft.hosts = tuple(_in_next_seat(host, after.hosts) for host in draft.hosts)
-    probe = {name: digest for rank in ranks if rank is not None for name, digest in rank.probe.items()}
+    probe = {name: digest for rank in ranks for name, digest in rank.probe.items()}
     layout = draft.job.layout_in(after)
     is_cut = draft.job.whole is not None
     job = draft.job.in_full_layout().degrade_to(layout) if is_cut else draft.job.in_layout(layout)
@@ -265,12 +257,3 @@ def enter_layout(draft: Draft, after: Generation) -> None:
 def _in_next_seat(host: Host, members: Container[int]) -> Host:
     seat = host.next_seat if host.number in members and host.next_seat is not None else host.seat
     return replace(host, seat=seat, next_layout=None, next_seat=None, next_since=None, is_ahead=False)
-
-
-def _get_new_rank(draft: Draft, host: Host) -> RankReport | None:
-    """Return the report of a host's new rank, which is listed as a standby until the host sees it train."""
-    match draft.seen.host(host.number):
-        case Reporting(report):
-            return report.rank if report.standby is None else report.standby.rank
-        case _:
-            return None

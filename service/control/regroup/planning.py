@@ -52,9 +52,7 @@ def save_from_degraded_replica(draft: Draft, secret: Callable[[], str], why: Rea
     each, smaller = draft.job.spec.layout.ranks, draft.live.smaller
     assert smaller is not None, "the generation has a degraded replica"
     draft.terminate(*(number for number in draft.wanted() if number not in draft.live.rest))
-    draft.hosts = tuple(
-        replace(host, seat=host.seat - each) if host.number in draft.live.rest else host for host in draft.hosts
-    )
+    draft.update_hosts(replace(host, seat=host.seat - each) for host in draft.select_hosts(draft.live.rest))
     draft.job = draft.job.degrade_to(smaller)
     plan_generation(draft, draft.live.rest, secret, why, is_closing=True)
     if draft.job.phase is Phase.RUNNING:

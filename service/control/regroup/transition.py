@@ -80,10 +80,9 @@ def _close(
 ) -> None:
     """Plan a closing generation in which the full replicas save a checkpoint and release their hosts."""
     staying, cut = _reachable(draft, newest_plan, staying)
-    each = draft.job.spec.layout.ranks
-    if cut and _has_lost_partition(draft, staying):
-        fail(draft, Cause("NODE_LOST", cut, -1))
+    if _fail_if_state_is_lost(draft, staying, cut):
         return
+    each = draft.job.spec.layout.ranks
     if each > 1:
         seats = {host.number: host.seat for host in draft.hosts}
         staying = group_replicas(sorted(staying, key=lambda number: number not in draft.live.hosts), seats, each)
@@ -99,8 +98,7 @@ def _update_membership(
     ready = tuple(number for number in admit_joining_hosts(draft) if number not in staying)
     if is_broken or draft.next is None:
         staying, cut = _reachable(draft, newest_plan, staying)
-        if cut and _has_lost_partition(draft, staying):
-            fail(draft, Cause("NODE_LOST", cut, -1))
+        if _fail_if_state_is_lost(draft, staying, cut):
             return
         _change_members(draft, staying, ready, secret, cut, is_broken=is_broken)
     if not draft.job.has_layout_request and draft.job.whole is None:
@@ -108,10 +106,13 @@ def _update_membership(
         launch_joining_hosts(draft, offer)
 
 
-def _has_lost_partition(draft: Draft, staying: tuple[int, ...]) -> bool:
-    """Return whether some partition of the state has no holder among the remaining members."""
+def _fail_if_state_is_lost(draft: Draft, staying: tuple[int, ...], cut: Reason | None) -> bool:
+    """Fail the generation if a network partition has left part of the state without a holder. Return whether it has."""
     each = draft.job.spec.layout.ranks
-    return each > 1 and not has_full_state(draft.hosts, set(staying) & set(draft.live.hosts), each)
+    if not cut or each == 1 or has_full_state(draft.hosts, set(staying) & set(draft.live.hosts), each):
+        return False
+    fail(draft, Cause("NODE_LOST", cut, -1))
+    return True
 
 
 def _change_members(
@@ -200,10 +201,9 @@ def _find_lost_members(draft: Draft, newest_plan: Generation) -> dict[int, Cause
 def _wait_for_reports(draft: Draft) -> bool:
     """Start or continue the grace period for hosts to report a lost rank. Return False once it is over."""
     since = draft.live.symptom_at or draft.now
-    if draft.now >= since + MAX_SILENCE:
+    if not draft.awaits(since + MAX_SILENCE):
         return False
     draft.generation = replace(draft.live, symptom_at=since)
-    draft.requeue_at(since + MAX_SILENCE)
     return True
 
 

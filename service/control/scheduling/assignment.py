@@ -45,21 +45,21 @@ def assign_nodes(ledger: Ledger, idle: FreeCapacity, policy: Policy) -> list[Ass
         claim = plan.grant.claim
         plan.kept += range(min(claim.least, len(claim.staying)))
         free.take(claim.needs, claim.staying[: claim.least])
-    for plan in filter(_is_held, granted):
+    for plan in filter(_stays_in_place, granted):
         _keep_ranks(plan, free)
     for plan in _select_communication_heavy(granted):
         _consolidate(plan, free, idle)
-    for plan in filterfalse(_is_held, granted):
+    for plan in filterfalse(_stays_in_place, granted):
         _keep_ranks(plan, free)
     if all(_place_new_ranks(plan, free, idle, policy) for plan in granted if plan.missing):
         return plans
     return [_adopt_granted_nodes(plan.grant) for plan in plans]
 
 
-def _is_held(plan: Assignment) -> bool:
+def _stays_in_place(plan: Assignment) -> bool:
     """Return whether a job's ranks stay in place, even if another job would be faster on their node."""
     scaling = plan.grant.scaling
-    return scaling is not None and scaling.is_held and len(plan.grant.nodes) not in scaling.one_node_sizes
+    return scaling is not None and scaling.is_often_rescaled and len(plan.grant.nodes) not in scaling.one_node_sizes
 
 
 def _select_communication_heavy(plans: Sequence[Assignment]) -> list[Assignment]:

@@ -10,7 +10,6 @@ from service.control.scheduling.degraded_layout import min_ranks
 from service.control.scheduling.job_length import JobLength, classify_length
 from service.control.scheduling.placement import Needs, needs_of
 from service.control.scheduling.speedup import Batch, Size, estimate_startup, predict_sizes
-from service.control.state.devices import get_job_device
 from service.control.state.job import TRAINS, Host, HostState, Job, Phase, Snapshot
 from service.control.state.teams import DEFAULT_TEAM, SchedulerConfig
 from workers.common.messages.reason import NOTHING, Reason
@@ -165,7 +164,7 @@ def claim_of(snapshot: Snapshot, config: SchedulerConfig, now: datetime) -> Clai
         least_later=min(least, spec.least_ranks) if job.is_resizable and staying else None,
         replica=spec.layout.ranks, uses_partial_replica=_may_change_layout(job), is_script=bool(spec.script),
         apart=max(0, job.target - spec.layout.ranks) if spec.redundancy or spec.goal == "plan" else 0,
-        constraint=constraint_of(spec, job.node_class)._replace(device=get_job_device(job)),
+        constraint=constraint_of(spec, job.node_class)._replace(device=job.device),
         team=job.team, owner=job.owner, priority=PRIORITIES.index(job.priority),
         created=job.created.timestamp(), ticket=None if ticket is None else ticket.timestamp(),
         was_suspended=job.suspensions > 0 or job.is_suspended,

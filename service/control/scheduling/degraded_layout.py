@@ -46,11 +46,9 @@ def degrade_job(job: Job, ranks: int) -> Job | None:
 
 def find_degraded_layout(job: Job, ranks: int) -> Layout | None:
     """Return a degraded layout for at most `ranks` ranks, or None if there is none."""
-    whole = job.spec.layout
-    if job.refused_layout is not None:
-        refused = job.refused_layout
-        if _is_degraded(refused, whole):  # the program does not support this size, but may support a smaller one
-            ranks = min(ranks, refused.ranks - 1)
+    whole, refused = job.spec.layout, job.refused_layout
+    if refused is not None and _is_degraded(refused, whole):  # the program may still support a smaller size
+        ranks = min(ranks, refused.ranks - 1)
     if whole.min is None or not whole.min <= ranks < whole.ranks:
         return None
     degraded = shrink_layout(whole, ranks)

@@ -31,7 +31,7 @@ def request_elastic(grants: Sequence[Grant], *, is_last: bool, is_shared: bool) 
     scalings = [(grant, grant.scaling) for grant in admitted if grant.scaling is not None]
     yield from _request_by_utility(scalings, is_last, is_shared)
     for grant, scaling in scalings:
-        if len(grant.nodes) < grant.claim.own and not (scaling.is_confined or scaling.is_held):
+        if len(grant.nodes) < grant.claim.own and not (scaling.is_confined or scaling.is_often_rescaled):
             yield from _request_remainder(grant)
     if is_last:
         yield from request_opportunistic(fixed)

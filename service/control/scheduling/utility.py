@@ -20,7 +20,7 @@ RESCALES_PER_DOUBLING, MAX_DOUBLINGS = 4, 16
 """The bonus for not shrinking doubles with each such number of recent rescales."""
 GAIN_PER_RESCALE = 0.025
 """During a cooldown, growth must add this fraction of the job's best throughput for each recent rescale."""
-RESCALES_TO_HOLD = 12
+MANY_RESCALES = 12
 """Recent rescales from which a job is not moved for other jobs."""
 RESCALE_BUDGET = 26
 """Recent rescales from which a job is not moved at all, and does not grow during a cooldown."""
@@ -41,7 +41,7 @@ class Scaling(NamedTuple):
     """Whether the job is fastest on one node."""
     work: float
     """Remaining rank-seconds. Until the job is measured, a micro-batch counts as one second."""
-    is_held: bool
+    is_often_rescaled: bool
     """Whether the job was rescaled so often that it neither makes way for a move, nor takes ranks without a speedup."""
 
 
@@ -69,9 +69,9 @@ def compute_scaling(curve: Curve, have: int, is_on_one_node: bool, per_node: int
     values = {ranks: slowest / seconds[ranks] for ranks in useful}
     if have:
         values = _add_hysteresis(values, curve, have, _discount(curve, seconds.get(have, slowest)))
-    least, is_held = curve.sizes[0].ranks, curve.rescales >= RESCALES_TO_HOLD
+    least, is_often_rescaled = curve.sizes[0].ranks, curve.rescales >= MANY_RESCALES
     work = curve.steps_left * slowest * least * (HOLDER_WORK_FACTOR if have > least else 1.0)
-    return Scaling(tuple(values.items()), frozenset(one_node), useful[-1] in one_node, work, is_held)
+    return Scaling(tuple(values.items()), frozenset(one_node), useful[-1] in one_node, work, is_often_rescaled)
 
 
 def _add_hysteresis(speedups: Mapping[int, float], curve: Curve, have: int, discount: float) -> dict[int, float]:

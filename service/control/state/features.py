@@ -2,24 +2,22 @@
 
 from collections.abc import Iterator
 
-from service.control.state.devices import get_job_device
 from service.control.state.job import Job
-from service.control.state.observation import Reporting, Seen
+from service.control.state.observation import Seen
 from workers.common.messages.reason import Reason
 from workers.common.wire.features import Feature
 
 
 def find_missing_support(job: Job, seen: Seen, number: int) -> Reason | None:
     """Return why a host's release is too old for a job, also after its rank has exited, which that may explain."""
-    observed = seen.host(number)
-    if not isinstance(observed, Reporting):
+    if (report := seen.report(number)) is None:
         return None
-    return next((why for feature, why in _list_required(job, seen) if feature not in observed.report.features), None)
+    return next((why for feature, why in _list_required(job, seen) if feature not in report.features), None)
 
 
 def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
     """Yield each feature that the job uses, with the reason for refusing a host that lacks it."""
-    spec, device = job.spec, get_job_device(job)
+    spec, device = job.spec, job.device
     if seen.is_storage_remote:
         yield Feature.S3, Reason.of("s3_node_too_old")
     if spec.execution != "graph":

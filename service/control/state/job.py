@@ -13,6 +13,7 @@ from typing import Any
 from service.control.state.teams import DEFAULT_TEAM
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.spec.model import Backoff, JobSpec, Layout, Priority, Ranks
+from workers.common.wire.devices import DeviceKind
 from workers.numerics.sampling import split_evenly
 
 Json = dict[str, Any]
@@ -281,6 +282,17 @@ class Job:
     def priority(self) -> Priority:
         """The effective scheduling priority."""
         return self.desired_priority or self.spec.priority
+
+    @property
+    def device(self) -> DeviceKind:
+        """The job's kind of device. Jobs started by a release that accepted but ignored the field stay on CPUs."""
+        began_on_cpu = str(self.numeric_class.get("device", "")).startswith("CPU ")
+        return "cpu" if began_on_cpu else self.spec.resources.device
+
+    @property
+    def supports_standby(self) -> bool:
+        """Whether hosts can prepare another layout. In graph mode that takes a second process on the device."""
+        return self.device == "cpu" or self.spec.execution != "graph"
 
     @property
     def is_resizable(self) -> bool:

@@ -41,11 +41,8 @@ class PeerLosses:
 
 def get_host_report(seen: Seen, number: int) -> HostReport | None:
     """Return a host's last report if its rank process runs."""
-    match seen.host(number):
-        case Reporting(report) if report.exit is None:
-            return report
-        case _:
-            return None
+    report = seen.report(number)
+    return report if report is not None and report.exit is None else None
 
 
 def get_rank_report(seen: Seen, number: int) -> RankReport | None:
@@ -56,9 +53,7 @@ def get_rank_report(seen: Seen, number: int) -> RankReport | None:
 
 def forms_grid(members: Sequence[int], seen: Seen) -> bool:
     """Return whether to use hierarchical all-reduce: the group must be large, and every rank must support it."""
-    return needs_grid(len(members)) and all(
-        isinstance(host := seen.host(number), Reporting) and Feature.GRID in host.report.features for number in members
-    )
+    return needs_grid(len(members)) and seen.all_support(members, Feature.GRID)
 
 
 def get_exit_reason(rank: RankReport, end: Exit | None) -> Reason | None:
@@ -92,11 +87,10 @@ def find_trained_ranks(generation: Generation, seen: Seen) -> list[RankReport]:
 
 def get_last_report(seen: Seen, number: int) -> RankReport | None:
     """Return the rank's last report, even after a clean exit, which no controller may have observed yet."""
-    match seen.host(number):
-        case Reporting(report) if report.exit is not None and report.rank.state in ("stopped", "finished"):
-            return report.rank
-        case _:
-            return get_rank_report(seen, number)
+    report = seen.report(number)
+    if report is not None and report.exit is not None and report.rank.state in ("stopped", "finished"):
+        return report.rank
+    return get_rank_report(seen, number)
 
 
 def collect_peer_losses(generation: Generation, members: Iterable[int], seen: Seen) -> PeerLosses | None:

@@ -3,13 +3,14 @@
 A host that has not reported is not considered dead.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
 from workers.common.messages.reason import NOTHING, Reason
 from workers.common.wire.devices import DeviceStatus
+from workers.common.wire.features import Feature
 from workers.common.wire.reports import HostReport
 
 
@@ -88,6 +89,19 @@ class Seen:
     def host(self, number: int) -> HostSeen:
         """Return the last observation of a host."""
         return self.hosts.get(number, Unknown())
+
+    def report(self, number: int) -> HostReport | None:
+        """Return a live host's last report, also if its rank has exited."""
+        observed = self.hosts.get(number)
+        return observed.report if isinstance(observed, Reporting) else None
+
+    def reports(self, numbers: Iterable[int]) -> list[HostReport]:
+        """Return the last reports of those hosts that have one."""
+        return [report for number in numbers if (report := self.report(number)) is not None]
+
+    def all_support(self, numbers: Iterable[int], feature: Feature) -> bool:
+        """Return whether each of these hosts has reported a feature."""
+        return all(report is not None and feature in report.features for report in map(self.report, numbers))
 
 
 @dataclass(frozen=True, slots=True)

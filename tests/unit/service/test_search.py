@@ -5,8 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from service.planning.genetic import genetic
-from service.planning.search import Stages, dynamic, exhaustive, greedy
+from service.planning.search import Stages, dynamic, exhaustive, genetic, greedy
 
 UNEVEN = Stages(
     # Three layers on two stages. Without recomputation, the first stage has memory for only one layer.
