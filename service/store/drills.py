@@ -12,9 +12,8 @@ from service.errors import Conflict
 from service.store import tables as t
 from service.store.engine import reading, writing
 from service.store.lease import writing_as_leader
-from service.store.repository import Repository, lock_job
+from service.store.repository import Repository, load_generations, lock_job
 from service.store.requests import add_event
-from service.store.rows import generation_from
 from workers.common.messages.reason import Reason
 
 IS_ACTIVE = t.drills.c.ended.is_(None) & t.drills.c.job.in_(sa.select(t.jobs.c.id).where(t.jobs.c.phase.not_in(OVER)))
@@ -42,10 +41,8 @@ class DrillStore(Repository):
 
     def of(self, job: str) -> tuple[tuple[Drill, ...], tuple[Generation, ...]]:
         """Return a job's drills, the oldest first, and its generations, both as of the same moment."""
-        wanted = sa.select(t.generations).where(t.generations.c.job == job).order_by(t.generations.c.number)
         with reading(self._engine) as connection:
-            rows = connection.execute(wanted).mappings()
-            return _drills(connection, t.drills.c.job == job), tuple(generation_from(row) for row in rows)
+            return _drills(connection, t.drills.c.job == job), tuple(load_generations(connection, [job])[job])
 
     def strike(self, drill: Drill, strike: Strike, now: datetime) -> None:
         """Record a fault before it is injected."""

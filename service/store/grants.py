@@ -3,9 +3,10 @@
 Tables are read one at a time, because the database that a restore replaces may be damaged or have another schema.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -88,19 +89,28 @@ def _read_table(connection: Connection, name: str) -> dict[Any, Row]:
     return {row[key[0]] if len(key) == 1 else tuple(row[column] for column in key): dict(row) for row in rows}
 
 
-def name_job(row: Row) -> str:
-    """Return a job's id and name for a report."""
-    return f"{row['id']} ({row['name']})"
-
-
-def name_token(row: Row) -> str:
-    """Return a token's id, name and user for a report."""
+def _name_token(row: Row) -> str:
     return f"{row['id']} ({row['name']}, of {row.get('user') or row['created_by']})"
 
 
-def name_membership(row: Row) -> str:
-    """Return a membership for a report."""
-    return f"{row['user']} ({row['role']} of {row['team']})"
+NAMES: Mapping[str, tuple[str, Callable[[Row], str]]] = {
+    "jobs": ("jobs", "{id} ({name})".format_map),
+    "teams": ("teams", itemgetter("name")),
+    "users": ("users", itemgetter("name")),
+    "memberships": ("memberships", "{user} ({role} of {team})".format_map),
+    "tokens": ("tokens and sessions", _name_token),
+    "join_tokens": ("join tokens", _name_token),
+    "oidc": ("OIDC providers", "{config[issuer]}".format_map),
+    "secrets": ("secrets", "{team}/{name}".format_map),
+    "webhooks": ("webhooks", "{id} ({team})".format_map),
+    "webhook_allowlist": ("allowed webhook URLs", itemgetter("prefix")),
+}
+"""What a table's rows are called, and the name of one."""
+
+
+def name_row(table: str, row: Row) -> str:
+    """Return a row's name for a report."""
+    return NAMES[table][1](row)
 
 
 def is_active(token: Row, now: datetime) -> bool:
@@ -115,22 +125,22 @@ def is_unfinished(job: Row) -> bool:
 
 def list_revivable(grants: Grants, now: datetime) -> dict[tuple[str, str], list[str]]:
     """Return the names of everything that may have been withdrawn, by kind and the command that withdraws it."""
+
+    def list_names(table: str, is_wanted: Callable[[Row], bool] = lambda _: True) -> list[str]:
+        return [name_row(table, row) for row in grants[table].values() if is_wanted(row)]
+
     users = [row for row in grants["users"].values() if not row["is_disabled"]]
     rules = [*(["the default"] if grants["housekeeping"][1]["default_rule"] else []), *grants["retention_rules"]]
     found = {
-        ("tokens and sessions", "token revoke ID"): [
-            name_token(row) for row in grants["tokens"].values() if is_active(row, now)
-        ],
-        ("join tokens", "join-token revoke ID"): [
-            name_token(row) for row in grants["join_tokens"].values() if is_active(row, now)
-        ],
+        ("tokens and sessions", "token revoke ID"): list_names("tokens", lambda row: is_active(row, now)),
+        ("join tokens", "join-token revoke ID"): list_names("join_tokens", lambda row: is_active(row, now)),
         ("enabled users", "user disable NAME"): [row["name"] + " (operator)" * row["is_operator"] for row in users],
-        ("memberships", "team remove-member TEAM USER"): [*map(name_membership, grants["memberships"].values())],
-        ("OIDC providers", "oidc off"): [row["config"]["issuer"] for row in grants["oidc"].values()],
-        ("secrets", "secret delete NAME"): ["/".join(key) for key in grants["secrets"]],
-        ("webhooks", "webhook remove ID"): [f"{row['id']} ({row['team']})" for row in grants["webhooks"].values()],
-        ("allowed webhook URLs", "webhook disallow PREFIX"): [*grants["webhook_allowlist"]],
+        ("memberships", "team remove-member TEAM USER"): list_names("memberships"),
+        ("OIDC providers", "oidc off"): list_names("oidc"),
+        ("secrets", "secret delete NAME"): list_names("secrets"),
+        ("webhooks", "webhook remove ID"): list_names("webhooks"),
+        ("allowed webhook URLs", "webhook disallow PREFIX"): list_names("webhook_allowlist"),
         ("retention rules", "retention clear"): rules,
-        ("unfinished jobs", "cancel JOB"): [name_job(row) for row in grants["jobs"].values() if is_unfinished(row)],
+        ("unfinished jobs", "cancel JOB"): list_names("jobs", is_unfinished),
     }
     return {kind: sorted(names) for kind, names in found.items() if names}

@@ -20,8 +20,8 @@ from service.store.last_events import CONFORMANCE, SUSPENSION, TROUBLE_PARTS, wi
 from service.store.listing import Listing, cursor_of, select_page
 from service.store.logs import Wanted, find_lines
 from service.store.metrics import Series, find_points, split_non_finite
-from service.store.repository import Repository, Rows
-from service.store.rows import STORED_DEFAULTS, columns_of, generation_from, layout_from, message_from, spec_in_layout
+from service.store.repository import Repository, Rows, load_generations
+from service.store.rows import STORED_DEFAULTS, columns_of, layout_from, message_from, spec_in_layout
 from service.store.summary import Summary, summarize
 from workers.common.messages.reason import Reason
 from workers.common.spec.model import Layout
@@ -61,7 +61,7 @@ class Queries(Repository):
             if row is None:
                 raise NotFound(Reason.of("job_not_found", job=job))
             (annotated,) = _with_holders(connection, [dict(row)])
-            return _build_status(annotated, *_load_generations(connection, [job]))
+            return _build_status(annotated, load_generations(connection, [job])[job])
 
     def etag(self, job: str) -> str:
         """Return an ETag that changes whenever the job does. Raises NotFound for an unknown job."""
@@ -82,9 +82,9 @@ class Queries(Repository):
         with reading(self._engine) as connection:
             rows = [dict(row) for row in connection.execute(wanted).mappings()]
             page, rest = _with_holders(connection, rows[: listing.limit]), rows[listing.limit :]
-            history = _load_generations(connection, [row["id"] for row in page])
+            history = load_generations(connection, [row["id"] for row in page])
         following = cursor_of(listing, page[-1]) if rest else None
-        return [_build_status(row, *history) for row in page], following
+        return [_build_status(row, history[row["id"]]) for row in page], following
 
     def generations(self, job: str) -> Rows:
         """Return the job's generations, without their secrets, with the nodes of their hosts."""
@@ -227,35 +227,17 @@ def _with_holders(connection: Connection, rows: Rows) -> Rows:
     ]
 
 
-def _load_generations(
-    connection: Connection, jobs: Sequence[str]
-) -> tuple[dict[str, int], dict[str, list[Generation]]]:
-    """Return, by job, how many ranks its current generation has, and all its generations."""
-    wanted = sa.select(t.generations, t.jobs.c.generation.label("current"))
-    wanted = wanted.join(t.jobs, t.jobs.c.id == t.generations.c.job).where(t.generations.c.job.in_(jobs))
-    members: dict[str, int] = {}
-    lived: dict[str, list[Generation]] = {}
-    for row in connection.execute(wanted.order_by(t.generations.c.number)).mappings():
-        generation = generation_from(row)
-        lived.setdefault(row["job"], []).append(generation)
-        if row["current"] == generation.number and generation.state is not GenerationState.ENDED:
-            members[row["job"]] = len(generation.hosts)
-    return members, lived
-
-
-def _build_status(
-    row: dict[str, Any], members: dict[str, int], generations: dict[str, list[Generation]]
-) -> dict[str, Any]:
+def _build_status(row: dict[str, Any], generations: Sequence[Generation]) -> dict[str, Any]:
     row = with_suspension(row)
     version, desired = row.pop("version"), row.pop("desired_version")
-    summary = summarize_goodput(generations.get(row["id"], ()), row["changed"])
+    summary = summarize_goodput(generations, row["changed"])
     parts = {"goodput": summary.goodput, "stalled_seconds": summary.stalled, "steps_redone": summary.steps_redone,
              "faults": summary.faults, "rescales": summary.rescales}  # fmt: skip
     trouble, trouble_parts, per_second = row.pop("trouble"), row.pop("trouble_parts"), None
     if row["phase"] in TRAINS and trouble:  # The job cannot finish until this is resolved, so there is no estimate.
         row |= {"reason": trouble, "reason_parts": trouble_parts}
-    elif row["phase"] in TRAINS and not _is_parked(generations.get(row["id"], ())):
-        per_second = measure_throughput(generations.get(row["id"], ()), row["step"], row["changed"])
+    elif row["phase"] in TRAINS and not _is_parked(generations):
+        per_second = measure_throughput(generations, row["step"], row["changed"])
     parts["steps_per_second"] = per_second
     is_known = per_second and row["steps_total"]  # a script with a custom loop reports no total step count
     parts["seconds_left"] = max(0, row["steps_total"] - row["step"]) / per_second if is_known else None
@@ -273,7 +255,9 @@ def _build_status(
     if layout_from(row.pop("refused_layout")) == layout_from(row["desired_layout"]):
         row["desired_layout"] = None  # the request was rejected, and the ranks keep their layout
     del row["layout"]
-    return row | parts | {"ranks": members.get(row["id"], 0), "etag": f"{version}.{desired}", "as_of": as_of}
+    current = next((item for item in generations if item.number == row["generation"]), None)
+    ranks = 0 if current is None or current.state is GenerationState.ENDED else len(current.hosts)
+    return row | parts | {"ranks": ranks, "etag": f"{version}.{desired}", "as_of": as_of}
 
 
 def _is_parked(generations: Sequence[Generation]) -> bool:

@@ -1,13 +1,17 @@
-"""The base class of the repositories, and the lock that serializes the writers of a job."""
+"""The base class of the repositories, and the queries of a job's rows that several of them share."""
 
+from collections import defaultdict
+from collections.abc import Sequence
 from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import Connection, Engine
 
+from service.control.state.job import Generation
 from service.errors import NotFound
 from service.store.engine import reading
-from service.store.tables import jobs
+from service.store.rows import generation_from
+from service.store.tables import generations, jobs
 from workers.common.messages.reason import Reason
 
 Rows = list[dict[str, Any]]
@@ -22,6 +26,15 @@ class Repository:
     def _read_rows(self, query: sa.Executable) -> Rows:
         with reading(self._engine) as connection:
             return [dict(row) for row in connection.execute(query).mappings()]
+
+
+def load_generations(connection: Connection, ids: Sequence[str] | sa.Select[Any]) -> defaultdict[str, list[Generation]]:
+    """Return the generations of these jobs, oldest first, by job."""
+    wanted = sa.select(generations).where(generations.c.job.in_(ids)).order_by(generations.c.number)
+    by_job = defaultdict[str, list[Generation]](list)
+    for row in connection.execute(wanted).mappings():
+        by_job[row["job"]].append(generation_from(row))
+    return by_job
 
 
 def lock_job(connection: Connection, job: str) -> sa.Row[Any]:

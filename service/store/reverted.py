@@ -1,33 +1,19 @@
 """Comparison of a restored database with the one that it replaces, for the changes that a restore does not keep."""
 
 import json
-from collections.abc import Callable, Mapping
 from typing import Any
 
 from service.control.health.nodes import RELEASE
-from service.store.grants import Grants, Row, name_job, name_membership, name_token
+from service.store.grants import NAMES, Grants, Row
 
 RETENTION = "retention periods and limits"
-ADDITIONS: Mapping[str, tuple[str, Callable[[Row], str]]] = {
-    "jobs": ("jobs", name_job),
-    "teams": ("teams", lambda row: row["name"]),
-    "users": ("users", lambda row: row["name"]),
-    "memberships": ("memberships", name_membership),
-    "tokens": ("tokens and sessions", name_token),
-    "join_tokens": ("join tokens", name_token),
-    "oidc": ("OIDC providers", lambda row: row["config"]["issuer"]),
-    "secrets": ("secrets", lambda row: f"{row['team']}/{row['name']}"),
-    "webhooks": ("webhooks", lambda row: f"{row['id']} ({row['team']})"),
-    "webhook_allowlist": ("allowed webhook URLs", lambda row: row["prefix"]),
-}
-"""What a table's rows are called, and the name of one."""
 
 
 def list_lost(backup: Grants, restored: Grants, newer: Grants) -> dict[str, list[str]]:
     """Return the names of what was created after the backup and is gone, by kind."""
     found = {
         kind: sorted(name(newer[table][key]) for key in newer[table].keys() - {*backup[table], *restored[table]})
-        for table, (kind, name) in ADDITIONS.items()
+        for table, (kind, name) in NAMES.items()
     }
     return {kind: names for kind, names in found.items() if names}
 

@@ -13,9 +13,9 @@ import sqlalchemy as sa
 from sqlalchemy import Connection
 
 from service.control.lifecycle.goodput import STALL, summarize_goodput
-from service.control.state.job import Generation, Phase
+from service.control.state.job import Phase
 from service.store import tables as t
-from service.store.rows import generation_from
+from service.store.repository import load_generations
 from service.store.tables.accounting import deleted_job_totals
 
 QUEUEING_EVENTS = ("SUBMITTED", "RESUME", "DRAINING")
@@ -100,9 +100,5 @@ def _goodput(connection: Connection, now: datetime) -> float:
     """Return the mean goodput of the running jobs, or 1 if there are none."""
     trains = sa.select(t.jobs.c.id).where(t.jobs.c.phase.in_([Phase.RUNNING.value, Phase.REGROUPING.value]))
     newest = trains.order_by(t.jobs.c.created.desc()).limit(MAX_JOBS_MEASURED)
-    jobs: dict[str, list[Generation]] = {}
-    wanted = sa.select(t.generations).where(t.generations.c.job.in_(newest)).order_by(t.generations.c.number)
-    for row in connection.execute(wanted).mappings():
-        jobs.setdefault(row["job"], []).append(generation_from(row))
-    ratios = [summarize_goodput(history, now).goodput for history in jobs.values()]
+    ratios = [summarize_goodput(history, now).goodput for history in load_generations(connection, newest).values()]
     return fmean([value for value in ratios if value is not None] or [1.0])

@@ -18,17 +18,7 @@ from service.errors import Unsupported
 from service.store import tables as t
 from service.store.audit import AuditEntry
 from service.store.cleanup import JOB_TABLES, delete_rows
-from service.store.grants import (
-    Grants,
-    Row,
-    is_active,
-    is_unfinished,
-    list_revivable,
-    name_job,
-    name_membership,
-    name_token,
-    read_grants,
-)
+from service.store.grants import Grants, Row, is_active, is_unfinished, list_revivable, name_row, read_grants
 from service.store.inputs import hold_inputs
 from service.store.requests import add_event
 from service.store.reverted import list_lost, list_reverted
@@ -75,7 +65,7 @@ def carry_over(
         list_revivable(restored, now) if gap else {},
         list_lost(backup, restored, newer),
         list_reverted(restored, newer),
-        sorted(name_job(row) for row in restored["jobs"].values() if is_unfinished(row)),
+        sorted(name_row("jobs", row) for row in restored["jobs"].values() if is_unfinished(row)),
         bool(restored["oidc"]),
     )
 
@@ -168,16 +158,21 @@ class Withdrawals:
     def _delete(self, table: str, row: Row) -> None:
         self.connection.execute(sa.delete(t.metadata.tables[table]).where(_matches(table, row)))
 
+    def _delete_removed(self, table: str, kind: str) -> Iterator[Change]:
+        for old in self._list_removed(table):
+            self._delete(table, old)
+            yield kind, name_row(table, old)
+
     def _revoke_tokens(self) -> Iterator[Change]:
         for table, kind in (("tokens", "revoked tokens and sessions"), ("join_tokens", "revoked join tokens")):
             for old, new in self._pair(table):
                 if old["revoked"] is None and new["revoked"] is not None:
                     self._update(table, old, {"revoked": new["revoked"]})
-                    yield kind, name_token(old)
+                    yield kind, name_row(table, old)
             for old in self._list_removed(table):
                 self._delete(table, old)
                 if is_active(old, self.now):
-                    yield kind, name_token(old)
+                    yield kind, name_row(table, old)
 
     def _restrict_users(self) -> Iterator[Change]:
         for old, new in self._pair("users"):
@@ -208,39 +203,29 @@ class Withdrawals:
             self._update("users", row, _get_identity(row))
 
     def _restrict_memberships(self) -> Iterator[Change]:
-        for old in self._list_removed("memberships"):
-            self._delete("memberships", old)
-            yield "removed memberships", name_membership(old)
+        yield from self._delete_removed("memberships", "removed memberships")
         for old, new in self._pair("memberships"):
             if (old["role"], new["role"]) == ("admin", "member"):
                 self._update("memberships", old, {"role": "member"})
-                yield "lowered roles", name_membership(new)
+                yield "lowered roles", name_row("memberships", new)
 
     def _replace_oidc(self) -> Iterator[Change]:
-        for old in self._list_removed("oidc"):
-            self._delete("oidc", old)
-            yield "removed OIDC configurations", old["config"]["issuer"]
+        yield from self._delete_removed("oidc", "removed OIDC configurations")
         for old, new in self._pair("oidc"):
             if self.is_complete and old["config"] != new["config"]:
                 self._update("oidc", old, new)
-                yield "replaced OIDC configurations", old["config"]["issuer"]
+                yield "replaced OIDC configurations", name_row("oidc", old)
 
     def _withdraw_secrets(self) -> Iterator[Change]:
-        for old in self._list_removed("secrets"):
-            self._delete("secrets", old)
-            yield "deleted secrets", f"{old['team']}/{old['name']}"
+        yield from self._delete_removed("secrets", "deleted secrets")
         for old, new in self._pair("secrets"):
             if old["ciphertext"] != new["ciphertext"] and (self.is_complete or new["updated"] > old["updated"]):
                 self._update("secrets", old, new)
-                yield "replaced secrets", f"{old['team']}/{old['name']}"
+                yield "replaced secrets", name_row("secrets", old)
 
     def _remove_webhooks(self) -> Iterator[Change]:
-        for old in self._list_removed("webhooks"):
-            self._delete("webhooks", old)
-            yield "removed webhooks", f"{old['id']} ({old['team']})"
-        for old in self._list_removed("webhook_allowlist"):
-            self._delete("webhook_allowlist", old)
-            yield "disallowed webhook URLs", old["prefix"]
+        yield from self._delete_removed("webhooks", "removed webhooks")
+        yield from self._delete_removed("webhook_allowlist", "disallowed webhook URLs")
 
     def _delete_jobs(self, undeleted: Collection[str], stored: Collection[str] | None) -> Iterator[Change]:
         tombstones = {row["job"]: row for row in self._list_added("tombstones")}
@@ -250,7 +235,7 @@ class Withdrawals:
         for job in tombstones.keys() - set(undeleted):
             if job in self.backup["jobs"]:
                 delete_rows(self.connection, job, [table for table in JOB_TABLES if table.name in existing])
-                yield "deleted jobs", name_job(self.backup["jobs"][job])
+                yield "deleted jobs", name_row("jobs", self.backup["jobs"][job])
             # A tombstone would make housekeeping delete files that the operator has copied back.
             if stored is not None and job not in stored:
                 self._insert("tombstones", tombstones[job])
@@ -260,11 +245,11 @@ class Withdrawals:
             if is_unfinished(old) and new["desired_run"] == "cancel":
                 self._update("jobs", old, {"desired_run": "cancel"})
                 add_event(self.connection, old["id"], self.now, "CANCEL", Reason.of("asks_cancel"))
-                yield "cancelled jobs", name_job(old)
+                yield "cancelled jobs", name_row("jobs", old)
             elif is_unfinished(old) and new["desired_paused"] and not old["desired_paused"]:
                 self._update("jobs", old, {"desired_paused": True})
                 add_event(self.connection, old["id"], self.now, "PAUSE", Reason.of("asks_pause"))
-                yield "paused jobs", name_job(old)
+                yield "paused jobs", name_row("jobs", old)
 
     def _extend_retention(self) -> Iterator[Change]:
         """Keep a restored rule from deleting what the newer rule retains."""
