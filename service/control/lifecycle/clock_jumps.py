@@ -18,6 +18,7 @@ TIMESTAMP_FIELDS = (
     "parked_at",
     "symptom_at",
     "wanted_at",
+    "next_since",
     "lost_at",
 )
 """Timestamp columns that must not lie in the future."""

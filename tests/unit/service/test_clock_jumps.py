@@ -1,5 +1,6 @@
 """Timeouts stay bounded after the clock jumps back."""
 
+from dataclasses import replace
 from datetime import timedelta
 
 from service.control.decide import decide
@@ -17,6 +18,10 @@ def test_future_timestamps_are_clamped() -> None:
     before = live(planned_at=NOW + HOUR, live_at=NOW + 2 * HOUR)
     after = clamp_row(NOW, before)
     assert (after.planned_at, after.live_at, after.ended_at) == (NOW, NOW, None)
+
+
+def test_the_start_of_a_standby_timeout_is_clamped() -> None:
+    assert clamp_row(NOW, replace(host(1), next_since=NOW + HOUR)).next_since == NOW
 
 
 def test_past_timestamps_are_unchanged() -> None:
