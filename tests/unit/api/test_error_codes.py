@@ -25,10 +25,10 @@ SOURCES = (
     "workers/common/jobfolder/aliases.py", "workers/common/jobfolder/bundle.py", "workers/common/jobfolder/command.py",
 )  # fmt: skip
 """The modules whose exceptions become responses."""
-MESSAGE_POSITIONS = {"reporting_conflict": 0, 
+MESSAGE_POSITIONS = {
     **dict.fromkeys(("NotFound", "Conflict", "NotSecretOwner", "UploadRejected", "BundleError", "SlowArchive"), 0),
     "ValueError": 0, "Problem": 1, "BodyRefused": 1, "HTTPException": 1, "problem_response": 1,
-    "AliasError": 2, "field_error": 2,
+    "AliasError": 2, "field_error": 2, "reporting_conflict": 0,
 }  # fmt: skip
 INTERNAL = {"tls.py", "utc.py", "pages.py:_load_translations", "listing.py:_read", "bundle.py:unpack"}
 """Files and functions whose errors are never a response's own message."""
