@@ -6,7 +6,7 @@ and events. Side effects are derived from that state after it is committed to th
 
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from math import isfinite
 from typing import assert_never
 
@@ -267,7 +267,7 @@ def _running(draft: Draft, offer: Offer, secret: Callable[[], str]) -> None:
         return
     accept_suspension(draft, offer)
     since = max(draft.live.live_at or draft.now, draft.live.symptom_at or draft.live.planned_at)
-    is_overdue = draft.now >= since + timedelta(seconds=draft.job.spec.limits.stop)
+    is_overdue = (draft.now - since).total_seconds() >= draft.job.spec.limits.stop
     # While the storage refuses writes, the ranks' memory holds the only copy of the newest state.
     is_held_up = bool(draft.job.trouble)
     if draft.job.spec.script:
