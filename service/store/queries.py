@@ -179,7 +179,8 @@ class Queries(Repository):
     def heartbeat(self) -> datetime | None:
         """Return the time of the last controller heartbeat, or None if there has been none."""
         with reading(self._engine) as connection:
-            return connection.scalar(LAST_HEARTBEAT)
+            latest: datetime | None = connection.scalar(LAST_HEARTBEAT)
+        return latest
 
     def _of(self, job: str, wanted: sa.Select[Any]) -> Rows:
         self.etag(job)
