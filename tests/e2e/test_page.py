@@ -1,5 +1,6 @@
 """Browser tests of the web UI on a real cluster: submit, monitor, kill a rank, rescale and finish a job."""
 
+import json
 import os
 import re
 import shutil
@@ -12,6 +13,7 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, Route, expect, sync_playwright
 
 from service.settings import ROOT, read_token
+from tests.e2e.jobs import held, wait_step
 from tests.eventually import eventually
 from tests.service_fixture import TINY, Muster
 
@@ -63,7 +65,7 @@ def test_job_lifecycle_from_the_submission_form(muster: Muster, page: Page, tmp_
     page.get_by_role("tab", name="YAML").click()
     text = page.locator("#text")
     expect(text).to_have_value(re.compile("from-the-page"))  # until then, the editor shows the original file
-    text.fill(text.input_value().replace("epochs: 10", "epochs: 120") + "pace_ms: 50\n")
+    text.fill(text.input_value().replace("epochs: 10", "epochs: 60") + f"params: {json.dumps(held(tmp_path))}\n")
     page.get_by_role("button", name="Validate").click()
     expect(page.locator("#answer")).to_contain_text("can be submitted")
     assert_accessible(page, "submit")
@@ -72,6 +74,7 @@ def test_job_lifecycle_from_the_submission_form(muster: Muster, page: Page, tmp_
     expect(page.locator("#name")).to_contain_text("running", timeout=3 * LIMIT)
     job = page.locator("#job").get_attribute("data-job")
     assert job is not None
+    wait_step(muster, job, 1)
     os.kill(muster.client.rows(job, "ranks")[1]["pid"], signal.SIGKILL)
     expect(page.locator("#events")).to_contain_text("RANK_CRASH")
     expect(page.locator("#marks")).to_contain_text("Ranks: 2 → 1")
@@ -88,9 +91,11 @@ def test_job_lifecycle_from_the_submission_form(muster: Muster, page: Page, tmp_
     page.get_by_role("button", name="Confirm").click()
     expect(page.locator("#drills tbody tr").first).to_be_visible(timeout=LIMIT)
     assert_accessible(page, "job-running")
+    eventually(lambda: muster.client.drills(job)[0]["ended"], 120)
+    (tmp_path / "held").unlink()
     expect(page.locator("#name")).to_contain_text("succeeded", timeout=5 * LIMIT)
     expect(page.locator("#facts")).to_contain_text("weights_sha256")
-    expect(page.locator("#facts")).to_contain_text("120 / 120")
+    expect(page.locator("#facts")).to_contain_text("60 / 60")
     expect(page.locator("#drills")).to_contain_text("passed")
     expect(page.locator("#story")).to_contain_text("each sample used exactly once per epoch")
     with page.expect_download() as saved:
