@@ -18,6 +18,7 @@ from tests.unit.api.bench import Bench
 NAME = "muster.test"
 """Unlike localhost, this host name is not a secure context, as in a typical plain-HTTP deployment."""
 QUIET = ("--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run")
+"""Flags that disable Chromium's background network access."""
 
 
 @contextmanager
@@ -40,8 +41,11 @@ def served(folder: Path) -> Iterator[tuple[Bench, str]]:
 
 @contextmanager
 def chromium() -> Iterator[Browser]:
-    """Launch Debian's Chromium, with `NAME` resolved to this machine."""
-    path = shutil.which("chromium")
+    """Launch Debian's Chromium, with `NAME` resolved to this machine.
+
+    The headless shell is Playwright's default. The full browser would also render a window for each context.
+    """
+    path = shutil.which("chromium-headless-shell")
     assert path is not None, "`make test` installs deploy/apt.txt"
     with sync_playwright() as playwright:
         rule = f"--host-resolver-rules=MAP {NAME} 127.0.0.1"

@@ -10,16 +10,15 @@ from pathlib import Path
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import Page, Route, expect, sync_playwright
+from playwright.sync_api import Page, Route, expect
 
 from service.settings import ROOT, read_token
 from tests.e2e.jobs import held, wait_step
+from tests.e2e.served import chromium
 from tests.eventually import eventually
 from tests.service_fixture import TINY, Muster
 
 pytestmark = [pytest.mark.ray, pytest.mark.mindspore, pytest.mark.browser]
-QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--no-first-run"]
-"""Flags that disable Chromium's background network access."""
 SHOTS = ROOT / ".artefacts"
 LIMIT = 60_000
 
@@ -28,10 +27,7 @@ LIMIT = 60_000
 def page(muster: Muster) -> Iterator[Page]:
     """A page signed in through a one-time link."""
     SHOTS.mkdir(exist_ok=True)
-    path = shutil.which("chromium")
-    assert path is not None, "`make test` installs deploy/apt.txt"
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=path, args=QUIET)
+    with chromium() as browser:
         made = browser.new_context(
             viewport={"width": 1280, "height": 900}, color_scheme="light", locale="en"
         ).new_page()
@@ -42,8 +38,7 @@ def page(muster: Muster) -> Iterator[Page]:
         made.wait_for_url(str(muster.client._http.base_url.join("/")))  # the login link redirects here
         expect.set_options(timeout=LIMIT)
         yield made
-        browser.close()
-        assert errors == []
+    assert errors == []
 
 
 def assert_accessible(page: Page, name: str) -> None:

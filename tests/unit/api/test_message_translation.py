@@ -1,14 +1,14 @@
 """Chinese translation of service messages in the web UI, tested in Chromium."""
 
 import json
-import shutil
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from playwright.sync_api import Page, Route, sync_playwright
+from playwright.sync_api import Page, Route
 
 from service.settings import ROOT
+from tests.e2e.served import chromium
 from tests.unit.api.bench import Bench
 from workers.common.messages.reason import MESSAGES, Reason, in_ranks, parts_of
 
@@ -30,14 +30,12 @@ def answer(route: Route) -> None:
 
 @pytest.fixture(scope="module")
 def page() -> Iterator[Page]:
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
+    with chromium() as browser:
         made = browser.new_page()
         made.route("**/*", answer)
         made.goto("http://muster/")
         made.wait_for_function("() => window.translateMessage !== undefined")
         yield made
-        browser.close()
 
 
 def translate(page: Page, text: str, parts: dict[str, Any] | None = None) -> str:
