@@ -17,7 +17,7 @@ from workers.common.jobfolder.data_files import name_files, open_sources, parse_
 from workers.common.jobfolder.jobfile import changed, of_script, read_spec, with_field
 from workers.common.jobfolder.packing import Selection, select_files
 
-from .connection import LONG_POLL_SECONDS, MusterError, NotReachable, is_transient, quote_segment
+from .connection import LONG_POLL_SECONDS, MusterError, NotReachable, drop_none, is_transient, quote_segment
 from .model_folder import fill_folder
 
 # Editors can resolve relative imports both in a checkout and in the installed package.
@@ -202,8 +202,7 @@ class Client(
             unread = {"data": list(map(str, paths.values()))}
             self._call("POST", "/v1/finetune", json=body | unread, params={"dry_run": True})
         body["data"] = self.upload_data(paths, progress)
-        done: Json = self._post_idempotent("/v1/finetune", json=body, params={"dry_run": dry_run})
-        return done
+        return self._post_idempotent("/v1/finetune", json=body, params={"dry_run": dry_run})
 
     @overload
     def clone(
@@ -229,10 +228,7 @@ class Client(
 
     def jobs(self, limit: int = 100, *, team: str | None = None, owner: str | None = None, **filters: Any) -> list[Job]:
         """Return up to `limit` jobs, newest first. `filters` are the other query parameters of GET /v1/jobs."""
-        # Older servers reject parameters that they do not know.
-        filters = {
-            name: value for name, value in (filters | {"team": team, "owner": owner}).items() if value is not None
-        }
+        filters = drop_none(**filters, team=team, owner=owner)
         matches: list[Job] = []
         cursor: str | None = ""
         while cursor is not None and len(matches) < limit:
@@ -243,8 +239,7 @@ class Client(
 
     def job(self, job: str) -> Job:
         """Return a job's status, progress and result."""
-        status: Job = self._call("GET", f"{_job_path(job)}")
-        return status
+        return self._call("GET", _job_path(job))
 
     def watch(self, job: str, limit: float | None = None, every: float = math.inf) -> Iterator[Job]:
         """Yield the job now and after each change, until it ends. Raises TimeoutError after `limit` seconds.
@@ -259,7 +254,7 @@ class Client(
                 raise TimeoutError(f"job {job} did not end within {limit:g} s")
             wait, known = min(LONG_POLL_SECONDS, left, every), {"If-None-Match": f'"{etag}"'}
             try:
-                answer = self._send("GET", f"{_job_path(job)}", params={"wait": wait}, headers=known)
+                answer = self._send("GET", _job_path(job), params={"wait": wait}, headers=known)
             except (NotReachable, MusterError) as error:
                 if not is_transient(error) or time.monotonic() - heard > MAX_OUTAGE_SECONDS:
                     raise
@@ -281,8 +276,7 @@ class Client(
 
     def scale(self, job: str, ranks: int | Literal["auto"]) -> Job:
         """Pin the number of ranks, or return to autoscaling with "auto"."""
-        status: Job = self._call("POST", f"{_job_path(job)}/scale", json={"ranks": ranks})
-        return status
+        return self._call("POST", f"{_job_path(job)}/scale", json={"ranks": ranks})
 
     def layout(self, job: str, **layout: int | str) -> Job:
         """Change a running job's parallelism.
@@ -290,25 +284,19 @@ class Client(
         Takes `layout` fields such as `tensor` (or `tensor_parallel`), `stages` (or `pipeline_parallel`), `optimizer`
         and `schedule`. Omitted degrees are 1.
         """
-        status: Job = self._call("POST", f"{_job_path(job)}/layout", json=layout)
-        return status
+        return self._call("POST", f"{_job_path(job)}/layout", json=layout)
 
     def leave(self, job: str, rank: int) -> Job:
         """Stop one rank gracefully and start a replacement."""
-        status: Job = self._call("POST", f"{_job_path(job)}/ranks/{rank}/leave")
-        return status
+        return self._call("POST", f"{_job_path(job)}/ranks/{rank}/leave")
 
     def wish(self, job: str, what: JobWish) -> Job:
         """Request "pause", "resume", "checkpoint" or "cancel". Returns before the request takes effect."""
-        status: Job = self._call("POST", f"{_job_path(job)}/{what}")
-        return status
+        return self._call("POST", f"{_job_path(job)}/{what}")
 
     def checkpoint(self, job: str, drill: int | None = None) -> Job:
         """Request a checkpoint. With `drill`, the event attributes it to that fire drill."""
-        status: Job = self._call(
-            "POST", f"{_job_path(job)}/checkpoint", params={} if drill is None else {"drill": drill}
-        )
-        return status
+        return self._call("POST", f"{_job_path(job)}/checkpoint", params=drop_none(drill=drill))
 
     def cancel(self, job: str) -> Job:
         """Cancel a job."""
@@ -338,8 +326,7 @@ class Client(
     def rows(self, job: str, part: Literal["epochs"]) -> list[Epoch]: ...
     def rows(self, job: str, part: Part, **query: Any) -> list[Any]:
         """Return one of a job's list resources, such as "events", "metrics" or "logs", filtered by `query`."""
-        items: list[Any] = self._call("GET", f"{_job_path(job)}/{part}", params=query)["items"]
-        return items
+        return self._call("GET", f"{_job_path(job)}/{part}", params=query)["items"]
 
     def export(  # noqa: PLR0913
         self, job: str, target: Path, ckpt: bool = False, raw: bool = False, checkpoint: int | str | None = None,
@@ -374,28 +361,23 @@ class Client(
 
     def nodes(self) -> list[Node]:
         """Return the cluster's nodes."""
-        items: list[Node] = self._call("GET", "/v1/nodes")["items"]
-        return items
+        return self._call("GET", "/v1/nodes")["items"]
 
     def drill(self, job: str, faults: Sequence[Fault], **options: Any) -> Drill:
         """Start a fire drill (fault injection). Options: `count`, `seed`, `twin`. Poll `drills` for the report."""
-        report: Drill = self._call("POST", f"{_job_path(job)}/drill", json={"faults": faults} | options)
-        return report
+        return self._call("POST", f"{_job_path(job)}/drill", json={"faults": faults} | options)
 
     def drills(self, job: str) -> list[Drill]:
         """Return the job's fire drill reports, oldest first."""
-        items: list[Drill] = self._call("GET", f"{_job_path(job)}/drills")["items"]
-        return items
+        return self._call("GET", f"{_job_path(job)}/drills")["items"]
 
     def profile(self, job: str, steps: int = 5) -> Profile:
         """Profile the next steps of a running job on all ranks. Poll `profiles` for completion."""
-        created: Profile = self._call("POST", f"{_job_path(job)}/profile", json={"steps": steps})
-        return created
+        return self._call("POST", f"{_job_path(job)}/profile", json={"steps": steps})
 
     def profiles(self, job: str) -> list[Profile]:
         """Return the job's recent profiles, oldest first."""
-        items: list[Profile] = self._call("GET", f"{_job_path(job)}/profiles")["items"]
-        return items
+        return self._call("GET", f"{_job_path(job)}/profiles")["items"]
 
     def trace(self, job: str, profile: int, target: Path) -> None:
         """Write a profile's timeline to a file, in Chrome's trace format."""
@@ -407,8 +389,7 @@ class Client(
         `node` is an id, a name or an id prefix. `deadline` is the time allowed for a drain, in seconds.
         """
         body = None if what == "uncordon" else {"reason": reason, "deadline": deadline}
-        items: list[Node] = self._call("POST", f"/v1/nodes/{quote_segment(node)}/{what}", json=body)["items"]
-        return items
+        return self._call("POST", f"/v1/nodes/{quote_segment(node)}/{what}", json=body)["items"]
 
 
 def locate_model(model: str | Path) -> str:

@@ -126,8 +126,8 @@ class Connection:
         return answer
 
     def _download(self, path: str, target: Path, **query: Any) -> httpx.Headers:
-        """Stream a response into a file. Parameters that are None are omitted, since older servers may reject them."""
-        query = {name: value for name, value in query.items() if value is not None}
+        """Stream a response into a file. Parameters that are None are omitted."""
+        query = drop_none(**query)
         with self._translating_errors(), self._http.stream("GET", path, params=query, timeout=None) as answer:
             self._check_status(answer)
             with _replacing(target) as staging, staging.open("wb") as file:
@@ -163,6 +163,11 @@ def _select_trust(ca: str | Path | ssl.SSLContext | None) -> ssl.SSLContext | bo
     if isinstance(ca, ssl.SSLContext):
         return ca
     return trust_ca("".join(read_certificates(Path(ca).expanduser()))) if ca else True
+
+
+def drop_none(**values: Any) -> dict[str, Any]:
+    """Return the fields or parameters that were given. Older servers reject one that they do not know, even if null."""
+    return {name: value for name, value in values.items() if value is not None}
 
 
 def quote_segment(text: str) -> str:

@@ -2,7 +2,7 @@
 
 from typing import Literal, TypedDict
 
-from ..connection import Connection
+from ..connection import Connection, drop_none
 from ..responses import SentenceParts
 
 WorkerBound = int | Literal["default"]
@@ -50,14 +50,12 @@ class AutoscalingMethods(Connection):
 
     def autoscaling(self) -> Autoscaling:
         """Get the minimum and maximum number of workers, and the ready, pending and draining ones."""
-        state: Autoscaling = self._call("GET", "/v1/autoscaling")
-        return state
+        return self._call("GET", "/v1/autoscaling")
 
     def configure_autoscaling(
         self, *, min_workers: WorkerBound | None = None, max_workers: WorkerBound | None = None
     ) -> Autoscaling:
         """Change the given bounds (operators only). "default" restores the bound of the provider config."""
-        given = {"min_workers": min_workers, "max_workers": max_workers}
-        body = {name: None if value == "default" else value for name, value in given.items() if value is not None}
-        state: Autoscaling = self._call("PATCH", "/v1/autoscaling", json=body)
-        return state
+        given = drop_none(min_workers=min_workers, max_workers=max_workers)
+        body = {name: None if value == "default" else value for name, value in given.items()}
+        return self._call("PATCH", "/v1/autoscaling", json=body)

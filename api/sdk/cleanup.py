@@ -2,7 +2,7 @@
 
 from typing import TypedDict
 
-from ..connection import Connection, quote_segment
+from ..connection import Connection, drop_none, quote_segment
 
 
 class DeletedJob(TypedDict):
@@ -107,29 +107,23 @@ class CleanupMethods(Connection):
 
     def delete(self, job: str) -> DeletedJob:
         """Permanently delete a job that has ended, with its checkpoints, metrics, logs and files."""
-        deleted: DeletedJob = self._call("DELETE", f"/v1/jobs/{quote_segment(job)}")
-        return deleted
+        return self._call("DELETE", f"/v1/jobs/{quote_segment(job)}")
 
     def retention(self) -> list[Retention]:
         """Return the cluster-wide retention rule, followed by the rule in effect for each of the caller's teams."""
-        rules: list[Retention] = self._call("GET", "/v1/retention")["items"]
-        return rules
+        return self._call("GET", "/v1/retention")["items"]
 
     def set_retention(self, team: str | None, rule: RetentionRule, dry_run: bool = False) -> Retention:
         """Replace a team's retention rule, or the cluster-wide one if `team` is None. `dry_run` only previews it."""
-        result: Retention = self._call("PUT", _locate_rule(team), json=rule, params={"dry_run": dry_run})
-        return result
+        return self._call("PUT", _locate_rule(team), json=rule, params={"dry_run": dry_run})
 
     def clear_retention(self, team: str | None, dry_run: bool = False) -> Retention:
         """Remove a team's retention rule, so that the cluster-wide one applies. With None, remove that one."""
-        result: Retention = self._call("DELETE", _locate_rule(team), params={"dry_run": dry_run})
-        return result
+        return self._call("DELETE", _locate_rule(team), params={"dry_run": dry_run})
 
     def storage_usage(self, team: str | None = None, limit: int = 10) -> StorageUsage:
         """Return the storage use of one or all of the caller's teams, and their `limit` largest jobs."""
-        query = {"limit": limit} | ({} if team is None else {"team": team})
-        usage: StorageUsage = self._call("GET", "/v1/storage", params=query)
-        return usage
+        return self._call("GET", "/v1/storage", params=drop_none(limit=limit, team=team))
 
 
 def _locate_rule(team: str | None) -> str:

@@ -29,15 +29,12 @@ class JoinTokensMethods(Connection):
 
     def create_join_token(self, name: str, expires_in: float | str = "24h") -> NewJoinToken:
         """Create a token for `muster join` (operators only). `expires_in` is in seconds or a duration."""
-        token: NewJoinToken = self._call("POST", "/v1/join-tokens", json={"name": name, "expires_in": expires_in})
-        return token
+        return self._call("POST", "/v1/join-tokens", json={"name": name, "expires_in": expires_in})
 
     def join_tokens(self) -> list[JoinToken]:
         """List the join tokens, oldest first (operators only)."""
-        tokens: list[JoinToken] = self._call("GET", "/v1/join-tokens")["items"]
-        return tokens
+        return self._call("GET", "/v1/join-tokens")["items"]
 
     def revoke_join_token(self, token_id: str) -> JoinToken:
         """Revoke a join token (operators only). Nodes that have joined with it stay in the cluster."""
-        token: JoinToken = self._call("DELETE", f"/v1/join-tokens/{quote_segment(token_id)}")
-        return token
+        return self._call("DELETE", f"/v1/join-tokens/{quote_segment(token_id)}")

@@ -2,7 +2,7 @@
 
 from typing import Literal, TypedDict
 
-from ..connection import Connection, quote_segment
+from ..connection import Connection, drop_none, quote_segment
 from ..responses import Job, SentenceParts, Timestamp
 
 Priority = Literal["low", "normal", "high", "urgent"]
@@ -49,10 +49,8 @@ class QueueMethods(Connection):
 
     def queue(self, team: str | None = None) -> Queue:
         """List the waiting jobs of your teams, or of one team. Paused jobs are not in the queue."""
-        queue: Queue = self._call("GET", "/v1/queue", params={} if team is None else {"team": team})
-        return queue
+        return self._call("GET", "/v1/queue", params=drop_none(team=team))
 
     def set_priority(self, job: str, priority: Priority) -> Job:
         """Change a job's priority. Only an operator can exceed the team's `max_priority`."""
-        changed: Job = self._call("POST", f"/v1/jobs/{quote_segment(job)}/priority", json={"priority": priority})
-        return changed
+        return self._call("POST", f"/v1/jobs/{quote_segment(job)}/priority", json={"priority": priority})

@@ -31,14 +31,12 @@ class SecretsMethods(Connection):
 
     def secrets(self, team: str | None = None) -> list[Secret]:
         """List a team's secrets, without their values. `team` defaults to the caller's only team."""
-        items: list[Secret] = self._call("GET", self._locate_secrets(team))["items"]
-        return items
+        return self._call("GET", self._locate_secrets(team))["items"]
 
     def set_secret(self, name: str, value: str, team: str | None = None) -> Secret:
         """Create or replace a team secret. Jobs that list `name` in `secrets` get it as an environment variable."""
         check_secret_name(name)
-        secret: Secret = self._call("PUT", f"{self._locate_secrets(team)}/{name}", json={"value": value})
-        return secret
+        return self._call("PUT", f"{self._locate_secrets(team)}/{name}", json={"value": value})
 
     def delete_secret(self, name: str, team: str | None = None) -> None:
         """Delete a team secret. Running ranks keep the value."""

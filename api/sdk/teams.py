@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, Literal, TypedDict
 
-from ..connection import Connection, quote_segment
+from ..connection import Connection, drop_none, quote_segment
 from .queue import Priority
 
 Policy = Literal["elastic", "fifo"]
@@ -45,13 +45,11 @@ class TeamsMethods(Connection):
 
     def teams(self) -> list[Team]:
         """List your teams. An operator gets all teams."""
-        teams: list[Team] = self._call("GET", "/v1/teams")["items"]
-        return teams
+        return self._call("GET", "/v1/teams")["items"]
 
     def team(self, name: str) -> Team:
         """Get a team."""
-        team: Team = self._call("GET", _team_path(name))
-        return team
+        return self._call("GET", _team_path(name))
 
     def create_team(
         self,
@@ -64,8 +62,7 @@ class TeamsMethods(Connection):
     ) -> Team:
         """Create a team (operators only). Amounts are written as {"npu": 8, "memory": "512GiB"}."""
         body = _build_settings(quota, limits, weight, max_priority)
-        team: Team = self._call("PUT", _team_path(name), params={"replace": False}, json=body)
-        return team
+        return self._call("PUT", _team_path(name), params={"replace": False}, json=body)
 
     def update_team(
         self,
@@ -81,8 +78,7 @@ class TeamsMethods(Connection):
         `quota` and `limits` change only the resources that they name. {"npu": None} removes one, and {} removes all.
         """
         body = _build_settings(quota, limits, weight, max_priority)
-        team: Team = self._call("PATCH", _team_path(name), json=body)
-        return team
+        return self._call("PATCH", _team_path(name), json=body)
 
     def delete_team(self, name: str) -> None:
         """Delete a team without jobs, and its memberships, secrets, webhooks and retention rules (operators only)."""
@@ -90,8 +86,7 @@ class TeamsMethods(Connection):
 
     def scheduler(self) -> SchedulerSettings:
         """Get the scheduler's settings."""
-        settings: SchedulerSettings = self._call("GET", "/v1/scheduler")
-        return settings
+        return self._call("GET", "/v1/scheduler")
 
     def configure_scheduler(
         self,
@@ -101,9 +96,8 @@ class TeamsMethods(Connection):
         half_life: float | str | None = None,
     ) -> SchedulerSettings:
         """Change the given scheduler settings (operators only). Durations are seconds, or strings such as "7d"."""
-        body = _drop_none(policy=policy, min_runtime=min_runtime, half_life=half_life)
-        settings: SchedulerSettings = self._call("PATCH", "/v1/scheduler", json=body)
-        return settings
+        body = drop_none(policy=policy, min_runtime=min_runtime, half_life=half_life)
+        return self._call("PATCH", "/v1/scheduler", json=body)
 
 
 def _team_path(name: str) -> str:
@@ -115,9 +109,5 @@ def _team_path(name: str) -> str:
 def _build_settings(
     quota: AmountChanges | None, limits: AmountChanges | None, weight: float | None, max_priority: Priority | None
 ) -> dict[str, Any]:
-    amounts = {name: dict(given) or None for name, given in _drop_none(quota=quota, limits=limits).items()}
-    return amounts | _drop_none(weight=weight, max_priority=max_priority)
-
-
-def _drop_none(**values: Any) -> dict[str, Any]:
-    return {name: value for name, value in values.items() if value is not None}
+    amounts = {name: dict(given) or None for name, given in drop_none(quota=quota, limits=limits).items()}
+    return amounts | drop_none(weight=weight, max_priority=max_priority)

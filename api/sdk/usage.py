@@ -3,7 +3,7 @@
 from datetime import date
 from typing import Literal, TypedDict
 
-from ..connection import Connection
+from ..connection import Connection, drop_none
 from ..responses import Timestamp
 
 Grouping = Literal["team", "user", "job"]
@@ -46,8 +46,7 @@ class UsageMethods(Connection):
 
         `since` and `until` are dates or times (UTC unless they have a zone), or durations before now such as "30d".
         """
-        report: UsageReport = self._call("GET", "/v1/usage", params=_build_query(since, until, by, team))
-        return report
+        return self._call("GET", "/v1/usage", params=_build_query(since, until, by, team))
 
     def usage_csv(
         self, *, since: Time | None = None, until: Time | None = None, by: Grouping = "user", team: str | None = None
@@ -57,9 +56,5 @@ class UsageMethods(Connection):
 
 
 def _build_query(since: Time | None, until: Time | None, by: Grouping, team: str | None) -> dict[str, str]:
-    given = {"since": since, "until": until, "by": by, "team": team}
-    return {
-        name: value.isoformat() if isinstance(value, date) else value
-        for name, value in given.items()
-        if value is not None
-    }
+    given = drop_none(since=since, until=until, by=by, team=team)
+    return {name: value.isoformat() if isinstance(value, date) else value for name, value in given.items()}

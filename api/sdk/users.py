@@ -3,7 +3,7 @@
 import os
 from typing import Any, Literal, TypedDict, TypeVar
 
-from ..connection import Connection, NotReachable, quote_segment
+from ..connection import Connection, NotReachable, drop_none, quote_segment
 from ..credentials import HOME, find_credentials
 from ..responses import Timestamp
 
@@ -86,63 +86,50 @@ class UsersMethods(Connection):
 
     def whoami(self) -> Identity:
         """Return the caller's name, teams and roles."""
-        identity: Identity = self._call("GET", "/v1/whoami")
-        return identity
+        return self._call("GET", "/v1/whoami")
 
     def users(self) -> list[User]:
         """Return all users (operators only)."""
-        users: list[User] = self._call("GET", "/v1/users")["items"]
-        return users
+        return self._call("GET", "/v1/users")["items"]
 
     def add_user(self, name: str, is_operator: bool = False, subject: str | None = None) -> User:
         """Create a user (operators only). `subject` is the user's `sub` claim at the configured OIDC provider."""
-        user: User = self._call(
-            "POST", "/v1/users", json={"name": name, "is_operator": is_operator, "subject": subject}
-        )
-        return user
+        return self._call("POST", "/v1/users", json={"name": name, "is_operator": is_operator, "subject": subject})
 
     def update_user(
         self, name: str, is_operator: bool | None = None, is_disabled: bool | None = None, subject: str | None = None
     ) -> User:
         """Change the given fields of a user (operators only). An empty `subject` removes the OIDC identity."""
         body = {"is_operator": is_operator, "is_disabled": is_disabled, "subject": subject}
-        user: User = self._call("PATCH", f"/v1/users/{_quote(name)}", json=body)
-        return user
+        return self._call("PATCH", f"/v1/users/{_quote(name)}", json=body)
 
     def members(self, team: str) -> list[Member]:
         """Return a team's members."""
-        members: list[Member] = self._call("GET", f"/v1/teams/{_quote(team)}/members")["items"]
-        return members
+        return self._call("GET", f"/v1/teams/{_quote(team)}/members")["items"]
 
     def add_member(self, team: str, user: str, role: TeamRole = "member") -> Member:
         """Add a user to a team, or change the role (team admins and operators)."""
-        member: Member = self._call("PUT", f"/v1/teams/{_quote(team)}/members/{_quote(user)}", json={"role": role})
-        return member
+        return self._call("PUT", f"/v1/teams/{_quote(team)}/members/{_quote(user)}", json={"role": role})
 
     def remove_member(self, team: str, user: str) -> Member:
         """Remove a user from a team (team admins and operators). The user's jobs keep running."""
-        member: Member = self._call("DELETE", f"/v1/teams/{_quote(team)}/members/{_quote(user)}")
-        return member
+        return self._call("DELETE", f"/v1/teams/{_quote(team)}/members/{_quote(user)}")
 
     def create_token(self, name: str, expires_in: float | str = "90d", user: str | None = None) -> NewToken:
         """Create a personal token. `expires_in` is in seconds or a duration. Only operators can name another `user`."""
-        token: NewToken = self._call("POST", "/v1/tokens", json={"name": name, "expires_in": expires_in, "user": user})
-        return token
+        return self._call("POST", "/v1/tokens", json={"name": name, "expires_in": expires_in, "user": user})
 
     def tokens(self, user: str | None = None) -> list[Token]:
         """Return the caller's tokens. Operators get those of `user`, or of all users."""
-        tokens: list[Token] = self._call("GET", "/v1/tokens", params={} if user is None else {"user": user})["items"]
-        return tokens
+        return self._call("GET", "/v1/tokens", params=drop_none(user=user))["items"]
 
     def revoke_token(self, token_id: str) -> Token:
         """Revoke a token and the web sessions that were started with it."""
-        token: Token = self._call("DELETE", f"/v1/tokens/{_quote(token_id)}")
-        return token
+        return self._call("DELETE", f"/v1/tokens/{_quote(token_id)}")
 
     def oidc(self) -> dict[str, Any] | None:
         """Return the OIDC configuration without the client secret, or None if OIDC is off (operators only)."""
-        config: dict[str, Any] | None = self._call("GET", "/v1/oidc")["config"]
-        return config
+        return self._call("GET", "/v1/oidc")["config"]
 
     def set_oidc(self, issuer: str, client_id: str, **options: Any) -> str:
         """Replace the OIDC configuration and return the redirect URI. `options` are other fields of PUT /v1/oidc."""
@@ -156,7 +143,7 @@ class UsersMethods(Connection):
     def audit(self, limit: int = 100, **filters: Any) -> list[AuditRecord]:
         """Return up to `limit` audit log entries, newest first. `filters` are the query parameters of GET /v1/audit."""
         entries: list[AuditRecord] = []
-        query = {name: value for name, value in filters.items() if value is not None}
+        query = drop_none(**filters)
         while len(entries) < limit:
             page = self._call("GET", "/v1/audit", params=query | {"limit": min(MAX_AUDIT_PAGE, limit - len(entries))})
             entries += page["items"]

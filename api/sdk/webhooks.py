@@ -1,9 +1,9 @@
 """SDK methods for webhooks and the operator's URL allowlist."""
 
 from collections.abc import Sequence
-from typing import Literal, TypedDict, cast
+from typing import Literal, TypedDict
 
-from ..connection import Connection, quote_segment
+from ..connection import Connection, drop_none, quote_segment
 from ..responses import SentenceParts, Timestamp
 
 WebhookEvent = Literal["succeeded", "failed", "cancelled"]
@@ -68,17 +68,15 @@ class WebhooksMethods(Connection):
 
     def allowed_webhook_prefixes(self) -> list[AllowedPrefix]:
         """Return the URL prefixes that webhooks may use. Requires the operator role."""
-        return cast("list[AllowedPrefix]", self._call("GET", "/v1/webhook-allowlist")["items"])
+        return self._call("GET", "/v1/webhook-allowlist")["items"]
 
     def allow_webhook_prefix(self, prefix: str) -> list[AllowedPrefix]:
         """Allow the URLs below a prefix, and return the allowlist. Requires the operator role."""
-        answer = self._call("POST", "/v1/webhook-allowlist/allow", json={"prefix": prefix})
-        return cast("list[AllowedPrefix]", answer["items"])
+        return self._call("POST", "/v1/webhook-allowlist/allow", json={"prefix": prefix})["items"]
 
     def disallow_webhook_prefix(self, prefix: str) -> list[AllowedPrefix]:
         """Remove an allowlist entry, and return the remaining ones. Requires the operator role."""
-        answer = self._call("POST", "/v1/webhook-allowlist/disallow", json={"prefix": prefix})
-        return cast("list[AllowedPrefix]", answer["items"])
+        return self._call("POST", "/v1/webhook-allowlist/disallow", json={"prefix": prefix})["items"]
 
     def add_webhook(
         self,
@@ -95,14 +93,13 @@ class WebhooksMethods(Connection):
         `format` defaults to that of the URL's chat service, or else to `standard`. `language` is that of chat messages,
         by default English. `secret` is the signing secret of a Feishu or DingTalk bot.
         """
-        options = {"format": format, "language": language, "secret": secret}
-        body = {"url": url} if events is None else {"url": url, "events": list(events)}
-        body |= {name: value for name, value in options.items() if value is not None}
-        return cast("NewWebhook", self._call("POST", self._webhook_path(team), json=body))
+        listed = None if events is None else list(events)
+        body = drop_none(url=url, events=listed, format=format, language=language, secret=secret)
+        return self._call("POST", self._webhook_path(team), json=body)
 
     def webhooks(self, team: str | None = None) -> list[Webhook]:
         """Return the team's webhooks, oldest first."""
-        return cast("list[Webhook]", self._call("GET", self._webhook_path(team))["items"])
+        return self._call("GET", self._webhook_path(team))["items"]
 
     def remove_webhook(self, webhook: str, team: str | None = None) -> None:
         """Remove a webhook and its deliveries, including pending ones."""
@@ -110,14 +107,14 @@ class WebhooksMethods(Connection):
 
     def test_webhook(self, webhook: str, team: str | None = None) -> Delivery:
         """Queue a test event. `webhook_deliveries` reports its outcome."""
-        return cast("Delivery", self._call("POST", self._webhook_path(team, webhook, "test")))
+        return self._call("POST", self._webhook_path(team, webhook, "test"))
 
     def webhook_deliveries(
         self, webhook: str | None = None, limit: int = 50, team: str | None = None
     ) -> list[Delivery]:
         """Return the deliveries of the team or of one of its webhooks, newest first."""
-        query = {"limit": limit} if webhook is None else {"limit": limit, "webhook": webhook}
-        return cast("list[Delivery]", self._call("GET", self._webhook_path(team, "deliveries"), params=query)["items"])
+        query = drop_none(limit=limit, webhook=webhook)
+        return self._call("GET", self._webhook_path(team, "deliveries"), params=query)["items"]
 
     def _webhook_path(self, team: str | None, *rest: str) -> str:
         parts = (team or self._find_only_team(), "webhooks", *rest)
