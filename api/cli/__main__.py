@@ -4,6 +4,8 @@ import io
 import os
 import sys
 
+import typer
+
 import api.cli.autoscaling
 import api.cli.begin
 import api.cli.cleanup
@@ -34,19 +36,19 @@ ALTERNATIVES = {
 """What a user of the light client can do instead, for each command of api.cli.full."""
 
 
-def _add_placeholder(name: str) -> None:
+def _add_placeholder(group: typer.Typer, path: str, alternative: str) -> None:
     """Register a command that accepts any arguments, including --help, and refuses to run."""
 
     @subcommand(
-        app,
-        name,
+        group,
+        path.split()[-1],
         short_help="Needs the full installation.",
         add_help_option=False,
         context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     )
     def refuse() -> None:
         """Not available in the light client."""
-        require_full_installation(f"`muster {name}`", ALTERNATIVES[name])
+        require_full_installation(f"`muster {path}`", alternative)
 
 
 if IS_FULL:
@@ -54,10 +56,13 @@ if IS_FULL:
     import api.cli.full.backup
     import api.cli.full.doctor
     import api.cli.full.join
-    import api.cli.full.local  # noqa: F401 - each adds its commands to the app
+    import api.cli.full.local
+    import api.cli.full.storage  # noqa: F401 - each adds its commands to the app
 else:
-    for name in ALTERNATIVES:
-        _add_placeholder(name)
+    for name, alternative in ALTERNATIVES.items():
+        _add_placeholder(app, name, alternative)
+    _add_placeholder(api.cli.cleanup.storage_app, "storage migrate", "run it on the service's machine")
+    _add_placeholder(api.cli.cleanup.storage_app, "storage set-keys", "run it on the service's machine or on a node")
 
 
 def main() -> None:

@@ -1,12 +1,12 @@
 """The command for node autoscaling."""
 
-import json
 from typing import Annotated
 
 import typer
 
 from api.cli.render import format_duration, sanitize
-from api.cli.shell import AsJson, command, connect, err, out, show
+from api.cli.shell import AsJson, command, connect, err, out, print_json, show
+from api.connection import drop_none
 from api.sdk.autoscaling import Autoscaling, WorkerBound
 from workers.common.spec.quantities import format_amounts
 
@@ -22,17 +22,14 @@ def autoscaling(
 ) -> None:
     """Show the workers of node autoscaling, or change their bounds. Changes require the operator role."""
     least, most = _parse_bound("--min-workers", min_workers), _parse_bound("--max-workers", max_workers)
-    with connect() as client:
-        if (least, most) == (None, None):
-            state = client.autoscaling()
-        else:
-            state = client.configure_autoscaling(min_workers=least, max_workers=most)
+    changes = drop_none(min_workers=least, max_workers=most)
+    state = connect().configure_autoscaling(**changes) if changes else connect().autoscaling()
     if as_json:
-        print(json.dumps(state, indent=2))
+        print_json(state)
     elif state["is_enabled"]:
         _show_workers(state)
     else:
-        out.print("node autoscaling is off; an operator enables it with `--autoscaler FILE`", soft_wrap=True)
+        out.print("node autoscaling is off; an operator enables it with `--autoscaler FILE`")
 
 
 def _parse_bound(option: str, text: str | None) -> WorkerBound | None:
@@ -57,6 +54,6 @@ def _show_workers(state: Autoscaling) -> None:
          "min": group["min_workers"], "max": group["max_workers"]}
         for group in state["groups"]
     ]  # fmt: skip
-    show(rows, COLUMNS, False)
+    show(rows, COLUMNS)
     if state["problem"]:
-        err.print(f"warning: {sanitize(state['problem'])}", soft_wrap=True)
+        err.print(f"warning: {sanitize(state['problem'])}")

@@ -28,4 +28,4 @@ def example(
     if folder.exists():
         raise ValueError(f"{folder} already exists; choose another folder: `muster example {name} FOLDER`")
     shutil.copytree(source, folder, ignore=shutil.ignore_patterns("__pycache__"))
-    out.print(f"{folder}: edit it, then run `muster submit {folder} --follow`", soft_wrap=True)
+    out.print(f"{folder}: edit it, then run `muster submit {folder} --follow`")

@@ -1,6 +1,5 @@
-"""Commands for job deletion, retention rules, storage use, storage keys and storage migration."""
+"""Commands for job deletion, retention rules and storage use."""
 
-import json
 import re
 import sys
 from collections.abc import Callable
@@ -8,26 +7,24 @@ from typing import Annotated, Any, cast
 
 import typer
 
-from api.cli import storage_options as options
 from api.cli.render import sanitize
 from api.cli.shell import (
     AsJson,
     Jobs,
-    app,
+    add_group,
     apply_to_jobs,
     command,
     connect,
     find_jobs,
     out,
+    print_json,
     show,
     subcommand,
 )
-from api.installation import require_full_installation
 from api.sdk.cleanup import Retention, RetentionRule
 
-retention_app = typer.Typer(no_args_is_help=True, help="Delete old jobs and checkpoints automatically.")
-app.add_typer(retention_app, name="retention")
-app.add_typer(options.storage_app, name="storage")
+retention_app = add_group("retention", "Delete old jobs and checkpoints automatically.")
+storage_app = add_group("storage", "Inspect or migrate the storage, or replace its keys.")
 
 PERIODS = {"succeeded": "succeeded_days", "failed": "failed_days", "cancelled": "cancelled_days",
            "checkpoints": "checkpoint_days"}  # fmt: skip
@@ -48,12 +45,12 @@ DryRun = Annotated[bool, typer.Option("--dry-run", help="only list the jobs that
 @command
 def delete(jobs: Jobs, yes: Yes = False) -> None:
     """Permanently delete ended jobs, with their checkpoints, metrics, logs and files."""
-    with connect() as client:
-        found = find_jobs(client, jobs)
-        if _should_confirm(yes):
-            show(found, "id name team owner phase", False)
-            typer.confirm(f"Permanently delete {len(found)} job(s) and their checkpoints?", abort=True)
-        apply_to_jobs(found, lambda job: f"deleted {sanitize(client.delete(job)['name'])} ({job})")
+    client = connect()
+    found = find_jobs(client, jobs)
+    if _should_confirm(yes):
+        show(found, "id name team owner phase")
+        typer.confirm(f"Permanently delete {len(found)} job(s) and their checkpoints?", abort=True)
+    apply_to_jobs(found, lambda job: f"deleted {sanitize(client.delete(job)['name'])} ({job})")
 
 
 def _should_confirm(yes: bool) -> bool:
@@ -67,12 +64,11 @@ def show_retention(
     as_json: AsJson = False,
 ) -> None:
     """Show the retention rules in effect."""
-    with connect() as client:
-        rules = client.retention()
+    rules = connect().retention()
     if team is not None:
         rules = [_select_rule(rules, team, cluster=False)]
     if as_json:
-        print(json.dumps(rules, indent=2))
+        print_json(rules)
         return
     _print_rules(rules)
     if dry_run:
@@ -118,18 +114,18 @@ def set_retention(
     if not cluster and (misplaced := sorted(given.keys() & CLUSTER_LIMITS.keys())):
         raise typer.BadParameter(f"--{misplaced[0]} applies to all teams; add --cluster")
     changes = {fields[option]: _parse_value(option, fields[option], text) for option, text in given.items()}
-    with connect() as client:
-        current = _select_rule(client.retention(), team, cluster=cluster)
-        rule = cast(RetentionRule, {**current["rule"], **changes})
-        _change_rule(lambda preview: client.set_retention(current["team"], rule, preview), dry_run, yes)
+    client = connect()
+    current = _select_rule(client.retention(), team, cluster=cluster)
+    rule = cast(RetentionRule, {**current["rule"], **changes})
+    _change_rule(lambda preview: client.set_retention(current["team"], rule, preview), dry_run, yes)
 
 
 @subcommand(retention_app, "clear")
 def clear_retention(team: Team = None, cluster: Cluster = False, dry_run: DryRun = False, yes: Yes = False) -> None:
     """Remove a retention rule. A team then follows the cluster-wide default, if there is one."""
-    with connect() as client:
-        current = _select_rule(client.retention(), team, cluster=cluster)
-        _change_rule(lambda preview: client.clear_retention(current["team"], preview), dry_run, yes)
+    client = connect()
+    current = _select_rule(client.retention(), team, cluster=cluster)
+    _change_rule(lambda preview: client.clear_retention(current["team"], preview), dry_run, yes)
 
 
 def _parse_value(option: str, field: str, text: str) -> int | None:
@@ -175,10 +171,10 @@ def _print_rules(rules: list[Retention]) -> None:
         | {column: f"{days}d" if (days := rule["rule"].get(field)) else "never" for column, field in PERIODS.items()}
         for rule in rules
     ]
-    show(rows, f"team source {' '.join(PERIODS)} due", False)
+    show(rows, f"team source {' '.join(PERIODS)} due")
     if "limits" in dict(rules[0]):  # older servers report none
         out.print()
-        show([_format_limits(rule) for rule in rules], f"team {' '.join(LIMITS | CLUSTER_LIMITS)}", False)
+        show([_format_limits(rule) for rule in rules], f"team {' '.join(LIMITS | CLUSTER_LIMITS)}")
 
 
 def _format_limits(rule: Retention) -> dict[str, str]:
@@ -195,57 +191,26 @@ def _print_due(rules: list[Retention]) -> None:
         out.print("\nno job is due")
         return
     out.print()
-    show(due, "id name team phase action reason", False)
+    show(due, "id name team phase action reason")
     if omitted := sum(rule["due_count"] for rule in rules) - len(due):
         out.print(f"and {omitted} more")
 
 
-@subcommand(options.storage_app, "usage")
+@subcommand(storage_app, "usage")
 def show_storage_usage(
     team: Teams = None,
     limit: Annotated[int, typer.Option(min=0, max=1000, help="number of largest jobs to list")] = 10,
     as_json: AsJson = False,
 ) -> None:
     """Show the storage use by team, and the largest jobs. A file that a team's jobs share counts for the oldest."""
-    with connect() as client:
-        usage = client.storage_usage(team, limit)
+    usage = connect().storage_usage(team, limit)
     if as_json:
-        print(json.dumps(usage, indent=2))
+        print_json(usage)
         return
-    show([_format_sizes(row) for row in usage["teams"]], f"team jobs {SIZE_COLUMNS}", False)
+    show(usage["teams"], f"team jobs {SIZE_COLUMNS}", format_row=_format_sizes)
     if usage["jobs"]:
         out.print()
-        show([_format_sizes(row) for row in usage["jobs"]], f"id name team phase {SIZE_COLUMNS}", False)
-
-
-@subcommand(options.storage_app, "migrate")
-def migrate_storage(
-    url: options.StorageUrl = None,
-    endpoint: options.StorageEndpoint = None,
-    region: options.StorageRegion = None,
-    ca: options.StorageCa = None,
-    virtual_hosted: options.StorageVirtualHosted = False,
-    instance_credentials: options.StorageInstanceCredentials = False,
-) -> None:
-    """Copy the storage folder to an S3 bucket, verify the copy, and switch to it. Muster must be stopped."""
-    require_full_installation("`muster storage migrate`", "run it on the service's machine")
-    from api.cli.full import storage
-
-    if not url:
-        raise ValueError("--storage is missing; pass the target as --storage s3://BUCKET/PREFIX")
-    storage.run_migration(storage.StorageOptions(url, endpoint, region, ca, virtual_hosted, instance_credentials))
-
-
-@subcommand(options.storage_app, "set-keys")
-def set_storage_keys() -> None:
-    """Verify and save new S3 keys from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN.
-
-    This machine's running processes use them without a restart. Also run the command on each joined node.
-    """
-    require_full_installation("`muster storage set-keys`", "run it on the service's machine or on a node")
-    from api.cli.full import storage
-
-    storage.set_keys()
+        show(usage["jobs"], f"id name team phase {SIZE_COLUMNS}", format_row=_format_sizes)
 
 
 def _format_sizes(row: Any) -> dict[str, Any]:

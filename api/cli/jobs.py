@@ -1,8 +1,7 @@
 """CLI commands that submit and control jobs."""
 
 import json
-from collections.abc import Callable, Iterable
-from functools import partial
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any, cast
 
@@ -11,10 +10,25 @@ import typer
 from api.cli.follow import follow, follow_drill
 from api.cli.read import read_events
 from api.cli.render import drill_text, list_jobs
-from api.cli.scheduling import MaxRuntime, Priority, Team, select_scheduling_fields
-from api.cli.shell import JOB_FAILED, AsJson, Changes, Job, Jobs, apply_to_jobs, command, connect, err, find_jobs, out
+from api.cli.scheduling import MaxRuntime, Priority, Team
+from api.cli.shell import (
+    JOB_FAILED,
+    AsJson,
+    Changes,
+    Job,
+    Jobs,
+    app,
+    apply_to_jobs,
+    command,
+    connect,
+    err,
+    find_jobs,
+    out,
+    subcommand,
+)
 from api.cli.upload_bar import upload_bar
 from api.client import Client, changed, read_spec
+from api.connection import drop_none
 from api.installation import require_full_installation
 from workers.common.jobfolder.aliases import LAYOUT_ALIASES, LAYOUT_FIELDS, resolve_aliases
 from workers.common.jobfolder.jobfile import find_unbundled_paths, spec_from_command
@@ -56,21 +70,19 @@ def submit(
         require_full_installation("--graphs", "omit it")
     body, beside = read_spec(spec)
     _note_new_params(body, changes or ())
-    fields, folder = (
-        changed(body, changes or ()) | select_scheduling_fields(team, priority, max_runtime),
-        code or beside,
-    )
-    with connect() as client:
-        with upload_bar() as progress:
-            done = client.submit(fields, folder, dry_run, progress)
-        report_submission(client, done, as_json, follow_it)
+    fields = changed(body, changes or ()) | drop_none(team=team, priority=priority, max_runtime=max_runtime)
+    folder = code or beside
+    client = connect()
+    with upload_bar() as progress:
+        done = client.submit(fields, folder, dry_run, progress)
+    report_submission(client, done, as_json, follow_it)
     if graphs:
         from api.cli.full.local import write_graphs
 
         write_graphs(fields, folder)
 
 
-@partial(command, allow_interspersed_args=False)
+@subcommand(app, "run", context_settings={"allow_interspersed_args": False})
 def run(
     script: Annotated[str, typer.Argument(help="a Python file, or the start of a `python` or `msrun` command line")],
     arguments: Annotated[list[str] | None, typer.Argument(help="arguments passed to the script")] = None,
@@ -91,18 +103,18 @@ def run(
     """Run an unmodified MindSpore script, as msrun does, and follow it. Put Muster's options before the script."""
     ours = {"--ranks", "--code", "--detach", "--set", "--team", "--priority", "--max-runtime"}
     if behind := sorted(ours & {word.partition("=")[0] for word in arguments or ()}):
-        err.print(f"note: {', '.join(behind)} goes to the script; for Muster, write it before {script}", soft_wrap=True)
+        err.print(f"note: {', '.join(behind)} goes to the script; for Muster, write it before {script}")
     try:
         spec, folder = spec_from_command([*(["-m"] if is_module else []), script, *(arguments or ())], ranks, code)
     except FileNotFoundError as error:
         raise typer.BadParameter(f"file {str(error.filename)!r} does not exist", param_hint="SCRIPT") from error
-    with connect() as client:
-        if lost := find_unbundled_paths(spec["script"][1:], folder):
-            err.print(f"note: {', '.join(lost)} {LEFT_BEHIND.format(folder=folder)}", soft_wrap=True)
-        fields = changed(spec, changes or ()) | select_scheduling_fields(team, priority, max_runtime)
-        with upload_bar() as progress:
-            done = client.submit(fields, folder, progress=progress)
-        report_submission(client, done, as_json, not detach)
+    client = connect()
+    if lost := find_unbundled_paths(spec["script"][1:], folder):
+        err.print(f"note: {', '.join(lost)} {LEFT_BEHIND.format(folder=folder)}")
+    fields = changed(spec, changes or ()) | drop_none(team=team, priority=priority, max_runtime=max_runtime)
+    with upload_bar() as progress:
+        done = client.submit(fields, folder, progress=progress)
+    report_submission(client, done, as_json, not detach)
 
 
 @command
@@ -118,18 +130,18 @@ def clone(
     as_json: AsJson = False,
 ) -> None:
     """Resubmit a job, optionally with changed fields or resuming from its checkpoint."""
-    with connect() as client:
-        stored = client.job(job)["spec"]
-        _note_new_params(stored, changes or ())
-        body = resolve_aliases(changed(stored, changes or ()))
-        fields = {name: value for name, value in body.items() if value != stored.get(name)}
-        fields |= {name: None for name in stored if name not in body}
-        fields |= select_scheduling_fields(team, priority, max_runtime)
-        if is_resumed:
-            fields = {"start_from": {"job": job}} | fields
-        with upload_bar() as progress:
-            done = client.clone(job, fields, dry_run, progress)
-        report_submission(client, done, as_json, follow_it)
+    client = connect()
+    stored = client.job(job)["spec"]
+    _note_new_params(stored, changes or ())
+    body = resolve_aliases(changed(stored, changes or ()))
+    fields = {name: value for name, value in body.items() if value != stored.get(name)}
+    fields |= {name: None for name in stored if name not in body}
+    fields |= drop_none(team=team, priority=priority, max_runtime=max_runtime)
+    if is_resumed:
+        fields = {"start_from": {"job": job}} | fields
+    with upload_bar() as progress:
+        done = client.clone(job, fields, dry_run, progress)
+    report_submission(client, done, as_json, follow_it)
 
 
 def _note_new_params(spec: dict[str, Any], changes: Iterable[str]) -> None:
@@ -139,9 +151,7 @@ def _note_new_params(spec: dict[str, Any], changes: Iterable[str]) -> None:
     for name in names:
         if name.partition(".")[0] not in known:
             meant = did_you_mean(name, known)
-            err.print(
-                f"note: params.{name} is new; {meant}existing params: {', '.join(known) or 'none'}", soft_wrap=True
-            )
+            err.print(f"note: params.{name} is new; {meant}existing params: {', '.join(known) or 'none'}")
 
 
 def report_submission(client: Client, done: Any, as_json: bool, is_followed: bool) -> None:
@@ -151,21 +161,16 @@ def report_submission(client: Client, done: Any, as_json: bool, is_followed: boo
     else:
         out.print("acceptable" if done["id"] is None else done["id"])
     for warning in done["warnings"]:
-        err.print(f"note: {warning}", soft_wrap=True)
+        err.print(f"note: {warning}")
     if done["id"] is None:
         return
     is_script = bool(done["spec"].get("script"))
     if is_script:
-        err.print((FOLLOWED if is_followed else DETACHED).format(job=done["id"]), soft_wrap=True)
+        err.print((FOLLOWED if is_followed else DETACHED).format(job=done["id"]))
     if is_followed:
         ended = follow(client, done["id"], err if as_json else out, is_script=is_script)
         if ended["phase"] != "SUCCEEDED":
             raise typer.Exit(JOB_FAILED)
-
-
-def _send_request(act: Callable[[Client], Any], request: str, as_json: bool) -> None:
-    with connect() as client:
-        print(_confirm_request(act(client), request, as_json))
 
 
 def _confirm_request(job: Any, request: str, as_json: bool) -> str:
@@ -185,9 +190,8 @@ def scale(
     as_json: AsJson = False,
 ) -> None:
     """Change the number of ranks while the job trains."""
-    _send_request(
-        lambda client: client.scale(job, int(ranks) if ranks.isdigit() else cast(Any, ranks)), "scaling", as_json
-    )
+    count: Any = int(ranks) if ranks.isdigit() else ranks  # validated by the server
+    print(_confirm_request(connect().scale(job, count), "scaling", as_json))
 
 
 @command
@@ -209,7 +213,7 @@ def layout(
         if name not in names:
             raise ValueError(f"unknown layout field {name!r}; {did_you_mean(name, names)}valid fields: {known}")
     fields = {name: int(value) if value.isdecimal() else value for name, _, value in parts}
-    _send_request(lambda client: client.layout(job, **fields), "layout change", as_json)
+    print(_confirm_request(connect().layout(job, **fields), "layout change", as_json))
 
 
 @command
@@ -217,20 +221,17 @@ def leave(
     job: Job, rank: Annotated[int, typer.Argument(help="rank number from `muster status`")], as_json: AsJson = False
 ) -> None:
     """Stop one rank gracefully and replace it. To reduce the number of ranks, use `muster scale`."""
-    _send_request(lambda client: client.leave(job, rank), f"replacement of rank {rank}", as_json)
+    print(_confirm_request(connect().leave(job, rank), f"replacement of rank {rank}", as_json))
 
 
 @command
 def pause(job: Job, as_json: AsJson = False) -> None:
     """Save a checkpoint, free the job's resources, and wait for `muster resume`."""
-
-    def request(client: Client) -> Any:
-        outcome = client.wish(job, "pause")
-        if warning := _describe_lost_progress(client, outcome):
-            err.print(f"warning: {warning}", soft_wrap=True)
-        return outcome
-
-    _send_request(request, "pause", as_json)
+    client = connect()
+    outcome = client.wish(job, "pause")
+    if warning := _describe_lost_progress(client, outcome):
+        err.print(f"warning: {warning}")
+    print(_confirm_request(outcome, "pause", as_json))
 
 
 def _describe_lost_progress(client: Client, job: Any) -> str:
@@ -251,23 +252,24 @@ def _describe_lost_progress(client: Client, job: Any) -> str:
 @command
 def resume(job: Job, as_json: AsJson = False) -> None:
     """Resume a paused job."""
-    _send_request(lambda client: client.wish(job, "resume"), "resume", as_json)
+    print(_confirm_request(connect().wish(job, "resume"), "resume", as_json))
 
 
 @command
 def checkpoint(job: Job, as_json: AsJson = False) -> None:
     """Request a checkpoint now. `muster checkpoints` lists it once it is saved."""
-    _send_request(lambda client: client.wish(job, "checkpoint"), "checkpoint", as_json)
+    print(_confirm_request(connect().wish(job, "checkpoint"), "checkpoint", as_json))
 
 
+@subcommand(app, "stop", hidden=True)
 @command
 def cancel(
     jobs: Jobs, as_json: Annotated[bool, typer.Option("--json", help="print each job as a line of JSON")] = False
 ) -> None:
     """Cancel jobs permanently. To continue a job later, use `muster pause` instead. Alias: `muster stop`."""
-    with connect() as client:
-        found = find_jobs(client, jobs)
-        apply_to_jobs(found, lambda job: _confirm_request(client.wish(job, "cancel"), "cancellation", as_json))
+    client = connect()
+    found = find_jobs(client, jobs)
+    apply_to_jobs(found, lambda job: _confirm_request(client.wish(job, "cancel"), "cancellation", as_json))
 
 
 @command
@@ -285,10 +287,9 @@ def drill(
 
     Ctrl-C only detaches. The drill continues until its last fault or the end of the job.
     """
-    options = {"count": count, "seed": seed, "twin": twin}
-    with connect() as client:
-        mine = client.drill(job, cast(Any, faults.split(",")), **options)["id"]
-        outcome = follow_drill(client, job, mine, err)
+    client = connect()
+    mine = client.drill(job, cast(Any, faults.split(",")), count=count, seed=seed, twin=twin)["id"]
+    outcome = follow_drill(client, job, mine, err)
     print(json.dumps(outcome, indent=2) if as_json else drill_text(outcome))
     if not outcome["holds"]:
         raise typer.Exit(JOB_FAILED)

@@ -6,10 +6,9 @@ from typing import Annotated
 import typer
 
 from api.cli.render import format_cell, sanitize
-from api.cli.shell import AsJson, app, connect, err, out, show, subcommand
+from api.cli.shell import AsJson, add_group, connect, err, out, show, subcommand
 
-join_token_app = typer.Typer(no_args_is_help=True, help="Manage the tokens for `muster join` (operators only).")
-app.add_typer(join_token_app, name="join-token")
+join_token_app = add_group("join-token", "Manage the tokens for `muster join` (operators only).")
 
 
 @subcommand(join_token_app, "create")
@@ -19,19 +18,17 @@ def create_join_token(
     as_json: AsJson = False,
 ) -> None:
     """Create a join token and print it. Any number of nodes can use it until it expires."""
-    with connect() as client:
-        token = client.create_join_token(name, float(expires) if expires.isdecimal() else expires)
+    token = connect().create_join_token(name, float(expires) if expires.isdecimal() else expires)
     print(json.dumps(token, indent=2) if as_json else token["token"])
     if not as_json:
         text = f"join token {token['id']} expires {format_cell(token['expires'])}; it is shown only once"
-        err.print(f"{text}\non each node, set MUSTER_JOIN_TOKEN to it and run `muster join URL`", soft_wrap=True)
+        err.print(f"{text}\non each node, set MUSTER_JOIN_TOKEN to it and run `muster join URL`")
 
 
 @subcommand(join_token_app, "list")
 def list_join_tokens(as_json: AsJson = False) -> None:
     """List join tokens. `muster audit` shows the nodes that used them."""
-    with connect() as client:
-        show(client.join_tokens(), "id name state created_by created expires", as_json)
+    show(connect().join_tokens(), "id name state created_by created expires", as_json)
 
 
 @subcommand(join_token_app, "revoke")
@@ -41,6 +38,5 @@ def revoke_join_token(
     """Revoke a join token. Nodes that have joined with it stay in the cluster."""
     if token_id.startswith("msj_"):  # a whole token contains its id, and must stay out of URLs
         token_id = token_id.split("_")[1]
-    with connect() as client:
-        token = client.revoke_join_token(token_id)
-    out.print(sanitize(f"revoked join token {token['id']} ({token['name']})"), soft_wrap=True)
+    token = connect().revoke_join_token(token_id)
+    out.print(sanitize(f"revoked join token {token['id']} ({token['name']})"))

@@ -13,15 +13,14 @@ from urllib.parse import urlsplit
 import typer
 
 from api.cli.render import format_cell, sanitize
-from api.cli.shell import AsJson, app, command, connect, err, home, out, show, subcommand
+from api.cli.shell import AsJson, add_group, command, connect, err, home, out, print_json, show, subcommand
 from api.client import Client, MusterError
 from api.credentials import HOME, URL, find_credentials, load_login, locate_login, save_login
 from service.proxies import is_local_url
 from service.settings import decode_text
 from service.trust import CA_VARIABLE, read_certificates
 
-token_app = typer.Typer(no_args_is_help=True, help="Create, list and revoke personal tokens.")
-app.add_typer(token_app, name="token")
+token_app = add_group("token", "Create, list and revoke personal tokens.")
 MAX_SECRET_BYTES = 4096
 Ca = Annotated[
     Path | None, typer.Option(envvar=CA_VARIABLE, metavar="FILE", help="certificate of the service's private CA")
@@ -37,7 +36,7 @@ def login(
     if not re.fullmatch(r"https?://[^\s/@?#]+(/[^\s?#]*)?", url) or urlsplit(url).port == 0:
         raise ValueError(f"URL is {url!r}; it must be https://HOST[:PORT][/PATH] or http://..., without ? or #")
     if url.startswith("http://") and not is_local_url(url):
-        err.print("warning: http:// sends the token unencrypted; use https:// or an SSH tunnel", soft_wrap=True)
+        err.print("warning: http:// sends the token unencrypted; use https:// or an SSH tunnel")
     certificates = "" if ca is None else "".join(read_certificates(ca))
     token = read_secret("Token")
     with Client(url, token) if ca is None else Client(url, token, ca) as client:
@@ -48,9 +47,9 @@ def login(
                 raise
             raise ValueError(f"no Muster API is at {url}; give the URL of the web UI's start page") from error
     path = save_login(os.environ, url, token, certificates)
-    out.print(sanitize(f"logged in to {url} as {name}; the token is stored in {path}"), soft_wrap=True)
+    out.print(sanitize(f"logged in to {url} as {name}; the token is stored in {path}"))
     if find_credentials_source() != "stored login":
-        err.print(f"warning: {URL} and {HOME} take precedence over this login; unset them to use it", soft_wrap=True)
+        err.print(f"warning: {URL} and {HOME} take precedence over this login; unset them to use it")
 
 
 @command
@@ -72,17 +71,16 @@ def logout(revoke: Annotated[bool, typer.Option("--revoke", help="also revoke th
 @command
 def whoami(as_json: AsJson = False) -> None:
     """Show your user name and teams, and which service and credentials commands use."""
-    with connect() as client:
-        identity = client.whoami()
+    identity = connect().whoami()
     found = find_credentials(os.environ)
     service, source = str(home()) if found is None else found[0], find_credentials_source()
     if as_json:
-        print(json.dumps({**identity, "service": service, "source": source}, indent=2))
+        print_json({**identity, "service": service, "source": source})
         return
     teams = ", ".join(f"{team} ({role})" for team, role in sorted(identity["teams"].items()))
     user = identity["name"] + (" (operator)" if identity["is_operator"] else "")
     for label, text in (("user", user), ("teams", teams or "none"), ("service", f"{service} ({source})")):
-        out.print(f"{label:8} {sanitize(text)}", soft_wrap=True)
+        out.print(f"{label:8} {sanitize(text)}")
 
 
 @subcommand(token_app, "create")
@@ -93,12 +91,11 @@ def create_token(
     as_json: AsJson = False,
 ) -> None:
     """Create a personal token and print it. It cannot be shown again."""
-    with connect() as client:
-        token = client.create_token(name, float(expires) if expires.isdecimal() else expires, user)
+    token = connect().create_token(name, float(expires) if expires.isdecimal() else expires, user)
     print(json.dumps(token, indent=2) if as_json else token["token"])
     if not as_json:
         text = f"token {token['id']} of {token['user']} expires {format_cell(token['expires'])}; it is shown only once"
-        err.print(sanitize(text), soft_wrap=True)
+        err.print(sanitize(text))
 
 
 @subcommand(token_app, "list")
@@ -106,8 +103,7 @@ def list_tokens(
     user: Annotated[str | None, typer.Option(help="only this user's tokens")] = None, as_json: AsJson = False
 ) -> None:
     """List your tokens and OIDC sessions. Operators see those of all users."""
-    with connect() as client:
-        show(client.tokens(user), "id user name state created expires", as_json)
+    show(connect().tokens(user), "id user name state created expires", as_json)
 
 
 @subcommand(token_app, "revoke")
@@ -115,9 +111,8 @@ def revoke_token(token_id: Annotated[str, typer.Argument(metavar="ID", help="fro
     """Revoke a token and its web sessions, with immediate effect."""
     if token_id.startswith("mst_"):  # a whole token contains its id, and must stay out of URLs
         token_id = token_id.split("_")[1]
-    with connect() as client:
-        token = client.revoke_token(token_id)
-    out.print(sanitize(f"revoked token {token['id']} ({token['name']}) of {token['user']}"), soft_wrap=True)
+    token = connect().revoke_token(token_id)
+    out.print(sanitize(f"revoked token {token['id']} ({token['name']}) of {token['user']}"))
 
 
 def find_credentials_source() -> str:

@@ -6,11 +6,10 @@ import typer
 
 from api.cli import parsers
 from api.cli.render import device_rows, node_row
-from api.cli.shell import AsJson, app, connect, out, show, subcommand
+from api.cli.shell import AsJson, add_group, app, connect, out, show, subcommand
 from api.client import NodeWish
 
-node_app = typer.Typer(no_args_is_help=True, help="List, drain, cordon or uncordon nodes.")
-app.add_typer(node_app, name="node")
+node_app = add_group("node", "List, drain, cordon or uncordon nodes.")
 
 NODE_COLUMNS = "name id is_alive closed total ranks types class labels"
 DEVICE_COLUMNS = "node device model health utilization memory temperature"
@@ -18,14 +17,11 @@ Node = Annotated[str, typer.Argument(help="node name, id or id prefix from `must
 Reason = Annotated[str, typer.Option(help="reason to show in `muster nodes`")]
 
 
+@subcommand(app, "nodes", hidden=True)
 @subcommand(node_app, "list")
 def list_nodes(as_json: AsJson = False) -> None:
     """List cluster nodes. The `cordon_reason` column shows why a node accepts no new ranks. Alias: `muster nodes`."""
-    with connect() as client:
-        _show_nodes(client.nodes(), as_json)
-
-
-subcommand(app, "nodes", hidden=True)(list_nodes)
+    _show_nodes(connect().nodes(), as_json)
 
 
 @subcommand(node_app, "drain")
@@ -59,15 +55,14 @@ def uncordon(node: Node, as_json: AsJson = False) -> None:
 
 
 def _send_node_request(node: str, what: NodeWish, reason: str, deadline: float | None, as_json: bool) -> None:
-    with connect() as client:
-        _show_nodes(client.wish_node(node, what, reason, deadline), as_json)
-        if not as_json:
-            out.print("request accepted; `muster nodes` shows the change within a second")
+    _show_nodes(connect().wish_node(node, what, reason, deadline), as_json)
+    if not as_json:
+        out.print("request accepted; `muster nodes` shows the change within a second")
 
 
 def _show_nodes(nodes: list[Any], as_json: bool) -> None:
     """Print nodes as a table or as JSON."""
-    show(nodes if as_json else [node_row(node) for node in nodes], NODE_COLUMNS, as_json)
+    show(nodes, NODE_COLUMNS, as_json, node_row)
     if not as_json and (devices := [row for node in nodes for row in device_rows(node)]):
         out.print()
-        show(devices, DEVICE_COLUMNS, as_json)
+        show(devices, DEVICE_COLUMNS)

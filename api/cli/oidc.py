@@ -8,11 +8,10 @@ import typer
 
 from api.cli.login import read_secret
 from api.cli.render import sanitize
-from api.cli.shell import app, connect, out, subcommand
+from api.cli.shell import add_group, connect, out, subcommand
 from service.trust import read_certificates
 
-oidc_app = typer.Typer(no_args_is_help=True, help="Configure OIDC sign-in for the web UI (operators only).")
-app.add_typer(oidc_app, name="oidc")
+oidc_app = add_group("oidc", "Configure OIDC sign-in for the web UI (operators only).")
 
 
 @subcommand(oidc_app, "set")
@@ -50,28 +49,25 @@ def set_oidc(
     }  # fmt: skip
     given = {name: value for name, value in optional.items() if value}  # older services reject these fields
     secret = None if public else read_secret("Client secret")
-    with connect() as client:
-        redirect_uri = client.set_oidc(
-            issuer, client_id, client_secret=secret, create_users=create_users, groups=groups,
-            groups_claim=groups_claim, base_url=base_url, **given,
-        )  # fmt: skip
+    redirect_uri = connect().set_oidc(
+        issuer, client_id, client_secret=secret, create_users=create_users, groups=groups,
+        groups_claim=groups_claim, base_url=base_url, **given,
+    )  # fmt: skip
     text = f"OIDC sign-in is on; register this redirect URI with the provider: {redirect_uri}"
-    out.print(sanitize(text), soft_wrap=True)
+    out.print(sanitize(text))
 
 
 @subcommand(oidc_app, "show")
 def show_oidc() -> None:
     """Print the OIDC configuration as JSON, without the client secret."""
-    with connect() as client:
-        config = client.oidc()
+    config = connect().oidc()
     print("OIDC sign-in is off" if config is None else json.dumps(config, indent=2))
 
 
 @subcommand(oidc_app, "off")
 def disable_oidc() -> None:
     """Turn OIDC sign-in off. Users, their tokens and their current sessions remain."""
-    with connect() as client:
-        client.disable_oidc()
+    connect().disable_oidc()
     out.print("OIDC sign-in is off")
 
 

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from api.cli.parsers import parse_option
-from api.cli.shell import AsJson, command, connect, out, show
+from api.cli.shell import AsJson, command, connect, out, print_json, show
 from api.installation import require_full_installation
 from workers.common.spec.quantities import parse_memory_limit
 
@@ -115,15 +115,15 @@ def _reject_options(context: typer.Context, idle: Collection[str], where: str) -
 def _show_plan(layouts: list[Json], limit: int, note: str, as_json: bool) -> None:
     """Print layouts, followed by `note`. `limit` is the memory limit per rank in bytes, or 0 for none."""
     if as_json:
-        show(layouts, "", as_json)
+        print_json(layouts)
         return
     columns = DEVICE_COLUMNS if "host_seconds" in layouts[0] else COLUMNS
-    show([_layout_row(choice, limit) for choice in layouts[:MAX_SHOWN]], columns, as_json)
+    show([_layout_row(choice, limit) for choice in layouts[:MAX_SHOWN]], columns)
     needs = ", ".join(f"{name} {size >> 20:,}" for name, size in layouts[0]["needs"].items())
     lines = [note, f"Memory of the first layout (MiB): {needs}"]
     if len(layouts) > MAX_SHOWN:
         lines.append(f"{MAX_SHOWN} of {len(layouts)} layouts; --json lists all")
-    out.print("\n".join(filter(None, lines)), soft_wrap=True)
+    out.print("\n".join(filter(None, lines)))
 
 
 def _layout_row(choice: Json, limit: int) -> Json:

@@ -1,13 +1,12 @@
 """Commands for the queue and job priorities."""
 
-import json
 from datetime import datetime
 from typing import Annotated, Any
 
 import typer
 
 from api.cli.render import format_duration, sanitize, to_local_time
-from api.cli.shell import AsJson, Job, command, connect, out, show
+from api.cli.shell import AsJson, Job, command, connect, out, print_json, show
 from api.sdk.queue import Priority, QueuedJob
 
 COLUMNS = "# id name team owner priority ranks waiting held_by starts_in"
@@ -20,16 +19,15 @@ def queue(
     as_json: AsJson = False,
 ) -> None:
     """List waiting jobs with their position, what holds them, and an estimated start."""
-    with connect() as client:
-        waiting = client.queue(team)
+    waiting = connect().queue(team)
     jobs, now = waiting["items"], datetime.now().astimezone()
     if as_json:
-        print(json.dumps(waiting, indent=2))
+        print_json(waiting)
         return
     if jobs:
-        show([_build_row(job, now) for job in jobs], COLUMNS, False)
+        show([_build_row(job, now) for job in jobs], COLUMNS)
     for job in jobs if reasons else ():
-        out.print(sanitize(f"{job['position']}. {job['name']}: {job['reason']}"), soft_wrap=True)
+        out.print(sanitize(f"{job['position']}. {job['name']}: {job['reason']}"))
     if others := waiting["total"] - len(jobs):
         out.print(f"{others} {'job of another team waits' if others == 1 else 'jobs of other teams wait'}")
     elif not jobs:
@@ -39,9 +37,8 @@ def queue(
 @command
 def priority(job: Job, level: Annotated[Priority, typer.Argument(help="the new priority")]) -> None:
     """Change the priority of a waiting or running job. Only an operator can exceed the team's maximum."""
-    with connect() as client:
-        changed = client.set_priority(job, level)
-    out.print(sanitize(f"{changed['name']} ({changed['id']}): priority {level}"), soft_wrap=True)
+    changed = connect().set_priority(job, level)
+    out.print(sanitize(f"{changed['name']} ({changed['id']}): priority {level}"))
 
 
 def _build_row(job: QueuedJob, now: datetime) -> dict[str, Any]:

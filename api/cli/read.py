@@ -30,8 +30,9 @@ from api.cli.render import (
     select_ownership_columns,
     table,
 )
-from api.cli.shell import ACTIVE_PHASES, AsJson, Job, command, connect, err, out, show
+from api.cli.shell import ACTIVE_PHASES, AsJson, Job, app, command, connect, err, out, print_json, show, subcommand
 from api.client import Client
+from api.connection import drop_none
 from api.csv_text import format_csv
 from api.responses import TERMINAL_PHASES
 
@@ -47,6 +48,7 @@ POINTS, RESERVED_COLUMNS = 40, 56
 """Maximum width of a sparkline, and the width of the other columns."""
 
 
+@subcommand(app, "ls", hidden=True)
 @command
 def jobs(
     phase: Annotated[
@@ -65,52 +67,45 @@ def jobs(
         raise ValueError(f"--mine cannot be combined with --owner {owner}; remove one")
     phases = [item.upper() for item in phase or ()]
     derived = {PAUSED, SUSPENDED}.intersection(phases)  # the API has no filter for these
-    filters: dict[str, Any] = {
-        "phase": ["WAITING" if item in derived else item for item in phases],
-        "label": label or [],
-        "text": text,
-    }
-    with connect() as client:
-        owner = client.whoami()["name"] if mine else owner
-        matches = client.jobs(limit=sys.maxsize if derived else limit, team=team, owner=owner, **filters)
-        if derived:
-            matches = [job for job in matches if job["phase"] in phases or display_phase(job) in derived][:limit]
-        columns = JOB_COLUMNS.format(ownership=" ".join(select_ownership_columns(matches)))
-        show(matches if as_json else [job_row(job) for job in matches], columns, as_json)
+    wanted = ["WAITING" if item in derived else item for item in phases]
+    count = sys.maxsize if derived else limit
+    client = connect()
+    owner = client.whoami()["name"] if mine else owner
+    matches = client.jobs(limit=count, team=team, owner=owner, phase=wanted, label=label or [], text=text)
+    if derived:
+        matches = [job for job in matches if job["phase"] in phases or display_phase(job) in derived][:limit]
+    columns = JOB_COLUMNS.format(ownership=" ".join(select_ownership_columns(matches)))
+    show(matches, columns, as_json, job_row)
 
 
 @command
 def status(job: Job, as_json: AsJson = False) -> None:
     """Show one job, its generations and its ranks."""
-    with connect() as client:
-        current = client.job(job)
-        ranks = client.rows(job, "ranks")
-        parts = {part: client.rows(job, part) for part in ("generations", "newcomers")} | {"ranks": ranks}
-        advised = client.rows(job, "advice")
-        if as_json:
-            print(json.dumps(current | {"parts": parts | {"advice": advised}}, indent=2))
-            return
-        out.print(job_text(current), soft_wrap=True)
-        for event in read_events(client, job) if current.get("desired_run") == "cancel" else ():
-            if event["kind"] == "CANCEL":
-                out.print(f"{sanitize(event['text'])} at {format_cell(event['at'])}", soft_wrap=True)
-        lived = [generation_row(row) for row in parts["generations"]]
-        show(lived, "number state hosts from_step ended_step outcome why", False)
-        coming = [row | {"rank": "joining"} for row in parts["newcomers"]]
-        is_partitioned = any(row["stage"] or row["part"] for row in ranks)
-        held = " stage part reduce_share bubble_share" if is_partitioned else ""
-        show([rank_row(row) for row in (*ranks, *coming)], f"rank{held} micro_batches memory pid node state", False)
-        for advice in advised:
-            out.print(f"performance hint: {advice['text']}", soft_wrap=True)
+    client = connect()
+    current = client.job(job)
+    ranks = client.rows(job, "ranks")
+    parts = {part: client.rows(job, part) for part in ("generations", "newcomers")} | {"ranks": ranks}
+    advised = client.rows(job, "advice")
+    if as_json:
+        print_json(current | {"parts": parts | {"advice": advised}})
+        return
+    out.print(job_text(current))
+    for event in read_events(client, job) if current.get("desired_run") == "cancel" else ():
+        if event["kind"] == "CANCEL":
+            out.print(f"{sanitize(event['text'])} at {format_cell(event['at'])}")
+    show(parts["generations"], "number state hosts from_step ended_step outcome why", format_row=generation_row)
+    coming = [row | {"rank": "joining"} for row in parts["newcomers"]]
+    is_partitioned = any(row["stage"] or row["part"] for row in ranks)
+    held = " stage part reduce_share bubble_share" if is_partitioned else ""
+    show([rank_row(row) for row in (*ranks, *coming)], f"rank{held} micro_batches memory pid node state")
+    for advice in advised:
+        out.print(f"performance hint: {advice['text']}")
 
 
 @command
 def generations(job: Job, as_json: AsJson = False) -> None:
     """Show the job's membership changes and the time each took, in seconds."""
-    with connect() as client:
-        rows = client.rows(job, "generations")
-        shown = rows if as_json else [generation_row(row) for row in rows]
-        show(shown, "number from_step ended_step seconds why", as_json)
+    show(connect().rows(job, "generations"), "number from_step ended_step seconds why", as_json, generation_row)
 
 
 @command
@@ -118,13 +113,12 @@ def events(
     job: Job, after: Annotated[int, typer.Option(help="start after this event id")] = 0, as_json: AsJson = False
 ) -> None:
     """Show the job's event history."""
-    with connect() as client:
-        rows = read_events(client, job, after)
+    rows = read_events(connect(), job, after)
     if as_json:
-        print(json.dumps(rows, indent=2))
+        print_json(rows)
         return
     for line in event_lines(rows):
-        out.print(line, soft_wrap=True)
+        out.print(line)
 
 
 def read_events(client: Client, job: str, after: int = 0) -> list[Any]:
@@ -146,27 +140,26 @@ def logs(
     as_json: AsJson = False,
 ) -> None:
     """Show the output of the job's ranks, including ranks that have exited."""
-    filters = {"rank": rank, "generation": generation, "search": search or None}
-    wanted = {name: value for name, value in filters.items() if value is not None}
-    with connect() as client:
-        rows = _last_lines(client, job, tail, wanted)
-        if as_json and not follow:
-            print(json.dumps(rows, indent=2))
-            return
-        _print_lines(rows, as_json)
-        if not rows:
-            err.print("no matching log lines yet", soft_wrap=True)
-        elif len(rows) == tail == LOG_TAIL_LINES and not follow:
-            err.print(f"these are the last {tail} lines; use --tail N for more, or `muster export`", soft_wrap=True)
-        last = rows[-1]["id"] if rows else 0
-        is_over = not follow
-        while not is_over:
-            # Read the phase before the logs, so that no final line is missed.
-            is_over = client.job(job)["phase"] in TERMINAL_PHASES
-            while rows := client.rows(job, "logs", after=last, **wanted):
-                _print_lines(rows, as_json)
-                last = rows[-1]["id"]
-            time.sleep(0 if is_over else LOG_POLL_SECONDS)
+    wanted = drop_none(rank=rank, generation=generation, search=search or None)
+    client = connect()
+    rows = _last_lines(client, job, tail, wanted)
+    if as_json and not follow:
+        print_json(rows)
+        return
+    _print_lines(rows, as_json)
+    if not rows:
+        err.print("no matching log lines yet")
+    elif len(rows) == tail == LOG_TAIL_LINES and not follow:
+        err.print(f"these are the last {tail} lines; use --tail N for more, or `muster export`")
+    last = rows[-1]["id"] if rows else 0
+    is_over = not follow
+    while not is_over:
+        # Read the phase before the logs, so that no final line is missed.
+        is_over = client.job(job)["phase"] in TERMINAL_PHASES
+        while rows := client.rows(job, "logs", after=last, **wanted):
+            _print_lines(rows, as_json)
+            last = rows[-1]["id"]
+        time.sleep(0 if is_over else LOG_POLL_SECONDS)
 
 
 def _last_lines(client: Client, job: str, count: int, wanted: dict[str, Any]) -> list[Any]:
@@ -194,14 +187,14 @@ def metrics(
     as_json: AsJson = False,
 ) -> None:
     """Show each metric's latest value, range and sparkline."""
-    wanted = {} if name is None else {"name": name}
-    with connect() as client:
-        if csv:
-            _print_csv(client, job, wanted)
-            return
-        points = max(8, min(POINTS, out.width - RESERVED_COLUMNS))
-        buckets = client.rows(job, "metrics", buckets=points, **wanted)
-        latest = decode_latest_metrics(client.job(job))
+    wanted = drop_none(name=name)
+    client = connect()
+    if csv:
+        _print_csv(client, job, wanted)
+        return
+    points = max(8, min(POINTS, out.width - RESERVED_COLUMNS))
+    buckets = client.rows(job, "metrics", buckets=points, **wanted)
+    latest = decode_latest_metrics(client.job(job))
     series: dict[str, list[Any]] = {}
     for row in buckets:
         series.setdefault(row["name"], []).append(row)
@@ -224,9 +217,8 @@ def _print_csv(client: Client, job: str, wanted: dict[str, str]) -> None:
 @command
 def checkpoints(job: Job, as_json: AsJson = False) -> None:
     """List the job's checkpoints."""
-    with connect() as client:
-        rows = client.rows(job, "checkpoints")
-        show(rows if as_json else [row for row in rows if not row["is_deleted"]], "number step generation at", as_json)
+    rows = connect().rows(job, "checkpoints")
+    show(rows if as_json else [row for row in rows if not row["is_deleted"]], "number step generation at", as_json)
 
 
 @command
@@ -253,31 +245,31 @@ def export(
     if no_weights and (format or ckpt or raw or checkpoint):
         raise ValueError("--no-weights cannot be combined with --format, --ckpt, --raw or --checkpoint; remove one")
     path = target or Path(f"{job}-{format}" if format else f"{job}.zip")
-    with connect() as client:
-        if format:
-            client.export_model(job, path, format, checkpoint)
-        else:
-            has_weights = client.export(job, path, ckpt, raw, checkpoint, weights=not no_weights, files=not no_files)
-            if not (has_weights or no_weights):
-                err.print(f"warning: the archive has no weights, because job {job} has no checkpoint", soft_wrap=True)
-    out.print(str(path), soft_wrap=True)
+    client = connect()
+    if format:
+        client.export_model(job, path, format, checkpoint)
+    else:
+        has_weights = client.export(job, path, ckpt, raw, checkpoint, weights=not no_weights, files=not no_files)
+        if not (has_weights or no_weights):
+            err.print(f"warning: the archive has no weights, because job {job} has no checkpoint")
+    out.print(str(path))
 
 
-@command
-def open_(
+@subcommand(app, "open")
+def open_ui(
     is_printed: Annotated[bool, typer.Option("--print", help="print the link instead of opening it")] = False,
 ) -> None:
     """Open the web UI with a single-use login link."""
-    with connect() as client:
-        url = client.link()
+    url = connect().link()
     if is_printed or not webbrowser.open(url):
-        out.print(url, soft_wrap=True)
+        out.print(url)
 
 
 @command
 def top() -> None:
     """Show a live view of nodes and active jobs. Exit with Ctrl-C."""
-    with connect() as client, Live(console=out, screen=out.is_terminal, auto_refresh=False) as live:
+    client = connect()
+    with Live(console=out, screen=out.is_terminal, auto_refresh=False) as live:
         while True:
             rows = [job_row(job) for job in client.jobs(phase=ACTIVE_PHASES)]
             there = [node_row(node) for node in client.nodes()]

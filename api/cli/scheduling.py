@@ -1,6 +1,6 @@
 """Scheduling options shared by the commands that create a job."""
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -24,9 +24,3 @@ MaxRuntime = Annotated[
         rich_help_panel=PANEL,
     ),
 ]
-
-
-def select_scheduling_fields(team: str | None, priority: str | None, max_runtime: float | None) -> dict[str, Any]:
-    """Return the spec fields of the options that were given. Older servers reject these fields even if null."""
-    fields = {"team": team, "priority": priority, "max_runtime": max_runtime}
-    return {name: value for name, value in fields.items() if value is not None}

@@ -8,11 +8,10 @@ from typing import Annotated, BinaryIO
 
 import typer
 
-from api.cli.shell import AsJson, app, connect, err, out, show, subcommand
+from api.cli.shell import AsJson, add_group, connect, err, out, show, subcommand
 from api.sdk.secrets import MAX_SECRET_BYTES, check_secret_name
 
-secret_app = typer.Typer(no_args_is_help=True, help="Manage team secrets, which jobs get as environment variables.")
-app.add_typer(secret_app, name="secret")
+secret_app = add_group("secret", "Manage team secrets, which jobs get as environment variables.")
 Name = Annotated[str, typer.Argument(help="the name of the environment variable")]
 Team = Annotated[str | None, typer.Option(help="the secret's team (default: your only team)")]
 MIN_MASKED_BYTES = 4
@@ -29,29 +28,27 @@ def set_secret(
     if context.args or "=" in name:
         raise typer.BadParameter("give only the name; the value comes from the prompt, standard input or --file")
     check_secret_name(name)
-    with connect() as client:
-        value = _read_value(name, file)
-        secret = client.set_secret(name, value, team)
-    out.print(f"set {name} in team {secret['team']}; use it in a job with `secrets: [{name}]`", soft_wrap=True)
+    client = connect()
+    value = _read_value(name, file)
+    secret = client.set_secret(name, value, team)
+    out.print(f"set {name} in team {secret['team']}; use it in a job with `secrets: [{name}]`")
     if len(value.strip().encode()) < MIN_MASKED_BYTES:
-        err.print(f"warning: a value of fewer than {MIN_MASKED_BYTES} bytes is not masked in logs", soft_wrap=True)
+        err.print(f"warning: a value of fewer than {MIN_MASKED_BYTES} bytes is not masked in logs")
 
 
 @subcommand(secret_app, "list")
 def list_secrets(team: Team = None, as_json: AsJson = False) -> None:
     """List a team's secrets, without their values."""
-    with connect() as client:
-        secrets = client.secrets(team)
+    secrets = connect().secrets(team)
     show(secrets, "name team updated_by updated", as_json)
     if lost := ", ".join(secret["name"] for secret in secrets if not secret["is_usable"]):
-        err.print(f"warning: cannot decrypt {lost}; restore secrets.key, or set them again", soft_wrap=True)
+        err.print(f"warning: cannot decrypt {lost}; restore secrets.key, or set them again")
 
 
 @subcommand(secret_app, "delete")
 def delete_secret(name: Name, team: Team = None) -> None:
     """Delete a secret. Running ranks keep the value, but a job that needs it cannot start new ranks."""
-    with connect() as client:
-        client.delete_secret(name, team)
+    connect().delete_secret(name, team)
     out.print(f"deleted {name}")
 
 

@@ -10,9 +10,10 @@ import os
 import sys
 import zlib
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from pathlib import Path
 from tarfile import TarError
-from typing import Annotated, Any, get_args
+from typing import Annotated, Any, NoReturn, get_args
 from zipfile import BadZipFile
 
 import typer
@@ -29,15 +30,15 @@ from api.responses import TERMINAL_PHASES, Phase
 from service.errors import ServiceError
 from service.settings import Settings, load_settings
 from workers.common.errors import WorkerError
-from workers.common.jobfolder.bundle import BundleError
 from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS
 
+Command = Callable[..., None]
 app = typer.Typer(cls=GroupedCommands, no_args_is_help=True, pretty_exceptions_enable=False)
-team_app = typer.Typer(no_args_is_help=True, help="Manage teams, their quotas and their members.")
-app.add_typer(team_app, name="team")
 # Output contains user text, in which "[/x]" and ":x:" must not be interpreted as markup.
-out = Console(markup=False, emoji=False)
-err = Console(markup=False, emoji=False, stderr=True)
+out = Console(markup=False, emoji=False, soft_wrap=True)
+err = Console(markup=False, emoji=False, soft_wrap=True, stderr=True)
+_clients = ExitStack()
+"""The connections of the running command."""
 
 Job = Annotated[str, typer.Argument(help="job id, or a unique job name or id prefix")]
 Jobs = Annotated[list[str], typer.Argument(metavar="JOB...", help="job ids, or unique job names or id prefixes")]
@@ -48,7 +49,6 @@ Changes = Annotated[
 AsJson = Annotated[bool, typer.Option("--json", help="print JSON instead of a table")]
 ACTIVE_PHASES = [phase for phase in get_args(Phase) if phase not in TERMINAL_PHASES]
 REFUSED, UNREACHABLE, JOB_FAILED = 3, 4, 1
-COMMAND_ALIASES = {"jobs": "ls", "cancel": "stop"}
 MAX_TABLE_WIDTH = 1000
 
 
@@ -86,30 +86,38 @@ def read_hub_variables() -> dict[str, str]:
 
 
 def connect() -> Client:
-    """Connect with the configured credentials, or else to the service of the home directory."""
+    """Connect with the configured credentials, or else to the service of the home directory, until the command ends."""
     found = find_credentials(os.environ)
     if found is not None:
-        return Client(*found)
+        return _clients.enter_context(Client(*found))
     if not IS_FULL and not (home() / "settings.json").exists():
         raise NotReachable("no service is configured; run `muster login URL`, or set MUSTER_URL and MUSTER_TOKEN")
-    return Client.of_home(home())
+    return _clients.enter_context(Client.of_home(home()))
 
 
-def command(function: Callable[..., None], **settings: Any) -> Callable[..., None]:
-    """Register a command whose errors become a message and an exit code. `settings` are Click context settings."""
-    guarded = _handle_errors(function)
-    app.command(name=function.__name__.rstrip("_"), context_settings=settings)(guarded)
-    if alias := COMMAND_ALIASES.get(function.__name__):
-        app.command(name=alias, hidden=True)(guarded)
-    return guarded
+def add_group(name: str, description: str) -> typer.Typer:
+    """Register the command group `muster NAME`."""
+    group = typer.Typer(no_args_is_help=True, help=description)
+    app.add_typer(group, name=name)
+    return group
 
 
-def subcommand(group: typer.Typer, name: str, **settings: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Return a decorator that registers `muster GROUP NAME`, with the error handling of `command`."""
-    return lambda function: group.command(name=name, **settings)(_handle_errors(function))
+def subcommand(group: typer.Typer, name: str, **settings: Any) -> Callable[[Command], Command]:
+    """Return a decorator that registers `muster GROUP NAME`, whose errors become a message and an exit code."""
+
+    def register(function: Command) -> Command:
+        group.command(name, **settings)(_handle_errors(function))
+        return function
+
+    return register
 
 
-def _call_with_job_id(function: Callable[..., None], options: dict[str, Any]) -> None:
+def command(function: Command) -> Command:
+    """Register a top-level command under its function's name."""
+    return subcommand(app, function.__name__)(function)
+
+
+def _call_with_job_id(function: Command, options: dict[str, Any]) -> None:
     """Run a command, and retry with the job's id if JOB turns out to be a name or an id prefix.
 
     The retry is safe because a command's first request fails for an unknown id. A full id costs no extra request.
@@ -124,8 +132,7 @@ def _call_with_job_id(function: Callable[..., None], options: dict[str, Any]) ->
 
 def _resolve_job(reference: str) -> str:
     """Return the id of the job with this name or id prefix, or `reference` if none. Raises ValueError if ambiguous."""
-    with connect() as client:
-        candidates = client.jobs(text=reference[:MAX_NAME_CHARACTERS], limit=sys.maxsize)
+    candidates = connect().jobs(text=reference[:MAX_NAME_CHARACTERS], limit=sys.maxsize)
     matches = [job for job in candidates if job["name"] == reference or job["id"].startswith(reference)]
     if not matches or any(job["id"] == reference for job in matches):
         return reference
@@ -157,46 +164,52 @@ def apply_to_jobs(jobs: Iterable[responses.Job], act: Callable[[str], str]) -> N
         try:
             print(act(job["id"]), flush=True)
         except MusterError as error:
-            err.print(format_api_error(error.status, error.detail, error.errors), soft_wrap=True)
+            err.print(format_api_error(error.status, error.detail, error.errors))
             is_rejected = True
     if is_rejected:
         raise typer.Exit(REFUSED)
 
 
-def _handle_errors(function: Callable[..., None]) -> Callable[..., None]:
+def _handle_errors(function: Command) -> Command:
 
     @functools.wraps(function)
     def guarded(**options: Any) -> None:
         try:
-            _call_with_job_id(function, options)
+            with _clients:
+                _call_with_job_id(function, options)
         except MusterError as error:
-            err.print(format_api_error(error.status, error.detail, error.errors), soft_wrap=True)
-            raise typer.Exit(REFUSED) from error
+            fail(format_api_error(error.status, error.detail, error.errors))
         except BrokenPipeError:
             os._exit(0)  # the reader closed the pipe, so the flush at a normal exit would fail too
         except OSError as error:
-            text = f"{error.filename}: {error.strerror}" if error.filename else str(error)
-            err.print(f"error: {text}", soft_wrap=True)
-            raise typer.Exit(REFUSED) from error
+            fail(f"error: {error.filename}: {error.strerror}" if error.filename else f"error: {error}")
         except EOFError as error:  # Click would print only "Aborted."
-            err.print(f"error: the input ended unexpectedly{f': {error}' if error.args else ''}", soft_wrap=True)
-            raise typer.Exit(REFUSED) from error
-        except (BadZipFile, BundleError, ServiceError, TarError, ValueError, WorkerError, zlib.error) as error:
-            err.print(f"error: {error}", soft_wrap=True)
-            raise typer.Exit(REFUSED) from error
+            fail(f"error: the input ended unexpectedly{f': {error}' if error.args else ''}")
+        except (BadZipFile, ServiceError, TarError, ValueError, WorkerError, zlib.error) as error:
+            fail(f"error: {error}")
         except NotReachable as error:
-            err.print(str(error), soft_wrap=True)
-            raise typer.Exit(UNREACHABLE) from error
+            fail(str(error), UNREACHABLE)
 
     return guarded
 
 
-def show(rows: list[Any], columns: str, as_json: bool) -> None:
-    """Print the given columns as a table, or all fields as JSON."""
+def fail(text: str, code: int = REFUSED) -> NoReturn:
+    """End the command with a message and an exit code."""
+    err.print(text)
+    raise typer.Exit(code)
+
+
+def print_json(value: Any) -> None:
+    """Print the output of --json."""
+    print(json.dumps(value, indent=2))
+
+
+def show(rows: list[Any], columns: str, as_json: bool = False, format_row: Callable[[Any], Any] = dict) -> None:
+    """Print the given columns of the formatted rows as a table, or the rows as they are as JSON."""
     if as_json:
-        print(json.dumps(rows, indent=2))
+        print_json(rows)
     else:
-        made = table(rows, columns.split())
+        made = table([format_row(row) for row in rows], columns.split())
         # In a narrow terminal, wrap lines instead of truncating numbers.
         least = Measurement.get(out, out.options.update(max_width=MAX_TABLE_WIDTH), made).minimum
         made.width = least if least > out.width else None

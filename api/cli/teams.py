@@ -1,16 +1,17 @@
 """Commands for teams and the scheduler's settings."""
 
-import json
 from typing import Annotated, Any
 
 import typer
 
 from api.cli.render import sanitize
-from api.cli.shell import AsJson, command, connect, err, out, show, subcommand, team_app
+from api.cli.shell import AsJson, add_group, command, connect, err, out, print_json, show, subcommand
+from api.connection import drop_none
 from api.sdk.queue import Priority
 from api.sdk.teams import AmountChanges, Policy, Team
 from workers.common.spec.quantities import format_amounts
 
+team_app = add_group("team", "Manage teams, their quotas and their members.")
 COLUMNS = "name quota limit in_use borrowed waiting weight max_priority"
 AMOUNT_COLUMNS = {"quota": "quota", "limit": "limits", "in_use": "allocated", "borrowed": "borrowed"}
 DURATION_UNITS = {"d": 86400, "h": 3600, "m": 60}
@@ -33,8 +34,7 @@ def create_team(
 ) -> None:  # fmt: skip
     """Create a team. Requires the operator role."""
     amounts = _parse_amounts("--quota", quota), _parse_amounts("--limit", limit)
-    with connect() as client:
-        team = client.create_team(name, quota=amounts[0], limits=amounts[1], weight=weight, max_priority=max_priority)
+    team = connect().create_team(name, quota=amounts[0], limits=amounts[1], weight=weight, max_priority=max_priority)
     _show_teams([team], team if as_json else None)
 
 
@@ -50,16 +50,14 @@ def set_team(
     if (quota, limit, weight, max_priority) == (None, None, None, None):
         raise typer.BadParameter("nothing to change; give --quota, --limit, --weight or --max-priority")
     amounts = _parse_amounts("--quota", quota), _parse_amounts("--limit", limit)
-    with connect() as client:
-        team = client.update_team(name, quota=amounts[0], limits=amounts[1], weight=weight, max_priority=max_priority)
+    team = connect().update_team(name, quota=amounts[0], limits=amounts[1], weight=weight, max_priority=max_priority)
     _show_teams([team], team if as_json else None)
 
 
 @subcommand(team_app, "list")
 def list_teams(as_json: AsJson = False) -> None:
     """List your teams with their quotas, limits and current use. An operator sees all teams."""
-    with connect() as client:
-        teams = client.teams()
+    teams = connect().teams()
     _show_teams(teams, teams if as_json else None)
 
 
@@ -69,9 +67,8 @@ def delete_team(name: Name) -> None:
 
     Requires the operator role. The team's usage is kept.
     """
-    with connect() as client:
-        client.delete_team(name)
-    out.print(f"deleted team {sanitize(name)}", soft_wrap=True)
+    connect().delete_team(name)
+    out.print(f"deleted team {sanitize(name)}")
 
 
 @command
@@ -86,16 +83,13 @@ def scheduler(
     as_json: AsJson = False,
 ) -> None:
     """Show the scheduler's settings, or change them without a restart. Changes require the operator role."""
-    with connect() as client:
-        if (policy, min_runtime, half_life) == (None, None, None):
-            settings = client.scheduler()
-        else:
-            settings = client.configure_scheduler(policy=policy, min_runtime=min_runtime, half_life=half_life)
+    changes = drop_none(policy=policy, min_runtime=min_runtime, half_life=half_life)
+    settings = connect().configure_scheduler(**changes) if changes else connect().scheduler()
     if as_json:
-        print(json.dumps(settings, indent=2))
+        print_json(settings)
         return
-    row = [settings["policy"], _format_seconds(settings["min_runtime"]), _format_seconds(settings["half_life"])]
-    show([dict(zip(("policy", "min_runtime", "half_life"), row, strict=True))], "policy min_runtime half_life", False)
+    row = {**settings, **{name: _format_seconds(settings[name]) for name in ("min_runtime", "half_life")}}
+    show([row], "policy min_runtime half_life")
 
 
 def _parse_amounts(option: str, values: list[str] | None) -> AmountChanges | None:
@@ -120,11 +114,11 @@ def _parse_amounts(option: str, values: list[str] | None) -> AmountChanges | Non
 def _show_teams(teams: list[Team], document: Team | list[Team] | None) -> None:
     """Print the JSON document, or else a table, and then each distinct warning."""
     if document is None:
-        show([_build_row(team) for team in teams], COLUMNS, False)
+        show([_build_row(team) for team in teams], COLUMNS)
     else:
-        print(json.dumps(document, indent=2))
+        print_json(document)
     for warning in dict.fromkeys(warning for team in teams for warning in team["warnings"]):
-        err.print(f"warning: {sanitize(warning)}", soft_wrap=True)
+        err.print(f"warning: {sanitize(warning)}")
 
 
 def _build_row(team: Any) -> dict[str, Any]:

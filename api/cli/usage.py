@@ -1,6 +1,5 @@
 """Commands for usage reports."""
 
-import json
 import sys
 from pathlib import Path
 from typing import Annotated, Any
@@ -8,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from api.cli.render import add_local_zone, format_cell
-from api.cli.shell import AsJson, command, connect, out, show
+from api.cli.shell import AsJson, command, connect, out, print_json, show
 from api.sdk.usage import Grouping, UsageReport
 
 KEY_COLUMNS = {"team": "team", "user": "team user", "job": "team user job name"}
@@ -31,23 +30,23 @@ def usage(
     if as_json and (as_csv or output):
         raise typer.BadParameter("--json cannot be combined with --csv or --output; remove one")
     query: dict[str, Any] = {"since": add_local_zone(since), "until": add_local_zone(until), "by": by, "team": team}
-    with connect() as client:
-        if output:
-            output.write_bytes(client.usage_csv(**query))
-        elif as_csv:
-            sys.stdout.buffer.write(client.usage_csv(**query))  # UTF-8 in every locale
-            sys.stdout.buffer.flush()
-        elif as_json:
-            print(json.dumps(client.usage(**query), indent=2))
-        else:
-            _show_report(client.usage(**query))
+    client = connect()
+    if output:
+        output.write_bytes(client.usage_csv(**query))
+    elif as_csv:
+        sys.stdout.buffer.write(client.usage_csv(**query))  # UTF-8 in every locale
+        sys.stdout.buffer.flush()
+    elif as_json:
+        print_json(client.usage(**query))
+    else:
+        _show_report(client.usage(**query))
 
 
 def _show_report(report: UsageReport) -> None:
     start = "" if report["since"] is None else f" from {format_cell(report['since'])}"
     period = f"{start} until {format_cell(report['until'])}"
     if not report["items"]:
-        out.print(f"no usage{period}", soft_wrap=True)
+        out.print(f"no usage{period}")
         return
     items: list[Any] = [*report["items"]]
     if len(items) > 1:
@@ -56,8 +55,8 @@ def _show_report(report: UsageReport) -> None:
     # Muster trains on NPUs and CPUs, so other columns appear only when they are used.
     hours = [name for name in HOUR_COLUMNS if total[name] or name in ("npu_hours", "cpu_hours")]
     columns = [KEY_COLUMNS[report["by"]], *hours, *(["custom_hours"] if total["custom_hours"] else [])]
-    show([_format_row(item) for item in items], " ".join(columns), False)
-    out.print(f"usage{period}", soft_wrap=True)
+    show([_format_row(item) for item in items], " ".join(columns))
+    out.print(f"usage{period}")
 
 
 def _sum_rows(rows: list[Any]) -> dict[str, Any]:

@@ -7,10 +7,10 @@ from typing import Annotated, Literal
 import typer
 
 from api.cli.render import add_local_zone, job_row, sanitize
-from api.cli.shell import ACTIVE_PHASES, AsJson, app, command, connect, err, out, show, subcommand, team_app
+from api.cli.shell import ACTIVE_PHASES, AsJson, add_group, command, connect, err, out, show, subcommand
+from api.cli.teams import team_app
 
-user_app = typer.Typer(no_args_is_help=True, help="Add, list, disable and enable users (operators only).")
-app.add_typer(user_app, name="user")
+user_app = add_group("user", "Add, list, disable and enable users (operators only).")
 
 UserName = Annotated[str, typer.Argument(help="user name")]
 TeamName = Annotated[str, typer.Argument(help="team name")]
@@ -25,15 +25,13 @@ def add_user(
     subject: Subject = None,
 ) -> None:
     """Create a user. It then needs a team (`muster team add-member`) and a token (`muster token create --user`)."""
-    with connect() as client:
-        _report(f"added user {client.add_user(name, operator, subject)['name']}")
+    _report(f"added user {connect().add_user(name, operator, subject)['name']}")
 
 
 @subcommand(user_app, "list")
 def list_users(as_json: AsJson = False) -> None:
     """List users. The user named `user` is the shared user token."""
-    with connect() as client:
-        show(client.users(), USER_COLUMNS, as_json)
+    show(connect().users(), USER_COLUMNS, as_json)
 
 
 @subcommand(user_app, "set")
@@ -44,8 +42,7 @@ def set_user(
     as_json: AsJson = False,
 ) -> None:
     """Change a user's operator role or OIDC subject."""
-    with connect() as client:
-        show([client.update_user(name, is_operator=operator, subject=subject)], USER_COLUMNS, as_json)
+    show([connect().update_user(name, is_operator=operator, subject=subject)], USER_COLUMNS, as_json)
 
 
 @subcommand(user_app, "disable")
@@ -54,21 +51,20 @@ def disable_user(name: UserName) -> None:
 
     The name `user` disables the shared user token.
     """
-    with connect() as client:
-        # List first, because operators who disable themselves cannot send another request.
-        jobs = client.jobs(sys.maxsize, owner=unicodedata.normalize("NFC", name.strip()), phase=ACTIVE_PHASES)
-        _report(f"disabled user {client.update_user(name, is_disabled=True)['name']}")
+    client = connect()
+    # List first, because operators who disable themselves cannot send another request.
+    jobs = client.jobs(sys.maxsize, owner=unicodedata.normalize("NFC", name.strip()), phase=ACTIVE_PHASES)
+    _report(f"disabled user {client.update_user(name, is_disabled=True)['name']}")
     if jobs:
-        show([job_row(job) for job in jobs], "id name team phase ranks step", as_json=False)
+        show(jobs, "id name team phase ranks step", format_row=job_row)
         remedy = "stop them with `muster pause JOB` or `muster cancel JOB...`"
-        err.print(f"warning: disabling a user does not stop these jobs; {remedy}", soft_wrap=True)
+        err.print(f"warning: disabling a user does not stop these jobs; {remedy}")
 
 
 @subcommand(user_app, "enable")
 def enable_user(name: UserName) -> None:
     """Enable a disabled user. Its unexpired tokens work again."""
-    with connect() as client:
-        _report(f"enabled user {client.update_user(name, is_disabled=False)['name']}")
+    _report(f"enabled user {connect().update_user(name, is_disabled=False)['name']}")
 
 
 @subcommand(team_app, "add-member")
@@ -78,16 +74,14 @@ def add_member(
     admin: Annotated[bool, typer.Option("--admin", help="can manage members and change all the team's jobs")] = False,
 ) -> None:
     """Add a user to a team, or change a member's role."""
-    with connect() as client:
-        member = client.add_member(team, user, "admin" if admin else "member")
+    member = connect().add_member(team, user, "admin" if admin else "member")
     _report(f"{member['user']} is {'an admin' if admin else 'a member'} of team {member['team']}")
 
 
 @subcommand(team_app, "remove-member")
 def remove_member(team: TeamName, user: UserName) -> None:
     """Remove a user from a team. The user's jobs stay with the team and keep running."""
-    with connect() as client:
-        member = client.remove_member(team, user)
+    member = connect().remove_member(team, user)
     _report(f"removed {member['user']} from team {member['team']}")
     if member["is_from_oidc"]:
         err.print("warning: the next OIDC sign-in restores this membership unless the user has left the group")
@@ -96,8 +90,7 @@ def remove_member(team: TeamName, user: UserName) -> None:
 @subcommand(team_app, "members")
 def list_members(team: TeamName, as_json: AsJson = False) -> None:
     """List a team's members."""
-    with connect() as client:
-        show(client.members(team), "user role is_from_oidc", as_json)
+    show(connect().members(team), "user role is_from_oidc", as_json)
 
 
 @command
@@ -114,14 +107,13 @@ def audit(
 ) -> None:
     """Show the audit log, newest first. Operators see all entries, and team admins those of their teams."""
     start = add_local_zone(since)
-    with connect() as client:
-        entries = client.audit(
-            limit + 1, user=user, team=team, action=action, target=target, outcome=outcome, since=start, before=before
-        )
+    entries = connect().audit(
+        limit + 1, user=user, team=team, action=action, target=target, outcome=outcome, since=start, before=before
+    )
     show(entries[:limit], "id at user action target team outcome count", as_json)
     if len(entries) > limit:
         err.print(f"for older entries, add --before {entries[limit - 1]['id']}")
 
 
 def _report(text: str) -> None:
-    out.print(sanitize(text), soft_wrap=True)
+    out.print(sanitize(text))

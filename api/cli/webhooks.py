@@ -1,6 +1,5 @@
 """Commands for webhooks and the operator's URL allowlist."""
 
-import json
 import time
 from typing import Annotated, Any
 
@@ -8,12 +7,11 @@ import typer
 
 from api.cli.login import read_secret
 from api.cli.render import sanitize
-from api.cli.shell import JOB_FAILED, AsJson, app, connect, err, out, show, subcommand
+from api.cli.shell import JOB_FAILED, AsJson, add_group, connect, err, out, print_json, show, subcommand
 from api.client import Client
 from api.sdk.webhooks import Delivery, WebhookFormat, WebhookLanguage
 
-webhook_app = typer.Typer(no_args_is_help=True, help="Report the end of a team's jobs to HTTP endpoints or chats.")
-app.add_typer(webhook_app, name="webhook")
+webhook_app = add_group("webhook", "Report the end of a team's jobs to HTTP endpoints or chats.")
 
 Team = Annotated[str | None, typer.Option(help="team name (default: your only team)")]
 Prefix = Annotated[str, typer.Argument(help="URL prefix, such as https://ci.example.com/hooks")]
@@ -25,24 +23,21 @@ MAX_DELIVERIES = 1000
 @subcommand(webhook_app, "allow")
 def allow_prefix(prefix: Prefix) -> None:
     """Allow webhooks to use the URLs below a prefix (operators only)."""
-    with connect() as client:
-        _print_allowlist(client.allow_webhook_prefix(prefix))
+    _print_allowlist(connect().allow_webhook_prefix(prefix))
 
 
 @subcommand(webhook_app, "disallow")
 def disallow_prefix(prefix: Prefix) -> None:
     """Remove an allowlist entry, which also stops its pending deliveries (operators only)."""
-    with connect() as client:
-        _print_allowlist(client.disallow_webhook_prefix(prefix))
+    _print_allowlist(connect().disallow_webhook_prefix(prefix))
 
 
 @subcommand(webhook_app, "allowed")
 def list_prefixes(as_json: AsJson = False) -> None:
     """List the URL prefixes that webhooks may use (operators only)."""
-    with connect() as client:
-        entries = client.allowed_webhook_prefixes()
+    entries = connect().allowed_webhook_prefixes()
     if as_json:
-        print(json.dumps(entries, indent=2))
+        print_json(entries)
     else:
         _print_allowlist(entries)
 
@@ -64,11 +59,11 @@ def add_webhook(
 ) -> None:
     """Add a webhook, and print its signing secret once."""
     events: list[Any] = [name.strip().lower() for name in on.split(",")]  # validated by the server
-    with connect() as client:
-        secret = read_secret("Signing secret") if ask_secret else None
-        added = client.add_webhook(url, events, team, format=format, language=language, secret=secret)
+    client = connect()
+    secret = read_secret("Signing secret") if ask_secret else None
+    added = client.add_webhook(url, events, team, format=format, language=language, secret=secret)
     if as_json:
-        print(json.dumps(added, indent=2))
+        print_json(added)
     else:
         print(sanitize(f"added webhook {added['id']} to team {added['team']}"))
         if added["secret"]:
@@ -80,8 +75,7 @@ def add_webhook(
 @subcommand(webhook_app, "list")
 def list_webhooks(team: Team = None, as_json: AsJson = False) -> None:
     """List a team's webhooks."""
-    with connect() as client:
-        rows = client.webhooks(team)
+    rows = connect().webhooks(team)
     shown = [{**row, "allowed": row["is_allowed"], "disabled": row.get("is_disabled")} for row in rows]
     show(rows if as_json else shown, "id events format allowed disabled url", as_json)
 
@@ -89,8 +83,7 @@ def list_webhooks(team: Team = None, as_json: AsJson = False) -> None:
 @subcommand(webhook_app, "remove")
 def remove_webhook(webhook: WebhookId, team: Team = None) -> None:
     """Remove a webhook and its deliveries, including pending ones."""
-    with connect() as client:
-        client.remove_webhook(webhook, team)
+    connect().remove_webhook(webhook, team)
     print(sanitize(f"removed webhook {webhook}"))
 
 
@@ -101,13 +94,13 @@ def send_test(
     timeout: Annotated[float, typer.Option(min=0, help="seconds to wait for the outcome")] = 30,
 ) -> None:
     """Send a test event and print the outcome. Exits with 1 unless it was delivered."""
-    with connect() as client:
-        delivery = _wait_for_outcome(client, team, client.test_webhook(webhook, team), timeout)
+    client = connect()
+    delivery = _wait_for_outcome(client, team, client.test_webhook(webhook, team), timeout)
     if delivery["state"] == "pending":
         remedy = "check `muster webhook deliveries`, and that the tracker is running"
-        err.print(f"{delivery['id']} is still pending after {timeout:g} s; {remedy}", soft_wrap=True)
+        err.print(f"{delivery['id']} is still pending after {timeout:g} s; {remedy}")
     else:
-        out.print(f"{delivery['id']} {delivery['state']}: {delivery['outcome']}", soft_wrap=True)
+        out.print(f"{delivery['id']} {delivery['state']}: {delivery['outcome']}")
     if delivery["state"] != "delivered":
         raise typer.Exit(JOB_FAILED)
 
@@ -120,8 +113,7 @@ def list_deliveries(
     as_json: AsJson = False,
 ) -> None:
     """List recent deliveries, newest first."""
-    with connect() as client:
-        rows = client.webhook_deliveries(webhook, limit, team)
+    rows = connect().webhook_deliveries(webhook, limit, team)
     columns = "webhook job type state attempts next_attempt reason"
     show(rows if as_json else [{**row, "reason": row["outcome"] or None} for row in rows], columns, as_json)
 

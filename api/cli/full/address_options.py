@@ -1,8 +1,7 @@
-"""Options of `muster up` and `muster configure` for the API's public URL and its TLS certificate."""
+"""Validation of the API's public URL and TLS certificate, for `muster up` and `muster configure`."""
 
 import re
 from pathlib import Path
-from typing import Annotated
 from urllib.parse import urlsplit
 
 import typer
@@ -35,18 +34,6 @@ def parse_public_url(text: str) -> str:
     return f"{scheme}://{url['host'].lower()}{'' if port == DEFAULT_PORTS[scheme] else f':{port}'}{url['path']}"
 
 
-PublicUrl = Annotated[
-    str | None,
-    typer.Option(parser=parse_public_url, metavar="URL", help="the URL that users open, as at a proxy; '' resets"),
-]
-TlsCert = Annotated[
-    str | None, typer.Option(metavar="FILE", help="certificate chain with which the API serves TLS; off disables TLS")
-]
-TlsKey = Annotated[
-    Path | None, typer.Option(metavar="FILE", help="the certificate's private key (default: in the --tls-cert file)")
-]
-
-
 def apply_tls_options(settings: Settings, cert: str | None, key: Path | None) -> Settings:
     """Return the settings with the options applied. Raises OSError or ValueError if the API cannot use the files."""
     if cert is not None:
@@ -64,5 +51,5 @@ def apply_tls_options(settings: Settings, cert: str | None, key: Path | None) ->
         tls.check_validity(settings.tls_cert, utc_now())
         hosts = [urlsplit(url).hostname for url in (settings.public_url, *(f"//{name}" for name in settings.names))]
         if problem := tls.find_name_problem(settings.tls_cert, filter(None, hosts)):  # a proxy may have its own
-            err.print(sanitize(f"warning: {problem}"), soft_wrap=True)
+            err.print(sanitize(f"warning: {problem}"))
     return settings

@@ -3,6 +3,7 @@
 import os
 import tempfile
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from threading import Thread
 from typing import Annotated, Any, get_args
@@ -10,7 +11,7 @@ from typing import Annotated, Any, get_args
 import typer
 
 from api.cli import parsers
-from api.cli.full.address_options import PublicUrl, TlsCert, TlsKey, apply_tls_options
+from api.cli.full.address_options import apply_tls_options
 from api.cli.full.node_options import (
     LABEL_FILE,
     Cpus,
@@ -20,25 +21,12 @@ from api.cli.full.node_options import (
     export_labels,
     load_labels,
 )
+from api.cli.full.option_groups import ServiceFlags, StorageFlags, expand_groups
 from api.cli.full.starting import measure_log, wait_until_ready
 from api.cli.render import describe_interrupted_jobs
-from api.cli.shell import (
-    ACTIVE_PHASES,
-    UNREACHABLE,
-    command,
-    err,
-    home,
-    out,
-)
-from api.cli.storage_options import (
-    StorageCa,
-    StorageEndpoint,
-    StorageInstanceCredentials,
-    StorageRegion,
-    StorageUrl,
-    StorageVirtualHosted,
-)
+from api.cli.shell import ACTIVE_PHASES, UNREACHABLE, command, err, fail, home, out
 from api.client import Client, Job, MusterError, NotReachable
+from api.connection import drop_none
 from api.credentials import URL, find_credentials
 from service.autoscaling.config import load_provider_config
 from service.install import lifetime
@@ -54,44 +42,20 @@ MAX_ANSWER_SECONDS = 3.0
 """Timeout for the job listing in `down`, because the API may be hung."""
 MAX_JOBS_COUNTED = 10_000
 TEMPORARY = Path(tempfile.gettempdir())
-Port = Annotated[int | None, typer.Option(min=0, max=65535, help="API port (default: a free port)")]
 Database = Annotated[
     str | None,
     typer.Option(parser=parsers.database, help="postgresql://... URL (default: SQLite; '' switches back to SQLite)"),
 ]
-Listen = Annotated[str | None, typer.Option(help="the address the API listens on (default: 127.0.0.1)")]
-Names = Annotated[
-    list[str] | None, typer.Option("--name", help="host name that clients use in the API's URL; repeatable")
-]
-Mlflow = Annotated[str | None, typer.Option(help="MLflow server URL, for jobs that set `track`")]
-Hub = Annotated[
-    str | None,
-    typer.Option(parser=parsers.hub, help="URL of a Hugging Face mirror; off disables model downloads; '' resets"),
-]
-Autoscaler = Annotated[
-    str | None, typer.Option(metavar="FILE", help="Ray cluster config that enables node autoscaling; off disables it")
-]
 
 
 @command
+@expand_groups
 def up(
     cpus: Cpus = None,
-    port: Port = None,
     database: Database = None,
-    listen: Listen = None,
-    name: Names = None,
-    public_url: PublicUrl = None,
-    tls_cert: TlsCert = None,
-    tls_key: TlsKey = None,
-    mlflow: Mlflow = None,
-    hub: Hub = None,
-    storage: StorageUrl = None,
-    storage_endpoint: StorageEndpoint = None,
-    storage_region: StorageRegion = None,
-    storage_ca: StorageCa = None,
-    storage_virtual_hosted: StorageVirtualHosted = False,
-    storage_instance_credentials: StorageInstanceCredentials = False,
-    autoscaler: Autoscaler = None,
+    *,
+    flags: ServiceFlags,
+    s3: StorageFlags,
     label: Labels = None,
     foreground: Annotated[bool, typer.Option(help="stay in the foreground")] = False,
 ) -> None:
@@ -102,17 +66,10 @@ def up(
         return
     if lifetime.is_serving(_load_stored_settings()):
         raise ValueError(f"`muster serve` is running in {folder}; stop it first, or set another MUSTER_HOME")
-    port = _choose_port(port, listen)
+    flags = replace(flags, port=_choose_port(flags.port, flags.listen))
     node_labels = export_labels(label, load_labels(folder))
-    wanted = _merge_settings(
-        autoscaler, cpus=cpus, api_port=port, database=database, listen=listen, names=name, mlflow=mlflow, hub=hub,
-        ray_address="", public_url=public_url,
-    )  # fmt: skip
-    wanted = apply_tls_options(wanted, tls_cert, tls_key)
-    s3 = StorageOptions(
-        storage, storage_endpoint, storage_region, storage_ca, storage_virtual_hosted, storage_instance_credentials
-    )
-    settings = _prepare_home(wanted, s3)
+    wanted = _merge_settings(flags, cpus=cpus, database=database, ray_address="")
+    settings = _prepare_home(wanted, s3.options)
     if label is not None:
         (folder / LABEL_FILE).write_text(node_labels)
     log_offset = measure_log(settings)
@@ -122,7 +79,7 @@ def up(
     lifetime.start_detached(folder)
     wait_until_ready(settings, log_offset)
     text = f"Muster is up: {settings.url}  (home {folder}, tokens in *.token, logs in logs/)"
-    out.print(text + (f"\npublic URL: {settings.public_url}" if settings.public_url else ""), soft_wrap=True)
+    out.print(text + (f"\npublic URL: {settings.public_url}" if settings.public_url else ""))
     _note_other_service(settings)
 
 
@@ -133,7 +90,7 @@ def _note_other_service(settings: Settings) -> None:
             remedy = (
                 f"unset {URL}" if os.environ.get(URL) else f"set MUSTER_HOME={settings.home} or run `muster logout`"
             )
-            err.print(f"note: other commands use {found[0]}; to use this service, {remedy}", soft_wrap=True)
+            err.print(f"note: other commands use {found[0]}; to use this service, {remedy}")
 
 
 @command
@@ -148,11 +105,10 @@ def down() -> None:
     is_node = (folder / "settings.json").exists() and load_settings(folder).joined
     jobs = [] if is_node else _fetch_active_jobs(folder)
     if not lifetime.stop(pid):
-        err.print(f"the supervisor (process {pid}) did not exit", soft_wrap=True)
-        raise typer.Exit(UNREACHABLE)
+        fail(f"the supervisor (process {pid}) did not exit", UNREACHABLE)
     out.print("down")
     if text := describe_interrupted_jobs(jobs):
-        err.print(text, soft_wrap=True)
+        err.print(text)
 
 
 def _fetch_active_jobs(folder: Path) -> list[Job] | None:
@@ -170,52 +126,26 @@ def _fetch_active_jobs(folder: Path) -> list[Job] | None:
 
 
 @command
+@expand_groups
 def configure(
     ray: Annotated[str, typer.Option(parser=parsers.ray, help="address of the Ray head, HOST:PORT")],
     database: Annotated[
         str,
         typer.Option(parser=parsers.database, envvar=lifetime.DATABASE_VARIABLE, help="database URL, postgresql://..."),
     ],
-    port: Port = None,
-    listen: Listen = None,
-    name: Names = None,
-    public_url: PublicUrl = None,
-    tls_cert: TlsCert = None,
-    tls_key: TlsKey = None,
+    *,
+    flags: ServiceFlags,
+    s3: StorageFlags,
     local: Annotated[Path, typer.Option(help="node-local scratch directory for ranks")] = TEMPORARY,
-    mlflow: Mlflow = None,
-    hub: Hub = None,
-    storage: StorageUrl = None,
-    storage_endpoint: StorageEndpoint = None,
-    storage_region: StorageRegion = None,
-    storage_ca: StorageCa = None,
-    storage_virtual_hosted: StorageVirtualHosted = False,
-    storage_instance_credentials: StorageInstanceCredentials = False,
-    autoscaler: Autoscaler = None,
     secrets: Annotated[
         Path | None, typer.Option(help="directory with the tokens and keys, for machines that share no home directory")
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="change the settings of a running installation")] = False,
 ) -> None:
     """Prepare the home directory of a multi-node cluster's control plane. Then run `muster serve`."""
-    wanted = _merge_settings(
-        autoscaler,
-        ray_address=ray,
-        database=database,
-        api_port=port,
-        listen=listen,
-        names=name,
-        local=local,
-        mlflow=mlflow,
-        hub=hub,
-        public_url=public_url,
-    )
-    wanted = apply_tls_options(wanted, tls_cert, tls_key)
-    s3 = StorageOptions(
-        storage, storage_endpoint, storage_region, storage_ca, storage_virtual_hosted, storage_instance_credentials
-    )
+    wanted = _merge_settings(flags, ray_address=ray, database=database, local=local)
     known = _load_stored_settings()
-    changed = ", ".join(_list_changes(known, wanted, s3))
+    changed = ", ".join(_list_changes(known, wanted, s3.options))
     is_running = lifetime.pid_of(wanted.home) is not None or lifetime.is_serving(known)
     if changed and is_running and not force:
         raise ValueError(
@@ -225,12 +155,12 @@ def configure(
     existed = (wanted.home / "settings.json").exists()
     if secrets is not None:
         link_secrets(wanted.home, secrets)
-    settings = _prepare_home(wanted, s3)
+    settings = _prepare_home(wanted, s3.options)
     if secrets is not None and not (settings.home / CONFIG_FILE).exists():
-        err.print(f"note: without --storage, every machine must mount the same {settings.storage}", soft_wrap=True)
+        err.print(f"note: without --storage, every machine must mount the same {settings.storage}")
     if changed and existed:
-        err.print(f"changed: {changed}; each process reads the new settings when it starts", soft_wrap=True)
-    out.print(str(settings.home / "settings.json"), soft_wrap=True)
+        err.print(f"changed: {changed}; each process reads the new settings when it starts")
+    out.print(str(settings.home / "settings.json"))
 
 
 @command
@@ -278,19 +208,20 @@ def _list_changes(known: Settings, wanted: Settings, s3: StorageOptions) -> list
         return [*names, "storage"] if s3.url and build_config(s3, os.environ, stored) != stored else names
 
 
-def _merge_settings(autoscaler: str | None, **given: Any) -> Settings:
+def _merge_settings(flags: ServiceFlags, **given: Any) -> Settings:
     """Return the stored settings with the given options applied."""
     known = _load_stored_settings()
-    changes = {field: value for field, value in given.items() if value is not None}
-    if autoscaler in ("", "off"):
+    changes = drop_none(**given, api_port=flags.port, listen=flags.listen, names=flags.name)
+    changes |= drop_none(public_url=flags.public_url, mlflow=flags.mlflow, hub=flags.hub)
+    if flags.autoscaler in ("", "off"):
         changes["autoscaler"] = None
-    elif autoscaler is not None:
-        load_provider_config(Path(autoscaler))
-        changes["autoscaler"] = Path(autoscaler).absolute()
+    elif flags.autoscaler is not None:
+        load_provider_config(Path(flags.autoscaler))
+        changes["autoscaler"] = Path(flags.autoscaler).absolute()
     # Validation converts the command line's lists to tuples.
     settled = Settings.model_validate(known.model_dump() | changes | {"home": home()})
     check_cpus(settled.cpus)
-    return settled
+    return apply_tls_options(settled, flags.tls_cert, flags.tls_key)
 
 
 def _load_stored_settings() -> Settings:

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from api.cli import parsers
-from api.cli import storage_options as s3
+from api.cli.cleanup import storage_app
+from api.cli.full.option_groups import StorageFlags, expand_groups
 from api.cli.render import sanitize
 from api.cli.shell import command, home, load_home_settings, out, subcommand
 from service.clock import utc_now
-from service.install.storage_setup import StorageOptions, report_as_unsupported
+from service.install.storage_setup import report_as_unsupported
 from service.settings import write_private
 
 if TYPE_CHECKING:
@@ -38,21 +39,18 @@ def backup(
         target /= f"muster-{utc_now():%Y%m%d-%H%M%S}.tar.gz"
     with report_as_unsupported():
         back_up(load_home_settings(), target)
-    out.print(str(target), soft_wrap=True)
+    out.print(str(target))
 
 
 @command
+@expand_groups
 def restore(
     source: Annotated[
         Path, typer.Argument(help="an archive from `muster backup`, or a before-N directory", exists=True)
     ],
     database: Database = None,
-    storage: s3.StorageUrl = None,
-    storage_endpoint: s3.StorageEndpoint = None,
-    storage_region: s3.StorageRegion = None,
-    storage_ca: s3.StorageCa = None,
-    storage_virtual_hosted: s3.StorageVirtualHosted = False,
-    storage_instance_credentials: s3.StorageInstanceCredentials = False,
+    *,
+    s3: StorageFlags,
     undelete: Annotated[
         list[str] | None, typer.Option(metavar="ID", help="restore a job that was deleted after the backup; repeatable")
     ] = None,
@@ -60,18 +58,15 @@ def restore(
     """Restore a backup, keeping later revocations, cancellations and deletions. Muster must be stopped."""
     from service.install.restore import RestoreOptions, restore_backup
 
-    bucket = StorageOptions(
-        storage, storage_endpoint, storage_region, storage_ca, storage_virtual_hosted, storage_instance_credentials
-    )
     now = utc_now()
-    report = restore_backup(home(), source, RestoreOptions(database, bucket, undelete or (), os.environ), now)
-    out.print(short := _render(report, MAX_NAMES), soft_wrap=True)
+    report = restore_backup(home(), source, RestoreOptions(database, s3.options, undelete or (), os.environ), now)
+    out.print(short := _render(report, MAX_NAMES))
     if (full := _render(report, None)) != short:
         write_private(path := home() / f"restore-{now:%Y%m%d-%H%M%S}.txt", f"{full}\n")
-        out.print(f"\nAll names are in {path}.", soft_wrap=True)
+        out.print(f"\nAll names are in {path}.")
 
 
-@subcommand(s3.storage_app, "reconcile")
+@subcommand(storage_app, "reconcile")
 def reconcile_storage(
     forget_missing: Annotated[
         bool, typer.Option("--forget-missing", help="mark checkpoints whose files are missing as deleted")
@@ -85,7 +80,7 @@ def reconcile_storage(
 
     require_stopped(settings := load_home_settings())
     report = reconcile(settings, utc_now(), forgets_missing=forget_missing, deletes_orphans=delete_orphans)
-    out.print(_render(report, None), soft_wrap=True)
+    out.print(_render(report, None))
 
 
 def _render(report: Iterable["Section"], limit: int | None) -> str:

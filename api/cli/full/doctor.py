@@ -51,7 +51,7 @@ def _diagnose_installation() -> bool:
     results = [Result(*json.loads(line)) for line in ended.stdout.splitlines()]
     if ended.returncode and all(result.passed is not False for result in results):
         results.append(Result("doctor", False, f"exited with code {ended.returncode}: {ended.stderr[-300:]}"))
-    show([_format_row(result) | {"text": sanitize(result.text)} for result in results], "state check text", False)
+    show([_format_row(result) | {"text": sanitize(result.text)} for result in results], "state check text")
     return all(result.passed is not False for result in results)
 
 
@@ -82,8 +82,8 @@ def _test_device(device: str, python: str, operators: Sequence[str], checks: Seq
     save()
     shown = [result for result in report.results if result.text != "deterministic"]  # the report lists each operator
     rows = [_format_row(result) | {"text": sanitize(report.mask(result.text))} for result in shown]
-    show(rows, "state check text", False)
-    out.print(sanitize(f"{report.describe_verdict()} Report: {path}"), soft_wrap=True)
+    show(rows, "state check text")
+    out.print(sanitize(f"{report.describe_verdict()} Report: {path}"))
     return report.has_passed
 
 

@@ -94,7 +94,7 @@ def join(
         save_node_config(settings, config)
     if label is not None:
         (settings.home / LABEL_FILE).write_text(labels)
-    out.print(sanitize(f"joined {url} (Ray at {settings.ray_address}, logs in {settings.logs})"), soft_wrap=True)
+    out.print(sanitize(f"joined {url} (Ray at {settings.ray_address}, logs in {settings.logs})"))
     if not configure_only:
         _run_node(settings, is_detached=detach)
 
@@ -154,7 +154,7 @@ def _refresh_config(url: str, token: str, ca: Path | None) -> NodeConfig | None:
     try:
         return _fetch_config(url, token, ca, 0)
     except (MusterError, NotReachable) as error:
-        err.print(sanitize(f"note: using the stored configuration, because joining failed: {error}"), soft_wrap=True)
+        err.print(sanitize(f"note: using the stored configuration, because joining failed: {error}"))
         return None
 
 
@@ -162,7 +162,7 @@ def _fetch_config(url: str, token: str, ca: Path | None, timeout: float) -> Node
     """Request the configuration, and retry for `timeout` seconds while the API is unavailable."""
     if url.startswith("http://") and not is_local_url(url):
         text = "warning: without TLS, the join token, Ray's token and the storage keys travel in clear text"
-        err.print(text, soft_wrap=True)
+        err.print(text)
     deadline, is_first = time.monotonic() + timeout, True
     with JoinClient(url, token, ca) as client:
         while True:
@@ -172,6 +172,6 @@ def _fetch_config(url: str, token: str, ca: Path | None, timeout: float) -> Node
                 if not is_transient(error) or time.monotonic() + RETRY_SECONDS > deadline:
                     raise
                 if is_first:
-                    err.print(sanitize(f"retrying for {timeout:g} s: {error}"), soft_wrap=True)
+                    err.print(sanitize(f"retrying for {timeout:g} s: {error}"))
             is_first = False
             time.sleep(RETRY_SECONDS)

@@ -1,6 +1,5 @@
 """Local runs without the service: `muster local`, `muster check` and `muster submit --graphs`."""
 
-import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,7 +10,7 @@ import msgspec
 import typer
 
 from api.cli.render import result_text, sanitize
-from api.cli.shell import JOB_FAILED, AsJson, Changes, command, err, out, read_hub_variables
+from api.cli.shell import JOB_FAILED, AsJson, Changes, command, err, fail, out, print_json, read_hub_variables
 from service.clock import utc_now
 from workers.common.local_spec import LocalFailed, LocalRefused
 
@@ -34,9 +33,9 @@ def local(
     with _reporting_failure():
         ended = train(folder, ranks, changes or (), scratch)
     if as_json:
-        print(json.dumps(ended, indent=2))
+        print_json(ended)
     else:
-        out.print(result_text(ended), soft_wrap=True)
+        out.print(result_text(ended))
 
 
 @command
@@ -54,7 +53,7 @@ def check(
     if as_json:
         print(msgspec.json.format(msgspec.json.encode(verdict)).decode())
     else:
-        out.print(sanitize(f"{verdict.outcome}: {verdict.text}"), soft_wrap=True)
+        out.print(sanitize(f"{verdict.outcome}: {verdict.text}"))
     if verdict.outcome != "passed":
         raise typer.Exit(JOB_FAILED)
 
@@ -66,11 +65,11 @@ def _reporting_failure(*, prints_verdict: bool = False) -> Iterator[None]:
     try:
         yield
     except LocalRefused as error:
-        raise ValueError(str(error)) from error
+        fail(f"error: {error}")
     except LocalFailed as error:
-        err.print(sanitize(f"failed: {told(error)}"), soft_wrap=True)
+        err.print(sanitize(f"failed: {told(error)}"))
         if prints_verdict:
-            print(json.dumps({"layout": "", "outcome": "failed", "text": told(error), "text_parts": None}, indent=2))
+            print_json({"layout": "", "outcome": "failed", "text": told(error), "text_parts": None})
         raise typer.Exit(JOB_FAILED) from error
 
 
@@ -83,4 +82,4 @@ def write_graphs(fields: dict[str, Any], folder: Path) -> None:
         count = dump_graphs(fields, folder, target)
     except LocalFailed as error:
         raise ValueError(f"{error}\npartial IR files are in {target}") from error
-    err.print(f"{count} IR files written to {target}", soft_wrap=True)
+    err.print(f"{count} IR files written to {target}")

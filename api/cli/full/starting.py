@@ -5,11 +5,10 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 
 import psutil
-import typer
 from rich.console import Console
 
-from api.cli.shell import UNREACHABLE, err
-from api.client import Client
+from api.cli.shell import err
+from api.client import Client, NotReachable
 from service.install import lifetime
 from service.install.crash_logs import describe_crash_loop, read_last_error
 from service.settings import Settings
@@ -19,7 +18,7 @@ COMPONENTS = ("Ray", "API", "controller")
 
 
 def wait_until_ready(settings: Settings, since: int) -> None:
-    """Wait until the service accepts jobs, or exit with the cause as soon as startup fails.
+    """Wait until the service accepts jobs, or raise NotReachable with the cause as soon as startup fails.
 
     `since` is the size of the supervisor log before this start, in bytes.
     """
@@ -30,19 +29,18 @@ def wait_until_ready(settings: Settings, since: int) -> None:
         return client.is_ready() and bool(client.nodes())
 
     with Client.of_home(settings.home) as client, progress(settings, err) as show:
-        failure = _watch_startup(settings, since, is_ready)
-    _exit_on_failure(settings, failure)
+        _watch_startup(settings, since, is_ready)
 
 
 def wait_until_node_runs(settings: Settings, since: int, supervisor: int) -> None:
-    """Wait until a joined node's raylet runs, or exit with the cause. `since` is as for `wait_until_ready`."""
+    """Wait until a joined node's raylet runs, or raise NotReachable. `since` is as for `wait_until_ready`."""
 
     def has_raylet() -> bool:
         with suppress(psutil.NoSuchProcess):
             return any(child.name() == "raylet" for child in psutil.Process(supervisor).children(recursive=True))
         return False
 
-    _exit_on_failure(settings, _watch_startup(settings, since, has_raylet))
+    _watch_startup(settings, since, has_raylet)
 
 
 def measure_log(settings: Settings) -> int:
@@ -51,8 +49,8 @@ def measure_log(settings: Settings) -> int:
     return log.stat().st_size if log.exists() else 0
 
 
-def _watch_startup(settings: Settings, since: int, is_ready: Callable[[], bool]) -> str:
-    """Return an empty string once the supervisor's components are ready, or else why they are not."""
+def _watch_startup(settings: Settings, since: int, is_ready: Callable[[], bool]) -> None:
+    """Return once the supervisor's components are ready. Raises NotReachable with the reason if they are not."""
     log, why = settings.logs / "supervisor.log", ""
 
     def is_decided() -> bool:
@@ -65,16 +63,11 @@ def _watch_startup(settings: Settings, since: int, is_ready: Callable[[], bool])
         return bool(why)
 
     if not lifetime.wait_until(is_decided, MAX_START_SECONDS):
-        return f"not ready after {MAX_START_SECONDS:g} s; still starting (`muster down` stops it)"
-    if why and (pid := lifetime.pid_of(settings.home)) is not None:
+        why = f"not ready after {MAX_START_SECONDS:g} s; still starting (`muster down` stops it)"
+    elif why and (pid := lifetime.pid_of(settings.home)) is not None:
         lifetime.stop(pid)  # the supervisor would restart the failing component forever
-    return why
-
-
-def _exit_on_failure(settings: Settings, failure: str) -> None:
-    if failure:
-        err.print(f"{failure}\nlogs: {settings.logs}", soft_wrap=True)
-        raise typer.Exit(UNREACHABLE)
+    if why:
+        raise NotReachable(f"{why}\nlogs: {settings.logs}")
 
 
 @contextmanager

@@ -1,19 +1,24 @@
-"""The implementation of `muster storage migrate` and `muster storage set-keys`, which need the service's code."""
+"""`muster storage migrate` and `muster storage set-keys`."""
 
 import os
 import time
 
-from api.cli.shell import err, home, load_home_settings, out
-from service.install.storage_setup import StorageOptions, build_config, report_as_unsupported, rotate_keys
+from api.cli.cleanup import storage_app
+from api.cli.full.option_groups import StorageFlags, expand_groups
+from api.cli.shell import err, home, load_home_settings, out, subcommand
+from service.install.storage_setup import build_config, report_as_unsupported, rotate_keys
 
-__all__ = ["StorageOptions", "run_migration", "set_keys"]
 PROGRESS_SECONDS = 5.0
 
 
-def run_migration(options: StorageOptions) -> None:
-    """Migrate the installation in MUSTER_HOME, and print the progress."""
+@subcommand(storage_app, "migrate")
+@expand_groups
+def migrate(*, s3: StorageFlags) -> None:
+    """Copy the storage folder to an S3 bucket, verify the copy, and switch to it. Muster must be stopped."""
     from service.install.storage_migration import migrate_storage
 
+    if not s3.storage:
+        raise ValueError("--storage is missing; pass the target as --storage s3://BUCKET/PREFIX")
     settings, printed_at = load_home_settings(), time.monotonic()
 
     def print_progress(done: int, total: int) -> None:
@@ -23,12 +28,16 @@ def run_migration(options: StorageOptions) -> None:
             err.print(f"copied and verified {done} of {total} objects")
 
     with report_as_unsupported():
-        config = build_config(options, os.environ)
+        config = build_config(s3.options, os.environ)
     migrate_storage(settings, config, print_progress)
-    out.print(f"Muster now uses {config.url}; {settings.storage} is unchanged and can be deleted", soft_wrap=True)
+    out.print(f"Muster now uses {config.url}; {settings.storage} is unchanged and can be deleted")
 
 
+@subcommand(storage_app, "set-keys")
 def set_keys() -> None:
-    """Save the environment's keys in MUSTER_HOME."""
+    """Verify and save new S3 keys from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN.
+
+    This machine's running processes use them without a restart. Also run the command on each joined node.
+    """
     url = rotate_keys(home(), os.environ)
-    out.print(f"saved the keys for {url} in {home()}; each joined node has its own copy", soft_wrap=True)
+    out.print(f"saved the keys for {url} in {home()}; each joined node has its own copy")

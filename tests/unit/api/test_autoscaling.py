@@ -1,7 +1,6 @@
 """The bounds and status of node autoscaling through the CLI, the SDK and REST, and warnings at zero workers."""
 
 import json
-from contextlib import nullcontext
 
 import pytest
 from typer.testing import CliRunner
@@ -53,7 +52,7 @@ def test_bounds_are_validated_stored_and_audited(tmp_path, database):
 
 def test_the_command_shows_and_changes_the_bounds(bench, monkeypatch):
     def run(line, http=bench.operator):
-        monkeypatch.setattr(autoscaling, "connect", lambda: nullcontext(sdk(http)))
+        monkeypatch.setattr(autoscaling, "connect", lambda: sdk(http))
         return CliRunner().invoke(shell.app, ["autoscaling", *line.split()])
 
     assert "is off" in run("").output

@@ -2,7 +2,6 @@
 
 import json
 import os
-from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -64,7 +63,7 @@ def test_finetune_options_become_spec_fields():
 def test_suspended_jobs_are_listed_by_their_own_phase(monkeypatch):
     waiting = JOB | {"phase": "WAITING"}
     jobs = [waiting, waiting | {"id": "j2", "is_suspended": True}, waiting | {"id": "j3", "desired_paused": True}]
-    monkeypatch.setattr("api.cli.read.connect", lambda: nullcontext(SimpleNamespace(jobs=lambda **_: jobs)))
+    monkeypatch.setattr("api.cli.read.connect", lambda: SimpleNamespace(jobs=lambda **_: jobs))
     _, row = CliRunner().invoke(app, ["jobs", "--phase", "suspended"]).output.splitlines()
     assert row.split()[:3] == ["j2", "n", "SUSPENDED"]
 
@@ -72,7 +71,7 @@ def test_suspended_jobs_are_listed_by_their_own_phase(monkeypatch):
 @pytest.mark.parametrize("is_suspended", [True, False])
 def test_resume_promises_nothing_for_a_suspended_job(monkeypatch, is_suspended):
     status = JOB | {"phase": "WAITING", "is_suspended": is_suspended}
-    monkeypatch.setattr("api.cli.jobs.connect", lambda: nullcontext(SimpleNamespace(wish=lambda *_: status)))
+    monkeypatch.setattr("api.cli.jobs.connect", lambda: SimpleNamespace(wish=lambda *_: status))
     result = CliRunner().invoke(app, ["resume", "j1"])
     assert result.exit_code == 0, result.output
     assert ("resumes automatically" in result.output, "resume requested" in result.output) == (

@@ -1,7 +1,6 @@
 """Hugging Face and peft exports, from a stored checkpoint through REST, the SDK and the CLI."""
 
 import json
-from contextlib import nullcontext
 from types import SimpleNamespace
 
 import httpx
@@ -98,7 +97,7 @@ def test_a_model_folder_is_merged_complete_and_free_of_secrets(bench, client, ba
 
 @pytest.mark.slow
 def test_the_cli_writes_an_adapter_and_never_mixes_exports(bench, client, base, tmp_path, monkeypatch):
-    monkeypatch.setattr("api.cli.read.connect", lambda: nullcontext(client))
+    monkeypatch.setattr("api.cli.read.connect", lambda: client)
     job, folder = create_job(bench, HuggingFace(base, lora_alpha=3), ["0.q.lora_A.weight"]), tmp_path / "out"
     assert bench.user.get(f"/v1/jobs/{job}/export/formats").json()["items"] == [{"format": "hf"}, {"format": "peft"}]
     (folder / ".git").mkdir(parents=True)

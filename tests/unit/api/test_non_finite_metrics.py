@@ -1,7 +1,6 @@
 """Infinite and NaN metrics stay distinguishable in the REST API and the CLI."""
 
 import json
-from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -55,8 +54,8 @@ def test_api_returns_null_and_names_the_value(bench):
 def test_cli_prints_the_value(bench, monkeypatch):
     job, client = store_metrics(bench), Client("http://muster", "unused")
     client._http = bench.user
-    monkeypatch.setattr(read, "connect", lambda: nullcontext(client))
-    monkeypatch.setattr(shell, "connect", lambda: nullcontext(client))
+    monkeypatch.setattr(read, "connect", lambda: client)
+    monkeypatch.setattr(shell, "connect", lambda: client)
 
     def run(*argv):
         result = CliRunner().invoke(shell.app, argv)

@@ -2,7 +2,6 @@
 
 import csv
 import json
-from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -39,7 +38,7 @@ class Told:
 @pytest.fixture(autouse=True)
 def _connected(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("read", "jobs"):
-        monkeypatch.setattr(f"api.cli.{module}.connect", lambda: nullcontext(Told()))
+        monkeypatch.setattr(f"api.cli.{module}.connect", lambda: Told())
 
 
 @pytest.mark.parametrize("count", [3, 12_000, 90_000])

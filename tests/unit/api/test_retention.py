@@ -1,7 +1,6 @@
 """Retention rules: the decision, its clock, enforcement by housekeeping, and the commands."""
 
 import json
-from contextlib import nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from unittest.mock import Mock
@@ -44,7 +43,7 @@ def muster(bench, monkeypatch):
     client = Client("http://muster", "")
     client._http = bench.operator
     for module in (commands, shell):
-        monkeypatch.setattr(module, "connect", lambda: nullcontext(client))
+        monkeypatch.setattr(module, "connect", lambda: client)
 
     def run(*arguments, answer=None):
         monkeypatch.setattr(commands, "sys", Mock(stdin=Mock(isatty=lambda: answer is not None)))

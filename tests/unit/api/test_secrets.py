@@ -1,7 +1,6 @@
 """Team secrets through REST, the SDK and the CLI. No response or output contains a value."""
 
 import json
-from contextlib import nullcontext
 
 import pytest
 from typer.testing import CliRunner
@@ -29,7 +28,7 @@ def run(bench, monkeypatch):
     with Client("http://127.0.0.1", "unused") as client:
         client._http.close()
         client._http = bench.user
-        monkeypatch.setattr(commands, "connect", lambda: nullcontext(client))
+        monkeypatch.setattr(commands, "connect", lambda: client)
         yield lambda *words, stdin=None: CliRunner().invoke(app, ["secret", *words], input=stdin)
 
 

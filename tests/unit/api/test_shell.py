@@ -7,7 +7,6 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator
-from contextlib import nullcontext
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, cast
@@ -150,7 +149,7 @@ def test_generation_reason_and_outcome_are_distinct(command: str, monkeypatch: p
         def rows(self, name: str, part: str) -> list[dict[str, Any]]:
             return [row] if part == "generations" else []
 
-    monkeypatch.setattr("api.cli.read.connect", lambda: nullcontext(Told()))
+    monkeypatch.setattr("api.cli.read.connect", lambda: Told())
     lines = [line.split() for line in CliRunner().invoke(app, [command, "j1"]).output.splitlines()]
     head, told = next(pair for pair in pairwise(lines) if pair[0][:1] == ["number"])
     assert (head[-1], told[-3:]) == ("start_reason", ["1", "rank", "more"])
@@ -238,7 +237,7 @@ def test_dry_run_reports_the_graph_folder_or_the_error(tmp_path: Path, monkeypat
         raise LocalFailed("the build failed: program.py, line 3: no such layer")
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("api.cli.jobs.connect", lambda: nullcontext(Checking()))
+    monkeypatch.setattr("api.cli.jobs.connect", lambda: Checking())
     (tmp_path / "job.yaml").write_text("name: x")
     alone = CliRunner().invoke(app, ["submit", ".", "--graphs"])
     assert (alone.exit_code, "requires --dry-run" in alone.output) == (3, True)

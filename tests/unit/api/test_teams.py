@@ -6,7 +6,6 @@ import json
 import re
 import shlex
 import time
-from contextlib import nullcontext
 
 import pytest
 import sqlalchemy as sa
@@ -60,7 +59,7 @@ def run(monkeypatch):
 
     def invoke(http, line, code=0):
         for module in (queue, shell, teams, usage):
-            monkeypatch.setattr(module, "connect", lambda: nullcontext(sdk(http)))
+            monkeypatch.setattr(module, "connect", lambda: sdk(http))
         result = CliRunner().invoke(shell.app, shlex.split(line))
         assert result.exit_code == code, (result.output, result.exception)
         return result

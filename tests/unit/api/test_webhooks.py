@@ -1,7 +1,6 @@
 """Webhook management through the CLI, the SDK and the REST API. Only loopback receivers are contacted."""
 
 import json
-from contextlib import nullcontext
 
 import pytest
 from typer.testing import CliRunner
@@ -31,7 +30,7 @@ def client(bench):
 
 @pytest.fixture
 def run(client, monkeypatch):
-    monkeypatch.setattr("api.cli.webhooks.connect", lambda: nullcontext(client))
+    monkeypatch.setattr("api.cli.webhooks.connect", lambda: client)
     return lambda *arguments, input=None: CliRunner().invoke(app, ["webhook", *arguments], input)
 
 
