@@ -19,13 +19,8 @@ TOO_LARGE = Reason.of("refused_too_large")
 
 def measure(python: str, argv: Sequence[str], environment: Mapping[str, str], work: bytes = b"") -> Survey | str:
     """Run the profiler with `work` on standard input. Return the cost profile or an error message."""
-    command = [
-        python,
-        "-P",
-        "-m",
-        "workers.rank.profiling.cost_profile",
-        *argv,
-    ]  # -P: the working directory may contain a workers.py
+    # Without -P, a workers.py in the working directory would shadow the package.
+    command = [python, "-P", "-m", "workers.rank.profiling.cost_profile", *argv]
     ended = subprocess.run(command, input=work, env=dict(environment), capture_output=True, check=False)
     if ended.returncode == -signal.SIGKILL:  # the out-of-memory killer picks it first (see `_read_job_work`)
         return TOO_LARGE

@@ -16,9 +16,9 @@ from service.control.scheduling.placement import FreeCapacity, needs_of, pack_ra
 from service.errors import InvalidFields
 from service.planning.layouts import choices, listed
 from workers.common.messages.reason import Reason
-from workers.common.spec.coercion import parse_memory_limit
 from workers.common.spec.errors import field_error
 from workers.common.spec.model import Resources
+from workers.common.spec.quantities import parse_memory_limit
 from workers.common.storage.lineage import survey_key
 from workers.common.wire.costs import Survey
 

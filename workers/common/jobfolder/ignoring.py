@@ -12,6 +12,8 @@ PARTS = re.compile(
     r"(?P<deep>(?<![^/])\*\*/)|(?P<rest>(?<![^/])\*\*$)|(?P<many>\*+)|(?P<one>\?)"
     r"|\[(?P<not>[!^]?)(?P<set>\]?[^\]]*)\]|\\?(?P<plain>.)"
 )
+WILDCARDS: dict[str | None, str] = {"deep": "(.*/)?", "rest": ".+", "many": "[^/]*", "one": "[^/]"}
+"""The regular expression for each wildcard group of PARTS."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,19 +48,9 @@ def parse_patterns(lines: Iterable[str]) -> tuple[Pattern, ...]:
 
 
 def _expression(part: re.Match[str]) -> str:
-    match part.lastgroup:
-        case "deep":
-            return "(.*/)?"
-        case "rest":
-            return ".+"
-        case "many":
-            return "[^/]*"
-        case "one":
-            return "[^/]"
-        case "set":
-            return f"(?!/)[{'^' * bool(part['not'])}{part['set']}]"
-        case _:
-            return re.escape(part["plain"])
+    if part.lastgroup == "set":
+        return f"(?!/)[{'^' * bool(part['not'])}{part['set']}]"
+    return WILDCARDS.get(part.lastgroup) or re.escape(part["plain"])
 
 
 def is_ignored(rules: tuple[Pattern, ...], path: str, *, is_folder: bool) -> bool | None:

@@ -20,15 +20,13 @@ from workers.common.jobfolder.command import apply_command, parse_command
 from workers.common.jobfolder.jobfile import MAX_NAME_CHARACTERS, as_text
 from workers.common.messages.reason import Reason
 from workers.common.spec.errors import shorten
-from workers.common.spec.quantities import MIN_MEMORY_BYTES as MIN_MEMORY_BYTES
-from workers.common.spec.quantities import SIZE, to_bytes, to_seconds
-from workers.common.spec.quantities import parse_memory_limit as parse_memory_limit
-from workers.common.spec.quantities import to_float as to_float
-from workers.common.spec.quantities import to_int as to_int
+from workers.common.spec.quantities import SIZE, to_bytes, to_float, to_int, to_seconds
 from workers.common.wire.forks import FIXED
 from workers.common.wire.protocol import SPEEDS
 
 NUMBER = re.compile(r"[-+]?([0-9]+([.,][0-9]*)?|[.,][0-9]+)([eE][-+]?[0-9]+)?")
+MAX_NUMBER = 1 << 31
+"""Exclusive upper bound. Larger values would overflow database columns and timedeltas in the controller."""
 MAX_NAME_BYTES = 200
 """The byte limit exists because job names are used in directory names."""
 VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -41,9 +39,10 @@ JOINERS = str.maketrans("", "", "\u200c\u200d")
 """Zero-width joiners, which are valid in words and emoji but fail `str.isprintable`."""
 
 
-def _duration_schema(**bound: int) -> WithJsonSchema:
-    plain = {"type": "number", **bound, "exclusiveMaximum": MAX_NUMBER}
-    return WithJsonSchema({"anyOf": [plain, {"type": "string", "pattern": f"^{DURATION}$"}]})
+def _number_or_string(kind: str, pattern: str, below: int = MAX_NUMBER, **bound: int) -> WithJsonSchema:
+    """Return the schema of a field that is a number of type `kind`, or as a string that matches `pattern`."""
+    number = {"type": kind, **bound, "exclusiveMaximum": below}
+    return WithJsonSchema({"anyOf": [number, {"type": "string", "pattern": f"^{pattern}$"}]})
 
 
 def to_checkpoint_step(value: Any) -> Any:
@@ -157,8 +156,8 @@ def list_levels(value: Any, limit: int) -> list[list[Any]]:
     return levels
 
 
-def check_storable(value: Any) -> None:
-    """Raise ValueError unless the value can be stored as UTF-8 JSON in a database column."""
+def check_storable(value: Any) -> Any:
+    """Return the value. Raises ValueError unless it can be stored as UTF-8 JSON in a database column."""
     levels = list_levels(value, MAX_NESTING + 1)
     if len(levels) > MAX_NESTING and any(isinstance(item, CONTAINERS) for item in levels[-1]):
         raise ValueError(Reason.of("json_too_deep", most=MAX_NESTING))
@@ -172,28 +171,18 @@ def check_storable(value: Any) -> None:
         raise ValueError(Reason.of("json_too_large", size=len(text), most=MAX_JSON_BYTES))
     if b"\\u0000" in text:
         raise ValueError(Reason.of("json_contains_nul"))
+    return value
 
 
-MAX_NUMBER = 1 << 31
-"""Exclusive upper bound. Larger values would overflow database columns and timedeltas in the controller."""
 HIDDEN = Field(json_schema_extra={"x-hidden": True})
 """Marks a field that is parsed but omitted from the reference and the web form."""
 NonNegative = Annotated[float, Field(ge=0, lt=MAX_NUMBER, allow_inf_nan=False), BeforeValidator(to_float)]
 Positive = Annotated[float, Field(gt=0, lt=MAX_NUMBER, allow_inf_nan=False), BeforeValidator(to_float)]
-Seconds = Annotated[NonNegative, BeforeValidator(to_seconds), _duration_schema(minimum=0)]
-Timeout = Annotated[Positive, BeforeValidator(to_seconds), _duration_schema(exclusiveMinimum=0)]
+Seconds = Annotated[NonNegative, BeforeValidator(to_seconds), _number_or_string("number", DURATION, minimum=0)]
+Timeout = Annotated[Positive, BeforeValidator(to_seconds), _number_or_string("number", DURATION, exclusiveMinimum=0)]
 Count = Annotated[int, Field(ge=0, lt=MAX_NUMBER), BeforeValidator(to_int)]
 CheckpointStep = Annotated[
-    int | Literal["best"],
-    BeforeValidator(to_checkpoint_step),
-    WithJsonSchema(
-        {
-            "anyOf": [
-                {"type": "integer", "minimum": 0, "exclusiveMaximum": MAX_NUMBER},
-                {"type": "string", "pattern": "^best$"},
-            ]
-        }
-    ),
+    int | Literal["best"], BeforeValidator(to_checkpoint_step), _number_or_string("integer", "best", minimum=0)
 ]
 PositiveInt = Annotated[int, Field(gt=0, lt=MAX_NUMBER), BeforeValidator(to_int)]
 Shards = Annotated[int, Field(gt=0, le=1 << 16), BeforeValidator(to_int)]
@@ -209,27 +198,10 @@ Script = Annotated[
 Speeds = Annotated[str, BeforeValidator(normalize_speeds), WithJsonSchema({"type": "string", "pattern": f"^{SPEEDS}$"})]
 Variables = Annotated[dict[str, Text], AfterValidator(check_variables)]
 Bytes = Annotated[
-    int,
-    Field(ge=0, lt=1 << 53),
-    BeforeValidator(to_bytes),
-    WithJsonSchema(
-        {
-            "anyOf": [
-                {"type": "integer", "minimum": 0, "exclusiveMaximum": 1 << 53},
-                {"type": "string", "pattern": f"^{SIZE}$"},
-            ]
-        }
-    ),
+    int, Field(ge=0, lt=1 << 53), BeforeValidator(to_bytes), _number_or_string("integer", SIZE, 1 << 53, minimum=0)
 ]
 LossScale = Annotated[
     Literal["dynamic"] | Annotated[float, Field(ge=1, lt=MAX_NUMBER, allow_inf_nan=False)],
     BeforeValidator(to_float),
-    WithJsonSchema(
-        {
-            "anyOf": [
-                {"type": "number", "minimum": 1, "exclusiveMaximum": MAX_NUMBER},
-                {"type": "string", "pattern": "^dynamic$"},
-            ]
-        }
-    ),
+    _number_or_string("number", "dynamic", minimum=1),
 ]

@@ -30,9 +30,8 @@ from workers.common.spec.coercion import (
     Variables,
     check_storable,
     expand_command,
-    to_float,
-    to_int,
 )
+from workers.common.spec.quantities import to_float, to_int
 from workers.common.spec.secret_names import SecretNames
 from workers.common.wire import protocol
 from workers.common.wire.devices import DeviceKind
@@ -70,8 +69,7 @@ class Section(BaseModel):
     @field_validator("*")
     @classmethod
     def _storable(cls, value: Any) -> Any:
-        check_storable(value)
-        return value
+        return check_storable(value)
 
 
 class Ranks(Section):
@@ -625,10 +623,8 @@ def _script_conflicts(spec: JobFields) -> Iterator[tuple[tuple[str, ...], Reason
         yield ("script", "conformance"), Reason.of("script_conformance")
     for name in (*SCRIPT_ARGUMENT_FIELDS, *PROGRAM_ONLY_FIELDS):
         value = getattr(spec, name)
-        if value in (PROGRAM_FIELDS.get(name), getattr(usual, name, None)) or (name, value) == (
-            "shards",
-            spec.most_ranks,
-        ):
+        is_default = value in (PROGRAM_FIELDS.get(name), getattr(usual, name, None))
+        if is_default or (name == "shards" and value == spec.most_ranks):
             continue
         if name in SCRIPT_ARGUMENT_FIELDS:
             entry = " ".join(spec.script[: 1 if spec.script[0].endswith(".py") else 2])

@@ -151,22 +151,12 @@ def counting(entries: list[Entry]) -> list[Entry]:
 
     A checkpoint is invalid if a later generation's seal has a lower step.
     """
-    ends: dict[int, int] = {}
-    for entry in entries:
-        if isinstance(entry, Seal):
-            ends[entry.generation] = entry.ended
-    kept: list[Entry] = []
-    for entry in entries:
-        match entry:
-            case Checkpoint():
-                later = [ended for generation, ended in ends.items() if generation > entry.generation]
-                if all(entry.step <= ended for ended in later):
-                    kept.append(entry)
-            case Broken():
-                kept.append(entry)
-            case Seal():
-                pass
-    return kept
+    ends = {entry.generation: entry.ended for entry in entries if isinstance(entry, Seal)}
+
+    def is_valid(entry: Checkpoint) -> bool:
+        return all(entry.step <= ended for generation, ended in ends.items() if generation > entry.generation)
+
+    return [each for each in entries if isinstance(each, Broken) or (isinstance(each, Checkpoint) and is_valid(each))]
 
 
 def publish(storage: Storage, job: str, body: Json) -> int | None:
