@@ -152,7 +152,10 @@ def session_cookie_name(request: Request) -> str:
     return f"muster-{request.headers.get('host', '').rpartition(':')[2]}{get_root(request).replace('/', '-')}"
 
 
-async def operators_only(request: Request) -> None:
+async def _require_operator(request: Request) -> None:
     """Respond with 403 unless the caller is an operator."""
     if not request.state.caller.is_operator:
         raise Problem(403, Reason.of("operator_required"))
+
+
+OPERATORS = [Depends(_require_operator)]

@@ -8,7 +8,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from api.rest.access import Principal
 from api.rest.auth import JOIN_PATH, OIDC_CALLBACK_PATH, OIDC_PATH, AuthConfig, Authenticator, Role
-from api.rest.problems import handle_error, problem_response
+from api.rest.problems import Problem, handle_error, problem_response
 from api.rest.public_url import strip_port
 from api.rest.request_limits import check_request, check_url
 from api.rest.routes.pages import render_page
@@ -28,29 +28,27 @@ class AuthMiddleware:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Forward or reject the request."""
-        refused = await self._authorize(Request(scope)) if scope["type"] == "http" else None
+        try:
+            refused = await self._authorize(Request(scope)) if scope["type"] == "http" else None
+        except (Problem, StoreUnavailable) as error:  # the application's error handlers are further in
+            refused = await handle_error(Request(scope), error)
         await (refused or self._app)(scope, receive, send)
 
     async def _authorize(self, request: Request) -> Response | None:
-        """Record the caller, and return an error response or None."""
+        """Record the caller, and return a response that refuses the request, or None. Raises Problem."""
         path = request.scope["path"]
         if refused := _check_site(request, self._authenticator.config):
             return refused
         if path in OPEN_PATHS or path.startswith(STATIC):
             return None
-        if problem := check_url(request):
-            return problem_response(*problem)
-        if path == JOIN_PATH:
-            return None if (problem := check_request(request)) is None else problem_response(*problem)
-        try:
-            caller = await self._authenticator.identify(request)
-        except StoreUnavailable as error:
-            return await handle_error(request, error)
-        if caller is None:
-            return _ask_for_credentials(request)
-        request.state.caller = caller
-        problem = _check_metrics_access(caller, path) or check_request(request)
-        return None if problem is None else problem_response(*problem)
+        check_url(request)
+        if path != JOIN_PATH:
+            if (caller := await self._authenticator.identify(request)) is None:
+                return _ask_for_credentials(request)
+            request.state.caller = caller
+            _check_metrics_access(caller, path)
+        check_request(request)
+        return None
 
 
 def _check_site(request: Request, config: AuthConfig) -> Response | None:
@@ -80,9 +78,8 @@ def _ask_for_credentials(request: Request) -> Response:
     return problem_response(401, Reason.of("token_required"))
 
 
-def _check_metrics_access(caller: Principal, path: str) -> tuple[int, Reason] | None:
+def _check_metrics_access(caller: Principal, path: str) -> None:
     if caller.name == Role.READER and path != METRICS_PATH:
-        return 403, Reason.of("token_reader_only")
+        raise Problem(403, Reason.of("token_reader_only"))
     if path == METRICS_PATH and caller.token_id is not None and not caller.is_operator:
-        return 403, Reason.of("token_reader_required")
-    return None
+        raise Problem(403, Reason.of("token_reader_required"))

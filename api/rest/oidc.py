@@ -6,8 +6,9 @@ from contextlib import contextmanager
 from typing import Annotated, Any
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, Field
 
+from api.rest.schemas import RequestBody
 from service.proxies import DIRECT, is_local_url
 from service.store.tokens import TeamRole
 from service.trust import explain_tls_error, find_tls_error, parse_certificates, trust_ca
@@ -61,25 +62,21 @@ def _normalize_ca(text: str) -> str:
 Url = Annotated[Line, AfterValidator(_check_url)]
 
 
-class GroupMapping(BaseModel):
+class GroupMapping(RequestBody):
     """The members of `group` get `role` in `team`."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     group: Line
     team: Name
     role: TeamRole = "member"
 
 
-class OidcConfig(BaseModel):
+class OidcConfig(RequestBody):
     """The OIDC provider and how its accounts become users.
 
     `create_users` admits the accounts in `groups`, `allowed_groups` or `allowed_domains`, or all with `allow_everyone`.
     A null `scope` requests `openid profile email`, and `groups` if groups are configured and the provider offers it.
     `base_url` overrides the service's public URL in the redirect URI. `ca` is the provider's private CA, as PEM.
     """
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     issuer: Annotated[Url, AfterValidator(_check_issuer)]
     client_id: Line

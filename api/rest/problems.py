@@ -12,6 +12,7 @@ from starlette.exceptions import HTTPException
 
 from api.rest.body_limits import BodyRefused
 from service.errors import Conflict, InvalidFields, NotFound, ServiceError, StoreUnavailable
+from service.store.secrets import NotSecretOwner
 from workers.common.errors import StorageError
 from workers.common.jobfolder.aliases import AliasError
 from workers.common.jobfolder.bundle import BundleError
@@ -26,6 +27,7 @@ from workers.common.spec.errors import (
     to_json_scalar,
 )
 from workers.common.spec.validation import convert_error
+from workers.common.storage.uploads import UploadRejected
 
 log = structlog.get_logger()
 MEDIA = "application/problem+json"
@@ -43,6 +45,8 @@ TITLES = {
     422: "Validation failed",
     503: "Not ready",
 }
+STATUSES = {NotSecretOwner: 403, NotFound: 404, Conflict: 409, UploadRejected: 422}
+"""The exceptions whose message is the response's detail."""
 ROUTING_ERRORS = {404: Reason.of("route_not_found"), 405: Reason.of("method_not_allowed")}
 
 DOCUMENT = {
@@ -107,7 +111,8 @@ def _body_fields(request: Request) -> Collection[str] | None:
 
 def install_error_handlers(app: FastAPI) -> None:
     """Answer every exception with a problem details response."""
-    for kind in (Problem, RequestValidationError, HTTPException, AliasError, BundleError, StorageError, ServiceError):
+    expected = Problem, RequestValidationError, HTTPException, AliasError, BundleError, StorageError, ServiceError
+    for kind in (*expected, *STATUSES):
         app.add_exception_handler(kind, handle_error)
     # Starlette raises the exception again after this response, so the server still logs it.
     app.add_exception_handler(Exception, lambda *_: problem_response(500, Reason.of("internal_error")))
@@ -136,10 +141,9 @@ async def handle_error(request: Request, error: Exception) -> JSONResponse:
             return problem_response(422, reason, [field_error("bundle", None, reason)])
         case StorageError():
             return problem_response(503, Reason.of("storage_unavailable", why=error))
-        case NotFound() | Conflict():
-            return problem_response(404 if isinstance(error, NotFound) else 409, Reason.from_error(error))
         case StoreUnavailable():
             log.warning("the database is unavailable", why=str(error))  # host and user names stay out of the response
             return problem_response(503, Reason.of("database_unavailable"))
         case _:
-            return problem_response(503, Reason.from_error(error))
+            status = next((status for kind, status in STATUSES.items() if isinstance(error, kind)), 503)
+            return problem_response(status, Reason.from_error(error))

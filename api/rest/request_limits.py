@@ -4,6 +4,7 @@ from fastapi import Request
 from fastapi.routing import APIRoute
 
 from api.rest.body_limits import BODY_METHODS, read_media_type
+from api.rest.problems import Problem
 from service.errors import InvalidFields
 from workers.common.jobfolder.names import did_you_mean
 from workers.common.messages.reason import Reason
@@ -14,30 +15,29 @@ MAX_JSON_BYTES = 4 << 20
 BINARY_ROUTES = {"/v1/bundles/": "application/zip", "/v1/data/": "application/octet-stream"}
 
 
-def check_url(request: Request) -> tuple[int, Reason] | None:
-    """Return a status and message for a NUL in the URL, which PostgreSQL cannot compare."""
-    has_nul = "\0" in request.scope["path"] or b"%00" in request.scope["query_string"]
-    return (400, Reason.of("url_contains_nul")) if has_nul else None
+def check_url(request: Request) -> None:
+    """Respond with 400 to a NUL in the URL, which PostgreSQL cannot compare."""
+    if "\0" in request.scope["path"] or b"%00" in request.scope["query_string"]:
+        raise Problem(400, Reason.of("url_contains_nul"))
 
 
-def check_request(request: Request) -> tuple[int, Reason] | None:
-    """Return a status and message for a wrong media type or an oversized body."""
+def check_request(request: Request) -> None:
+    """Raise Problem for a wrong media type or an oversized body."""
     length = request.headers.get("content-length")
     is_chunked = "transfer-encoding" in request.headers
     if request.method not in BODY_METHODS or (length in (None, "0") and not is_chunked):
-        return None
+        return
     binary = next((kind for prefix, kind in BINARY_ROUTES.items() if request.url.path.startswith(prefix)), None)
     media = read_media_type(request.headers)
     wanted = binary or "application/json"
     if media != wanted:
-        return 415, Reason.of("body_media_type", value=media, wanted=wanted)
+        raise Problem(415, Reason.of("body_media_type", value=media, wanted=wanted))
     if binary:  # the route enforces the size limit while streaming
-        return None
+        return
     if is_chunked or length is None or not length.isdecimal():
-        return 411, Reason.of("body_length_required")
+        raise Problem(411, Reason.of("body_length_required"))
     if int(length) > MAX_JSON_BYTES:
-        return 413, Reason.of("body_too_large", size=length, most=MAX_JSON_BYTES)
-    return None
+        raise Problem(413, Reason.of("body_too_large", size=length, most=MAX_JSON_BYTES))
 
 
 async def known_parameters(request: Request) -> None:

@@ -1,7 +1,7 @@
 """Request and response models of the REST API. The job spec is defined in workers.common.spec.model."""
 
 from datetime import datetime
-from typing import Annotated, Any, Literal, get_args, get_origin, is_typeddict
+from typing import Annotated, Any, Generic, Literal, TypeVar, get_args, get_origin, is_typeddict
 
 from pydantic import (
     AfterValidator,
@@ -22,6 +22,8 @@ from workers.common.messages.reason import Reason
 from workers.common.spec.coercion import check_storable
 from workers.common.spec.model import JobSpec
 
+Item = TypeVar("Item")
+
 
 def derive_model(response: type) -> Any:
     """Build a response model with the fields of one of the SDK's typed dictionaries."""
@@ -39,6 +41,18 @@ def _convert_type(hint: Any) -> Any:
     if arguments[1:] in ((type(None),), (responses.OrNone,)):
         return _convert_type(arguments[0]) | None
     return datetime if hint == responses.Timestamp else str if origin is Literal else hint
+
+
+class RequestBody(BaseModel):
+    """Base of request bodies, which have no unknown fields and no implicit type conversions."""
+
+    model_config = ConfigDict(extra="forbid", strict=True)
+
+
+class Items(BaseModel, Generic[Item]):
+    """Base of list responses."""
+
+    items: list[Item]
 
 
 class Status(BaseModel):
@@ -78,10 +92,8 @@ class Submitted(BaseModel):
     warnings_parts: list[dict[str, Any] | None] = []
 
 
-class Scale(BaseModel):
+class Scale(RequestBody):
     """The requested number of ranks, or "auto" to return to autoscaling."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     ranks: PositiveInt | Literal["auto"]
 
@@ -95,20 +107,13 @@ class Scale(BaseModel):
             raise ValueError(Reason.of("scale_ranks_invalid")) from error
 
 
-def _storable(text: str) -> str:
-    check_storable(text)
-    return text
-
-
-class DrillWish(BaseModel):
+class DrillWish(RequestBody):
     """A fault injection request: `count` faults in random order, by default one of each.
 
     `kill` and `stop` send SIGKILL and SIGSTOP to a rank. `drain` sends it SIGTERM as a preemption notice, without
     cordoning its node. `node` kills Ray on its node. `partition` disconnects its node for 15 s and requires root there.
     `controller` kills the controller. `twin` also runs a fault-free baseline for comparison.
     """
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     faults: Annotated[list[Fault], Field(min_length=1, max_length=6)]
     count: Annotated[int, Field(ge=1, le=1000)] | None = None
@@ -126,16 +131,12 @@ class DrillView(derive_model(responses.Drill)):  # type: ignore[misc]
     """
 
 
-class DrillList(BaseModel):
+class DrillList(Items[DrillView]):
     """A job's fire drills, the oldest first."""
 
-    items: list[DrillView]
 
-
-class ProfileWish(BaseModel):
+class ProfileWish(RequestBody):
     """A profiling request: the number of steps to record."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     steps: Annotated[int, Field(ge=1, le=MAX_STEPS)] = 5
 
@@ -144,18 +145,14 @@ class ProfileView(derive_model(responses.Profile)):  # type: ignore[misc]
     """A profiling run. `ended` is null while it records, and `said` explains any missing steps."""
 
 
-class ProfileList(BaseModel):
+class ProfileList(Items[ProfileView]):
     """A job's profiles, the oldest first."""
 
-    items: list[ProfileView]
 
-
-class NodeWish(BaseModel):
+class NodeWish(RequestBody):
     """A cordon or drain request. `deadline` applies to drains: the seconds until the node is removed."""
 
-    model_config = ConfigDict(extra="forbid", strict=True)
-
-    reason: Annotated[str, Field(max_length=500), AfterValidator(_storable)] = ""
+    reason: Annotated[str, Field(max_length=500), AfterValidator(check_storable)] = ""
     deadline: Annotated[float, Field(gt=0, lt=1 << 31, allow_inf_nan=False)] | None = None
 
 
@@ -166,10 +163,8 @@ class Link(BaseModel):
     seconds: int
 
 
-class Written(BaseModel):
+class Written(RequestBody):
     """A job spec as YAML text and as JSON fields. A request sets one, and the response has both."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     yaml: str | None = None
     spec: dict[str, Any] | None = None
@@ -182,7 +177,5 @@ class Bundle(BaseModel):
     size: int
 
 
-class Rows(BaseModel):
+class Rows(Items[dict[str, Any]]):
     """A list of plain rows."""
-
-    items: list[dict[str, Any]]

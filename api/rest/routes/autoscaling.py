@@ -4,13 +4,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
-from fastapi import APIRouter, Depends, Request
-from pydantic import BaseModel, ConfigDict
+from fastapi import APIRouter, Request
 
 from api.rest.audit import annotate_audit
-from api.rest.auth import operators_only
+from api.rest.auth import OPERATORS
 from api.rest.backend import Back
-from api.rest.schemas import derive_model
+from api.rest.schemas import RequestBody, derive_model
 from api.sdk import autoscaling as sdk
 from service.autoscaling.config import Count
 from service.control.state.workers import Bounds, Provider, WorkerStatus
@@ -26,10 +25,8 @@ class AutoscalingView(derive_model(sdk.Autoscaling)):  # type: ignore[misc]
     """The bounds of node autoscaling, and its workers as last reported by the controller."""
 
 
-class BoundChanges(BaseModel):
+class BoundChanges(RequestBody):
     """The bounds to change. Null restores the bound of the provider config."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     min_workers: Count | None = None
     max_workers: Count | None = None
@@ -54,7 +51,7 @@ def get_autoscaling(back: Back) -> AutoscalingView:
     )  # fmt: skip
 
 
-@router.patch("/v1/autoscaling", dependencies=[Depends(operators_only)])
+@router.patch("/v1/autoscaling", dependencies=OPERATORS)
 def configure_autoscaling(body: BoundChanges, back: Back, request: Request) -> AutoscalingView:
     """Change the minimum or maximum number of workers. Workers beyond a lowered maximum are drained at once."""
     if changes := body.model_dump(exclude_unset=True):

@@ -4,15 +4,15 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, fields, replace
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Query, Request
+from fastapi import APIRouter, Query, Request
 from pydantic import BaseModel, ConfigDict, Field
 
 from api.rest.access import Caller
 from api.rest.audit import skip_audit
-from api.rest.auth import operators_only
+from api.rest.auth import OPERATORS
 from api.rest.backend import Back
 from api.rest.problems import Problem
-from api.rest.schemas import derive_model
+from api.rest.schemas import Items, derive_model
 from api.sdk import cleanup as sdk
 from service.backend import Backend
 from service.control.lifecycle.retention import ClusterRule, Rule
@@ -61,10 +61,8 @@ class Retention(derive_model(sdk.Retention)):  # type: ignore[misc]
     """The rule in effect for a team, or the cluster-wide default if `team` is null, and the jobs that are due."""
 
 
-class RetentionList(BaseModel):
+class RetentionList(Items[Retention]):
     """The cluster-wide default, followed by the caller's teams."""
-
-    items: list[Retention]
 
 
 class StorageUsage(derive_model(sdk.StorageUsage)):  # type: ignore[misc]
@@ -100,7 +98,7 @@ def list_retention(back: Back, caller: Caller) -> RetentionList:
     return RetentionList(items=[_describe_rule(rules, team, due) for team in (None, *teams)])
 
 
-@router.put("/v1/retention", dependencies=[Depends(operators_only)])
+@router.put("/v1/retention", dependencies=OPERATORS)
 def set_default_retention(
     body: ClusterRetentionRule, back: Back, request: Request, dry_run: DryRun = False
 ) -> Retention:
@@ -108,7 +106,7 @@ def set_default_retention(
     return _change_rule(request, back, None, ClusterRule(**body.model_dump()), dry_run)
 
 
-@router.delete("/v1/retention", dependencies=[Depends(operators_only)])
+@router.delete("/v1/retention", dependencies=OPERATORS)
 def clear_default_retention(back: Back, request: Request, dry_run: DryRun = False) -> Retention:
     """Remove the cluster-wide retention rule."""
     return _change_rule(request, back, None, None, dry_run)

@@ -6,9 +6,9 @@ from dataclasses import asdict, replace
 from random import Random
 from typing import Any
 
-from fastapi import APIRouter, Depends, Response
+from fastapi import APIRouter, Response
 
-from api.rest.auth import operators_only
+from api.rest.auth import OPERATORS
 from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.routes.submit import Submitter, Submitting, clone
@@ -27,7 +27,7 @@ Json = dict[str, Any]
 router = APIRouter()
 
 
-@router.post("/v1/jobs/{job}/drill", status_code=202, dependencies=[Depends(operators_only)])
+@router.post("/v1/jobs/{job}/drill", status_code=202, dependencies=OPERATORS)
 def drill(job: str, body: DrillWish, back: Back, by: Submitting) -> DrillView:
     """Inject faults into a running job, waiting for recovery after each one."""
     row = back.queries.job(job)

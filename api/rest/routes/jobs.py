@@ -9,12 +9,12 @@ import time
 from datetime import timedelta
 from typing import Annotated, Literal
 
-from fastapi import APIRouter, Depends, Path, Query, Request, Response
+from fastapi import APIRouter, Path, Query, Request, Response
 from fastapi.concurrency import run_in_threadpool
 from pydantic import ValidationError
 
 from api.rest.access import Caller
-from api.rest.auth import operators_only, reauthorize
+from api.rest.auth import OPERATORS, reauthorize
 from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.schemas import JobList, JobView, Scale, Status
@@ -121,7 +121,7 @@ async def job(
         await asyncio.sleep(JOB_POLL_SECONDS)
 
 
-@router.post("/v1/jobs/{job}/scale", status_code=202, dependencies=[Depends(operators_only)])
+@router.post("/v1/jobs/{job}/scale", status_code=202, dependencies=OPERATORS)
 def scale(job: str, body: Scale, back: Back) -> JobView:
     """Pin the number of ranks, or return to autoscaling."""
     ranks = None if body.ranks == "auto" else body.ranks
@@ -133,7 +133,7 @@ def scale(job: str, body: Scale, back: Back) -> JobView:
     return JobView(**back.queries.job(job))
 
 
-@router.post("/v1/jobs/{job}/layout", status_code=202, dependencies=[Depends(operators_only)])
+@router.post("/v1/jobs/{job}/layout", status_code=202, dependencies=OPERATORS)
 def layout(job: str, body: Layout, back: Back) -> JobView:
     """Change a running job's parallelism. Omitted degrees are 1. The final weights are unaffected."""
     shown = JobView(**back.queries.job(job))
@@ -143,7 +143,7 @@ def layout(job: str, body: Layout, back: Back) -> JobView:
     return JobView(**back.queries.job(job))
 
 
-@router.post("/v1/jobs/{job}/ranks/{rank}/leave", status_code=202, dependencies=[Depends(operators_only)])
+@router.post("/v1/jobs/{job}/ranks/{rank}/leave", status_code=202, dependencies=OPERATORS)
 def leave(job: str, rank: Annotated[int, Path(ge=0, lt=1 << 31)], back: Back) -> JobView:
     """Stop one rank gracefully and start a replacement."""
     back.requests.leave(job, rank)

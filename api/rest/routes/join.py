@@ -5,16 +5,16 @@ from datetime import timedelta
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Request, Response
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, Field
 
 from api import VERSION
 from api.rest.access import Caller
 from api.rest.audit import annotate_audit
-from api.rest.auth import JOIN_PATH, operators_only
+from api.rest.auth import JOIN_PATH, OPERATORS
 from api.rest.backend import Back
 from api.rest.problems import Problem
 from api.rest.routes.tokens import add_state, limit_lifetime
-from api.rest.schemas import derive_model
+from api.rest.schemas import Items, RequestBody, derive_model
 from api.sdk import join_tokens as responses
 from service.install.joining import NodeConfig, Release, find_release_mismatch, issue_config
 from service.install.secret_files import JOIN_TOKEN, is_token, read_optional
@@ -25,13 +25,10 @@ from workers.common.spec.coercion import Name, Timeout
 DEFAULT_LIFETIME, MAX_LIFETIME = timedelta(hours=24), timedelta(days=365)
 
 router = APIRouter()
-operators = [Depends(operators_only)]
 
 
-class JoinTokenRequest(BaseModel):
+class JoinTokenRequest(RequestBody):
     """A join token to create. `expires_in` is in seconds or a duration such as 24h."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     name: Name
     expires_in: Annotated[Timeout, AfterValidator(limit_lifetime(MAX_LIFETIME))] = DEFAULT_LIFETIME.total_seconds()
@@ -47,10 +44,8 @@ class NewJoinTokenView(JoinTokenView):
     token: str
 
 
-class JoinTokenList(BaseModel):
+class JoinTokenList(Items[JoinTokenView]):
     """Join tokens, oldest first."""
-
-    items: list[JoinTokenView]
 
 
 class JoinRequest(BaseModel):
@@ -60,7 +55,7 @@ class JoinRequest(BaseModel):
     release: Release
 
 
-@router.post("/v1/join-tokens", status_code=201, dependencies=operators)
+@router.post("/v1/join-tokens", status_code=201, dependencies=OPERATORS)
 def create_join_token(
     body: JoinTokenRequest, request: Request, response: Response, caller: Caller, back: Back
 ) -> NewJoinTokenView:
@@ -72,14 +67,14 @@ def create_join_token(
     return NewJoinTokenView(**add_state(row, now))
 
 
-@router.get("/v1/join-tokens", dependencies=operators)
+@router.get("/v1/join-tokens", dependencies=OPERATORS)
 def list_join_tokens(back: Back) -> JoinTokenList:
     """List the join tokens."""
     rows = back.identity.join_tokens.list_tokens()
     return JoinTokenList(items=[JoinTokenView(**add_state(row, back.now())) for row in rows])
 
 
-@router.delete("/v1/join-tokens/{token}", dependencies=operators)
+@router.delete("/v1/join-tokens/{token}", dependencies=OPERATORS)
 def revoke_join_token(token: str, back: Back) -> JoinTokenView:
     """Revoke a join token by its id. Nodes that have joined with it stay in the cluster."""
     now = back.now()

@@ -3,15 +3,14 @@
 from datetime import timedelta
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path
+from fastapi import APIRouter, Path
 
 from api.rest.access import Caller
-from api.rest.auth import operators_only
+from api.rest.auth import OPERATORS
 from api.rest.backend import Back
 from api.rest.schemas import NodeWish, Rows
 
 router = APIRouter()
-operators = [Depends(operators_only)]
 Node = Annotated[str, Path(max_length=200, description="node id, name or id prefix")]
 
 
@@ -21,7 +20,7 @@ def nodes(back: Back, caller: Caller) -> Rows:
     return Rows(items=back.queries.nodes(caller.visible_teams))
 
 
-@router.post("/v1/nodes/{node}/drain", status_code=202, dependencies=operators)
+@router.post("/v1/nodes/{node}/drain", status_code=202, dependencies=OPERATORS)
 def drain(node: Node, body: NodeWish, back: Back, caller: Caller) -> Rows:
     """Move all ranks off a node and cordon it. A job with no capacity elsewhere saves a checkpoint and waits."""
     now = back.now()
@@ -30,14 +29,14 @@ def drain(node: Node, body: NodeWish, back: Back, caller: Caller) -> Rows:
     return nodes(back, caller)
 
 
-@router.post("/v1/nodes/{node}/cordon", status_code=202, dependencies=operators)
+@router.post("/v1/nodes/{node}/cordon", status_code=202, dependencies=OPERATORS)
 def cordon(node: Node, body: NodeWish, back: Back, caller: Caller) -> Rows:
     """Stop scheduling new ranks on a node. Running ranks stay."""
     back.cordons.close(node, body.reason, back.now())
     return nodes(back, caller)
 
 
-@router.post("/v1/nodes/{node}/uncordon", status_code=202, dependencies=operators)
+@router.post("/v1/nodes/{node}/uncordon", status_code=202, dependencies=OPERATORS)
 def uncordon(node: Node, back: Back, caller: Caller) -> Rows:
     """Allow new ranks on a cordoned, drained or quarantined node."""
     back.cordons.open(node, back.now())

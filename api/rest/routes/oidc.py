@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import structlog
-from fastapi import APIRouter, Depends, Request, Response
+from fastapi import APIRouter, Request, Response
 from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import RedirectResponse
 from itsdangerous import BadData, URLSafeSerializer
@@ -18,11 +18,11 @@ from api.rest.audit import annotate_audit
 from api.rest.auth import (
     OIDC_CALLBACK_PATH,
     OIDC_PATH,
+    OPERATORS,
     SESSION_LIFETIME,
     Auth,
     AuthConfig,
     Role,
-    operators_only,
     session_cookie_name,
 )
 from api.rest.backend import Back
@@ -45,7 +45,7 @@ MAX_DESTINATION_CHARACTERS = 500
 """A longer path could exceed the size limit of a cookie."""
 MAX_GROUPS_LOGGED = 200
 
-router = APIRouter(dependencies=[Depends(operators_only)])
+router = APIRouter(dependencies=OPERATORS)
 flow_router = APIRouter(include_in_schema=False)
 """Browser-only routes. Providers add query parameters of their own, so unknown ones are allowed."""
 

@@ -16,6 +16,8 @@ from api.rest.public_url import get_root
 from workers.common.messages.reason import Reason
 
 WEB = Path(__file__).parents[2] / "web"
+PLAIN_PAGES = {"/": "jobs", "/cluster": "cluster", "/queue": "queue", "/usage": "usage", "/account": "account"}
+"""The template of each page that has no parameters."""
 LANGUAGES = ("en", "zh")
 POLICY = ("default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; frame-ancestors 'none'; "
           "base-uri 'none'; form-action 'self'")  # fmt: skip
@@ -51,40 +53,20 @@ def render_page(request: Request, name: str, status: int = 200, **values: Any) -
     return templates.TemplateResponse(request, f"{name}.html", context, status, HEADERS)
 
 
-@files.get("/")
-def jobs_page(request: Request) -> HTMLResponse:
-    """Render the job list."""
-    return render_page(request, "jobs")
+def _add_page(path: str, name: str) -> None:
+    @files.get(path, name=name)
+    def render(request: Request) -> HTMLResponse:
+        return render_page(request, name)
+
+
+for path, name in PLAIN_PAGES.items():
+    _add_page(path, name)
 
 
 @files.get("/jobs/{job}")
 def job_page(request: Request, job: str) -> HTMLResponse:
     """Render a job's detail page."""
     return render_page(request, "job", job=job)
-
-
-@files.get("/cluster")
-def cluster_page(request: Request) -> HTMLResponse:
-    """Render the nodes and the job queue."""
-    return render_page(request, "cluster")
-
-
-@files.get("/queue")
-def queue_page(request: Request) -> HTMLResponse:
-    """Render the waiting jobs and the teams' quotas."""
-    return render_page(request, "queue")
-
-
-@files.get("/usage")
-def usage_page(request: Request) -> HTMLResponse:
-    """Render the compute and storage usage."""
-    return render_page(request, "usage")
-
-
-@files.get("/account")
-def account_page(request: Request) -> HTMLResponse:
-    """Render the caller's teams and personal tokens."""
-    return render_page(request, "account")
 
 
 @files.get("/compare")

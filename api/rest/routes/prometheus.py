@@ -3,14 +3,14 @@
 Labels are job phases, teams, users, resources and devices, so cardinality does not grow with the number of jobs.
 """
 
-from collections.abc import Collection, Iterable, Iterator
-from itertools import product
-from typing import get_args
+from collections.abc import Collection, Iterator, Mapping
+from itertools import chain, product
+from types import SimpleNamespace
+from typing import Any, get_args
 
 from fastapi import APIRouter, Response
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric, SummaryMetricFamily
 from prometheus_client.openmetrics.exposition import CONTENT_TYPE_LATEST, generate_latest
-from prometheus_client.registry import CollectorRegistry
 
 from api.rest.access import Caller
 from api.rest.backend import Back
@@ -39,22 +39,16 @@ DEVICE_LABELS = ["node", "node_id", "kind", "index", "model"]
 """Node names need not be unique."""
 
 
-class _Collector:
-    """Exposes metrics that were computed for one request."""
-
-    def __init__(self, metrics: Iterable[Metric]) -> None:
-        self._metrics = metrics
-
-    def collect(self) -> Iterable[Metric]:
-        """Return the metric families."""
-        return self._metrics
+def _build_gauge(name: str, description: str, labels: list[str], values: Mapping[Any, float]) -> Metric:
+    gauge = GaugeMetricFamily(name, description, labels=labels)
+    for key, value in values.items():
+        gauge.add_metric(key, value)
+    return gauge
 
 
 def _collect_summary(summary: Summary) -> Iterator[Metric]:
-    jobs = GaugeMetricFamily("muster_jobs", "Jobs by phase", labels=["phase"])
-    for phase in Phase:
-        jobs.add_metric([phase.value], summary.jobs.get(phase, 0))
-    yield jobs
+    jobs = {(phase.value,): summary.jobs.get(phase, 0) for phase in Phase}
+    yield _build_gauge("muster_jobs", "Jobs by phase", ["phase"], jobs)
     yield GaugeMetricFamily("muster_ranks", "Ranks of active jobs", summary.ranks)
     yield GaugeMetricFamily("muster_nodes", "Nodes that are alive", summary.nodes)
     yield GaugeMetricFamily("muster_goodput_ratio", "Mean goodput of running jobs", summary.goodput)
@@ -76,15 +70,11 @@ def _collect_teams(back: Backend, visible: Collection[str] | None) -> Iterator[M
             for resource, amount in (idle | getattr(team, field)).items():
                 gauge.add_metric([team.name, format_resource(resource)], amount)
         yield gauge
-    waiting = GaugeMetricFamily("muster_team_waiting_jobs", "Jobs of a team in the queue", labels=["team"])
-    for team in teams:
-        waiting.add_metric([team.name], team.waiting_jobs)
-    yield waiting
-    storage = GaugeMetricFamily("muster_storage_bytes", "Storage of a team's jobs, measured hourly", labels=["team"])
-    sizes = back.cleanup.usage.read_totals()
-    for team in teams:
-        storage.add_metric([team.name], sizes.get(team.name, 0))
-    yield storage
+    waiting = {(team.name,): team.waiting_jobs for team in teams}
+    yield _build_gauge("muster_team_waiting_jobs", "Jobs of a team in the queue", ["team"], waiting)
+    totals = back.cleanup.usage.read_totals()
+    sizes = {(team.name,): totals.get(team.name, 0) for team in teams}
+    yield _build_gauge("muster_storage_bytes", "Storage of a team's jobs, measured hourly", ["team"], sizes)
 
 
 def _collect_usage(back: Backend, visible: Collection[str] | None) -> Iterator[Metric]:
@@ -103,11 +93,8 @@ def _collect_devices(back: Backend) -> Iterator[Metric]:
         for node in back.queries.nodes() for each in node["devices"]
     }  # fmt: skip
     for field, (name, description) in DEVICE_GAUGES.items():
-        gauge = GaugeMetricFamily(name, description, labels=DEVICE_LABELS)
-        for labels, device in devices.items():
-            if device[field] is not None:
-                gauge.add_metric(labels, device[field])
-        yield gauge
+        values = {labels: device[field] for labels, device in devices.items() if device[field] is not None}
+        yield _build_gauge(name, description, DEVICE_LABELS, values)
     description = "1 for the current health of an accelerator, 0 for the other states"
     health = GaugeMetricFamily("muster_device_health", description, labels=[*DEVICE_LABELS, "health"])
     for (labels, device), state in product(devices.items(), get_args(DeviceHealth)):
@@ -118,10 +105,9 @@ def _collect_devices(back: Backend) -> Iterator[Metric]:
 @router.get("/metrics", response_class=Response, responses=DESCRIBED)
 def figures(back: Back, caller: Caller) -> Response:
     """Get Prometheus metrics. The reader token is sufficient. The user token gets only its own team's series."""
-    registry, visible = CollectorRegistry(auto_describe=False), caller.visible_teams
-    registry.register(_Collector(_collect_summary(back.queries.summary(back.now()))))
-    registry.register(_Collector(_collect_teams(back, visible)))
-    registry.register(_Collector(_collect_usage(back, visible)))
-    registry.register(_Collector(_collect_devices(back)))
-    text: bytes = generate_latest(registry)  # type: ignore[no-untyped-call]
+    summary, teams = back.queries.summary(back.now()), caller.visible_teams
+    metrics = chain(
+        _collect_summary(summary), _collect_teams(back, teams), _collect_usage(back, teams), _collect_devices(back)
+    )
+    text: bytes = generate_latest(SimpleNamespace(collect=lambda: metrics))  # type: ignore[no-untyped-call]
     return Response(text, media_type=CONTENT_TYPE_LATEST)

@@ -3,11 +3,11 @@
 from typing import Annotated
 
 from fastapi import APIRouter, Query
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel
 
 from api.rest.access import Caller
 from api.rest.backend import Back
-from api.rest.schemas import JobView, derive_model
+from api.rest.schemas import JobView, RequestBody, derive_model
 from api.sdk import queue as sdk
 from service.admission.teams import check_priority
 from service.errors import InvalidFields
@@ -31,10 +31,8 @@ class QueueView(BaseModel):
     total: int
 
 
-class PriorityChange(BaseModel):
+class PriorityChange(RequestBody):
     """A job's new priority."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     priority: Priority
 

@@ -13,7 +13,6 @@ from api.rest.problems import Problem
 from api.rest.schemas import derive_model
 from api.sdk.secrets import MAX_SECRET_BYTES, Secret
 from service.errors import InvalidFields
-from service.store.secrets import NotSecretOwner
 from workers.common.messages.reason import Reason
 from workers.common.spec.errors import field_error
 from workers.common.spec.secret_names import find_name_problem
@@ -51,10 +50,7 @@ def set_secret(team: str, name: str, body: Annotated[bytes, Depends(_read_body)]
     caller.require_member(team)
     _check_name(name)
     value = _parse_value(body)
-    try:
-        return asdict(back.secrets.put(team, name, value, caller.name, back.now(), is_admin=caller.is_admin(team)))
-    except NotSecretOwner as error:
-        raise Problem(403, Reason.from_error(error)) from error
+    return asdict(back.secrets.put(team, name, value, caller.name, back.now(), is_admin=caller.is_admin(team)))
 
 
 @router.delete("/v1/teams/{team}/secrets/{name}", status_code=204)
@@ -62,10 +58,7 @@ def delete_secret(team: str, name: str, caller: Caller, back: Back) -> None:
     """Delete a secret that the caller set. Team admins can delete any. Running ranks keep the value."""
     caller.require_member(team)
     _check_name(name)
-    try:
-        back.secrets.delete(team, name, caller.name, is_admin=caller.is_admin(team))
-    except NotSecretOwner as error:
-        raise Problem(403, Reason.from_error(error)) from error
+    back.secrets.delete(team, name, caller.name, is_admin=caller.is_admin(team))
 
 
 def _check_name(name: str) -> None:

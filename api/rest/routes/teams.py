@@ -3,13 +3,13 @@
 from collections.abc import Collection
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Query, Response
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
+from fastapi import APIRouter, Query, Response
+from pydantic import BeforeValidator, ConfigDict, Field
 
 from api.rest.access import Caller
-from api.rest.auth import operators_only
+from api.rest.auth import OPERATORS
 from api.rest.backend import Back
-from api.rest.schemas import derive_model
+from api.rest.schemas import Items, RequestBody, derive_model
 from api.sdk import teams as sdk
 from service.admission.teams import TeamSettings, apply_settings, check_team_name, find_warnings
 from service.backend import Backend
@@ -21,7 +21,6 @@ from workers.common.spec.coercion import Seconds
 from workers.common.spec.quantities import to_seconds
 
 router = APIRouter()
-operators = [Depends(operators_only)]
 MAX_HALF_LIFE = 10 * 365 * 86400
 
 
@@ -32,20 +31,18 @@ class TeamView(derive_model(sdk.Team)):  # type: ignore[misc]
     """
 
 
-class TeamList(BaseModel):
+class TeamList(Items[TeamView]):
     """Teams, ordered by name."""
-
-    items: list[TeamView]
 
 
 class SchedulerView(derive_model(sdk.SchedulerSettings)):  # type: ignore[misc]
     """The scheduler's settings. Durations are in seconds."""
 
 
-class SchedulerChanges(BaseModel):
+class SchedulerChanges(RequestBody):
     """The scheduler settings to change. Durations are seconds, or strings such as 2m or 7d."""
 
-    model_config = ConfigDict(extra="forbid", strict=True, use_attribute_docstrings=True)
+    model_config = ConfigDict(use_attribute_docstrings=True)
 
     policy: Policy | None = None
     min_runtime: Seconds | None = None
@@ -67,7 +64,7 @@ def get_team(team: str, back: Back, caller: Caller) -> TeamView:
     return _describe_team(back, team)
 
 
-@router.put("/v1/teams/{team}", status_code=201, dependencies=operators, responses={200: {"model": TeamView}})
+@router.put("/v1/teams/{team}", status_code=201, dependencies=OPERATORS, responses={200: {"model": TeamView}})
 def put_team(
     team: str, body: TeamSettings, back: Back, response: Response,
     replace: Annotated[bool, Query(description="if false, respond with 409 when the team exists")] = True,
@@ -85,14 +82,14 @@ def put_team(
     return _describe_team(back, team)
 
 
-@router.patch("/v1/teams/{team}", dependencies=operators)
+@router.patch("/v1/teams/{team}", dependencies=OPERATORS)
 def update_team(team: str, body: TeamSettings, back: Back) -> TeamView:
     """Change some settings of a team."""
     back.teams.update(team, lambda old: apply_settings(old, body))
     return _describe_team(back, team)
 
 
-@router.delete("/v1/teams/{team}", status_code=204, dependencies=operators)
+@router.delete("/v1/teams/{team}", status_code=204, dependencies=OPERATORS)
 def delete_team(team: str, back: Back) -> None:
     """Delete a team without jobs, and its memberships, secrets, webhooks and retention rules. Its usage is kept."""
     back.teams.delete(team)
@@ -105,7 +102,7 @@ def get_scheduler(back: Back) -> SchedulerView:
     return SchedulerView(policy=config.policy, min_runtime=config.min_runtime, half_life=config.half_life)
 
 
-@router.patch("/v1/scheduler", dependencies=operators)
+@router.patch("/v1/scheduler", dependencies=OPERATORS)
 def configure_scheduler(body: SchedulerChanges, back: Back) -> SchedulerView:
     """Change the scheduler's settings. They take effect without a restart."""
     back.teams.configure(body.policy, body.min_runtime, body.half_life)

@@ -5,13 +5,13 @@ from datetime import datetime, timedelta
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Request, Response
-from pydantic import AfterValidator, BaseModel, ConfigDict
+from pydantic import AfterValidator
 
 from api.rest.access import Caller, Principal
 from api.rest.audit import annotate_audit
 from api.rest.backend import Back
 from api.rest.problems import Problem
-from api.rest.schemas import derive_model
+from api.rest.schemas import Items, RequestBody, derive_model
 from api.rest.user_names import UserName
 from api.sdk import users as responses
 from service.errors import InvalidFields
@@ -35,10 +35,8 @@ def limit_lifetime(maximum: timedelta) -> Callable[[float], float]:
     return check
 
 
-class TokenRequest(BaseModel):
+class TokenRequest(RequestBody):
     """A token to create. `expires_in` is in seconds or a duration such as 90d. Only operators name another `user`."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     name: Name
     expires_in: Annotated[Timeout, AfterValidator(limit_lifetime(MAX_LIFETIME))] = DEFAULT_LIFETIME.total_seconds()
@@ -55,10 +53,8 @@ class NewTokenView(TokenView):
     token: str
 
 
-class TokenList(BaseModel):
+class TokenList(Items[TokenView]):
     """Tokens, oldest first."""
-
-    items: list[TokenView]
 
 
 @router.post("/v1/tokens", status_code=201)

@@ -14,7 +14,7 @@ from api.rest.problems import Problem
 from api.rest.request_limits import BINARY_ROUTES
 from workers.common.messages.reason import Reason
 from workers.common.storage.limits import MAX_UPLOAD_BYTES
-from workers.common.storage.uploads import MAX_CHUNK_BYTES, UploadRejected
+from workers.common.storage.uploads import MAX_CHUNK_BYTES
 
 router = APIRouter()
 Digest = Annotated[str, Path(pattern="^[0-9a-f]{64}$")]
@@ -66,8 +66,6 @@ async def put_chunk(
         await run_in_threadpool(back.uploads.append, digest, size, offset, bytes(chunk))
     except ClientDisconnect as error:
         raise Problem(400, Reason.of("upload_chunk_incomplete")) from error
-    except UploadRejected as error:
-        raise Problem(422, Reason.from_error(error)) from error
     if offset + len(chunk) < size:
         skip_audit(request)  # the last chunk stands for the upload
     return await run_in_threadpool(get_upload, digest, back)

@@ -2,15 +2,15 @@
 
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Depends, Request
-from pydantic import BaseModel, ConfigDict, Field
+from fastapi import APIRouter, Request
+from pydantic import Field
 
 from api.rest.access import Caller, Principal
 from api.rest.audit import annotate_audit
-from api.rest.auth import Auth, operators_only
+from api.rest.auth import OPERATORS, Auth
 from api.rest.backend import Back
 from api.rest.problems import Problem
-from api.rest.schemas import derive_model
+from api.rest.schemas import Items, RequestBody, derive_model
 from api.rest.user_names import UserName
 from api.sdk import users as responses
 from service.backend import Backend
@@ -23,7 +23,6 @@ from workers.common.spec.coercion import Name
 from workers.common.spec.errors import field_error
 
 router = APIRouter()
-OPERATORS = [Depends(operators_only)]
 Subject = Annotated[str, Field(max_length=255, pattern=r"^[ -~]*$")]
 """An OIDC `sub` claim: at most 255 ASCII characters."""
 
@@ -36,46 +35,36 @@ class UserView(derive_model(responses.User)):  # type: ignore[misc]
     """A user, with its role in each team. The user named `user` is the shared user token."""
 
 
-class UserList(BaseModel):
+class UserList(Items[UserView]):
     """All users, by name."""
-
-    items: list[UserView]
 
 
 class MemberView(derive_model(responses.Member)):  # type: ignore[misc]
     """A team membership. One that `is_from_oidc` follows the user's groups at each sign-in."""
 
 
-class MemberList(BaseModel):
+class MemberList(Items[MemberView]):
     """A team's members, by name."""
 
-    items: list[MemberView]
 
-
-class NewUser(BaseModel):
+class NewUser(RequestBody):
     """A user to create. `subject` is its `sub` claim at the configured OIDC provider."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     name: UserName
     is_operator: bool = False
     subject: Subject | None = None
 
 
-class UserChanges(BaseModel):
+class UserChanges(RequestBody):
     """Changes to a user. Omitted fields are unchanged, and an empty `subject` removes the OIDC identity."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     is_operator: bool | None = None
     is_disabled: bool | None = None
     subject: Subject | None = None
 
 
-class MemberRole(BaseModel):
+class MemberRole(RequestBody):
     """A member's role. Admins manage the team's members and can change all its jobs."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     role: TeamRole = "member"
 

@@ -5,13 +5,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Annotated, Any, TypeVar, get_args
 
-from fastapi import APIRouter, Depends, Query
-from pydantic import BaseModel, ConfigDict, Field
+from fastapi import APIRouter, Query
+from pydantic import Field
 
 from api.rest.access import Caller
-from api.rest.auth import operators_only
+from api.rest.auth import OPERATORS
 from api.rest.backend import Back
-from api.rest.schemas import derive_model
+from api.rest.schemas import Items, RequestBody, derive_model
 from api.sdk import webhooks as responses
 from service.errors import InvalidFields
 from service.store.webhooks import Webhook
@@ -24,28 +24,23 @@ from workers.common.spec.errors import field_error
 T = TypeVar("T")
 Text = TypeVar("Text", bound=str | None)
 router = APIRouter()
-OPERATORS = [Depends(operators_only)]
 EVENTS: tuple[responses.WebhookEvent, ...] = get_args(responses.WebhookEvent)
 MAX_DELIVERIES = 1000
 PUBLIC_FIELDS = ("id", "team", "events", "format", "language", "is_disabled", "created", "created_by")
 
 
-class PrefixRequest(BaseModel):
+class PrefixRequest(RequestBody):
     """An allowlist entry: a scheme, a host, an optional port and optional leading path segments."""
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     prefix: str
 
 
-class WebhookRequest(BaseModel):
+class WebhookRequest(RequestBody):
     """A URL on the allowlist, and the job outcomes to report to it.
 
     `format` defaults to that of the URL's chat service, or else to `standard`. `language` is that of chat messages.
     `secret` is the signing secret of a Feishu or DingTalk bot.
     """
-
-    model_config = ConfigDict(extra="forbid", strict=True)
 
     url: str
     events: Annotated[list[responses.WebhookEvent], Field(min_length=1, max_length=16)] = list(EVENTS)
@@ -58,10 +53,8 @@ class AllowedPrefixView(derive_model(responses.AllowedPrefix)):  # type: ignore[
     """An allowlist entry in normalized form."""
 
 
-class AllowedPrefixList(BaseModel):
+class AllowedPrefixList(Items[AllowedPrefixView]):
     """The URL prefixes that webhooks may use."""
-
-    items: list[AllowedPrefixView]
 
 
 class WebhookView(derive_model(responses.Webhook)):  # type: ignore[misc]
@@ -74,20 +67,16 @@ class NewWebhookView(WebhookView):
     secret: str
 
 
-class WebhookList(BaseModel):
+class WebhookList(Items[WebhookView]):
     """A team's webhooks, oldest first."""
-
-    items: list[WebhookView]
 
 
 class DeliveryView(derive_model(responses.Delivery)):  # type: ignore[misc]
     """The delivery of one event to one webhook. `outcome` describes the latest finished attempt."""
 
 
-class DeliveryList(BaseModel):
+class DeliveryList(Items[DeliveryView]):
     """Webhook deliveries, newest first."""
-
-    items: list[DeliveryView]
 
 
 @router.get("/v1/webhook-allowlist", dependencies=OPERATORS)
