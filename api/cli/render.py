@@ -371,29 +371,23 @@ def job_text(job: Json) -> str:
         ranks = (job["spec"].get("ranks") or {}).get("initial") or 1
         lines.append(f"`muster plan {job['id']} --ranks {ranks}` lists its layouts")
     elif job["result"]:
-        lines += [*_format_best(job["result"]), *_format_verdicts(job["result"])]
-        lines.append(f"weights_sha256 {job['result']['weights_sha256'] or '–'}")
-        lines += _format_reproducibility(job["result"])
+        lines += _format_result(job["result"])
     if job["failure"] and job["failure"].get("traceback"):
         lines.append(job["failure"]["traceback"])
     return sanitize("\n".join(lines))
 
 
-def _format_best(result: Json) -> list[str]:
-    """Return the lines about early stopping and the best checkpoint."""
+def _format_result(result: Json) -> list[str]:
+    """Return the lines about early stopping, the best checkpoint, the conformance check and the final weights."""
     lines = [f"stopped early at step {result['steps']}"] if result.get("stopped_early") else []
     if best := result.get("best"):
         value, digest = format_cell(best["value"]), format_cell(best["weights_sha256"])
         lines.append(f"best checkpoint: step {best['step']}  {best['metric']} {value}  weights {digest}")
+    lines += [f"conformance: {verdict['text']}" for verdict in result.get("conformance", ())]
+    lines.append(f"weights_sha256 {result['weights_sha256'] or '–'}")
+    if not result.get("bitwise_reproducible", True):
+        lines.append("not bitwise reproducible (determinism: relaxed)")
     return lines
-
-
-def _format_verdicts(result: Json) -> list[str]:
-    return [f"conformance: {verdict['text']}" for verdict in result.get("conformance", ())]
-
-
-def _format_reproducibility(result: Json) -> list[str]:
-    return [] if result.get("bitwise_reproducible", True) else ["not bitwise reproducible (determinism: relaxed)"]
 
 
 def format_epoch(job: Json) -> str:
@@ -408,9 +402,7 @@ def result_text(done: Json) -> str:
     numbers = (
         f"step {done['steps']}  samples {done['samples']}  ranks {done['ranks']}  {format_duration(done['seconds'])}"
     )
-    lines = [numbers, *filter(None, [metrics]), *_format_best(done), *_format_verdicts(done)]
-    lines.append(f"weights_sha256 {done['weights_sha256']}")
-    return sanitize("\n".join(lines + _format_reproducibility(done)))
+    return sanitize("\n".join([numbers, *filter(None, [metrics]), *_format_result(done)]))
 
 
 def summarize_trace(events: list[Json]) -> list[Json]:
