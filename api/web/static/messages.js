@@ -44,9 +44,9 @@ export function translateMessage(text, parts = null) {
   }
 }
 
-/** Return an API error response in the UI language: its `message`, and its field `errors`, each with a translated `text`. */
+/** Return an API error response in the UI language: its `message`, and its field `errors`, each with its `parts` and a translated `text`. */
 export function translateProblem({ detail, detail_parts: parts, errors = [], errors_parts: errorParts = [] }) {
-  const items = errors.map((error, index) => ({ ...error, text: translateMessage(error.problem, errorParts[index]) }));
+  const items = errors.map((error, index) => ({ ...error, parts: errorParts[index], text: translateMessage(error.problem, errorParts[index]) }));
   if (parts?.kind !== "invalid_fields") return { message: translateMessage(detail, parts), errors: items };
   const message = items.map(({ field, text }) => (field.startsWith("(") ? text : `${field}：${text}`)).join("；");
   return { message: parts.kind in catalog ? message : detail, errors: items };

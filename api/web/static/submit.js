@@ -4,7 +4,7 @@ import { fill, words } from "./i18n.js";
 import { el, idempotencyHeader, once, request } from "./muster.js";
 import { call } from "./exact.js";
 import { Form, reveal, visit } from "./form.js";
-import { findConflicts } from "./validation.js";
+import { findConflicts, locateError } from "./validation.js";
 import { translateMessage } from "./messages.js";
 import { withoutDefaults } from "./schema.js";
 import { offerExample } from "./example.js";
@@ -94,11 +94,9 @@ async function send(spec, isDry) {
   return call(`/v1/jobs/${origin.id}/clone?dry_run=${isDry}`, { ...Object.fromEntries(dropped), ...spec, ...bundle }, key);
 }
 
-/** Mark the fields that the API rejected. A cross-field error marks the first field it mentions. */
+/** Mark the fields that the API rejected. */
 function markErrors(errors) {
-  const firstOf = (problem) => problem.match(/\w+(\.\w+)*/g)?.find((word) => word.split(".")[0] in schema.properties) ?? "";
-  const nameOf = ({ field, problem }) => (field.startsWith("(") ? firstOf(problem) : field);
-  const named = errors.map((error) => [nameOf(error), error.text]);
+  const named = errors.map((error) => [locateError(error), error.text]);
   if (isYaml()) return named.map(([name, problem]) => ({ name, problem }));
   return form.mark(named).map((each) => (each.name === "bundle" ? { ...each, field: code.field } : each));
 }

@@ -48,6 +48,21 @@ export async function readAny(text, before) {
   return value;
 }
 
+/** The field to correct for each of the API's cross-field errors, by code. The others name it in their argument `field`. */
+const CONFLICT_FIELDS = {
+  steps_or_epochs: "epochs", script_conformance: "conformance", resume_needs_script: "resume", resume_ignores_source: "resume",
+  precision_bf16_on_cpu: "precision.compute", script_relaxed_ranks: "determinism", ranks_min_above_max: "ranks.min",
+  ranks_initial_outside: "ranks.initial", layout_min_unused: "layout.min", redundancy_one_replica: "redundancy",
+  shards_below_ranks: "shards", batch_too_large: "shards",
+};
+
+/** Return the name of the field to correct for an error of the API, or "" if there is none. */
+export function locateError({ field, parts }) {
+  if (!field.startsWith("(")) return field;
+  if (parts?.kind === "ranks_layout_conflict") return `ranks.${parts.values.field}`;
+  return CONFLICT_FIELDS[parts?.kind] ?? parts?.values.field ?? "";
+}
+
 const LENGTH = ["epochs", "steps"], MOST = ["ranks.initial", "ranks.max"], RANKS = ["ranks.min", ...MOST];
 
 /** Check cross-field constraints and return [field name, problem] pairs. Checks that involve `unread` fields are skipped. */

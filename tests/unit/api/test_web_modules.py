@@ -1,10 +1,13 @@
 """Static checks of the web UI's JavaScript modules and templates."""
 
+import inspect
 import json
 import re
 from graphlib import TopologicalSorter
 
 from api.rest.routes.pages import WEB
+from workers.common.messages.reason import MESSAGES
+from workers.common.spec import model
 
 MODULES = {path.name: path.read_text(encoding="utf-8") for path in (WEB / "static").glob("*.js")}
 
@@ -22,6 +25,14 @@ def test_referenced_ui_strings_exist() -> None:
     used = set(re.findall(r"(?:\bwords|\{\{ t)\.(\w+)", "\n".join(sources)))
     assert {"pause", "login"} <= used
     assert used - defined == set()
+
+
+def test_the_form_has_a_field_for_every_cross_field_error() -> None:
+    codes = re.findall(r'\),\s+Reason\.of\("(\w+)"', inspect.getsource(model))
+    table = re.search(r"CONFLICT_FIELDS = {(.*?)}", MODULES["validation.js"], re.DOTALL)[1]
+    fields = dict(re.findall(r'(\w+): "([\w.]+)"', table))
+    assert fields.keys() == {code for code in codes if "{field}" not in MESSAGES[code][0]}
+    assert {name.partition(".")[0] for name in fields.values()} <= model.JobSpec.model_fields.keys()
 
 
 def test_no_url_bypasses_the_sub_path() -> None:
