@@ -1,8 +1,8 @@
-"""The command list of `muster --help`, grouped by task with the everyday commands first."""
+"""The layout of `--help`: commands grouped by task with the everyday ones first, and options for 80 columns."""
 
 from typing import Any
 
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 
 SECTIONS = {
     "Get started": {
@@ -78,7 +78,29 @@ UNLISTED = {"generations": "status", "checkpoint": "checkpoints", "leave": "scal
 """Commands that the list omits, and the listed command whose help points to each."""
 
 
-class GroupedCommands(TyperGroup):
+class CompactHelp:
+    """A mixin for commands that narrows the columns of `--help`, which Typer would truncate."""
+
+    def format_help(self: Any, ctx: Any, formatter: Any) -> None:
+        """Omit the type of flags, and move an option's aliases to its description."""
+        for option in self.get_params(ctx):
+            if getattr(option, "is_flag", False):
+                option.metavar = ""
+            for alias in [name for name in option.opts if name.startswith("--")][1:]:
+                option.opts.remove(alias)
+                option.help += f" (alias: {alias})"
+        super().format_help(ctx, formatter)  # type: ignore[misc]
+
+
+class CompactCommand(CompactHelp, TyperCommand):
+    """A command with compact help."""
+
+
+class CompactGroup(CompactHelp, TyperGroup):
+    """A command group with compact help."""
+
+
+class GroupedCommands(CompactGroup):
     """The root command, which lists its subcommands as SECTIONS does."""
 
     def __init__(self, **settings: Any) -> None:

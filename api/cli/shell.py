@@ -21,7 +21,7 @@ from rich.console import Console
 from rich.measure import Measurement
 
 from api import responses
-from api.cli.overview import GroupedCommands
+from api.cli.overview import CompactCommand, CompactGroup, GroupedCommands
 from api.cli.render import format_api_error, list_jobs, table
 from api.client import Client, MusterError, NotReachable
 from api.credentials import HOME, find_credentials
@@ -97,7 +97,7 @@ def connect() -> Client:
 
 def add_group(name: str, description: str) -> typer.Typer:
     """Register the command group `muster NAME`."""
-    group = typer.Typer(no_args_is_help=True, help=description)
+    group = typer.Typer(cls=CompactGroup, no_args_is_help=True, help=description)
     app.add_typer(group, name=name)
     return group
 
@@ -106,7 +106,7 @@ def subcommand(group: typer.Typer, name: str, **settings: Any) -> Callable[[Comm
     """Return a decorator that registers `muster GROUP NAME`, whose errors become a message and an exit code."""
 
     def register(function: Command) -> Command:
-        group.command(name, **settings)(_handle_errors(function))
+        group.command(name, cls=CompactCommand, **settings)(_handle_errors(function))
         return function
 
     return register

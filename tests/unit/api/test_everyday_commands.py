@@ -35,6 +35,14 @@ def test_help_lists_every_command_in_its_section_on_one_line():
     assert rows == [name for summaries in SECTIONS.values() for name in summaries], "add new commands to SECTIONS"
 
 
+@pytest.mark.parametrize("command", ["", "team", "finetune", "clone", "up", "secret set"])
+def test_help_shows_whole_options_in_80_columns_and_no_type_for_flags(command):
+    text = CliRunner().invoke(app, [*command.split(), "--help"], env={"COLUMNS": "80"}).output
+    assert "--help" in text
+    assert re.findall(r"<bool>|--\S*…", text) == []
+    assert ("--batch-size" in text) == (command == "finetune")
+
+
 def test_each_hidden_command_is_named_in_the_help_of_a_listed_one():
     commands = typer.main.get_command(app).commands
     twins = UNLISTED | {"ls": "jobs", "stop": "cancel", "nodes": "node"}
