@@ -36,8 +36,8 @@ def doctor(
     if device is not None:
         path = report or Path(f"muster-{device}-{utc_now():%Y%m%d-%H%M%S}.md")
         has_passed = _test_device(device, python, operator or [], check or [], path)
-    elif check or report:
-        raise ValueError("--check and --report need --device")
+    elif check or report or operator or python:
+        raise ValueError("--check, --operator, --python and --report need --device")
     else:
         has_passed = _diagnose_installation()
     if not has_passed:

@@ -90,7 +90,15 @@ def test_the_report_masks_credentials_and_keeps_its_structure():
 
 
 @pytest.mark.parametrize(
-    "argv", ["--device tpu", "--device cpu --check kil", "--check kill", "--device cpu --report no/r"]
+    "argv",
+    [
+        "--device tpu",
+        "--device cpu --check kil",
+        "--check kill",
+        "--operator MatMul",
+        "--python /bin/python",
+        "--device cpu --report no/r",
+    ],
 )
 def test_invalid_options_are_refused_before_anything_runs(argv, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
