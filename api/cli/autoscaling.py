@@ -47,7 +47,6 @@ def _show_workers(state: Autoscaling) -> None:
         f"{state['min_workers']} to {state['max_workers']} workers (the provider config allows "
         f"{state['provider_min_workers']} to {state['provider_max_workers']}); "
         f"unneeded ones are released after {format_duration(state['idle_timeout'])}",
-        soft_wrap=True,
     )
     rows = [
         {**group, "group": group["name"], "resources": format_amounts(group["resources"], "\n"),
