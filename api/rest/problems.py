@@ -45,7 +45,7 @@ TITLES = {
     422: "Validation failed",
     503: "Not ready",
 }
-STATUSES = {NotSecretOwner: 403, NotFound: 404, Conflict: 409, UploadRejected: 422}
+STATUSES: dict[type, int] = {NotSecretOwner: 403, NotFound: 404, Conflict: 409, UploadRejected: 422}
 """The exceptions whose message is the response's detail."""
 ROUTING_ERRORS = {404: Reason.of("route_not_found"), 405: Reason.of("method_not_allowed")}
 

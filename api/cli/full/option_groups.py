@@ -67,43 +67,40 @@ class ServiceFlags:
     ] = None
 
 
+def _storage_option(flag: str, text: str) -> Any:
+    """Return an option that the environment can set too, as MUSTER_STORAGE_CA sets --storage-ca."""
+    variable = f"MUSTER_{flag.removeprefix('--').replace('-', '_').upper()}"
+    return typer.Option(flag, envvar=variable, help=text, rich_help_panel="Object storage")
+
+
 @dataclass(frozen=True)
 class StorageFlags:
     """The selection of an S3 storage, in the order of StorageOptions."""
 
     storage: Annotated[
         str | None,
-        typer.Option(
+        _storage_option(
             "--storage",
-            metavar="s3://BUCKET/PREFIX",
-            envvar="MUSTER_STORAGE",
-            help="object storage instead of a folder; its keys are read from AWS_ACCESS_KEY_ID and "
-            "AWS_SECRET_ACCESS_KEY",
+            "s3://BUCKET/PREFIX instead of a folder; keys are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
         ),
     ] = None
     storage_endpoint: Annotated[
-        str | None, typer.Option(envvar="MUSTER_STORAGE_ENDPOINT", help="S3 server URL (default: Amazon S3)")
+        str | None, _storage_option("--storage-endpoint", "S3 server URL (default: Amazon S3)")
     ] = None
     storage_region: Annotated[
-        str | None, typer.Option(envvar="MUSTER_STORAGE_REGION", help="the bucket's region (default: us-east-1)")
+        str | None, _storage_option("--storage-region", "the bucket's region (default: us-east-1)")
     ] = None
     storage_ca: Annotated[
-        Path | None, typer.Option(envvar="MUSTER_STORAGE_CA", help="PEM file of the S3 server's certificate authority")
+        Path | None, _storage_option("--storage-ca", "PEM file of the S3 server's certificate authority")
     ] = None
     storage_virtual_hosted: Annotated[
-        bool,
-        typer.Option(
-            "--storage-virtual-hosted",
-            envvar="MUSTER_STORAGE_VIRTUAL_HOSTED",
-            help="address the bucket by host name instead of by path",
-        ),
+        bool, _storage_option("--storage-virtual-hosted", "address the bucket by host name instead of by path")
     ] = False
     storage_instance_credentials: Annotated[
         bool,
-        typer.Option(
+        _storage_option(
             "--storage-instance-credentials",
-            envvar="MUSTER_STORAGE_INSTANCE_CREDENTIALS",
-            help="use the machine's or pod's role instead of keys; this contacts the instance metadata service",
+            "use the machine's or pod's role instead of keys; this contacts the instance metadata service",
         ),
     ] = False
 
