@@ -67,18 +67,13 @@ def convert_family(family: RecipeFamily) -> Family:
         attention_bias=family.attention_bias,
         qkv_bias=family.qkv_bias,
         mlp_bias=family.mlp_bias,
+        norms_per_layer=4 if family.post_norms else 2,
         qk_norm=family.qk_norm,
     )
 
 
 ATTENTION_BIAS = "attention_bias"
 TRAINABLE: Final = {name: convert_family(family) for name, family in models.FAMILIES.items()}
-GEMMA2 = Family(
-    (26, 2304, 8, 256000, 8192),
-    {INNER: 9216, KV_HEADS: 4, HEAD_DIM: 256, TIED: True, ATTENTION_BIAS: False},
-    attention_bias=ATTENTION_BIAS,
-    norms_per_layer=4,
-)
 GLM = Family(
     (40, 4096, 32, 151552, 131072),
     {INNER: 13696, KV_HEADS: 2, HEAD_DIM: 128, TIED: False, ATTENTION_BIAS: True},
@@ -132,8 +127,7 @@ FAMILIES: Final[Mapping[str, Family]] = {
         {INNER: 24576, KV_HEADS: 16, HEAD_DIM: 256, TIED: True, ATTENTION_BIAS: False},
         attention_bias=ATTENTION_BIAS,
     ),
-    "gemma2": GEMMA2,
-    "gemma3_text": replace(GEMMA2, sizes=(26, 2304, 8, 262208, 131072), qk_norm=True),
+    "gemma2": replace(TRAINABLE["gemma3_text"], sizes=(26, 2304, 8, 256000, 8192), qk_norm=False),
     "glm": GLM,
     "glm4": replace(GLM, norms_per_layer=4),
     "gpt2": Family(
@@ -157,7 +151,6 @@ FAMILIES: Final[Mapping[str, Family]] = {
         attention_bias=ATTENTION_BIAS,
         mlp_bias=True,
     ),
-    "mistral": Family((32, 4096, 32, 32000, 131072), {INNER: 14336, KV_HEADS: 8, HEAD_DIM: None, TIED: False}),
     "phi3": Family((32, 3072, 32, 32064, 4096), {INNER: 8192, KV_HEADS: None, HEAD_DIM: None, TIED: False}),
     "qwen2_5_vl_text": Family((80, 8192, 64, 152064, 32768), {INNER: 29568, KV_HEADS: 8, TIED: False}, qkv_bias=True),
     "qwen3_vl_text": replace(TRAINABLE["qwen3"], sizes=(32, 4096, 32, 151936, 128000)),

@@ -8,7 +8,6 @@ import pytest
 from workers.common.storage.folder import FolderStorage
 from workers.recipes.finetune import FOLDER as PROGRAM
 from workers.recipes.finetune import models, settings
-from workers.recipes.finetune.models.config import expand_overrides
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.metadata import drop_unused_theta, load_metadata, resolve_metadata
 
@@ -35,7 +34,9 @@ def read_config(changes, **params):
         ("layer_types", ["full_attention", "sliding_attention"]),
         ("quantization_config", {"bits": 4}),
         ("auto_map", {"AutoModel": "custom.Model"}),
+        ("rope_scaling", {"type": "longrope", "factor": 4}),
         ("rope_scaling", {"type": "yarn", "factor": 4}),
+        ("rope_scaling", {"type": "yarn", "factor": 4, "original_max_position_embeddings": 8, "truncate": False}),
         ("rope_scaling", {"rope_type": "llama3", "factor": 8}),
         ("rope_parameters", {"partial_rotary_factor": 0.5}),
         ("rope_parameters", {"full_attention": {"rope_theta": 5}}),
@@ -100,7 +101,8 @@ def test_training_and_export_apply_a_rope_override_alike(tmp_path, version, scal
     expected = {"rope_type": "default", "rope_theta": 500} | expected
     assert read_config(base, config=overrides).rope == expected
     (tmp_path / "config.json").write_text(json.dumps(base))
-    exported = resolve_metadata(HuggingFace(tmp_path, expand_overrides(base, overrides)), (), ()).metadata
+    declared = HuggingFace(tmp_path, models.FAMILIES["llama"].expand_overrides(base, overrides))
+    exported = resolve_metadata(declared, (), ()).metadata
     as_version_4 = (exported.config["rope_scaling"] or {"rope_type": "default"}) | {
         "rope_theta": exported.config["rope_theta"]
     }
@@ -126,3 +128,99 @@ def test_a_stored_program_that_ignores_a_new_theta_exports_the_old_one(tmp_path)
     (tmp_path / "settings.py").write_text("config = DEFAULTS | drop_nulls({**given, **params.config})")
     replace(resolve_metadata(drop_unused_theta(declared, tmp_path), (), ()), is_correction=True).store(storage, "j")
     assert load_metadata(storage, "j").config == base
+
+
+FULL, SLIDING = "full_attention", "sliding_attention"
+MISTRAL = {"model_type": "mistral", "num_key_value_heads": 2}
+GEMMA = {"model_type": "gemma3_text"}
+QWEN = {"model_type": "qwen2", "use_sliding_window": True, "sliding_window": 8, "max_window_layers": 1}
+
+
+@pytest.mark.parametrize(
+    ("changes", "windows"),
+    [
+        ({"sliding_window": 8}, (None, None)),
+        (MISTRAL, (4096, 4096)),
+        (MISTRAL | {"sliding_window": None}, (None, None)),
+        (MISTRAL | {"sliding_window": 8, "layer_types": [FULL, SLIDING]}, (None, 8)),
+        (QWEN, (None, 8)),
+        (QWEN | {"model_type": "qwen3", "max_window_layers": 0}, (8, 8)),
+        (QWEN | {"use_sliding_window": False}, (None, None)),
+        (QWEN | {"sliding_window": None}, (None, None)),
+        (QWEN | {"layer_types": [SLIDING, FULL]}, (8, None)),
+        (GEMMA | {"sliding_window": 8, "num_hidden_layers": 7}, (8, 8, 8, 8, 8, None, 8)),
+        (GEMMA | {"sliding_window_pattern": 2}, (4096, None)),
+        (GEMMA | {"sliding_window_pattern": 2, "layer_types": [FULL, SLIDING]}, (None, 4096)),
+    ],
+)
+def test_each_layer_gets_its_window(changes, windows):
+    assert read_config(changes).windows == windows
+
+
+@pytest.mark.parametrize(
+    ("base", "name", "value"),
+    [
+        (GEMMA, "attn_logit_softcapping", 50.0),
+        (GEMMA, "final_logit_softcapping", 30.0),
+        (GEMMA, "use_bidirectional_attention", True),
+        (GEMMA, "hidden_activation", "gelu"),
+        (GEMMA, "model_type", "gemma3"),
+        (GEMMA, "rope_parameters", {"rope_theta": 5}),
+        (GEMMA, "sliding_window", None),
+        (GEMMA, "sliding_window_pattern", 0),
+        (GEMMA, "query_pre_attn_scalar", 0),
+        (GEMMA, "layer_types", [SLIDING]),
+        (MISTRAL, "sliding_window", 0),
+        (MISTRAL, "layer_types", [FULL, "linear_attention"]),
+        (QWEN | {"use_sliding_window": False}, "layer_types", [FULL, SLIDING]),
+        ({"rope_scaling": YARN}, "original_max_position_embeddings", 4),
+    ],
+)
+def test_unsupported_option_of_a_family_is_refused_by_name(base, name, value):
+    with pytest.raises(ValueError, match=f"config.json: {name} is"):
+        read_config(base | {name: value})
+
+
+def test_an_override_that_layer_types_would_hide_is_refused():
+    base, overrides = QWEN | {"use_sliding_window": False, "layer_types": [FULL, FULL]}, {"use_sliding_window": True}
+    with pytest.raises(ValueError, match=r"params\.config\.use_sliding_window"):
+        read_config(base, config=overrides)
+    assert read_config(base, config=overrides | {"layer_types": None}).windows == (None, 8)
+
+
+def test_gemma_has_the_defaults_of_transformers():
+    config = read_config(GEMMA | {"hidden_act": "gelu_pytorch_tanh", "head_dim": 4})
+    assert (config.tie_word_embeddings, config.pad_token_id, config.attention_scale) == (True, 0, 1 / 16)
+    assert (config.rope["rope_theta"], config.sliding_rope["rope_theta"]) == (1e6, 1e4)
+
+
+@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.parametrize(
+    ("overrides", "full", "sliding_theta"),
+    [
+        ({}, LINEAR, 20),
+        ({"rope_theta": 7}, LINEAR | {"rope_theta": 7}, 20),
+        ({"rope_local_base_freq": "1e2"}, LINEAR, 100),
+        ({"rope_scaling": {"factor": 3}}, LINEAR | {"factor": 3}, 20),
+        ({"rope_scaling": None}, {"rope_type": "default"}, 20),
+        ({"rope_parameters": {SLIDING: {"rope_theta": 7}}}, LINEAR, 7),
+    ],
+)
+def test_gemma_scales_only_the_rope_of_full_attention(tmp_path, version, overrides, full, sliding_theta):
+    nested = {FULL: LINEAR | {"rope_theta": 500}, SLIDING: {"rope_type": "default", "rope_theta": 20}}
+    flat = {"rope_theta": 500, "rope_scaling": LINEAR, "rope_local_base_freq": 20}
+    base = CONFIG | GEMMA | ({"rope_parameters": nested} if version == 5 else flat)
+    (tmp_path / "config.json").write_text(json.dumps(base))
+    declared = HuggingFace(tmp_path, models.FAMILIES["gemma3_text"].expand_overrides(base, overrides))
+    exported = resolve_metadata(declared, (), ()).metadata.config
+    as_version_4 = [exported | {"rope_parameters": None}] if overrides else []
+    for config in (read_config(base, config=overrides), *map(read_config, [exported, *as_version_4])):
+        assert config.rope == {"rope_theta": 500} | full
+        assert config.sliding_rope == {"rope_type": "default", "rope_theta": sliding_theta}
+
+
+def test_an_export_keeps_the_windows_of_a_shortened_model(tmp_path):
+    base, overrides = CONFIG | GEMMA | {"layer_types": [FULL, SLIDING]}, {"num_hidden_layers": 1}
+    (tmp_path / "config.json").write_text(json.dumps(base))
+    exported = resolve_metadata(HuggingFace(tmp_path, overrides), (), ()).metadata.config
+    assert read_config(base, config=overrides).windows == read_config(exported).windows == (None,)

@@ -124,6 +124,9 @@ def test_a_tied_model_with_a_different_output_head_is_refused(tmp_path):
     assert run_dry("base chats.jsonl --set params.config.tie_word_embeddings=false").exit_code == 0
     with pytest.raises(ProgramError, match=pattern("weights_tied_head")):  # a hub model is checked only by the job
         resolve_metadata(HuggingFace(tmp_path / "base"), (), ())
+    (tmp_path / "base" / "config.json").write_text('{"model_type": "gemma3_text"}')  # tied by default
+    with pytest.raises(ProgramError, match=pattern("weights_tied_head")):
+        resolve_metadata(HuggingFace(tmp_path / "base"), (), ())
 
 
 def test_the_service_submits_what_the_dry_run_shows(sdk):

@@ -5,7 +5,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .models import read_config
-from .models.config import expand_overrides
 from .models.decoder import Scope
 from .objectives import select_objective
 from .settings import create_optimizer, read_params
@@ -31,7 +30,7 @@ def build(ctx: "Context") -> Any:
     if base:
         export = ctx.HuggingFace(
             base,
-            config=expand_overrides(base_config, params.config),
+            config=family.expand_overrides(base_config, params.config),
             lora_alpha=params.lora_alpha or None,
             chat_template=data.chat_template,
             stop_tokens=data.stop_tokens,

@@ -155,8 +155,9 @@ def _override_config(original: Json, declared: HuggingFace) -> Json:
     # transformers repeats these settings in other fields, which must agree.
     if "num_hidden_layers" in overrides and config.get("layer_types"):
         config["layer_types"] = config["layer_types"][: config["num_hidden_layers"]]
-    if "rope_theta" in overrides and config.get("rope_parameters"):
-        config["rope_parameters"] = config["rope_parameters"] | {"rope_theta": config["rope_theta"]}
+    if "rope_theta" in overrides and (rope := config.get("rope_parameters")):
+        theta, full = {"rope_theta": config["rope_theta"]}, rope.get("full_attention")
+        config["rope_parameters"] = rope | ({"full_attention": full | theta} if full else theta)
     return config
 
 

@@ -15,11 +15,14 @@ from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.tensors import STORAGE_TYPES, StoredTensor
 
 CHUNK_ROWS = 256
+TIED_BY_DEFAULT = ("gemma3_text",)
+"""Model types whose published config.json omits `tie_word_embeddings`."""
 
 
 def check_tied_head(folder: Path, config: Mapping[str, Any], overrides: Mapping[str, Any]) -> None:
     """Raise ProgramError if tying would discard a stored output head, unless `overrides` decide on the tying."""
-    if not config.get("tie_word_embeddings") or "tie_word_embeddings" in overrides:
+    is_tied = config.get("tie_word_embeddings", config.get("model_type") in TIED_BY_DEFAULT)
+    if not is_tied or "tie_word_embeddings" in overrides:
         return
     tensors = index_weights([folder]) if any(folder.glob("[!.]*.safetensors")) else {}
     head, embedding = tensors.get("lm_head.weight"), tensors.get("model.embed_tokens.weight")

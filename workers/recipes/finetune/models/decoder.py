@@ -5,12 +5,13 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from mindspore import Parameter, ParameterTuple, Tensor, nn
+from mindspore import Parameter, ParameterTuple, Tensor, nn, ops
 from mindspore.common.initializer import Normal, initializer
 
 from ..settings import Params
 from .config import Config
-from .layers import MLP, Attention, Linear, LoRA, RMSNorm, RotaryTables, create_mask, create_rotary_tables
+from .layers import MLP, Attention, Linear, LoRA, RMSNorm, RotaryTables, create_mask
+from .rope_tables import create_rotary_tables
 
 if TYPE_CHECKING:
     from muster import Context
@@ -25,20 +26,34 @@ class Decoder(nn.Cell):  # type: ignore[misc]
     def __init__(self, root: "Scope", table: Sequence[Parameter], lengths: Sequence[int]) -> None:
         super().__init__()
         config = root.config
-        rotary_tables = {length: create_rotary_tables(config, length) for length in lengths}
+        ropes = {window: config.sliding_rope if window else config.rope for window in config.windows}
+        tables = {
+            window: {length: create_rotary_tables(rope, config.head_dim, length) for length in lengths}
+            for window, rope in ropes.items()
+        }
         scopes = [
             root.enter(f"model.layers.{index}", is_frozen=index < root.params.frozen_layers)
             for index in range(config.num_hidden_layers)
         ]
         self.embed_tokens = root.ctx.VocabEmbedding(table, padding_idx=config.pad_token_id)
-        self.layers = nn.CellList([DecoderLayer(scope, rotary_tables) for scope in scopes])
+        self.windows, self.scales_embeddings = config.windows, config.scales_embeddings
+        create_layer = PostNormLayer if config.post_norms else DecoderLayer
+        self.layers = nn.CellList(list(map(create_layer, scopes, [tables[window] for window in self.windows])))
         self.norm = root.create_norm("model.norm")
 
     def construct(self, ids: Tensor, positions: Tensor) -> Tensor:
-        x, mask = self.embed_tokens(ids.reshape(-1)), create_mask(positions)
-        for layer in self.layers:
-            x = layer(x, mask)
+        x = self.embed_tokens(ids.reshape(-1))
+        if self.scales_embeddings:
+            x = x * x.shape[1] ** 0.5
+        masks = {window: create_mask(limit_context(positions, window)) for window in dict.fromkeys(self.windows)}
+        for layer, window in zip(self.layers, self.windows, strict=True):
+            x = layer(x, masks[window])
         return self.norm(x)
+
+
+def limit_context(positions: Tensor, window: int | None) -> Tensor:
+    """Return the number of earlier tokens that each token attends to. The window includes the token itself."""
+    return ops.minimum(positions, window - 1) if window else positions
 
 
 class DecoderLayer(nn.Cell):  # type: ignore[misc]
@@ -54,6 +69,19 @@ class DecoderLayer(nn.Cell):  # type: ignore[misc]
     def construct(self, x: Tensor, mask: Tensor) -> Tensor:
         x = x + self.self_attn(self.input_layernorm(x), mask)
         return x + self.mlp(self.post_attention_layernorm(x))
+
+
+class PostNormLayer(DecoderLayer):
+    """Also normalizes the outputs of the attention and the MLP. `post_attention_layernorm` is the first of these."""
+
+    def __init__(self, scope: "Scope", rotary_tables: RotaryTables) -> None:
+        super().__init__(scope, rotary_tables)
+        self.pre_feedforward_layernorm = scope.create_norm("pre_feedforward_layernorm")
+        self.post_feedforward_layernorm = scope.create_norm("post_feedforward_layernorm")
+
+    def construct(self, x: Tensor, mask: Tensor) -> Tensor:
+        x = x + self.post_attention_layernorm(self.self_attn(self.input_layernorm(x), mask))
+        return x + self.post_feedforward_layernorm(self.mlp(self.pre_feedforward_layernorm(x)))
 
 
 class TensorParallel(nn.Cell):  # type: ignore[misc]
@@ -82,7 +110,7 @@ def create_attention(scope: "Scope", rotary_tables: RotaryTables) -> TensorParal
     )
     norms: list[int | None] = [None, None]
     if config.qk_norm:
-        norms = [scope.share(f"{name}_norm.weight", initializer("ones", config.head_dim)) for name in "qk"]
+        norms = [scope.share(f"{name}_norm.weight", initialize_norm(config, config.head_dim)) for name in "qk"]
     return TensorParallel(scope, [Attention(config, each, norms, rotary_tables) for each in projections])
 
 
@@ -95,7 +123,12 @@ def create_mlp(scope: "Scope") -> TensorParallel:
         scope.create_linear("down_proj", widths, ROW_PARALLEL),
         strict=True,
     )
-    return TensorParallel(scope, [MLP(each) for each in projections])
+    return TensorParallel(scope, [MLP(each, scope.config.activation) for each in projections])
+
+
+def initialize_norm(config: Config, width: int) -> Any:
+    """Return the weight with which a norm multiplies by 1."""
+    return initializer("zeros" if config.zero_centered_norms else "ones", width)
 
 
 class Scope:
@@ -140,8 +173,8 @@ class Scope:
 
     def create_norm(self, name: str) -> RMSNorm:
         """Return a norm of the hidden states."""
-        [weight] = self.create_weight(f"{name}.weight", [initializer("ones", self.config.hidden_size)])
-        return RMSNorm(weight, self.config.rms_norm_eps)
+        [weight] = self.create_weight(f"{name}.weight", [initialize_norm(self.config, self.config.hidden_size)])
+        return RMSNorm(weight, self.config)
 
     def create_linear(self, name: str, widths: Any, axis: int) -> list[Linear]:
         """Return the partitions of a projection. They have `widths` along `axis`, and the hidden size otherwise."""

@@ -6,14 +6,14 @@ from typing import Any
 
 from ..options import drop_nulls, read_number, require, require_choice, require_integer
 from ..settings import ATTENTION, MLP, Params
-from .config import REAL_FIELDS, Config, read_rope
+from .config import Config, Window, list_windows
+from .rope_config import ROPE_KEYS, SLIDING_THETA, merge_rope, merge_split_rope, read_rope, split_rope
 
 SIZES = ("vocab_size", "hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads")
+REAL_FIELDS = ("rms_norm_eps", "initializer_range")
 DEFAULTS = {"rms_norm_eps": 1e-6, "initializer_range": 0.02, "tie_word_embeddings": False, "pad_token_id": None}
 FIXED = {
-    "hidden_act": "silu",
     "attention_dropout": 0,
-    "use_sliding_window": False,
     "is_causal": True,
     "rope_interleaved": False,
     "partial_rotary_factor": 1,
@@ -51,9 +51,33 @@ class Family:
     qkv_bias: Bias = False
     """Like `attention_bias`, but excludes the output projection."""
     mlp_bias: Bias = False
+    activation: str = "silu"
+    """The activation of the MLP's gate: a key of `GATES` in layers.py."""
+    activation_field: str = "hidden_act"
+    attention_scalar: str = "head_dim"
+    """The field whose square root divides the attention scores."""
     qk_norm: bool = False
     """Whether each head's queries and keys pass through an RMSNorm."""
+    post_norms: bool = False
+    """Whether the outputs of the attention and the MLP are normalized too."""
+    zero_centered_norms: bool = False
+    """Whether norms multiply by 1 + weight."""
+    scales_embeddings: bool = False
+    """Whether embeddings are multiplied by the square root of the hidden size."""
+    splits_rope: bool = False
+    """Whether sliding-window layers have their own RoPE parameters."""
+    read_window: Callable[[Mapping[str, Any]], Window] = lambda _: (None, ())
     create_network: Callable[[Any, Sequence[Any], Sequence[int]], Any] = create_decoder
+
+    def expand_overrides(self, given: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the top-level fields that `params.config` replaces in config.json, both in training and in the export.
+
+        Numbers are converted, because YAML 1.1 reads 1e6 as a string.
+        """
+        numbers = {key: read_number(f"params.config.{key}", overrides[key]) for key in REAL_FIELDS if key in overrides}
+        merge = merge_split_rope if self.splits_rope else merge_rope
+        rope = merge({**self.defaults, **given}, overrides) if overrides.keys() & {*ROPE_KEYS, SLIDING_THETA} else {}
+        return {**overrides, **numbers, **rope}
 
     def parse(self, given: Mapping[str, Any], params: Params) -> Config:
         """Return the configuration with its defaults. Raises ValueError for anything unsupported."""
@@ -63,15 +87,21 @@ class Family:
         config.setdefault("head_dim", self.defaults.get("head_dim") or config["hidden_size"] // heads)
         _check_sizes(config, params)
         config |= {name: read_number(f"config.json: {name}", config[name]) for name in REAL_FIELDS}
-        derived = {"rope": read_rope(config), "biased": self._list_biased(config), "qk_norm": self.qk_norm}
-        values = {**config, **derived, "values": config}
+        values = {**config, **vars(self), **self._read_attention(config, params.config)}
+        values |= {"biased": self._list_biased(config), "values": config}
         return Config(**{item.name: values[item.name] for item in fields(Config)})
 
+    def _read_attention(self, config: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+        rope, sliding_rope = map(read_rope, split_rope("config.json: ", config) if self.splits_rope else [config] * 2)
+        require_integer(f"config.json: {self.attention_scalar}", config.get(self.attention_scalar))
+        scale = config[self.attention_scalar] ** -0.5
+        windows = list_windows(config, overrides, self.read_window(config))
+        return {"rope": rope, "sliding_rope": sliding_rope, "windows": windows, "attention_scale": scale}
+
     def _check_architecture(self, config: Mapping[str, Any]) -> None:
-        for name, supported in {**FIXED, **self.fixed, "architectures": [self.architecture]}.items():
+        own = {self.activation_field: self.activation, "architectures": [self.architecture]}
+        for name, supported in {**FIXED, **self.fixed, **own}.items():
             require_choice(f"config.json: {name}", config.get(name, supported), [supported])
-        for kind in config.get("layer_types", ()):
-            require_choice("config.json: layer_types", kind, ["full_attention"])
         for name in SIZES:
             require_integer(f"config.json: {name}", config.get(name))
 

@@ -20,6 +20,8 @@ tile, softmax = ops.Tile(), ops.Softmax()
 cast = ops.Cast()  # mixed precision inserts no casts into a `bprop`
 MAX_SAVED_LENGTH = 256
 """Longer sequences recompute their attention probabilities, whose memory is quadratic in the length."""
+GELU_A = (8 / np.pi) ** 0.5
+GELU_B = 0.044715 * GELU_A
 Shared = Sequence[Parameter]
 RotaryTables = Mapping[int, Sequence[Tensor]]
 """The result of `create_rotary_tables` for each padded length."""
@@ -61,21 +63,21 @@ def mean_column(width: int) -> Tensor:
     return Tensor(np.full((width, 1), 1 / width, np.float32))
 
 
-def rms_norm(x: Tensor, weight: Parameter, eps: float) -> Tensor:
-    """Divide each row by its root mean square, and multiply it by `weight`."""
+def rms_norm(x: Tensor, weight: Parameter, eps: float, is_centered: bool) -> Tensor:
+    """Divide each row by its root mean square, and multiply it by `weight`, or by 1 + `weight` if it is centered."""
     scale = ops.rsqrt(matmul(x * x, mean_column(x.shape[1])) + eps)
-    return x * matmul(scale, weight.reshape(1, -1))
+    return x * matmul(scale, (weight + 1 if is_centered else weight).reshape(1, -1))
 
 
 class RMSNorm(nn.Cell):  # type: ignore[misc]
     """Root mean square normalization."""
 
-    def __init__(self, weight: Parameter, eps: float) -> None:
+    def __init__(self, weight: Parameter, config: Config) -> None:
         super().__init__()
-        self.weight, self.eps = weight, eps
+        self.weight, self.eps, self.is_centered = weight, config.rms_norm_eps, config.zero_centered_norms
 
     def construct(self, x: Tensor) -> Tensor:
-        return rms_norm(x, self.weight, self.eps)
+        return rms_norm(x, self.weight, self.eps, self.is_centered)
 
 
 def expand_row_sums(x: Tensor, shape: tuple[int, ...]) -> Tensor:
@@ -146,24 +148,6 @@ class SwapAxes(nn.Cell):  # type: ignore[misc]
         return (swap_axes(gradient),)
 
 
-def compute_frequencies(rope: Mapping[str, Any], size: int) -> Any:
-    """Return the RoPE frequencies of a head, in radians per token."""
-    frequencies = rope["rope_theta"] ** (-np.arange(0, size, 2) / size)
-    if rope["rope_type"] == "llama3":  # scales only the frequencies with few periods in the original context
-        periods = frequencies * rope["original_max_position_embeddings"] / (2 * np.pi)
-        bounds = rope["low_freq_factor"], rope["high_freq_factor"]
-        return frequencies * np.interp(periods, bounds, (1 / rope["factor"], 1))
-    return frequencies / rope.get("factor", 1)
-
-
-def create_rotary_tables(config: Config, length: int) -> list[Tensor]:
-    """Return cos, sin and the matrix that swaps a head's halves. RoPE is relative, so packing does not affect them."""
-    size = config.head_dim
-    angles = np.tile(np.outer(np.arange(length), compute_frequencies(config.rope, size)), (1, 1, 2))
-    rotate_half = np.eye(size, k=size // 2) - np.eye(size, k=-size // 2)
-    return [Tensor(table.astype(np.float32)) for table in (np.cos(angles), np.sin(angles), rotate_half)]
-
-
 def rotate(x: Tensor, cos: Tensor, sin: Tensor, rotate_half: Tensor) -> Tensor:
     """Rotate each head by the angles of its position."""
     swapped = matmul(x.reshape(-1, x.shape[2]), rotate_half).reshape(x.shape)
@@ -203,6 +187,7 @@ class Attention(nn.Cell):  # type: ignore[misc]
         self.q_proj, self.k_proj, self.v_proj, self.o_proj = projections
         self.q_norm, self.k_norm = norms
         self.size, self.lengths, self.eps = config.head_dim, tuple(rotary_tables), config.rms_norm_eps
+        self.scale, self.is_centered = config.attention_scale, config.zero_centered_norms
         self.groups = self.k_proj.weight.shape[0] // self.size
         self.repeats = config.num_attention_heads // config.num_key_value_heads
         self.attend = RecomputedAttention() if max(self.lengths) > MAX_SAVED_LENGTH else DotProductAttention()
@@ -218,10 +203,10 @@ class Attention(nn.Cell):  # type: ignore[misc]
         rotary = self.rotations[self.lengths.index(length)]
         queries, keys = self.q_proj(x, shared), self.k_proj(x, shared)
         if self.q_norm is not None:
-            queries = rms_norm(queries.reshape(-1, self.size), shared[self.q_norm], self.eps)
-            keys = rms_norm(keys.reshape(-1, self.size), shared[self.k_norm], self.eps)
+            queries = rms_norm(queries.reshape(-1, self.size), shared[self.q_norm], self.eps, self.is_centered)
+            keys = rms_norm(keys.reshape(-1, self.size), shared[self.k_norm], self.eps, self.is_centered)
         queries = rotary(self.split_heads(queries, self.repeats, length))
-        keys = rotary(self.split_heads(keys, 1, length)) * self.size**-0.5
+        keys = rotary(self.split_heads(keys, 1, length)) * self.scale
         heads = self.attend(queries, keys, self.split_heads(self.v_proj(x, shared), 1, length), mask)
         heads = self.swap_axes(heads.reshape(-1, self.groups * self.repeats, length, self.size))
         return self.o_proj(heads.reshape(x.shape[0], -1), shared)
@@ -239,13 +224,30 @@ class SwiGLU(nn.Cell):  # type: ignore[misc]
         return gradient * up * (sigmoid + silu - silu * sigmoid), gradient * silu
 
 
-class MLP(nn.Cell):  # type: ignore[misc]
-    """A SwiGLU feed-forward layer over some hidden units."""
+class GeGLU(nn.Cell):  # type: ignore[misc]
+    """Gates with the tanh approximation of GELU, x × sigmoid(a x + b x³). Saves only its inputs."""
 
-    def __init__(self, projections: Sequence[Linear]) -> None:
+    def construct(self, gate: Tensor, up: Tensor) -> Tensor:
+        return gate * ops.sigmoid(gate * (gate * gate * GELU_B + GELU_A)) * up
+
+    def bprop(self, gate: Tensor, up: Tensor, out: Tensor, gradient: Tensor) -> tuple[Tensor, Tensor]:
+        sigmoid = ops.sigmoid(gate * (gate * gate * GELU_B + GELU_A))
+        gelu = gate * sigmoid
+        slope = gelu - gelu * sigmoid  # zero wherever gate² overflows in fp16, so it is multiplied first
+        return gradient * up * (sigmoid + slope * GELU_A + slope * gate * gate * (3 * GELU_B)), gradient * gelu
+
+
+GATES: Mapping[str, type[nn.Cell]] = {"silu": SwiGLU, "gelu_pytorch_tanh": GeGLU}
+"""The gated linear units, by transformers' name of their activation."""
+
+
+class MLP(nn.Cell):  # type: ignore[misc]
+    """A gated feed-forward layer over some hidden units."""
+
+    def __init__(self, projections: Sequence[Linear], activation: str) -> None:
         super().__init__()
         self.gate_proj, self.up_proj, self.down_proj = projections
-        self.swiglu = SwiGLU()
+        self.glu = GATES[activation]()
 
     def construct(self, x: Tensor, shared: Shared) -> Tensor:
-        return self.down_proj(self.swiglu(self.gate_proj(x, shared), self.up_proj(x, shared)), shared)
+        return self.down_proj(self.glu(self.gate_proj(x, shared), self.up_proj(x, shared)), shared)

@@ -14,6 +14,7 @@ FAMILY = Family(
         "num_attention_heads": 32,
         "max_position_embeddings": 2048,
     },
+    fixed={"use_sliding_window": False},
     attention_bias="attention_bias",
     mlp_bias="mlp_bias",
 )

@@ -1,6 +1,7 @@
 """Qwen3: Llama with normalized queries and keys."""
 
 from .family import Family
+from .qwen2 import read_window
 
 FAMILY = Family(
     name="Qwen3",
@@ -15,7 +16,8 @@ FAMILY = Family(
         "num_key_value_heads": 32,
         "max_position_embeddings": 32768,
     },
-    defaults={"head_dim": 128},
+    defaults={"head_dim": 128, "sliding_window": 4096},
     attention_bias="attention_bias",
     qk_norm=True,
+    read_window=read_window,
 )
