@@ -254,8 +254,11 @@ def test_a_migration_resumes_and_switches_only_after_verification(bench, server,
     monkeypatch.setattr(
         S3Storage, "put_stream", lambda self, key, chunks: copied.append(key) or put_stream(self, key, chunks)
     )
+    remove, deleted = S3Storage.delete, []
+    monkeypatch.setattr(S3Storage, "delete", lambda self, key: deleted.append(key) or remove(self, key))
     migrate()
     assert (find_root(tmp_path), read_folder(settings.storage)) == (config.url, before)
+    assert not {item.key for item in target.scan("")} & {*deleted}, "a late deletion would remove the new copy"
     assert (f"data/{DIGEST}" in copied, target.list(f"jobs/{other}")) == (False, [])
     use_bucket(bench, config)
     assert bench.submit(start_from={"job": job}, data={"a": hashlib.sha256(b"unused").hexdigest()}).status_code == 201
