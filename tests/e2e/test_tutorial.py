@@ -13,8 +13,12 @@ from tests.service_fixture import cli
 pytestmark = [pytest.mark.cluster, pytest.mark.mindspore, pytest.mark.ray]
 
 # Replaces the installation section, whose block is marked `sh`. The tutorial's `until` loops have no timeout.
+# The pacing gives a reader time for the interruptions, so it ends with the last one, while the job is paused.
 SETUP = """set -e
-muster() { PYTHONPATH="$CHECKOUT" "$PYTHON" -P -m api.cli "$@"; }
+muster() {
+  [ "$1" != resume ] || PYTHONPATH="$CHECKOUT" "$PYTHON" -m tests.e2e.pacing "$MUSTER_HOME"
+  PYTHONPATH="$CHECKOUT" "$PYTHON" -P -m api.cli "$@"
+}
 python() { "$PYTHON" "$@"; }
 sleep() { ((SECONDS < 900)) || exit 124; command sleep "$@"; }
 """
