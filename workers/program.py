@@ -193,12 +193,28 @@ class Context:
         """
         return self._hooks.vocabulary.VocabEmbedding(self.Sum, table, padding_idx)
 
-    def VocabCrossEntropy(self, table: Sequence[Any], ignore_index: int = -100) -> Any:  # noqa: N802
+    def VocabCrossEntropy(  # noqa: N802
+        self, table: Sequence[Any], ignore_index: int = -100, *, reduction: str = "sum", chunk_size: int | None = None
+    ) -> Any:
         """Return a vocabulary-parallel loss cell that takes hidden states and labels, with `table` as output head.
 
         Pass the embedding's table to tie the weights. Logits are reduced within each partition and never gathered.
+
+        The cell returns the summed loss and the number of counted labels. With `reduction="none"`, it returns each
+        label's negative log-probability in the shape of the labels, and 0 for `ignore_index`.
+
+        With `chunk_size`, it skips ignored labels and holds only `chunk_size` × `chunk_size` logits at a time.
         """
-        return self._hooks.vocabulary.VocabCrossEntropy(self.Sum, table, ignore_index)
+        return self._hooks.vocabulary.VocabCrossEntropy(self.Sum, table, ignore_index, reduction, chunk_size)
+
+    def BlockwiseAttention(self, block_size: int = 256, scale: float | None = None) -> Any:  # noqa: N802
+        """Return a causal attention cell whose memory is linear in the sequence length.
+
+        It takes queries, keys and values of shape (samples, heads, length, head size), and integer `positions` of shape
+        (samples, length). Token i attends to itself and the `positions[i]` tokens before it, which expresses packed
+        documents and sliding windows. Keys and values may have fewer heads. `scale` defaults to 1 / sqrt(head size).
+        """
+        return self._hooks.make_attention(block_size, scale)
 
     def pretrained(self, model: str | Path, revision: str | None = None) -> "PretrainedModel":
         """Return the `folder`, `name` and `revision` of a model, given its Hugging Face id or its folder.

@@ -27,6 +27,7 @@ class RankHooks:
     """In a local run, the paths of the spec's `data` by name. On the service, the files are in the code folder."""
     make_sum: Callable[..., Any] = _require_rank
     make_adamw: Callable[..., Any] = _require_rank
+    make_attention: Callable[..., Any] = _require_rank
     bind_weight: Callable[..., None] = _require_rank
     digest_files: Callable[..., str] = _require_rank
     open_cache: Callable[..., Path] = _require_rank
