@@ -13,12 +13,12 @@ from mindspore import Parameter, Tensor, ops
 from mindspore.train.anf_ir_pb2 import ModelProto
 
 from workers.common.messages.reason import Reason
-from workers.compute.blocks.differentiation import needs_gradient
 from workers.compute.blocks.fallback import sample_outputs
 from workers.compute.blocks.memory import generate_values
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree, flatten
+from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import Value, digest_arrays, make_tensor, read_tensor, to_device, view_tensor
 from workers.compute.device.runtime import is_cpu_target
 from workers.compute.engine.side_effects import READ_ONLY, has_changed, take_snapshot

@@ -10,13 +10,12 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.protocol import Work
 from workers.compute.blocks.boundaries import find_boundaries
 from workers.compute.blocks.dependencies import DependencyFinder
-from workers.compute.blocks.differentiation import set_trained
 from workers.compute.blocks.executor import BlockExecutor, Stage
 from workers.compute.blocks.forward import BlockNetwork
 from workers.compute.blocks.memory import ParameterStore, generate_values
 from workers.compute.blocks.structure import Structure
 from workers.compute.blocks.tracing import Example, Traced, generate_weights, run_trace, trace_network
-from workers.compute.cells.parameters import buffers
+from workers.compute.cells.parameters import buffers, set_trained
 from workers.compute.engine.executor import MicroBatch
 from workers.compute.engine.model import Model
 from workers.compute.engine.network import Network

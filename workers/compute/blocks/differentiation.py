@@ -47,16 +47,6 @@ def make_input(array: Value, is_tracked: bool = False) -> Tensor:
     return autograd.track(autograd.track(make_tensor(array)), is_tracked)
 
 
-def set_trained(parameter: Parameter, is_trained: bool) -> None:
-    """Record whether a parameter is trained. The trace tracks frozen ones too, which sets their `requires_grad`."""
-    parameter.requires_grad = parameter.muster_trained = is_trained
-
-
-def needs_gradient(source: Any) -> bool:
-    """Return whether a parameter is trained, or whether a variable depends on one that is."""
-    return bool(getattr(source, "muster_trained", source.requires_grad))
-
-
 def backpropagate(
     seeds: Sequence[tuple[Tensor, Value]], leaves: Sequence[Tensor], *, keeps_tape: bool
 ) -> list[Value | None]:

@@ -20,7 +20,7 @@ from workers.common.wire.activity import Activity
 from workers.common.wire.protocol import Precision
 from workers.compute.blocks.appends import ArgumentWatcher, Extended, replay_additions, take_appends
 from workers.compute.blocks.compiled import CompiledBlock
-from workers.compute.blocks.differentiation import make_input, needs_gradient, running_eagerly
+from workers.compute.blocks.differentiation import make_input, running_eagerly
 from workers.compute.blocks.fallback import (
     Trial,
     compare_outputs,
@@ -38,6 +38,7 @@ from workers.compute.blocks.tape import Record, Tape, Variable
 from workers.compute.blocks.trees import Tree, flatten, unflatten
 from workers.compute.cells.chain import is_chain
 from workers.compute.cells.graphs import describe_loss, weigh_loss
+from workers.compute.cells.parameters import needs_gradient
 from workers.compute.cells.precision import COMPUTE_DTYPES
 from workers.compute.device.arrays import view_tensor
 from workers.compute.engine.executor import MicroBatch

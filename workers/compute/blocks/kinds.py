@@ -13,8 +13,8 @@ import numpy as np
 import xxhash
 from mindspore import Parameter, Tensor, nn, ops
 
-from workers.compute.blocks.differentiation import needs_gradient
 from workers.compute.blocks.trees import PLAIN
+from workers.compute.cells.parameters import needs_gradient
 from workers.compute.internals.cells import CONTENTS, HOOKS
 from workers.compute.rng.dropout import Hashing
 from workers.program import Context

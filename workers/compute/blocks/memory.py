@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 from mindspore import Parameter
 
-from workers.compute.blocks.differentiation import needs_gradient
+from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import LINK, BorrowedArray, Value, borrow, make_tensor, to_numpy_type, view_tensor
 from workers.compute.internals import autograd
 from workers.compute.internals.linking import LIBC

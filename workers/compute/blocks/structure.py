@@ -14,11 +14,11 @@ from mindspore import Parameter, nn
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import NOTHING, Reason
 from workers.compute.blocks.carried_state import CarriedState
-from workers.compute.blocks.differentiation import needs_gradient
 from workers.compute.blocks.kinds import Signature
 from workers.compute.blocks.python_state import Change, PythonState
 from workers.compute.blocks.reachable import capture_state
 from workers.compute.blocks.trees import Tree
+from workers.compute.cells.parameters import needs_gradient
 from workers.compute.engine.network import Network
 from workers.compute.internals.cells import clear_wrappers, get_own_parameters, has_backward_hook, has_hooks
 from workers.compute.rng.dropout import Hashing

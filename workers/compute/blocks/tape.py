@@ -16,7 +16,8 @@ from mindspore import Parameter, Tensor
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
-from workers.compute.blocks.differentiation import backpropagate, make_input, needs_gradient
+from workers.compute.blocks.differentiation import backpropagate, make_input
+from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import (
     DeviceArray,
     Value,

@@ -23,7 +23,6 @@ from workers.compute.blocks.carried_state import (
     is_model_state,
     refuse_carried,
 )
-from workers.compute.blocks.differentiation import needs_gradient
 from workers.compute.blocks.forward import MAX_WATCHED_SIZE, BlockNetwork, ForwardPass, Outputs
 from workers.compute.blocks.memory import generate_values, get_noise
 from workers.compute.blocks.metering import CallMeter
@@ -32,6 +31,7 @@ from workers.compute.blocks.reachable import MAX_COPIED_SIZE
 from workers.compute.blocks.structure import Block
 from workers.compute.blocks.tape import Tape, Variable
 from workers.compute.blocks.trees import Tree
+from workers.compute.cells.parameters import needs_gradient
 from workers.compute.device.arrays import Value, borrow, digest_arrays, is_floating, to_device, to_host
 from workers.compute.device.runtime import read_clock
 from workers.compute.engine.executor import MicroBatch

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any
 
 import mindspore as ms
 from mindspore import Parameter, Tensor, nn
@@ -44,6 +45,16 @@ def find_trainable(cells: Sequence[nn.Cell], program: Program) -> list[Parameter
     for part in cells[1:]:
         found += [item for item in part.trainable_params() if id(item) not in known]
     return found
+
+
+def set_trained(parameter: Parameter, is_trained: bool) -> None:
+    """Record whether a parameter is trained. The trace tracks frozen ones too, which sets their `requires_grad`."""
+    parameter.requires_grad = parameter.muster_trained = is_trained
+
+
+def needs_gradient(source: Any) -> bool:
+    """Return whether a parameter is trained, or whether a variable depends on one that is."""
+    return bool(getattr(source, "muster_trained", source.requires_grad))
 
 
 @contextmanager
