@@ -21,6 +21,7 @@ from workers.compute.blocks.trees import Tree
 from workers.compute.cells.parameters import needs_gradient
 from workers.compute.engine.network import Network
 from workers.compute.internals.cells import clear_wrappers, get_own_parameters, has_backward_hook, has_hooks
+from workers.compute.operators.tiles import TiledOperator
 from workers.compute.rng.dropout import Hashing
 from workers.compute.tensor_parallel.sums import Sum
 from workers.numerics.placement import Partition
@@ -69,8 +70,8 @@ class Block:
 
     @cached_property
     def is_compilable(self) -> bool:
-        """Whether it can run as one graph. All-reduces and hooks run in Python, between the graphs of its children."""
-        return not self.has_hooks and not any(isinstance(cell, Sum) for cell in self.cells)
+        """Whether it can run as one graph. All-reduces, hooks and tile loops run between the graphs of its children."""
+        return not self.has_hooks and not any(isinstance(cell, Sum | TiledOperator) for cell in self.cells)
 
     @cached_property
     def initial_state(self) -> PythonState:

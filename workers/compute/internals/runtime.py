@@ -43,6 +43,11 @@ def share_memory(tensor: Tensor) -> Tensor:
     return ms._c_expression.TensorPy.data.__get__(tensor)
 
 
+def is_tracked(tensor: Tensor) -> bool:
+    """Return whether the autograd tape follows a tensor."""
+    return bool(tensor._requires_grad)
+
+
 @contextmanager
 def refusing_random(operators: Collection[str], refuse: Callable[[str], None]) -> Iterator[None]:
     """Call `refuse` with the name of any of these operators, or of a Generator, that uncompiled code uses."""

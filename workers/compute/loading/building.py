@@ -18,6 +18,7 @@ from workers.common.wire.protocol import Layout, Work
 from workers.compute.device.transfer import configure_transfer
 from workers.compute.internals.transforms import seed_transforms
 from workers.compute.loading.user_modules import apply_python_path, prioritize_user_modules
+from workers.compute.operators.attention import BlockwiseAttention
 from workers.compute.optimizers.adamw import AdamW
 from workers.compute.tensor_parallel import vocabulary
 from workers.data.cache import digest_files
@@ -63,7 +64,7 @@ def build(work: Work, make_sum: Callable[[Sequence[Any]], Any]) -> tuple[Program
     hooks = RankHooks(
         steps=work.steps, data_paths=work.data_paths, make_sum=make_sum, make_adamw=AdamW, bind_weight=bind_weight,
         digest_files=digest_files, open_cache=partial(open_user_cache, code), fetch_model=models.fetch,
-        vocabulary=vocabulary, text_loader=loader,
+        make_attention=BlockwiseAttention, vocabulary=vocabulary, text_loader=loader,
     )  # fmt: skip
     configure_transfer()
     install_seeding(hooks.aside)

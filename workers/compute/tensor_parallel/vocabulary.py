@@ -15,10 +15,16 @@ from mindspore.common.initializer import initializer
 
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
+from workers.compute.device.runtime import is_cpu_target
+from workers.compute.operators.attention import BlockwiseAttention
+from workers.compute.operators.logits import ChunkedLogits
 from workers.program import Program
 
 SumFactory = Callable[[Sequence[nn.Cell]], nn.Cell]
 NAN = float("nan")
+MAX_CPU_LOGITS = 1 << 29
+"""From this many logits in a partition on, which take 2 GiB, MindSpore's CPU gradient of `gather_nd` fails."""
+DEFAULT_CHUNK_SIZE = 1024
 _cast, _gather_nd, _masked_fill = ops.Cast(), ops.GatherNd(), ops.MaskedFill()
 
 
@@ -64,15 +70,28 @@ class LogitsPartition(TablePartition):
         self.project, self.row_max = ops.MatMul(transpose_b=True), ops.ArgMaxWithValue(1, keep_dims=True)
         self.column = Tensor(np.eye(1, len(tables), index, np.float32))
 
-    def construct(self, hidden: Tensor, labels: Tensor) -> Tensor:
-        """Return the logsumexp in this partition's column, the target logit in the last one, and zeros elsewhere."""
+    def construct(
+        self, hidden: Tensor, labels: Tensor, counted: Tensor = None, chunked: ChunkedLogits | None = None
+    ) -> Tensor:
+        """Return the logsumexp in this partition's column, the target logit in the last one, and zeros elsewhere.
+
+        `chunked` is an argument, because as a child it would keep the calls without it from being compiled.
+        """
+        rows, factor = self.locate(labels)
+        if chunked is None:
+            logsumexp, target = self.reduce_logits(hidden, rows)
+        else:
+            logsumexp, target = chunked.reduce(hidden, self.weight, rows, counted)
+        return ops.concat((logsumexp * self.column, target * factor), 1)
+
+    def reduce_logits(self, hidden: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
+        """Return each token's logsumexp and its logit at `rows`, from all logits at once."""
         logits = _cast(self.project(hidden, self.weight), ms.float32)
         shift = ops.stop_gradient(self.row_max(logits)[1])
         total = ops.exp(logits - ops.tile(shift, (1, self.size))).sum(1, keepdims=True)
-        rows, factor = self.locate(labels)
         # The gradient of gather_elements would keep the logits in memory.
         target = _gather_nd(logits, ops.concat((_number_rows(rows.shape[0]), rows), 1)).reshape(-1, 1)
-        return ops.concat(((ops.log(total) + shift) * self.column, target * factor), 1)
+        return ops.log(total) + shift, target
 
 
 @ops.constexpr  # type: ignore[untyped-decorator]
@@ -95,26 +114,42 @@ class VocabEmbedding(nn.Cell):  # type: ignore[misc]
 class VocabCrossEntropy(nn.Cell):  # type: ignore[misc]
     """See Context.VocabCrossEntropy."""
 
-    def __init__(self, make_sum: SumFactory, tables: Sequence[Parameter], ignore_index: int) -> None:
+    def __init__(
+        self,
+        make_sum: SumFactory,
+        tables: Sequence[Parameter],
+        ignore_index: int,
+        reduction: str = "sum",
+        chunk_size: int | None = None,
+    ) -> None:
         super().__init__()
+        if reduction not in ("sum", "none"):
+            raise ProgramError(Reason.of("vocabulary_reduction", reduction=repr(reduction)))
         self.partitions = make_sum([LogitsPartition(tables, index) for index in range(len(tables))])
-        self.ignore_index = ignore_index
+        self.chunked = ChunkedLogits(DEFAULT_CHUNK_SIZE if chunk_size is None else chunk_size)
+        self.ignore_index, self.reduction, self.is_chunked = ignore_index, reduction, chunk_size is not None
+        self.max_rows = max(table.shape[0] for table in tables)
 
-    def construct(self, hidden: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the summed loss and the number of labels that are not ignored."""
-        hidden = hidden.reshape(-1, hidden.shape[-1])
+    def construct(self, hidden: Tensor, labels: Tensor) -> Any:
+        """Return the summed loss and the number of labels that are not ignored, or the loss of each label."""
+        hidden, shape = hidden.reshape(-1, hidden.shape[-1]), labels.shape
         labels = _cast(labels, ms.int32).reshape(hidden.shape[0], 1)
         counted = _cast(labels != self.ignore_index, ms.int32)
-        columns = self.partitions(hidden, labels * counted)
+        is_chunked = self.is_chunked or (hidden.shape[0] * self.max_rows >= MAX_CPU_LOGITS and is_cpu_target())
+        columns = self.partitions(hidden, labels * counted, *((counted, self.chunked) if is_chunked else ()))
         weights = _cast(counted, ms.float32)
-        return ((ops.logsumexp(columns[:, :-1], 1, True) - columns[:, -1:]) * weights).sum(), weights.sum()
+        losses = (ops.logsumexp(columns[:, :-1], 1, True) - columns[:, -1:]) * weights
+        return losses.reshape(shape) if self.reduction == "none" else (losses.sum(), weights.sum())
 
 
-def refuse_parallel_loss(program: Program) -> None:
-    """Raise ProgramError if the program has a VocabCrossEntropy. In graph mode, `ctx.Sum` takes only one tensor."""
+def refuse_uncompilable_cells(program: Program) -> None:
+    """Raise ProgramError for the cells of `ctx` that graph mode lacks. There, `ctx.Sum` takes only one tensor."""
     roots = [root for root in (program.network, program.loss) if isinstance(root, nn.Cell)]
-    if any(isinstance(cell, VocabCrossEntropy) for root in roots for _, cell in root.cells_and_names()):
-        raise ProgramError(Reason.of("vocabulary_graph"))
+    for cell in (cell for root in roots for _, cell in root.cells_and_names()):
+        if isinstance(cell, VocabCrossEntropy):
+            raise ProgramError(Reason.of("vocabulary_graph"))
+        if isinstance(cell, BlockwiseAttention):
+            raise ProgramError(Reason.of("attention_graph"))
 
 
 def create_tables(vocab_size: int, width: int, parts: int, init: Any) -> list[Parameter]:

@@ -37,7 +37,7 @@ from workers.compute.loading.pretrained import describe_unused_tensors
 from workers.compute.optimizers.factory import compare_rate, compare_schedule
 from workers.compute.tensor_parallel.origins import find_origins, record_loss_names
 from workers.compute.tensor_parallel.sums import Sum
-from workers.compute.tensor_parallel.vocabulary import refuse_parallel_loss
+from workers.compute.tensor_parallel.vocabulary import refuse_uncompilable_cells
 from workers.conformance.recorder import Inventory
 from workers.data.digests import code_digest
 from workers.data.feed import Feed
@@ -120,7 +120,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
     inventory = Inventory(program)
     get_device(work.device).require_selected()
     if work.execution == "graph":
-        refuse_parallel_loss(program)
+        refuse_uncompilable_cells(program)
     if work.monitor is not None:
         names = () if program.evaluate is None else program.evaluate.names
         resolve_metric(work.monitor, [EVALUATION_PREFIX + name for name in names])

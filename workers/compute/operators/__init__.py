@@ -1,0 +1,1 @@
+"""Operators whose memory is linear in the sequence length: blockwise attention and chunked logits."""

@@ -1,0 +1,125 @@
+"""Chunked reduction of an output head's logits to each token's logsumexp and target logit.
+
+The gradient of a logsumexp is the mean of the table's rows under the softmax. The forward pass accumulates that mean
+with an online softmax, so the backward pass recomputes the logits only for the gradient of a trained table.
+"""
+
+from collections.abc import Iterator, Sequence
+
+import mindspore as ms
+import numpy as np
+from mindspore import Parameter, Tensor, ops
+
+from workers.compute.cells.parameters import needs_gradient
+from workers.compute.device.arrays import make_tensor, read_tensor
+from workers.compute.internals.runtime import is_tracked
+from workers.compute.operators.tiles import (
+    AB,
+    ABT,
+    ATB,
+    MASKED,
+    TiledOperator,
+    check_tile_size,
+    convert,
+    expand_column,
+    multiply,
+    take_rows,
+)
+from workers.numerics.state import Array
+
+TOKEN_MULTIPLE = 32
+"""Skipped tokens fill the last chunk to a multiple of this, because MindSpore caches kernels for each shape."""
+Wanted = tuple[bool, bool]
+"""Whether the hidden states and the table need gradients."""
+_row_max = ops.ArgMaxWithValue(1, keep_dims=True)
+
+
+class ChunkedLogits(TiledOperator):
+    """Computes the logits of `chunk_size` tokens for `chunk_size` rows of the table at a time."""
+
+    def __init__(self, chunk_size: int) -> None:
+        super().__init__()
+        check_tile_size("chunk_size", chunk_size)
+        self.chunk_size = int(chunk_size)
+
+    def reduce(self, hidden: Tensor, table: Parameter, rows: Tensor, counted: Tensor) -> Sequence[Tensor]:
+        """Return columns of the logsumexps, and of the logits at `rows`. The caller masks those not `counted`."""
+        one = ops.ones((1, 1), ms.float32)
+        dtype = AB(one, one).dtype  # mixed precision ends before `bprop`, which must recompute the same logits
+        wanted = is_tracked(hidden), needs_gradient(table)
+        return self(convert(hidden, dtype), table, (rows + 1) * counted - 1, wanted)[:2]  # type: ignore[no-any-return]
+
+    def construct(self, hidden: Tensor, table: Tensor, rows: Tensor, wanted: Wanted) -> tuple[Tensor, ...]:
+        """Return the results of `_reduce_chunk` for all tokens. It skips those whose row is negative."""
+        tokens = _select_tokens(read_tensor(rows))
+        results = [
+            self._reduce_chunk(take_rows(hidden, chunk), table, take_rows(rows, chunk), wanted[0])
+            for chunk in self._split_tokens(tokens)
+        ]
+        order = np.zeros(hidden.shape[0], np.int32)
+        order[tokens] = np.arange(len(tokens))
+        return tuple(take_rows(ops.concat(parts), order) for parts in zip(*results, strict=True))
+
+    def bprop(
+        self, hidden: Tensor, table: Tensor, rows: Tensor, wanted: Wanted, out: Sequence[Tensor], d: Sequence[Tensor]
+    ) -> tuple[Tensor | None, ...]:
+        """Return the gradients of the hidden states and the table, given those of the outputs."""
+        d_hidden = d_table = None
+        if wanted[0]:
+            d_hidden = _scale_rows(convert(take_rows(table, np.maximum(read_tensor(rows)[:, 0], 0))), d[1])
+            d_hidden = convert(d_hidden + _scale_rows(out[2], d[0]), hidden.dtype)
+        if wanted[1]:
+            d_table = convert(ops.concat([*self._differentiate_table(hidden, table, rows, out[0], d)]), table.dtype)
+        return d_hidden, d_table, None, None
+
+    def _reduce_chunk(self, hidden: Tensor, table: Tensor, rows: Tensor, with_means: bool) -> tuple[Tensor, ...]:
+        """Return the logsumexps, the target logits and, for the gradient, the means of the table's rows."""
+        total = targets = ops.zeros(rows.shape, ms.float32)
+        shift, sums = total + float(MASKED), ops.zeros(hidden.shape, ms.float32)
+        for begin, part in self._split_table(table, hidden):
+            logits = multiply(ABT, hidden, part)
+            columns = ops.minimum(ops.maximum(rows - begin, 0), part.shape[0] - 1)
+            targets = ops.select(rows >= begin, ops.gather_elements(logits, 1, columns), targets)
+            previous, shift = shift, ops.maximum(shift, _row_max(logits)[1])
+            decay, weights = ops.exp(previous - shift), ops.exp(logits - expand_column(shift, logits))
+            total = total * decay + weights.sum(1, keepdims=True)
+            if with_means:
+                sums = _scale_rows(sums, decay) + multiply(AB, weights, part)
+        return ops.log(total) + shift, targets, *([_scale_rows(sums, 1 / total)] if with_means else [])
+
+    def _differentiate_table(
+        self, hidden: Tensor, table: Tensor, rows: Tensor, logsumexps: Tensor, d: Sequence[Tensor]
+    ) -> Iterator[Tensor]:
+        """Yield the gradient of each part of the table."""
+        tokens = _select_tokens(labels := read_tensor(rows))
+        by_logsumexp, by_target = (_scale_rows(convert(hidden), each) for each in d[:2])
+        chunks = [
+            [take_rows(x, chunk) for x in (hidden, logsumexps, by_logsumexp)] for chunk in self._split_tokens(tokens)
+        ]
+        by_target, labels = take_rows(by_target, tokens), labels[tokens, 0]
+        for begin, part in self._split_table(table, hidden):
+            size = part.shape[0]
+            segments = np.where((labels >= begin) & (labels < begin + size), labels - begin, size)
+            total = ops.unsorted_segment_sum(by_target, make_tensor(segments.astype(np.int32)), size + 1)[:size]
+            for inputs, shift, scaled in chunks:
+                logits = multiply(ABT, inputs, part)
+                total = total + multiply(ATB, ops.exp(logits - expand_column(shift, logits)), scaled)
+            yield total
+
+    def _split_tokens(self, tokens: Array) -> list[Array]:
+        return np.split(tokens, range(self.chunk_size, len(tokens), self.chunk_size))
+
+    def _split_table(self, table: Tensor, like: Tensor) -> Iterator[tuple[int, Tensor]]:
+        for begin in range(0, table.shape[0], self.chunk_size):
+            yield begin, convert(table[begin : begin + self.chunk_size], like.dtype)
+
+
+def _select_tokens(rows: Array) -> Array:
+    """Return the indexes of the tokens to compute, of which there is at least one."""
+    is_skipped = rows[:, 0] < 0
+    count = max(1, len(rows) - int(is_skipped.sum()))
+    return np.argsort(is_skipped, kind="stable")[: count + -count % TOKEN_MULTIPLE]
+
+
+def _scale_rows(x: Tensor, factors: Tensor) -> Tensor:
+    return x * expand_column(factors, x)
