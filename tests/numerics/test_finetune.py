@@ -52,7 +52,7 @@ def fine_tune(scratch, model, params, ranks=1, **spec):
     [
         ("llama", LORA | {"parts": 2}, 2, {"layout": {"tensor": 2}}),
         ("qwen2", {"pack": False, "length": 1024}, 1, {"execution": "eager"}),
-        ("qwen3", {"length": 1024}, 1, {}),  # long enough to recompute the attention
+        ("qwen3", {"length": 1024}, 1, {}),  # long enough for blockwise attention and chunked logits
         slow("llama", {"parts": 3}, 3, {"layout": {"tensor": 3}}),
         slow("llama", {}, 2, {"layout": {"stages": 2}}),
         slow("qwen3", {"parts": 2}, 2, {"layout": {"tensor": 2}}),

@@ -3,7 +3,7 @@
 A field with an `Option` is also a flag of `muster finetune`, a REST field and a field of the web form.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 ATTENTION, MLP = ("q_proj", "k_proj", "v_proj", "o_proj"), ("gate_proj", "up_proj", "down_proj")
 LEARNING_RATE, LORA_LEARNING_RATE = 2e-5, 1e-3
+MAX_SHORT_LENGTH, LOSS_CHUNK_SIZE = 256, 1024
 POSITIVE = (lambda value: value > 0, "a positive number")
 
 
@@ -115,6 +116,17 @@ def create_optimizer(ctx: "Context", params: Params, parameters: Sequence[Any]) 
     ]
     rates = ctx.lr_schedule(params.learning_rate, params.warmup, params.schedule)
     return ctx.AdamW([group for group in groups if group["params"]], rates)
+
+
+def is_long_context(lengths: Iterable[int]) -> bool:
+    """Return whether attention and logits are computed in tiles. Short sequences are faster as whole graphs."""
+    return max(lengths) > MAX_SHORT_LENGTH
+
+
+def create_loss(ctx: "Context", head: Sequence[Any], lengths: Sequence[int], reduction: str = "sum") -> Any:
+    """Return the output head and its cross-entropy, for sequences that are padded to `lengths`."""
+    chunk_size = LOSS_CHUNK_SIZE if is_long_context(lengths) else None
+    return ctx.VocabCrossEntropy(head, reduction=reduction, chunk_size=chunk_size)
 
 
 def select_data_options(params: Params, vocab_size: int) -> dict[str, Any]:

@@ -8,9 +8,9 @@ import numpy as np
 from mindspore import Parameter, ParameterTuple, Tensor, nn, ops
 from mindspore.common.initializer import Normal, initializer
 
-from ..settings import Params
+from ..settings import Params, is_long_context
 from .config import Config
-from .layers import MLP, Attention, Linear, LoRA, RMSNorm, RotaryTables, create_mask
+from .layers import MLP, Attention, DotProductAttention, Linear, LoRA, RMSNorm, RotaryHeads, RotaryTables, create_mask
 from .rope_tables import create_rotary_tables
 
 if TYPE_CHECKING:
@@ -39,13 +39,15 @@ class Decoder(nn.Cell):  # type: ignore[misc]
         self.windows, self.scales_embeddings = config.windows, config.scales_embeddings
         create_layer = PostNormLayer if config.post_norms else DecoderLayer
         self.layers = nn.CellList(list(map(create_layer, scopes, [tables[window] for window in self.windows])))
-        self.norm = root.create_norm("model.norm")
+        self.norm, self.is_blockwise = root.create_norm("model.norm"), is_long_context(lengths)
 
     def construct(self, ids: Tensor, positions: Tensor) -> Tensor:
         x = self.embed_tokens(ids.reshape(-1))
         if self.scales_embeddings:
             x = x * x.shape[1] ** 0.5
-        masks = {window: create_mask(limit_context(positions, window)) for window in dict.fromkeys(self.windows)}
+        masks = {window: limit_context(positions, window) for window in dict.fromkeys(self.windows)}
+        if not self.is_blockwise:
+            masks = {window: create_mask(each) for window, each in masks.items()}
         for layer, window in zip(self.layers, self.windows, strict=True):
             x = layer(x, masks[window])
         return self.norm(x)
@@ -111,7 +113,13 @@ def create_attention(scope: "Scope", rotary_tables: RotaryTables) -> TensorParal
     norms: list[int | None] = [None, None]
     if config.qk_norm:
         norms = [scope.share(f"{name}_norm.weight", initialize_norm(config, config.head_dim)) for name in "qk"]
-    return TensorParallel(scope, [Attention(config, each, norms, rotary_tables) for each in projections])
+    create_attend = scope.ctx.BlockwiseAttention if is_long_context(rotary_tables) else DotProductAttention
+    scale = config.attention_scale
+    partitions = [
+        Attention(each, [RotaryHeads(config, norm, rotary_tables) for norm in norms], create_attend(scale=scale))
+        for each in projections
+    ]
+    return TensorParallel(scope, partitions)
 
 
 def create_mlp(scope: "Scope") -> TensorParallel:

@@ -5,7 +5,6 @@ Hidden states have the shape (tokens, width). `shared` has the weights that all 
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import numpy as np
 from mindspore import Parameter, Tensor, float32, from_numpy, nn, ops
@@ -14,12 +13,10 @@ from .config import Config
 
 matmul, matmul_transposed = ops.MatMul(), ops.MatMul(transpose_b=True)
 bmm, bmm_transposed = ops.BatchMatMul(), ops.BatchMatMul(transpose_b=True)
-bmm_left_transposed, add_bias = ops.BatchMatMul(transpose_a=True), ops.BiasAdd()
+add_bias = ops.BiasAdd()
 # MindSpore fails to compile a helper that `construct` and `bprop` share if it calls these as functions.
 tile, softmax = ops.Tile(), ops.Softmax()
 cast = ops.Cast()  # mixed precision inserts no casts into a `bprop`
-MAX_SAVED_LENGTH = 256
-"""Longer sequences recompute their attention probabilities, whose memory is quadratic in the length."""
 GELU_A = (8 / np.pi) ** 0.5
 GELU_B = 0.044715 * GELU_A
 Shared = Sequence[Parameter]
@@ -86,12 +83,6 @@ def expand_row_sums(x: Tensor, shape: tuple[int, ...]) -> Tensor:
     return tile(sums, (1, shape[-1])).reshape(shape)
 
 
-def compute_scores(queries: Tensor, keys: Tensor, mask: Tensor) -> Tensor:
-    """Return the masked attention scores."""
-    scores = bmm_transposed(queries, keys)
-    return scores + tile(mask, (1, scores.size // mask.size, 1)).reshape(scores.shape)
-
-
 class Softmax(nn.Cell):  # type: ignore[misc]
     """Softmax over the last axis. The built-in gradient broadcasts."""
 
@@ -103,28 +94,17 @@ class Softmax(nn.Cell):  # type: ignore[misc]
 
 
 class DotProductAttention(nn.Cell):  # type: ignore[misc]
-    """Attention that saves its probabilities for the backward pass."""
+    """Like `ctx.BlockwiseAttention`, but faster for short sequences. It saves its probabilities, and takes a mask."""
 
-    def __init__(self) -> None:
+    def __init__(self, scale: float) -> None:
         super().__init__()
-        self.softmax = Softmax()
+        self.softmax, self.scale = Softmax(), scale
 
     def construct(self, queries: Tensor, keys: Tensor, values: Tensor, mask: Tensor) -> Tensor:
-        return bmm(self.softmax(compute_scores(queries, keys, mask)), values)
-
-
-class RecomputedAttention(nn.Cell):  # type: ignore[misc]
-    """Attention that recomputes its probabilities in the backward pass."""
-
-    def construct(self, queries: Tensor, keys: Tensor, values: Tensor, mask: Tensor) -> Tensor:
-        return bmm(softmax(compute_scores(queries, keys, mask)), values)
-
-    def bprop(self, queries: Tensor, keys: Tensor, values: Tensor, mask: Tensor, out: Tensor, gradient: Tensor) -> Any:
-        q, k, v, d_out = [cast(x, float32) for x in (queries, keys, values, gradient)]
-        weights = softmax(compute_scores(q, k, mask))
-        d_scores = weights * (bmm_transposed(d_out, v) - expand_row_sums(d_out * out, weights.shape))
-        d_q, d_k, d_v = bmm(d_scores, k), bmm_left_transposed(d_scores, q), bmm_left_transposed(weights, d_out)
-        return cast(d_q, queries.dtype), cast(d_k, keys.dtype), cast(d_v, values.dtype), ops.zeros_like(mask)
+        shape = (keys.shape[0] * keys.shape[1], -1, keys.shape[3])  # stacking a group's queries avoids repeating keys
+        scores = bmm_transposed(queries.reshape(shape), keys.reshape(shape) * self.scale)
+        scores = scores + tile(mask, (1, scores.size // mask.size, 1)).reshape(scores.shape)
+        return bmm(self.softmax(scores), values.reshape(shape)).reshape(queries.shape)
 
 
 @ops.constexpr  # type: ignore[untyped-decorator]
@@ -151,7 +131,7 @@ class SwapAxes(nn.Cell):  # type: ignore[misc]
 def rotate(x: Tensor, cos: Tensor, sin: Tensor, rotate_half: Tensor) -> Tensor:
     """Rotate each head by the angles of its position."""
     swapped = matmul(x.reshape(-1, x.shape[2]), rotate_half).reshape(x.shape)
-    tiles = (x.shape[0], x.shape[1] // cos.shape[1], 1)
+    tiles = (x.shape[0], 1, 1)
     return x * tile(cos, tiles) + swapped * tile(sin, tiles)
 
 
@@ -177,38 +157,38 @@ def create_mask(positions: Tensor) -> Tensor:
     return from_numpy(np.where(is_visible, np.float32(0), np.float32(-1e9)))
 
 
-class Attention(nn.Cell):  # type: ignore[misc]
-    """Grouped-query attention over some key-value heads. `norms` are the indexes of the q and k norms in `shared`."""
+class RotaryHeads(nn.Cell):  # type: ignore[misc]
+    """Splits queries or keys into heads, and applies the norm `shared[norm]`, if there is one, and RoPE."""
 
-    def __init__(
-        self, config: Config, projections: Sequence[Linear], norms: Sequence[Any], rotary_tables: RotaryTables
-    ) -> None:
+    def __init__(self, config: Config, norm: int | None, rotary_tables: RotaryTables) -> None:
         super().__init__()
-        self.q_proj, self.k_proj, self.v_proj, self.o_proj = projections
-        self.q_norm, self.k_norm = norms
-        self.size, self.lengths, self.eps = config.head_dim, tuple(rotary_tables), config.rms_norm_eps
-        self.scale, self.is_centered = config.attention_scale, config.zero_centered_norms
-        self.groups = self.k_proj.weight.shape[0] // self.size
-        self.repeats = config.num_attention_heads // config.num_key_value_heads
-        self.attend = RecomputedAttention() if max(self.lengths) > MAX_SAVED_LENGTH else DotProductAttention()
+        self.norm, self.lengths = norm, tuple(rotary_tables)
+        self.size, self.eps, self.is_centered = config.head_dim, config.rms_norm_eps, config.zero_centered_norms
         self.rotations, self.swap_axes = tuple(map(Rotary, rotary_tables.values())), SwapAxes()
 
-    def split_heads(self, x: Tensor, repeats: int, length: int) -> Tensor:
-        """Return (samples × groups, repeats × length, size). Stacking a group's queries avoids repeating its keys."""
-        heads = x.reshape(-1, length, self.groups * repeats, self.size)
-        return self.swap_axes(heads).reshape(-1, repeats * length, self.size)
+    def construct(self, x: Tensor, length: int, shared: Shared) -> Tensor:
+        shape = (-1, length, x.shape[1] // self.size, self.size)
+        if self.norm is not None:
+            x = rms_norm(x.reshape(-1, self.size), shared[self.norm], self.eps, self.is_centered)
+        heads = self.swap_axes(x.reshape(shape))
+        return self.rotations[self.lengths.index(length)](heads.reshape(-1, length, self.size)).reshape(heads.shape)
+
+
+class Attention(nn.Cell):  # type: ignore[misc]
+    """Grouped-query attention over some key-value heads. `mask` is the last argument of `attend`."""
+
+    def __init__(self, projections: Sequence[Linear], heads: Sequence[RotaryHeads], attend: nn.Cell) -> None:
+        super().__init__()
+        self.q_proj, self.k_proj, self.v_proj, self.o_proj = projections
+        self.q_heads, self.k_heads = heads
+        self.attend, self.swap_axes = attend, SwapAxes()
 
     def construct(self, x: Tensor, mask: Tensor, shared: Shared) -> Tensor:
         length = mask.shape[1]
-        rotary = self.rotations[self.lengths.index(length)]
-        queries, keys = self.q_proj(x, shared), self.k_proj(x, shared)
-        if self.q_norm is not None:
-            queries = rms_norm(queries.reshape(-1, self.size), shared[self.q_norm], self.eps, self.is_centered)
-            keys = rms_norm(keys.reshape(-1, self.size), shared[self.k_norm], self.eps, self.is_centered)
-        queries = rotary(self.split_heads(queries, self.repeats, length))
-        keys = rotary(self.split_heads(keys, 1, length)) * self.scale
-        heads = self.attend(queries, keys, self.split_heads(self.v_proj(x, shared), 1, length), mask)
-        heads = self.swap_axes(heads.reshape(-1, self.groups * self.repeats, length, self.size))
+        queries = self.q_heads(self.q_proj(x, shared), length, shared)
+        keys = self.k_heads(self.k_proj(x, shared), length, shared)
+        values = self.swap_axes(self.v_proj(x, shared).reshape(-1, length, keys.shape[1], keys.shape[3]))
+        heads = self.swap_axes(self.attend(queries, keys, values, mask))
         return self.o_proj(heads.reshape(x.shape[0], -1), shared)
 
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ..settings import select_data_options
+from ..settings import create_loss, select_data_options
 from .objective import NetworkFactory, Objective
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ class Supervised(Objective):
         """Minimize the mean cross-entropy of the trained tokens."""
         lengths = list_padded_lengths(data.counts) if self.params.pack is None else [data.counts.length]
         training = {
-            "loss": ctx.VocabCrossEntropy(head),
+            "loss": create_loss(ctx, head, lengths),
             "network": create_network(lengths),
             "dataset": data.train,
             "evaluate": ctx.Evaluation(data.validation) if data.validation else None,
