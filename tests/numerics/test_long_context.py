@@ -1,0 +1,157 @@
+"""Blockwise attention and chunked cross-entropy, compared with MindSpore's operators on whole matrices."""
+
+from contextlib import contextmanager
+
+import mindspore as ms
+import numpy as np
+import pytest
+from mindspore import Parameter, Tensor, nn, ops
+
+from service.settings import ROOT
+from tests.messages import has_code, pattern
+from tests.numerics.runs import train
+from tests.numerics.test_vocabulary import PlainSum
+from workers.common.errors import ProgramError
+from workers.compute.internals.memory_pool import PEAK, RESET_PEAK, USED, read_pool
+from workers.compute.operators.attention import BlockwiseAttention
+from workers.compute.tensor_parallel import vocabulary
+from workers.compute.tensor_parallel.vocabulary import VocabCrossEntropy
+from workers.program import Program
+
+pytestmark = pytest.mark.mindspore
+PROGRAM = ROOT / "tests" / "programs" / "long_context"
+TOKENS = np.arange(13)
+POSITIONS = {
+    "causal": [TOKENS, TOKENS + 5],
+    "packed": [[0, 1, 2, 3, 4, 0, 1, 2, 3, 0, 0, 1, 2], TOKENS % 8],
+    "window": [np.minimum(TOKENS, 2), [0, 0, 2, 0, 0, 1, 0, 7, 0, 0, 10, 1, 0]],
+}
+
+
+def draw(*shapes, scale=1.0):
+    rng = np.random.default_rng(0)
+    return [Tensor(rng.normal(0, scale, shape).astype(np.float32)) for shape in shapes]
+
+
+def assert_close(found, expected, tolerance=2e-5):
+    for one, other in zip(found, expected, strict=True):
+        one, other = one.asnumpy(), other.asnumpy()
+        np.testing.assert_allclose(one, other, atol=tolerance * max(1, np.abs(other).max()), strict=True)
+
+
+def differentiate(function, inputs, gradient):
+    """Return the output, and the gradients of all inputs for the output's `gradient`."""
+    found = ms.grad(lambda *each: (function(*each) * gradient).sum(), tuple(range(len(inputs))))(*inputs)
+    return function(*inputs), *found
+
+
+@contextmanager
+def limiting_memory(limit):
+    read_pool(RESET_PEAK)
+    before = read_pool(USED)
+    yield
+    assert 0 < read_pool(PEAK) - before < limit
+
+
+@pytest.mark.parametrize(("case", "block_size", "scale"), [("causal", 4, None), ("packed", 3, 9), ("window", 2, 0.3)])
+def test_attention_and_its_gradients(case, block_size, scale):
+    positions, distance = np.array(POSITIONS[case]), TOKENS[:, None] - TOKENS
+    mask = Tensor(np.where((distance >= 0) & (distance <= positions[:, None, :, None]), 0, -1e9), ms.float32)
+    *inputs, gradient = draw((2, 6, 13, 4), (2, 2, 13, 4), (2, 2, 13, 5), (2, 6, 13, 5))
+    attend, groups = BlockwiseAttention(block_size, scale), Tensor(np.arange(6) // 3)
+
+    def attend_densely(queries, keys, values):
+        scores = ops.matmul(queries, ops.gather(keys, groups, 1).swapaxes(2, 3)) * (scale or 0.5)
+        return ops.matmul(ops.softmax(scores + mask), ops.gather(values, groups, 1))
+
+    found = differentiate(lambda *each: attend(*each, Tensor(positions)), inputs, gradient)
+    assert_close(found, differentiate(attend_densely, inputs, gradient))
+
+
+def test_attention_skips_the_blocks_of_other_documents():
+    """A NaN would spread through any score that is computed and then masked."""
+    x = np.ones((1, 1, 13, 2), np.float32)
+    x[:, :, [3, 12]] = np.nan
+    attend, positions = BlockwiseAttention(4, None), Tensor([[*range(4), *range(9)]])
+    out = attend(Tensor(x), Tensor(x), Tensor(x), positions).asnumpy()
+    np.testing.assert_allclose(out[:, :, 4:12], 1, rtol=1e-5)
+
+
+def test_attention_never_holds_all_scores():
+    [x], positions = draw((1, 1, 2048, 4)), Tensor(np.arange(2048)[None])
+    attend = BlockwiseAttention(128, None)
+    with limiting_memory(4 * 2048**2 // 2):
+        ms.grad(lambda x: attend(x, x, x, positions).sum())(x).asnumpy()
+
+
+def create_loss(table, parts, is_trained=True, **options):
+    tables = [Parameter(each, requires_grad=is_trained) for each in np.array_split(table.asnumpy(), parts)]
+    return VocabCrossEntropy(PlainSum, tables, -100, **options), tables
+
+
+@pytest.mark.parametrize(
+    ("parts", "chunk_size", "masked", "scale"),
+    [(1, 7, 0.0, 1.0), (3, 5, 0.6, 1.0), (2, 64, 0.3, 6.0), (2, 8, 1.0, 1.0), (2, None, 0.3, 1.0)],
+)
+def test_token_losses_and_their_gradients(parts, chunk_size, masked, scale):
+    hidden, table, gradient = draw((3, 15, 6), (23, 6), (3, 15), scale=scale)
+    rng = np.random.default_rng(1)
+    labels = Tensor(np.where(rng.random((3, 15)) < masked, -100, rng.integers(0, 23, (3, 15))), ms.int32)
+
+    def compute_densely(hidden, table):
+        logs = ops.log_softmax(ops.matmul(hidden, table.T))
+        return -ops.gather_elements(logs, 2, ops.maximum(labels, 0)[..., None])[..., 0] * (labels >= 0)
+
+    expected = differentiate(compute_densely, (hidden, table), gradient)
+    loss, tables = create_loss(table, parts, reduction="none", chunk_size=chunk_size)
+    d_hidden, d_tables = ms.grad(lambda x: (loss(x, labels) * gradient).sum(), 0, tables)(hidden)
+    assert_close((loss(hidden, labels), d_hidden, ops.concat(d_tables)), expected)
+
+
+def test_chunks_skip_ignored_labels_but_not_invalid_ones():
+    hidden, table = draw((64, 6), (23, 6))
+    loss, _ = create_loss(table, 2, chunk_size=16)
+    hidden = ops.concat([hidden * np.nan, hidden])
+    total, count = loss(hidden, Tensor([-100] * 64 + [22] * 64))
+    assert (np.isfinite(float(total)), float(count)) == (True, 64)
+    assert np.isnan(float(loss(hidden, Tensor([-100] * 64 + [23] * 64))[0]))
+
+
+@pytest.mark.parametrize("chunk_size", [1024, None])
+def test_a_frozen_head_needs_neither_all_logits_nor_its_gradient(chunk_size, monkeypatch):
+    """Both take 32 MiB. Without a chunk size, chunks begin where MindSpore's kernels would fail."""
+    monkeypatch.setattr(vocabulary, "MAX_CPU_LOGITS", 128 << 16)
+    hidden, table = draw((128, 128), (1 << 16, 128))
+    loss, _ = create_loss(table, 1, is_trained=False, chunk_size=chunk_size)
+    labels = Tensor(np.arange(128) * 500)
+    loss(hidden, labels)  # moves the table into the pool
+    with limiting_memory(8 << 20):
+        assert ms.grad(lambda x: loss(x, labels)[0])(hidden).asnumpy().any()
+
+
+def test_invalid_arguments_are_refused():
+    table, x = draw((5, 2), (1, 3, 4, 2))
+    attend = BlockwiseAttention(2, None)
+    for code, call in [
+        ("operator_tile_size", lambda: BlockwiseAttention(0, None)),
+        ("operator_tile_size", lambda: create_loss(table, 1, chunk_size=1.5)),
+        ("vocabulary_reduction", lambda: create_loss(table, 1, reduction="mean")),
+        ("attention_shapes", lambda: attend(x, x, x, Tensor([0, 1, 2, 3]))),
+        ("attention_shapes", lambda: attend(x, x[:, :2], x[:, :2], Tensor([[0, 1, 2, 3]]))),
+        ("attention_graph", lambda: vocabulary.refuse_uncompilable_cells(Program(nn.CellList([attend]), id, ()))),
+    ]:
+        with pytest.raises(ProgramError, match=pattern(code)):
+            call()
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [{"precision": {"compute": "fp16", "loss_scale": 8}}, {"execution": "eager"}],
+    ids=["blocks-fp16", "eager"],
+)
+def test_layouts_and_recomputation_give_one_hash_and_pass_the_conformance_check(tmp_path, spec):
+    single = train(PROGRAM, 1, tmp_path / "single", conformance="on", **spec)
+    assert has_code(single.result.conformance[0].reason, "conformance_passed_pynative")
+    assert not single.reports[0].notes  # no block has failed to compile
+    parallel = train(PROGRAM, 4, tmp_path / "parallel", layout={"tensor": 2, "stages": 2}, recompute="all", **spec)
+    assert parallel.result.weights_sha256 == single.result.weights_sha256
