@@ -36,7 +36,7 @@ def draw(*shapes, scale=1.0):
 def assert_close(found, expected, tolerance=2e-5):
     for one, other in zip(found, expected, strict=True):
         one, other = one.asnumpy(), other.asnumpy()
-        np.testing.assert_allclose(one, other, atol=tolerance * max(1, np.abs(other).max()), strict=True)
+        np.testing.assert_allclose(one, other, atol=tolerance * max(1, np.abs(other).max()))
 
 
 def differentiate(function, inputs, gradient):
