@@ -85,9 +85,10 @@ class BlockwiseAttention(TiledOperator):
         """Yield the tiles. The query heads that share a key-value head are stacked, which avoids repeating its keys."""
         length, repeats, size = positions.shape[1], heads // groups, self.block_size
         tokens = np.arange(length)
-        for sample, firsts in enumerate(np.clip(tokens - read_tensor(positions).astype(np.int64), 0, tokens)):
+        firsts: Array = np.clip(tokens - read_tensor(positions).astype(np.int64), 0, tokens)
+        for sample in range(len(firsts)):
             for begin in range(0, length, size):
-                own, first = tokens[begin : begin + size], firsts[begin : begin + size]
+                own, first = tokens[begin : begin + size], firsts[sample, begin : begin + size]
                 start, stop = int(first.min()) // size * size, begin + len(own)
                 is_visible = (tokens[start:stop] >= first[:, None]) & (tokens[start:stop] <= own[:, None])
                 mask = ops.tile(make_tensor(np.where(is_visible, np.float32(0), MASKED)), (repeats, 1))
