@@ -85,7 +85,7 @@ class BlockwiseAttention(TiledOperator):
         """Yield the tiles. The query heads that share a key-value head are stacked, which avoids repeating its keys."""
         length, repeats, size = positions.shape[1], heads // groups, self.block_size
         tokens = np.arange(length)
-        firsts: Array = np.clip(tokens - read_tensor(positions).astype(np.int64), 0, tokens)
+        firsts = np.clip(np.subtract(tokens, read_tensor(positions), dtype=np.int64), 0, tokens)
         for sample in range(len(firsts)):
             for begin in range(0, length, size):
                 own, first = tokens[begin : begin + size], firsts[sample, begin : begin + size]
