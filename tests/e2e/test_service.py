@@ -30,6 +30,8 @@ Json = dict[str, Any]
 
 SHORT: Json = {"epochs": 18, "pace_ms": 25}
 LONG: Json = {"epochs": 100}
+HELD: Json = {"epochs": 40}
+"""At the gate, two ranks need over two minutes for these steps."""
 TWO: Json = {"initial": 2, "min": 2, "max": 2}
 
 
@@ -114,7 +116,7 @@ def test_survivors_below_min(muster: Muster) -> None:
 
 @pytest.mark.cluster
 def test_ranks_leave_gracefully_on_request_and_on_sigterm(muster: Muster, tmp_path: Path) -> None:
-    job = muster.submit(params=held(tmp_path), ranks=AT_MOST_TWO, **LONG)
+    job = muster.submit(params=held(tmp_path), ranks=AT_MOST_TWO, **HELD)
     wait_step(muster, job, 10)
     before = muster.client.rows(job, "ranks")
     muster.client.leave(job, 0)
@@ -134,7 +136,7 @@ def test_ranks_leave_gracefully_on_request_and_on_sigterm(muster: Muster, tmp_pa
     assert Reason.of("leaves", rank=0, why=Reason.of("by_sigterm")) in reasons
     for earlier, later in pairwise(lived(muster, job)):
         assert (later["is_in_place"], later["from_step"]) == (True, earlier["ended_step"])
-    alone = undisturbed(TINY, **LONG)
+    alone = undisturbed(TINY, **HELD)
     assert {name: ended["result"][name] for name in alone} == alone
 
 
@@ -193,7 +195,7 @@ def test_kill_during_the_optimizer_update_preserves_the_weights(muster: Muster) 
 
 
 def test_the_controller_is_killed_and_nothing_is_lost(muster: Muster, tmp_path: Path) -> None:
-    job = muster.submit(params=held(tmp_path), **LONG)
+    job = muster.submit(params=held(tmp_path), **HELD)
     wait_step(muster, job, 3)
     before = [row["pid"] for row in muster.client.rows(job, "ranks")]
     for process in muster.processes("controller"):
@@ -269,7 +271,7 @@ def test_user_error_fails_the_job_with_its_cause(muster: Muster, fault: str, wor
 @pytest.mark.cluster
 def test_corrupt_latest_checkpoint_is_skipped(muster: Muster, tmp_path: Path) -> None:
     """A flipped byte in the newest checkpoint: the one before is used, and an event names file and reason."""
-    job = muster.submit(params=held(tmp_path), ranks=ONE, checkpoint={"every_steps": 3}, **LONG)
+    job = muster.submit(params=held(tmp_path), ranks=ONE, checkpoint={"every_steps": 3}, **HELD)
     wait_step(muster, job, 8)
     for process in muster.processes("controller"):
         process.suspend()
