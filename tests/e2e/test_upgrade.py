@@ -13,6 +13,7 @@ import pytest
 from api.client import Client
 from service.settings import ROOT
 from tests.e2e.jobs import lived
+from tests.e2e.pacing import remove_pacing
 from tests.migrations.kept import RELEASES, bring
 from tests.migrations.releases import extract_release
 from tests.network import needs_root
@@ -41,6 +42,7 @@ def test_job_resumes_from_a_checkpoint_of_an_earlier_release(release: Path, tmp_
     home = tmp_path / "m"
     bring(release, home)
     forget_machine(home / "muster.db")
+    remove_pacing(home)
     cores = os.sched_getaffinity(0)
     os.sched_setaffinity(0, sorted(cores)[:2])  # stored jobs with unpinned thread pools began on two cores
     try:
