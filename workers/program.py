@@ -225,12 +225,14 @@ class Context:
         is_data = any(Path(model).is_relative_to(name) for name in self._hooks.data_paths)
         return self._hooks.fetch_model(self.asset(str(model)) if is_data else model, revision)
 
-    def bind_weight(self, name: str, parameters: Any, axis: int = 0) -> None:
+    def bind_weight(self, name: str, parameters: Any, axis: int = 0, *, is_reference: bool = False) -> None:
         """Declare that tensor `name` is a parameter, or the concatenation of a list of parameters along `axis`.
 
-        `Program.weights` is read, and exports are written, under that name and with the whole shape.
+        `Program.weights` is read, and exports are written, under that name and with the whole shape. With
+        `is_reference`, they are a second copy, as in a frozen teacher, and are exported with the loss's weights.
         """
-        self._hooks.bind_weight(name, parameters if isinstance(parameters, list | tuple) else [parameters], axis)
+        slices = parameters if isinstance(parameters, list | tuple) else [parameters]
+        self._hooks.bind_weight(name, slices, axis, is_reference=is_reference)
 
     def asset(self, name: str) -> Asset:
         """Return the path of a file or folder in the job's code or `data`. Raise ProgramError if there is none."""
@@ -258,6 +260,7 @@ class Context:
         group_duplicates: bool = False,
         strict: bool = False,
         columns: Mapping[str, str] | None = None,
+        pairs: bool = False,
     ) -> Any:
         """Tokenize conversations or text once per node, and return an object with `train` and `validation` datasets.
 
@@ -275,6 +278,7 @@ class Context:
             group_duplicates,
             strict,
             dict(columns or {}),
+            pairs,
         )
         data = self._hooks.text_loader.load_for_program(self, files, tokenizer, options)
         self._hooks.notes += data.notes

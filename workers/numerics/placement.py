@@ -126,12 +126,15 @@ def _explain_too_few(groups: Sequence[Sequence[Call]], stages: int, separable: i
 def order_calls(trace: Trace) -> Trace:
     """Sort the calls topologically, with the calls of one block as close together as their dependencies allow.
 
-    A stage is a range in this order. It can thus hold the first layers of an encoder for both of its calls.
+    A stage is a range in this order. It can thus hold the first layers of an encoder for both of its calls, or a
+    layer together with a reference model's, which shares its frozen weights.
     """
     calls = sorted(trace.calls, key=lambda call: call.index)
     ancestors = _find_ancestors(len(calls), _list_constraints(trace, calls))
-    first = {call.block: call.index for call in reversed(calls)}
-    pending, order = sorted(range(len(calls)), key=lambda index: first[calls[index].block]), list[int]()
+    frozen = {name for name, info in trace.parameters.items() if not (info.is_trained or info.is_buffer)}
+    keys = [(call.block, *call.parameters & frozen) for call in calls]
+    first = {key: call.index for call in reversed(calls) for key in keys[call.index]}
+    pending, order = sorted(range(len(calls)), key=lambda index: min(first[key] for key in keys[index])), list[int]()
     while pending:
         waiting = sum(1 << index for index in pending)
         # Calls that are each other's ancestors have equal sets, and are placed together.

@@ -17,17 +17,16 @@ from workers.common.wire.progress import STARTUP
 from workers.data.cache import cached_folder, digest_files
 from workers.data.ragged import RaggedArray, RaggedWriter
 from workers.memory.system import count_cores
-from workers.text.documents import IGNORE_INDEX, DocumentEncoder, Summary
+from workers.text.documents import IGNORE_INDEX, DocumentEncoder, Summary, split_pair
 from workers.text.documents import TextOptions as TextOptions
 from workers.text.packing import pack_documents, select_training, select_validation, split_distinct
 from workers.text.readers.files import detect_format
-from workers.text.schemas import FIELDS
 from workers.text.templates import is_template_file, read_source
 from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read_eos_ids, unmask
 
 CACHE_VERSION = 4
 """Increment when the same input would give different cache files."""
-TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns")
+TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns", "pairs")
 SHRINK_MULTIPLE = 8
 
 
@@ -44,15 +43,26 @@ class Samples:
         return len(self._index)
 
     def __getitem__(self, sample: int) -> tuple[Tokens, Tokens, Tokens]:
+        return self._pack(self._documents[document] for document in self._index[sample])
+
+    def _pack(self, sequences: Iterable[Tokens]) -> tuple[Tokens, Tokens, Tokens]:
         ids, positions = np.zeros(self.length, np.int32), np.zeros(self.length, np.int32)
         labels, start = np.full(self.length, IGNORE_INDEX, np.int32), 0
-        for document in self._index[sample]:
-            tokens = self._documents[document]
+        for tokens in sequences:
             inputs, targets = tokens[: self.length], tokens[1:]
             ids[start : start + len(inputs)] = unmask(inputs)
             positions[start : start + len(inputs)] = np.arange(len(inputs))
             labels[start : start + len(targets)] = np.where(targets < 0, IGNORE_INDEX, targets)
             start += len(inputs)
+        return ids, positions, labels
+
+
+class PairSamples(Samples):
+    """Preference pairs. Each column has the shape (2, `length`), with the chosen conversation in the first row."""
+
+    def __getitem__(self, sample: int) -> tuple[Tokens, Tokens, Tokens]:
+        rows = (self._pack([tokens]) for tokens in split_pair(self._documents[self._index[sample][0]]))
+        ids, positions, labels = map(np.stack, zip(*rows, strict=True))
         return ids, positions, labels
 
 
@@ -129,8 +139,11 @@ def preview(
         _write_index(folder, folder, options)
         data = _open_dataset(folder, folder, tokenizer, options, digest="")
         has_tokenizer = tokenizer is not None and (tokenizer / "tokenizer.json").is_file()
-        spans = _decode_spans(_open_documents(folder)[0], encoder.tokenizer if has_tokenizer else None)
-    return Preview(spans, data.counts, data.notes, encoder.is_complete)
+        first, decoder = _open_documents(folder)[0], encoder.tokenizer if has_tokenizer else None
+        sequences = split_pair(first) if options.pairs else [first]
+        spans = [span for tokens in sequences for span in _decode_spans(tokens, decoder)]
+    notes = [Reason.of("text_pair_preview")] * options.pairs
+    return Preview(spans, data.counts, (*notes, *data.notes), encoder.is_complete)
 
 
 def _prepare_inputs(paths: Sequence[Path], options: TextOptions) -> TextOptions:
@@ -138,7 +151,7 @@ def _prepare_inputs(paths: Sequence[Path], options: TextOptions) -> TextOptions:
     if not paths:
         raise ProgramError(Reason.of("text_option", field="files", value="[]", expected='["chats.jsonl", ...]'))
     for path in paths:
-        detect_format(path, FIELDS)
+        detect_format(path, options.fields)
     if not (options.template and is_template_file(options.template)):
         return options
     if not (source := read_source(Path(options.template))):
@@ -198,8 +211,9 @@ def _split_documents(documents: RaggedArray, options: TextOptions) -> tuple[Iter
 def _open_dataset(tokens: Path, index: Path, tokenizer: Path | None, options: TextOptions, digest: str) -> TextData:
     documents, summary = _open_documents(tokens), _read_summary(tokens)
     (is_packed, length), warnings = _choose_packing(summary, options), summary.warnings
+    kind = PairSamples if options.pairs else Samples
     train, validation = (
-        Samples(documents, RaggedArray(index / name, np.int64), length) for name in ("train", "validation")
+        kind(documents, RaggedArray(index / name, np.int64), length) for name in ("train", "validation")
     )
     counts = Counts(
         records=summary.records,

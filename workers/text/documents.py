@@ -1,11 +1,12 @@
 """Conversion of data files to documents: masked token sequences of at most `length` + 1 tokens.
 
 The additional token is only a label. Conversations are truncated, while plain text continues in the next document.
+A preference pair is one document of two such sequences.
 """
 
 import re
 import reprlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -20,6 +21,7 @@ from workers.common.messages.reason import Reason
 from workers.common.wire.progress import STARTUP
 from workers.text.chat import ChatRenderer, list_omitted_reasoning
 from workers.text.loss_flags import collect_unused_fields
+from workers.text.preferences import PREFERENCE_FIELDS, parse_preference
 from workers.text.readers.decoding import read_chunks
 from workers.text.readers.files import detect_format, read_file, reading
 from workers.text.readers.record import Record, find_field
@@ -40,6 +42,7 @@ MAX_IGNORED_FIELDS, MAX_NAME_CHARACTERS = 20, 60
 INDEX = re.compile(r"(?<=\[)\d+(?=\])")
 MAX_TOKEN_CHARACTERS = 512
 """Upper bound on the mean token length, used to skip text that truncation would discard."""
+Document = Tokens | tuple[Tokens, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,12 +59,19 @@ class TextOptions:
     group_duplicates: bool = False
     strict: bool = False
     columns: dict[str, str] = field(default_factory=dict)
+    pairs: bool = False
+
+    @property
+    def fields(self) -> frozenset[str]:
+        """The field names by which a table's header is recognized."""
+        return PREFERENCE_FIELDS if self.pairs else FIELDS
 
     def __post_init__(self) -> None:
         """Validate the values, which usually come from a job's untyped `params`."""
         checks = {
             "length": (type(self.length) is int and self.length >= 1, "1, 2, 3, ..."),
             "pack": (self.pack in (True, False), "true | false"),
+            "pairs": (not (self.pairs and self.pack), "false, or pack=False"),
             "min_packed_samples": (type(self.min_packed_samples) is int, "0, 1, 2, ..."),
             "validation": (type(self.validation) in (int, float) and 0 <= self.validation < 1, "0 <= validation < 1"),
         }
@@ -93,20 +103,19 @@ class Summary:
         for code in record.warnings:
             self.warn(code, record)
 
-    def count_document(self, record: Record, tokens: Tokens, length: int) -> bool:
-        """Count a document, and return whether it has a token to train on after truncation."""
-        is_trained = tokens[1:] >= 0
-        kept = int(np.count_nonzero(is_trained[:length]))
-        if is_trained[length:].any():
-            self.warn("text_truncated" if kept else "text_dropped_long", record)
-        elif not kept:
+    def count_document(self, record: Record, sequences: Sequence[Tokens], length: int) -> bool:
+        """Count a document, and return whether each of its sequences has a token to train on after truncation."""
+        kept = [int(np.count_nonzero(tokens[1 : length + 1] >= 0)) for tokens in sequences]
+        if any((tokens[length + 1 :] >= 0).any() for tokens in sequences):
+            self.warn("text_truncated" if all(kept) else "text_dropped_long", record)
+        elif not all(kept):
             self.warn("text_dropped_empty", record)
-        if kept:
+        if all(kept):
             self.documents += 1
-            self.tokens += min(len(tokens), length)
-            self.trained_tokens += kept
-            self.longest = max(self.longest, len(tokens))
-        return kept > 0
+            self.tokens += sum(min(len(tokens), length) for tokens in sequences)
+            self.trained_tokens += sum(kept)
+            self.longest = max(self.longest, *map(len, sequences))
+        return all(kept)
 
     def warn(self, code: str, record: Record) -> None:
         """Count a record that is not trained on in full, or probably not as intended."""
@@ -151,41 +160,44 @@ class DocumentEncoder(ExitStack):
 
     def encode_files(self, paths: Iterable[Path], limit: int | None = None) -> Iterator[Tokens]:
         """Yield the documents of all files. Leave a file after `limit` candidates, once any document was kept."""
-        summary = self.summary
+        summary, length = self.summary, self._options.length
         for path in paths:
             previous = None
-            for index, (record, tokens) in enumerate(self._encode_file(path)):
+            for index, (record, document) in enumerate(self._encode_file(path)):
                 if limit is not None and index >= limit and summary.documents:
                     self.is_complete = False
                     break
                 if record is not previous:
                     summary.count_record(record)
-                previous = record
-                if self._options.vocab_size is not None:
+                previous, sequences = record, document if isinstance(document, tuple) else (document,)
+                for tokens in sequences if self._options.vocab_size is not None else ():
                     self._check_ids(record, unmask(tokens))
-                if summary.count_document(record, tokens, self._options.length):
-                    yield tokens[: self._options.length + 1]
+                if summary.count_document(record, sequences, length):
+                    kept = [tokens[: length + 1] for tokens in sequences]
+                    yield join_pair(*kept) if self._options.pairs else kept[0]
 
-    def _encode_file(self, path: Path) -> Iterator[tuple[Record, Tokens]]:
-        match detect_format(path, FIELDS):
-            case "npy":
+    def _encode_file(self, path: Path) -> Iterator[tuple[Record, Document]]:
+        match detect_format(path, self._options.fields):
+            case "npy" if not self._options.pairs:
                 yield from self._read_array(path)
-            case "text":
+            case "text" if not self._options.pairs:
                 with reading(path):
                     windows = self._cut_windows(self.tokenizer.encode_text(read_chunks(path), self._pool))
                     yield from zip(repeat(Record({}, path.name, 1)), windows)
             case _:
                 yield from self._pool.chain(self._read_tasks(path))
 
-    def _read_tasks(self, path: Path) -> Iterator[Task[tuple[Record, Tokens]]]:
-        for record in read_file(path, FIELDS):
+    def _read_tasks(self, path: Path) -> Iterator[Task[tuple[Record, Document]]]:
+        for record in read_file(path, self._options.fields):
             size, documents = self._prepare_record(record)
             record.clear()  # many records wait for the pool, and their unused fields may be large
             record.ignored.clear()
             yield size, zip(repeat(record), documents)
 
-    def _prepare_record(self, record: Record) -> Task[Tokens]:
+    def _prepare_record(self, record: Record) -> Task[Document]:
         record.update({standard: record.require(name) for name, standard in self._options.columns.items()})
+        if self._options.pairs:
+            return self._prepare_pair(record)
         if record.get("input_ids") not in (None, ""):
             tokens = self._read_tokens(record)
             self._check_unused(record, reports_all=False)  # tokenized data often keeps the columns that it was made of
@@ -197,6 +209,13 @@ class DocumentEncoder(ExitStack):
         if any(name.strip().lower() in TARGET_FIELDS and find_field(record, (name,)) for name in record):
             record.warnings.append("text_target_ignored")
         return len(content), self._cut_windows(self.tokenizer.encode_text([content]))
+
+    def _prepare_pair(self, record: Record) -> Task[Document]:
+        conversations = parse_preference(record, is_plain=self._options.template == "plain")
+        self._check_unused(record, reports_all=True)
+        sizes, documents = zip(*(self._prepare_chat(record, each) for each in conversations), strict=True)
+        record.warnings[:] = dict.fromkeys(record.warnings)  # they count records
+        return sum(sizes), zip(*documents, strict=True)
 
     def _check_unused(self, record: Record, *, reports_all: bool) -> None:
         collect_unused_fields(record)
@@ -292,6 +311,16 @@ class DocumentEncoder(ExitStack):
         if len(invalid := ids[(ids < 0) | (ids >= size)]):
             raise ProgramError(Reason.of("text_token_id", where=record.location, value=invalid[0], limit=size - 1))
         return np.asarray(ids, np.int32)
+
+
+def join_pair(chosen: Tokens, rejected: Tokens) -> Tokens:
+    """Return the stored form of a pair: the length of the first sequence, and then both."""
+    return np.concatenate([[len(chosen)], chosen, rejected], dtype=np.int32)
+
+
+def split_pair(document: Tokens) -> list[Tokens]:
+    """Return the sequences that `join_pair` got."""
+    return np.split(document[1:], document[:1])
 
 
 def _quote(name: str) -> str:

@@ -60,15 +60,20 @@ class Conversation:
 def parse_record(record: Record) -> Conversation | str:
     """Return a record's conversation, or its plain text. Raise ProgramError if it matches no schema."""
     if field := find_field(record, CONVERSATION_FIELDS):
-        messages = _parse_messages(record, field)
+        messages = parse_messages(record, field)
     elif _is_pair(record):
-        messages = _parse_history(record) + _parse_pair(record)
+        messages = parse_history(record) + _parse_pair(record)
     elif "text" in record:
         return record.text("text")
     elif field := next((name for name in CONVERSATION_FIELDS if name in record), None):
-        messages = _parse_messages(record, field)
+        messages = parse_messages(record, field)
     else:
         raise ProgramError(Reason.of("text_schema", where=record.location, found=record.list_fields()))
+    return build_conversation(record, messages)
+
+
+def build_conversation(record: Record, messages: list[Message]) -> Conversation:
+    """Add a record's system message and tools to its messages, and take the loss flags out of them."""
     if field := find_field(record, MEDIA_FIELDS):
         raise record.reject(field, record[field], Reason.of("text_expects_no_media"))
     _refuse_negative_example(record)
@@ -82,14 +87,14 @@ def parse_record(record: Record) -> Conversation | str:
 
 def parse_list(record: Record, field: str, value: Any) -> list[Any]:
     """Return a field's value as a list, which may be serialized in a string."""
-    if not isinstance(items := _deserialize(value), list):
+    if not isinstance(items := deserialize(value), list):
         if isinstance(value, str) and ARRAY_WITHOUT_COMMAS.match(value):
             raise ProgramError(Reason.of("text_list_commas", where=record.location, field=field))
         raise record.reject(field, value, Reason.of("text_expects_list"))
     return items
 
 
-def _deserialize(value: Any) -> Any:
+def deserialize(value: Any) -> Any:
     """Parse a string as JSON, or as the Python literal that pandas writes to CSV. Return other values unchanged."""
     for parse in (json.loads, parse_literal) if isinstance(value, str) else ():
         with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
@@ -115,16 +120,26 @@ def _is_pair(record: Record) -> bool:
 
 def _parse_pair(record: Record) -> list[Message]:
     prompt, answer = _select_pair(record)
-    if is_chat := _holds_messages(record.require(prompt), may_be_serialized=True):
-        messages = _parse_messages(record, prompt)
-        messages = [item | {"weight": 0} if item["role"] == "assistant" else item for item in messages]
-    else:
-        names = (prompt, *INPUT_FIELDS) if prompt == "problem" else PROMPT_FIELDS + INPUT_FIELDS
-        texts = [record.text(name) for name in names if find_field(record, (name,))]
-        messages = [{"role": "user", "content": "\n".join(dict.fromkeys(texts))}]
+    messages, is_chat = parse_prompt(record, prompt), _holds_messages(record[prompt], may_be_serialized=True)
+    if answer not in record and record.keys() >= {"chosen", "rejected"}:
+        raise ProgramError(Reason.of("text_pair_unexpected", where=record.location))
     if _holds_messages(record.require(answer), may_be_serialized=is_chat):
-        return messages + _parse_messages(record, answer)
+        return messages + parse_messages(record, answer)
     return [*messages, {"role": "assistant", "content": record.text(answer)}]
+
+
+def parse_prompt(record: Record, field: str) -> list[Message]:
+    """Return the messages of a prompt, which is a list of them, or a string with an optional input field."""
+    if _holds_messages(record.require(field), may_be_serialized=True):
+        return mask_answers(parse_messages(record, field))
+    names = (field, *INPUT_FIELDS) if field == "problem" else PROMPT_FIELDS + INPUT_FIELDS
+    texts = [record.text(name) for name in names if find_field(record, (name,))]
+    return [{"role": "user", "content": "\n".join(dict.fromkeys(texts))}]
+
+
+def mask_answers(messages: list[Message]) -> list[Message]:
+    """Return the messages with answers that are not trained on."""
+    return [item | {"weight": 0} if item["role"] == "assistant" else item for item in messages]
 
 
 def _select_pair(record: Record) -> tuple[str, str]:
@@ -141,7 +156,7 @@ def _select_pair(record: Record) -> tuple[str, str]:
 def _holds_messages(value: Any, may_be_serialized: bool) -> bool:
     """Return whether a value is a list of messages. A table stores such a list as a string."""
     if may_be_serialized and isinstance(value, str) and SERIALIZED_OBJECTS.match(value):
-        if (items := _deserialize(value)) is value:  # a damaged list is reported, not trained on as text
+        if (items := deserialize(value)) is value:  # a damaged list is reported, not trained on as text
             return bool(PRINTED_MESSAGES.fullmatch(value))
         return _holds_messages(items, False) and all(item.keys() >= {"role", "content"} for item in items)
     return isinstance(value, list) and all(isinstance(item, dict) for item in value)
@@ -152,13 +167,14 @@ def _select_field(record: Record, names: tuple[str, ...], default: str) -> str:
     return find_field(record, names) or next((name for name in names if name in record), default)
 
 
-def _parse_history(record: Record) -> list[Message]:
+def parse_history(record: Record) -> list[Message]:
+    """Return the turns before an Alpaca instruction."""
     history = parse_list(record, "history", record.require("history")) if find_field(record, ("history",)) else []
     messages = []
     for index, turn in enumerate(history):
         field = f"history[{index}]"
         if isinstance(turn, dict):
-            messages.append(_parse_message(record, field, turn))
+            messages.append(parse_message(record, field, turn))
         elif isinstance(turn, list | tuple) and len(turn) == 2:
             for role, text in zip(("user", "assistant"), turn, strict=True):
                 messages.append({"role": role, "content": record.convert_text(field, text)})
@@ -167,14 +183,15 @@ def _parse_history(record: Record) -> list[Message]:
     return messages
 
 
-def _parse_messages(record: Record, field: str) -> list[Message]:
+def parse_messages(record: Record, field: str) -> list[Message]:
+    """Return the messages in a field, with the roles and keys that chat templates expect."""
     messages: list[Message] = []
     for index, item in enumerate(parse_list(record, field, record.require(field))):
         place = f"{field}[{index}]"
         if isinstance(item, dict) and not find_field(item, ("role", "from")) and item.keys() >= {"human", "assistant"}:
             messages += _parse_turn(record, place, item)
             continue
-        message = _parse_message(record, place, item)
+        message = parse_message(record, place, item)
         if _get_speaker(item) == "tool_call" and messages and messages[-1]["role"] == "assistant":
             _append_calls(record, place, messages[-1], message)
         else:
@@ -190,7 +207,7 @@ def _parse_turn(record: Record, field: str, item: Message) -> list[Message]:
     ]
     options = {key: value for key, value in item.items() if key not in (*roles, "assistant")}
     answer = {"role": "assistant", "content": record.convert_text(f"{field}.assistant", item["assistant"])}
-    return [*prompts, _parse_message(record, field, options | answer)]
+    return [*prompts, parse_message(record, field, options | answer)]
 
 
 def _append_calls(record: Record, field: str, answer: Message, calls: Message) -> None:
@@ -204,7 +221,8 @@ def _get_speaker(item: Message) -> str:
     return str(item.get(find_field(item, ("role", "from")) or "")).strip().lower()
 
 
-def _parse_message(record: Record, field: str, item: Any) -> Message:
+def parse_message(record: Record, field: str, item: Any) -> Message:
+    """Return one normalized message. `field` is its path in errors."""
     if not isinstance(item, dict) or not (role_key := find_field(item, ("role", "from"))):
         raise record.reject(field, item, '{"role": ..., "content": ...}')
     if (speaker := _get_speaker(item)) not in ROLES:
@@ -273,7 +291,7 @@ def _parse_calls(record: Record, field: str, value: Any) -> list[Any]:
     calls = _parse_functions(record, field, value)
     for index, call in enumerate(calls):
         function = call["function"]
-        arguments = _deserialize(function.get("arguments") or function.get("parameters") or {})
+        arguments = deserialize(function.get("arguments") or function.get("parameters") or {})
         if not isinstance(arguments, dict):
             raise record.reject(f"{field}[{index}].arguments", arguments, Reason.of("text_expects_object"))
         function["arguments"] = _check_json(record, field, arguments)
@@ -287,8 +305,8 @@ def _parse_tools(record: Record) -> list[Any] | None:
 
 def _parse_functions(record: Record, field: str, value: Any) -> list[Any]:
     """Return tool definitions or calls, each in the form {"type": "function", "function": {"name": ...}}."""
-    items, functions = _deserialize(value), []
-    for index, item in enumerate(map(_deserialize, items if isinstance(items, list) else [items])):
+    items, functions = deserialize(value), []
+    for index, item in enumerate(map(deserialize, items if isinstance(items, list) else [items])):
         wrapped = item if isinstance(item, dict) and "function" in item else {"type": "function", "function": item}
         if not isinstance(wrapped["function"], dict) or not isinstance(wrapped["function"].get("name"), str):
             raise record.reject(f"{field}[{index}]", item, '{"name": ..., ...}')

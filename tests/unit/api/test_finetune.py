@@ -87,6 +87,9 @@ def test_a_dry_run_shows_the_mask_in_plain_text_and_downloads_no_weights(tmp_pat
         ("base chats.jsonl --early-stopping 2 --validation 0", pattern("finetune_no_validation")),
         ("base chats.jsonl --template absent.jinja", "absent.jinja"),
         ("base chats.jsonl --set params.lr=1", "'lr'"),
+        ("base chats.jsonl --objective dpo", "chats.jsonl, line 1: field chosen"),
+        ("base chats.jsonl --objective dpo --pack", "params.pack is True"),
+        ("base chats.jsonl --beta 0.5", "params.objective is 'sft'"),
     ],
 )
 def test_a_mistake_is_refused_by_name(line, message):
@@ -97,6 +100,13 @@ def test_a_mistake_is_refused_by_name(line, message):
 def test_small_data_is_packed_only_on_request():
     default, packed = (json.loads(run_dry(f"base chats.jsonl --json {flag}").stdout) for flag in ("", "--pack"))
     assert default["preview"]["counts"]["train_samples"] == 19 > packed["preview"]["counts"]["train_samples"]
+
+
+def test_the_preference_sample_is_previewed_as_pairs():
+    shown = json.loads(run_dry(f"base {PROGRAM / 'preferences.jsonl'} --objective dpo --beta 0.5 --json").stdout)
+    chosen, rejected = (span["text"] for span in shown["preview"]["sample"] if span["is_trained"])
+    assert len(chosen) < len(rejected)
+    assert (shown["spec"]["params"]["dpo_beta"], shown["preview"]["counts"]["documents"]) == (0.5, 64)
 
 
 def test_a_file_that_is_listed_twice_is_repeated(sdk):

@@ -73,7 +73,6 @@ def test_schemas_give_the_same_conversation(fields):
         ({"problem": "a"}, "text_missing", "solution"),
         ({"conversation": [{"human": "a", "assistant": None}]}, "text_field", r"conversation\[0\].assistant"),
         (chat("a", [{"type": "reasoning", "value": "b", "train": False}]), "text_flags_differ", r".*content\[0\]"),
-        ({"prompt": "a", "chosen": "b", "rejected": "c"}, "text_missing", "completion"),
         ({"prompt": "a", "completion": "b", "label": False}, "text_negative_example", "label"),
         (chat("a", "b") | {"Label": "FALSE"}, "text_negative_example", "Label"),
         ({"instruction": "a", "output": "b", "kto_tag": False}, "text_negative_example", "kto_tag"),
@@ -92,6 +91,11 @@ def test_schemas_give_the_same_conversation(fields):
 def test_invalid_records_name_the_field(fields, code, field):
     with pytest.raises(ProgramError, match=pattern(code, field=field)):
         parse(fields)
+
+
+def test_a_preference_pair_is_refused_with_its_objective():
+    with pytest.raises(ProgramError, match=pattern("text_pair_unexpected")):
+        parse({"prompt": "a", "chosen": "b", "rejected": "c"})
 
 
 def test_serialized_messages_are_parsed_but_a_json_answer_stays_text():

@@ -1,5 +1,7 @@
 """The order of calls in a pipeline, and the copies of parameters that its stages hold."""
 
+from itertools import product
+
 import pytest
 
 from tests.messages import pattern
@@ -38,6 +40,16 @@ def test_a_stage_holds_the_same_layers_for_both_calls_of_an_encoder():
 def test_dependent_calls_are_refused_with_the_block(calls):
     with pytest.raises(ProgramError, match=pattern("pipeline_repeated_block", block="a")):
         choose_stages(make_trace(*calls), Mesh(Layout(stages=2)))
+
+
+def test_a_stage_holds_a_layer_together_with_the_reference_that_shares_its_weights():
+    calls = [
+        Call(f"{model}.{layer}", 1.0, frozenset([layer]), frozenset({(index - 1, 0)} if at else ()), (4,), index=index)
+        for index, (model, (at, layer)) in enumerate(product(("reference", "policy"), enumerate("abc")))
+    ]
+    loss = Call("<loss>", 1.0, frozenset(), frozenset({(2, 0), (5, 0)}), (4,), index=6)
+    trace = order_calls(Trace((*calls, loss), dict.fromkeys("abc", ParameterInfo(4, False, False, None, False)), ()))
+    assert [call.index for call in trace.calls] == [0, 3, 1, 4, 2, 5, 6]
 
 
 def test_a_copy_does_not_rename_the_gradient_slot():

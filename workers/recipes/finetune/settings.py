@@ -76,10 +76,15 @@ class Params:
         "Training", ("Objective", "训练目标"), ("training objective: {objectives}", "可选值：{objectives}"),
         is_fixed=True,
     )] = "sft"
+    dpo_beta: Annotated[float, Option(
+        "Training", ("DPO beta", "DPO beta"),
+        ("with DPO, a higher value keeps the model closer to the initial one", "用于 DPO，值越大，模型越接近初始模型"),
+        check=POSITIVE, aliases=["--beta"],
+    )] = 0.1
     learning_rate: Annotated[float, Option(
         "Training", ("Learning rate", "学习率"),
-        (f"peak learning rate; {LEARNING_RATE} by default, or {LORA_LEARNING_RATE} with LoRA",
-         f"峰值。默认为 {LEARNING_RATE}，LoRA 默认为 {LORA_LEARNING_RATE}"),
+        (f"peak learning rate; {LEARNING_RATE} by default, or {LORA_LEARNING_RATE} with LoRA; a tenth of that with DPO",
+         f"峰值。默认为 {LEARNING_RATE}，LoRA 默认为 {LORA_LEARNING_RATE}；DPO 默认为其十分之一"),
         check=POSITIVE, aliases=["--lr"], is_basic=True, shows_default=False,
     )] = LEARNING_RATE
     warmup: Annotated[float, Option(
@@ -145,7 +150,15 @@ def read_params(given: Mapping[str, Any]) -> Params:
     require(isinstance(config, Mapping), "params.config", config, "a mapping of config.json fields")
     values["data"] = read_strings("params.data", values.get("data"))
     values |= {item.name: item.read(values[item.name]) for item in list_options(Params) if item.name in values}
-    return Params(**_apply_lora(values))
+    return Params(**_apply_lora(_apply_objective(values)))
+
+
+def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
+    """Add the defaults of DPO, whose answers degenerate at the learning rates of supervised fine-tuning."""
+    if (objective := values.get("objective", Params.objective)) != "dpo":
+        require("dpo_beta" not in values, "params.objective", objective, "'dpo', because params.dpo_beta is set")
+        return values
+    return {"learning_rate": (LORA_LEARNING_RATE if values.get("lora") else LEARNING_RATE) / 10} | values
 
 
 def _apply_lora(values: dict[str, Any]) -> dict[str, Any]:

@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 from .models import read_config
 from .models.decoder import Scope
+from .models.family import Family
 from .objectives import select_objective
+from .objectives.objective import Model
 from .settings import create_optimizer, read_params
 
 if TYPE_CHECKING:
@@ -23,9 +25,6 @@ def build(ctx: "Context") -> Any:
     family, config = read_config(base_config, params)
     data = ctx.text_dataset(params.data, folder, **objective.select_text_options(config.vocab_size, ctx.batch))
 
-    root = Scope(ctx, config, params)
-    table = root.create_table("model.embed_tokens")
-    head = table if config.tie_word_embeddings else root.create_table("lm_head")
     export = None
     if base:
         export = ctx.HuggingFace(
@@ -37,10 +36,17 @@ def build(ctx: "Context") -> Any:
             data_digest=data.digest,
         )
     return ctx.Program(
-        **objective.create_training(ctx, data, partial(family.create_network, root, table), head),
+        **objective.create_training(ctx, data, create_model(family, Scope(ctx, config, params))),
         optimizer=partial(create_optimizer, ctx, params),
         clip_norm=params.clip_norm or None,
         weights=folder,
         new_parameters=["*.lora_*"] if params.lora else [],
         export=export,
     )
+
+
+def create_model(family: Family, root: Scope) -> Model:
+    """Create the embedding and the output head. The objective creates the layers."""
+    table = root.create_table("model.embed_tokens")
+    head = table if root.config.tie_word_embeddings else root.create_table("lm_head")
+    return Model(partial(family.create_network, root, table), head, lambda: create_model(family, root.as_reference()))

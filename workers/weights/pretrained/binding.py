@@ -13,17 +13,18 @@ from workers.numerics.slices import SliceInfo
 from workers.weights.index import Origin
 
 
-def bind_weight(name: str, parameters: Sequence[Any], axis: int) -> None:
+def bind_weight(name: str, parameters: Sequence[Any], axis: int, *, is_reference: bool = False) -> None:
     """Record that tensor `name` is the concatenation of the parameters along `axis`."""
     if not parameters or not all(hasattr(item, "param_info") for item in parameters):
         types = ", ".join(type(item).__name__ for item in parameters)
         raise ProgramError(Reason.of("weights_bind_type", name=name, types=types))
+    whole = Origin(name, "loss" if is_reference else "network")
     if len(parameters) == 1:
-        _set_binding(parameters[0], Origin(name))
+        _set_binding(parameters[0], whole)
         return
     shape, offset = _concatenate_shapes(name, [tuple(item.shape) for item in parameters], axis), 0
     for item in parameters:
-        _set_binding(item, Origin(name, slice=SliceInfo(name, shape, axis % len(shape), offset)))
+        _set_binding(item, replace(whole, slice=SliceInfo(name, shape, axis % len(shape), offset)))
         offset += item.shape[axis]
 
 
@@ -37,7 +38,7 @@ def inherit_binding(part: Any, whole: Any, info: SliceInfo) -> None:
     if bound := get_binding(whole):
         if bound.slice is not None:
             raise ProgramError(Reason.of("weights_bind_sliced", name=bound.name))
-        _set_binding(part, Origin(bound.name, slice=replace(info, name=bound.name)))
+        _set_binding(part, replace(bound, slice=replace(info, name=bound.name)))
 
 
 def _set_binding(parameter: Any, origin: Origin) -> None:

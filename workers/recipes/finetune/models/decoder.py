@@ -2,6 +2,7 @@
 
 import zlib
 from collections.abc import Sequence
+from copy import copy
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -142,15 +143,30 @@ def initialize_norm(config: Config, width: int) -> Any:
 class Scope:
     """Creates the parameters whose names in the weight files start with `prefix`."""
 
-    def __init__(
-        self, ctx: "Context", config: Config, params: Params, prefix: str = "", is_frozen: bool = False
-    ) -> None:
-        self.ctx, self.config, self.params, self.prefix, self.is_frozen = ctx, config, params, prefix, is_frozen
+    def __init__(self, ctx: "Context", config: Config, params: Params) -> None:
+        self.ctx, self.config, self.params = ctx, config, params
+        self.prefix, self.is_frozen, self.is_reference = "", False, False
         self.shared: list[Parameter] = []
+        self.frozen: dict[str, list[Parameter]] = {}
+        """The frozen weights of all scopes, by name."""
 
     def enter(self, name: str, is_frozen: bool = False) -> "Scope":
         """Return the scope of a submodule."""
-        return Scope(self.ctx, self.config, self.params, f"{self.prefix}{name}.", self.is_frozen or is_frozen)
+        scope = copy(self)
+        scope.prefix, scope.is_frozen, scope.shared = f"{self.prefix}{name}.", self.is_frozen or is_frozen, []
+        return scope
+
+    def as_reference(self) -> "Scope":
+        """Return the scope of a second, frozen model without adapters."""
+        scope = copy(self)
+        scope.is_frozen = scope.is_reference = True
+        return scope
+
+    def bind(self, name: str, parameters: list[Parameter], axis: int = 0) -> list[Parameter]:
+        """Bind slices to the tensor `name` and return them. A reference gets the model's own, if those are frozen."""
+        if (name := self.prefix + name) not in self.frozen:
+            self.ctx.bind_weight(name, parameters, axis, is_reference=self.is_reference)
+        return parameters if parameters[0].requires_grad else self.frozen.setdefault(name, parameters)
 
     def split(self, count: int) -> Any:
         """Return each partition's share of `count`."""
@@ -160,8 +176,7 @@ class Scope:
         """Return one parameter for each slice of the tensor `name`."""
         is_trained = not self.is_frozen and (not self.params.lora or ".lora_" in name)
         parameters = [Parameter(values, requires_grad=is_trained) for values in slices]
-        self.ctx.bind_weight(self.prefix + name, parameters, axis)
-        return parameters
+        return self.bind(name, parameters, axis)
 
     def share(self, name: str, values: Any) -> int:
         """Create a parameter that all partitions use, and return its index in `shared`."""
@@ -175,9 +190,8 @@ class Scope:
         init = Normal(config.initializer_range)
         table = self.ctx.vocab_table(config.vocab_size, config.hidden_size, params.parts, init)
         for parameter in table:
-            parameter.requires_grad = not (params.lora or params.frozen_layers)
-        self.ctx.bind_weight(f"{self.prefix}{name}.weight", table)
-        return table
+            parameter.requires_grad = not (self.is_frozen or params.lora or params.frozen_layers)
+        return self.bind(f"{name}.weight", table)
 
     def create_norm(self, name: str) -> RMSNorm:
         """Return a norm of the hidden states."""

@@ -8,7 +8,8 @@ from .objective import Objective
 
 MODULES = (
     "sft",
-)  # fmt: skip
+    "dpo",
+)
 """The modules of this package that define an `OBJECTIVE`. Their names are the values of `--objective`."""
 OBJECTIVES: dict[str, type[Objective]] = {name: import_module(f".{name}", __name__).OBJECTIVE for name in MODULES}
 

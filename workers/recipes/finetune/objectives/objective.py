@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from ..settings import Params
@@ -9,8 +10,17 @@ from ..settings import Params
 if TYPE_CHECKING:
     from muster import Context
 
-NetworkFactory = Callable[[Sequence[int]], Any]
-"""Takes the padded sequence lengths, and returns a cell from (ids, positions) to the final hidden states."""
+
+@dataclass(frozen=True)
+class Model:
+    """The job's model, with its LoRA adapters."""
+
+    create_network: Callable[[Sequence[int]], Any]
+    """Takes the padded sequence lengths, and returns a cell from (ids, positions) to the final hidden states."""
+    head: Sequence[Any]
+    """The output head's `ctx.vocab_table`."""
+    create_reference: Callable[[], "Model"]
+    """Returns the initial model, frozen. It copies only the trained weights. Call `create_network` first."""
 
 
 class Objective(ABC):
@@ -24,10 +34,8 @@ class Objective(ABC):
         """Return the options of `ctx.text_dataset`. The preview and the preflight checks read the data with them."""
 
     @abstractmethod
-    def create_training(
-        self, ctx: "Context", data: Any, create_network: NetworkFactory, head: Sequence[Any]
-    ) -> dict[str, Any]:
+    def create_training(self, ctx: "Context", data: Any, model: Model) -> dict[str, Any]:
         """Return the arguments of `ctx.Program` for the network, loss, batches and evaluation.
 
-        `data` is the result of `ctx.text_dataset`, and `head` the output head's `ctx.vocab_table`.
+        `data` is the result of `ctx.text_dataset`.
         """

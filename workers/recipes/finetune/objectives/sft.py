@@ -5,7 +5,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ..settings import create_loss, select_data_options
-from .objective import NetworkFactory, Objective
+from .objective import Model, Objective
 
 if TYPE_CHECKING:
     from muster import Context
@@ -24,22 +24,23 @@ class Supervised(Objective):
         packing = {"pack": pack is not False, "min_packed_samples": 0 if pack else MIN_PACKED_STEPS * batch}
         return select_data_options(self.params, vocab_size) | packing
 
-    def create_training(
-        self, ctx: "Context", data: Any, create_network: NetworkFactory, head: Sequence[Any]
-    ) -> dict[str, Any]:
+    def create_training(self, ctx: "Context", data: Any, model: Model) -> dict[str, Any]:
         """Minimize the mean cross-entropy of the trained tokens."""
         lengths = list_padded_lengths(data.counts) if self.params.pack is None else [data.counts.length]
-        training = {
-            "loss": create_loss(ctx, head, lengths),
-            "network": create_network(lengths),
-            "dataset": data.train,
+        return describe_batches(data, lengths) | {
+            "loss": create_loss(ctx, model.head, lengths),
+            "network": model.create_network(lengths),
             "evaluate": ctx.Evaluation(data.validation) if data.validation else None,
-            "count_tokens": count_tokens,
         }
-        if len(lengths) == 1:
-            return training
-        ends = [sample[1].max() for sample in data.train]
-        return training | {"collate": partial(trim_padding, lengths), "largest_sample": ends.index(max(ends))}
+
+
+def describe_batches(data: Any, lengths: Sequence[int]) -> dict[str, Any]:
+    """Return the arguments of `ctx.Program` for micro-batches that are padded to one of `lengths`."""
+    batches = {"dataset": data.train, "count_tokens": count_tokens}
+    if len(lengths) == 1:
+        return batches
+    ends = [sample[1].max() for sample in data.train]
+    return batches | {"collate": partial(trim_padding, lengths), "largest_sample": ends.index(max(ends))}
 
 
 def count_tokens(ids: Any, positions: Any, labels: Any) -> int:
@@ -47,11 +48,11 @@ def count_tokens(ids: Any, positions: Any, labels: Any) -> int:
     return int((positions > 0).sum() + (positions == 1).sum())
 
 
-def list_padded_lengths(counts: Any) -> list[int]:
+def list_padded_lengths(counts: Any, sequences: int = 1) -> list[int]:
     """Return the lengths of micro-batches. If small data is not packed, one long record must not slow down the rest."""
     lengths = [counts.length]
     is_unpacked = counts.train_samples + counts.validation_samples == counts.documents
-    if is_unpacked and 2 * counts.tokens < counts.documents * counts.length:
+    if is_unpacked and 2 * counts.tokens < counts.documents * sequences * counts.length:
         while (half := -(-lengths[0] // 16) * 8) >= MIN_PADDED_LENGTH:
             lengths.insert(0, half)
     return lengths
@@ -63,7 +64,7 @@ def trim_padding(lengths: Sequence[int], samples: Sequence[Any]) -> tuple[Any, .
 
     ids, positions, labels = map(np.stack, zip(*samples, strict=True))
     length = next(each for each in lengths if each > positions.max())
-    return ids[:, :length], positions[:, :length], labels[:, :length]
+    return ids[..., :length], positions[..., :length], labels[..., :length]
 
 
 OBJECTIVE = Supervised

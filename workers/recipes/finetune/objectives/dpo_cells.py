@@ -1,0 +1,59 @@
+"""The network, loss and metrics of DPO. Sample columns have the shape (pairs, 2, length), chosen before rejected."""
+
+from mindspore import Tensor, float32, nn, ops
+
+METRICS = ("loss", "accuracy", "margin")
+States = tuple[Tensor, Tensor]
+"""The final hidden states of the policy and of the reference."""
+
+
+class PairedNetwork(nn.Cell):  # type: ignore[misc]
+    """Runs the policy and the reference. The reference has no trained weight, so it keeps no activations."""
+
+    def __init__(self, policy: nn.Cell, reference: nn.Cell) -> None:
+        super().__init__()
+        self.reference, self.policy = reference, policy  # shared weights are named after the last
+
+    def construct(self, ids: Tensor, positions: Tensor) -> States:
+        """Return the hidden states."""
+        inputs = [column.reshape(-1, column.shape[2]) for column in (ids, positions)]
+        reference = self.reference(*inputs)
+        return self.policy(*inputs), reference
+
+
+class PreferenceLoss(nn.Cell):  # type: ignore[misc]
+    """-log sigmoid(margin). An answer's reward is beta × its log-probability ratio of policy to reference."""
+
+    def __init__(self, policy_head: nn.Cell, reference_head: nn.Cell, *, beta: float) -> None:
+        super().__init__()
+        self.reference_head, self.policy_head, self.beta = reference_head, policy_head, beta
+
+    def construct(self, states: States, labels: Tensor) -> Tensor:
+        """Return the mean over the pairs."""
+        return ops.softplus(-self.compute_margins(states, labels)).mean()
+
+    def compute_margins(self, states: States, labels: Tensor) -> Tensor:
+        """Return, for each pair, the reward of the chosen answer minus that of the rejected one."""
+        reference = sum_cross_entropy(self.reference_head, states[1], labels)
+        rewards = (reference - sum_cross_entropy(self.policy_head, states[0], labels)) * self.beta
+        return rewards[:, 0] - rewards[:, 1]
+
+
+class PreferenceMetrics(nn.Cell):  # type: ignore[misc]
+    """The sums of METRICS. The accuracy is the fraction of pairs with a positive margin."""
+
+    def __init__(self, loss: PreferenceLoss) -> None:
+        super().__init__(auto_prefix=False)
+        self.loss = loss
+
+    def construct(self, states: States, labels: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        """Return the sums over the pairs."""
+        margins = self.loss.compute_margins(states, labels)
+        return ops.softplus(-margins).sum(), (margins > 0).astype(float32).sum(), margins.sum()
+
+
+def sum_cross_entropy(head: nn.Cell, hidden: Tensor, labels: Tensor) -> Tensor:
+    """Return the negative log-probability of each answer, in the shape (pairs, 2)."""
+    length = labels.shape[2]
+    sequences = zip(ops.split(hidden, length), ops.split(labels.reshape(-1), length), strict=True)
+    return ops.stack([head(*each)[0] for each in sequences]).reshape(-1, 2)
