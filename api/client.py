@@ -13,11 +13,12 @@ import httpx
 
 from service.settings import load_settings, read_token
 from service.trust import pin_certificate
-from workers.common.jobfolder.data_files import name_files, open_sources, parse_data_field, split_folder
+from workers.common.jobfolder.data_files import open_sources, parse_data_field, split_folder
 from workers.common.jobfolder.jobfile import changed, of_script, read_spec, with_field
 from workers.common.jobfolder.packing import Selection, select_files
 
 from .connection import LONG_POLL_SECONDS, MusterError, NotReachable, drop_none, is_transient, quote_segment
+from .finetune_options import name_inputs
 from .model_folder import fill_folder
 
 # Editors can resolve relative imports both in a checkout and in the installed package.
@@ -197,9 +198,10 @@ class Client(
 
         `options` are those of `muster finetune`, such as `lora=8`. With `dry_run`, no job is created.
         """
-        body, paths = options | {"model": locate_model(model)}, name_files(data, Path())
+        paths, names = name_inputs(data, options)
+        body = options | names | {"model": locate_model(model)}
         if sum(path.stat().st_size for path in paths.values()) > LARGE_UPLOAD_BYTES:
-            unread = {"data": list(map(str, paths.values()))}
+            unread = {"data": list(map(str, paths.values())), **{key: str(paths[name]) for key, name in names.items()}}
             self._call("POST", "/v1/finetune", json=body | unread, params={"dry_run": True})
         body["data"] = self.upload_data(paths, progress)
         return self._post_idempotent("/v1/finetune", json=body, params={"dry_run": dry_run})

@@ -4,8 +4,10 @@ The recipe's settings.py declares the program's options. This module adds those 
 """
 
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Annotated, Any
 
+from workers.common.jobfolder.data_files import name_files
 from workers.common.jobfolder.jobfile import read_spec
 from workers.recipes.finetune import FOLDER
 from workers.recipes.finetune.models import FAMILIES
@@ -98,6 +100,16 @@ def format_help(option: Option) -> str:
     return f"{option.help[0]} (default: {default})" if default else option.help[0]
 
 
+def name_inputs(data: Any, options: dict[str, Any]) -> tuple[dict[str, Path], dict[str, str]]:
+    """Return the paths of all local files by name, and the name of each file option's file."""
+    paths, names = name_files(data, Path()), {}
+    for option in filter(options.get, FILE_OPTIONS):
+        [path] = name_files(options[option], Path()).values()
+        names[option] = f"{option}/{path.name}"  # a training file may have the same name
+        paths[names[option]] = path
+    return paths, names
+
+
 def _complete(option: Option, spec: dict[str, Any]) -> Option:
     """Add what only the registry and job.yaml know."""
     english, chinese = (text.replace("{objectives}", _join([*OBJECTIVES], at)) for at, text in enumerate(option.help))
@@ -106,4 +118,5 @@ def _complete(option: Option, spec: dict[str, Any]) -> Option:
 
 SPEC_DEFAULTS = read_spec(FOLDER)[0]
 PROGRAM_OPTIONS = [_complete(option, SPEC_DEFAULTS["params"]) for option in list_options(Params)]
+FILE_OPTIONS = [option.name for option in PROGRAM_OPTIONS if option.is_file]
 OPTIONS = PROGRAM_OPTIONS + [_complete(option, SPEC_DEFAULTS) for option in list_options(JobOptions)]

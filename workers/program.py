@@ -261,6 +261,7 @@ class Context:
         strict: bool = False,
         columns: Mapping[str, str] | None = None,
         pairs: bool = False,
+        validation_files: Files = (),
     ) -> Any:
         """Tokenize conversations or text once per node, and return an object with `train` and `validation` datasets.
 
@@ -280,7 +281,7 @@ class Context:
             dict(columns or {}),
             pairs,
         )
-        data = self._hooks.text_loader.load_for_program(self, files, tokenizer, options)
+        data = self._hooks.text_loader.load_for_program(self, files, tokenizer, options, validation_files)
         self._hooks.notes += data.notes
         return data
 

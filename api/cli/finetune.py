@@ -28,8 +28,9 @@ def _create_parameter(option: Option) -> Parameter:
     flag = f"--{option.name.replace('_', '-')}"
     if option.kind is bool and option.default is not False:
         flag += f"/--no-{flag[2:]}"
-    declared = typer.Option(flag, *option.aliases, help=format_help(option), rich_help_panel=option.group)
-    kind: Any = (str if option.kind is list else option.kind) | None
+    checks: Json = {"exists": True, "dir_okay": False} if option.is_file else {}
+    declared = typer.Option(flag, *option.aliases, help=format_help(option), rich_help_panel=option.group, **checks)
+    kind: Any = (Path if option.is_file else str if option.kind is list else option.kind) | None
     return Parameter(option.name, Parameter.KEYWORD_ONLY, default=None, annotation=Annotated[kind, declared])
 
 

@@ -38,11 +38,13 @@ def run_preflight(spec: JobFields, files: Mapping[str, Path], hub: HubAccess, ma
         if model.revision is None:
             index_weights([model.folder])
             check_tied_head(model.folder, config.values, params.config)
-    if set(params.data) - files.keys() or is_template_file(params.template or ""):
+    held_out = [params.validation_data] if params.validation_data else []
+    if {*params.data, *held_out} - files.keys() or is_template_file(params.template or ""):
         return Report(revision=model.revision, notes=[Message.of(Reason.of("finetune_data_unchecked"))])
     with _refusing("data"):
         options = objective.select_text_options(config.vocab_size, spec.shard_count * spec.shard_batch)
-        found = preview([files[name] for name in params.data], model.folder, TextOptions(**options), max_records)
+        training, validation = ([files[name] for name in names] for names in (params.data, held_out))
+        found = preview(training, model.folder, TextOptions(**options), max_records, validation)
         if found.is_complete:
             _require_validation(spec, found.counts.validation_samples)
             extent = _describe_steps(spec, found, params.warmup)
@@ -71,7 +73,7 @@ def _read_params(spec: JobFields) -> Params:
     params = read_params(spec.params)
     if params.parts < spec.layout.tensor:
         raise ValueError(Reason.of("finetune_parts", parts=params.parts, tensor=spec.layout.tensor))
-    _require_validation(spec, params.validation)
+    _require_validation(spec, params.validation or bool(params.validation_data))
     return params
 
 

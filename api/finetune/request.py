@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import Field, create_model, field_validator
 
-from api.finetune_options import OPTIONS, PROGRAM_OPTIONS, SPEC_DEFAULTS, JobOptions, format_help
+from api.finetune_options import FILE_OPTIONS, OPTIONS, PROGRAM_OPTIONS, SPEC_DEFAULTS, JobOptions, format_help
 from workers.common.jobfolder.aliases import resolve_aliases
 from workers.common.jobfolder.jobfile import changed
 from workers.common.messages.reason import Reason
@@ -38,7 +38,8 @@ class FinetuneRequest(Options):
     model: Annotated[str, Field(min_length=1, max_length=4096)]
     """A Hugging Face model id, or the absolute path of a model folder on every node."""
     data: Annotated[dict[str, str] | list[str], Field(min_length=1)]
-    """The SHA-256 of each uploaded file by its name, or a list of absolute paths that exist on every node."""
+    """The SHA-256 of each uploaded file by its name, or a list of absolute paths that exist on every node.
+    The file that `validation_data` names is not trained on."""
     team: Name | None = None
     priority: Priority | None = None
     max_runtime: Timeout | None = None
@@ -58,11 +59,12 @@ def build_spec(request: FinetuneRequest) -> Json:
     given = request.model_dump(exclude={"model", "data", "overrides"}, exclude_none=True)
     params = {option.name: given.pop(option.name) for option in PROGRAM_OPTIONS if option.name in given}
     ranks, patience = given.pop("ranks", JobOptions.ranks), given.pop("early_stopping", None)
+    others = [params[name] for name in FILE_OPTIONS if name in params]
     spec = SPEC_DEFAULTS | {
         "name": _derive_name(request),
-        "params": {"model": request.model, **params, "data": list(request.data)},
+        "params": {"model": request.model, **params, "data": [name for name in request.data if name not in others]},
         "ranks": {"initial": ranks, "max": given.pop("max_ranks", ranks)},
-        "data": _select_uploads(request),
+        "data": _select_uploads(request, others),
         "early_stopping": patience and {"patience": patience},
         "keep_best": {"metric": "eval_loss"} if given.pop("keep_best", False) else None,
     }
@@ -79,10 +81,10 @@ def _derive_name(request: FinetuneRequest) -> str:
     return "".join(item if item.isalnum() or item in "._" else "-" for item in name)[: MAX_NAME_BYTES // 4]
 
 
-def _select_uploads(request: FinetuneRequest) -> dict[str, str] | None:
+def _select_uploads(request: FinetuneRequest, others: list[str]) -> dict[str, str] | None:
     uploads = request.data if isinstance(request.data, dict) else None
-    for name in request.data:
-        if name.endswith("/") or not (uploads or name.startswith("/")):
+    for name in (*request.data, *others):
+        if name.endswith("/") or not (name in (uploads or ()) or name.startswith("/")):
             raise ValueError(Reason.of("finetune_data_name", name=repr(name)))
     return uploads
 

@@ -1,7 +1,7 @@
 """The options that a resumed fine-tuning job must keep, because the checkpoint's weights or data position fix them."""
 
 from api.finetune.request import Json
-from api.finetune_options import PROGRAM_OPTIONS
+from api.finetune_options import FILE_OPTIONS, PROGRAM_OPTIONS
 from workers.common.jobfolder import bundle
 from workers.recipes.finetune.settings import read_params
 
@@ -24,5 +24,6 @@ def list_changed_options(source: Json, resumed: Json, code: bytes) -> list[str]:
 
 def _read_options(spec: Json) -> Json:
     params, uploads = read_params(spec.get("params") or {}), spec.get("data") or {}
-    contents = [uploads.get(name, name) for name in params.data]
-    return {**vars(params), "data": contents, "lora_targets": set(params.lora_targets)}
+    contents = {name: uploads.get(getattr(params, name), getattr(params, name)) for name in FILE_OPTIONS}
+    contents["data"] = [uploads.get(name, name) for name in params.data]
+    return {**vars(params), **contents, "lora_targets": set(params.lora_targets)}

@@ -88,7 +88,7 @@ class TextData:
     train: Samples
     validation: Samples | None
     digest: str
-    """SHA-256 of the data files."""
+    """SHA-256 of the data files, without validation files."""
     counts: Counts
     chat_template: str | None
     """The Jinja source that the `template` option selected, if a record used it."""
@@ -107,18 +107,22 @@ class Preview:
     is_complete: bool
 
 
-def load_dataset(paths: Sequence[Path], tokenizer: Path | None, options: TextOptions) -> TextData:
-    """Tokenize and pack the files, or open this node's cached result. Raise ProgramError for invalid data."""
-    options = _prepare_inputs(paths, options)
+def load_dataset(
+    paths: Sequence[Path], tokenizer: Path | None, options: TextOptions, held_out: Sequence[Path] = ()
+) -> TextData:
+    """Tokenize and pack the files, or open this node's cached result. Raise ProgramError for invalid data.
+
+    `held_out` are validation files, which replace the validation split.
+    """
+    options = _prepare_inputs(paths, held_out, options)
 
     def tokenize(folder: Path) -> None:
-        size = sum(path.stat().st_size for path in paths)
+        size = sum(path.stat().st_size for path in (*paths, *held_out))
         with STARTUP.track("tokenizing", size), DocumentEncoder(tokenizer, options, count_cores()) as encoder:
-            _write_documents(folder, encoder.encode_files(paths), encoder.summary)
-        _require_documents(encoder.summary, options)
+            _write_documents(folder, encoder.encode_splits(paths, held_out), encoder.summary)
 
-    files = [*paths, *(list_tokenizer_files(tokenizer) if tokenizer else ())]
-    key = {"version": CACHE_VERSION, "names": [path.name for path in files]}
+    files = [*paths, *held_out, *(list_tokenizer_files(tokenizer) if tokenizer else ())]
+    key = {"version": CACHE_VERSION, "names": [path.name for path in files], "held_out": len(held_out)}
     tokens_key = key | {name: getattr(options, name) for name in TOKENIZATION_OPTIONS}
     tokens = cached_folder("tokens", files, tokens_key, tokenize)
     index = cached_folder("samples", files, key | asdict(options), lambda folder: _write_index(folder, tokens, options))
@@ -126,14 +130,17 @@ def load_dataset(paths: Sequence[Path], tokenizer: Path | None, options: TextOpt
 
 
 def preview(
-    paths: Sequence[Path], tokenizer: Path | None, options: TextOptions, max_records: int | None = None
+    paths: Sequence[Path],
+    tokenizer: Path | None,
+    options: TextOptions,
+    max_records: int | None = None,
+    held_out: Sequence[Path] = (),
 ) -> Preview:
     """Process the files as `load_dataset` does, without the cache, up to `max_records` records of each file."""
-    options = _prepare_inputs(paths, options)
+    options = _prepare_inputs(paths, held_out, options)
     with TemporaryDirectory() as name, DocumentEncoder(tokenizer, options) as encoder:
         folder = Path(name)
-        _write_documents(folder, encoder.encode_files(paths, max_records), encoder.summary)
-        _require_documents(encoder.summary, options)
+        _write_documents(folder, encoder.encode_splits(paths, held_out, max_records), encoder.summary)
         if not encoder.is_complete:  # the size of the data is not known
             options = replace(options, min_packed_samples=0)
         _write_index(folder, folder, options)
@@ -146,11 +153,14 @@ def preview(
     return Preview(spans, data.counts, (*notes, *data.notes), encoder.is_complete)
 
 
-def _prepare_inputs(paths: Sequence[Path], options: TextOptions) -> TextOptions:
+def _prepare_inputs(paths: Sequence[Path], held_out: Sequence[Path], options: TextOptions) -> TextOptions:
     """Check all files before the first is tokenized, and replace a template's file name with its source."""
     if not paths:
         raise ProgramError(Reason.of("text_option", field="files", value="[]", expected='["chats.jsonl", ...]'))
-    for path in paths:
+    if held_out and options.validation:
+        value, expected = repr(options.validation), "0, or no validation_files"
+        raise ProgramError(Reason.of("text_option", field="validation", value=value, expected=expected))
+    for path in (*paths, *held_out):
         detect_format(path, options.fields)
     if not (options.template and is_template_file(options.template)):
         return options
@@ -164,11 +174,6 @@ def _write_documents(folder: Path, documents: Iterable[Tokens], summary: Summary
         for tokens in documents:
             writer.append(tokens)
     (folder / "summary.json").write_bytes(msgspec.json.encode(summary))
-
-
-def _require_documents(summary: Summary, options: TextOptions) -> None:
-    if not summary.documents:
-        raise ProgramError(Reason.of("text_no_samples", why=summary.describe_warnings(options.length)))
 
 
 def _open_documents(folder: Path) -> RaggedArray:
@@ -192,16 +197,21 @@ def _choose_length(summary: Summary, options: TextOptions, *, is_packed: bool) -
 
 def _write_index(folder: Path, tokens: Path, options: TextOptions) -> None:
     """Write the document indices of each training and validation sample."""
-    documents, (is_packed, length) = _open_documents(tokens), _choose_packing(_read_summary(tokens), options)
-    for name, indices in zip(("train", "validation"), _split_documents(documents, options), strict=True):
+    documents, summary = _open_documents(tokens), _read_summary(tokens)
+    is_packed, length = _choose_packing(summary, options)
+    for name, indices in zip(("train", "validation"), _split_documents(documents, summary, options), strict=True):
         sizes = ((index, min(len(documents[index]), length)) for index in indices)
         with RaggedWriter(folder / name, np.int64) as writer:
             for sample in pack_documents(sizes, length) if is_packed else ([index] for index, _ in sizes):
                 writer.append(sample)
 
 
-def _split_documents(documents: RaggedArray, options: TextOptions) -> tuple[Iterable[int], Iterable[int]]:
+def _split_documents(
+    documents: RaggedArray, summary: Summary, options: TextOptions
+) -> tuple[Iterable[int], Iterable[int]]:
     count, fraction = len(documents), options.validation
+    if summary.held_out:
+        return range(count - summary.held_out), range(count - summary.held_out, count)
     if not (options.group_duplicates and fraction):
         return select_training(count, fraction), select_validation(count, fraction)
     digests = (xxhash.xxh3_64_intdigest(unmask(documents[index]).tobytes()) for index in range(count))

@@ -90,6 +90,8 @@ class Summary:
     tokens: int = 0
     trained_tokens: int = 0
     longest: int = 0
+    held_out: int = 0
+    """The number of documents in the validation files, which come last."""
     warnings: dict[str, int] = field(default_factory=dict)
     examples: dict[str, tuple[str, int, bool]] = field(default_factory=dict)
     chat_template: str | None = None
@@ -158,13 +160,27 @@ class DocumentEncoder(ExitStack):
         """The tokenizer, loaded on first use: pre-tokenized data needs none."""
         return Tokenizer(self._folder)
 
+    def encode_splits(
+        self, training: Sequence[Path], validation: Sequence[Path], limit: int | None = None
+    ) -> Iterator[Tokens]:
+        """Yield the documents of both lists of files. Raise ProgramError if the files of one have none."""
+        for paths in filter(None, (training, validation)):
+            before = self.summary.documents
+            yield from self.encode_files(paths, limit)
+            if self.summary.documents == before:
+                why = self.summary.describe_warnings(self._options.length)
+                raise ProgramError(
+                    Reason.of("text_no_validation", why=why) if before else Reason.of("text_no_samples", why=why)
+                )
+            self.summary.held_out = self.summary.documents - before if before else 0
+
     def encode_files(self, paths: Iterable[Path], limit: int | None = None) -> Iterator[Tokens]:
         """Yield the documents of all files. Leave a file after `limit` candidates, once any document was kept."""
-        summary, length = self.summary, self._options.length
+        summary, length, before = self.summary, self._options.length, self.summary.documents
         for path in paths:
             previous = None
             for index, (record, document) in enumerate(self._encode_file(path)):
-                if limit is not None and index >= limit and summary.documents:
+                if limit is not None and index >= limit and summary.documents > before:
                     self.is_complete = False
                     break
                 if record is not previous:

@@ -13,12 +13,12 @@ from workers.text.readers.record import Record
 from workers.text.templates import is_template_file
 
 
-def load_for_program(context: Context, files: Files, tokenizer: Any, options: TextOptions) -> TextData:
+def load_for_program(context: Context, files: Files, tokenizer: Any, options: TextOptions, held_out: Files) -> TextData:
     """Load a dataset from a program's files."""
     if options.template and is_template_file(options.template):
         options = replace(options, template=str(_resolve_path(context, options.template)))
     folder = None if tokenizer is None else _resolve_path(context, getattr(tokenizer, "folder", tokenizer))
-    return load_dataset(_resolve_paths(context, files), folder, options)
+    return load_dataset(_resolve_paths(context, files), folder, options, _resolve_paths(context, held_out))
 
 
 def read_for_program(context: Context, files: Files, fields: Sequence[str]) -> Iterator[Record]:

@@ -1,14 +1,13 @@
 """`muster finetune --dry-run` without the service: checks the model and the data on this machine."""
 
 import os
-from pathlib import Path
 
 from pydantic import ValidationError
 
 from api.cli.shell import read_hub_variables
 from api.finetune.preflight import run_preflight
 from api.finetune.request import FinetuneRequest, Json, build_spec
-from workers.common.jobfolder.data_files import name_files
+from api.finetune_options import name_inputs
 from workers.common.spec.errors import format_errors
 from workers.common.spec.validation import PLACEHOLDERS, Draft, convert_error
 from workers.common.wire.hub_access import read_hub_access
@@ -18,9 +17,11 @@ DRY_RUN_RECORDS = 20_000
 
 def preview_locally(options: Json) -> tuple[Json, Json]:
     """Return the job spec and the preflight report. Raises ValueError for an invalid option, model or data."""
-    files = name_files(options["data"], Path())
+    files, names = name_inputs(options["data"], options)
     try:
-        spec = build_spec(FinetuneRequest(**options | {"data": {name: str(path) for name, path in files.items()}}))
+        spec = build_spec(
+            FinetuneRequest(**options | names | {"data": {name: str(path) for name, path in files.items()}})
+        )
     except ValidationError as error:
         raise ValueError(format_errors(map(convert_error, error.errors()))) from error
     draft = Draft.of(spec | {"bundle": PLACEHOLDERS["bundle"], "data": None})

@@ -29,14 +29,18 @@ function readOptions() {
   return { ...Object.fromEntries(entries), team: team.value || null, overrides: form.elements.overrides.value.split("\n").filter((line) => line.trim()) };
 }
 
+/** Upload all files. Return `data`, and the options that name one of its files. */
 async function uploadFiles() {
-  const digests = new Map();
-  for (const file of form.elements.data.files) {
-    if (digests.has(file.name)) throw new Error(fill(words.tune_duplicate, { file: file.name }));
-    showStatus(fill(words.tune_uploading, { file: file.name }));
-    digests.set(file.name, await upload(file, (_, value, max) => Object.assign(bar, { max, value, hidden: false })));
+  const digests = new Map(), options = {};
+  for (const input of inputs) {
+    for (const file of input.files ?? []) {
+      const name = input.name === "data" ? file.name : (options[input.name] = `${input.name}/${file.name}`);
+      if (digests.has(name)) throw new Error(fill(words.tune_duplicate, { file: file.name }));
+      showStatus(fill(words.tune_uploading, { file: file.name }));
+      digests.set(name, await upload(file, (_, value, max) => Object.assign(bar, { max, value, hidden: false })));
+    }
   }
-  return Object.fromEntries(digests);
+  return { ...options, data: Object.fromEntries(digests) };
 }
 
 function showPreview({ preview: { sample: spans, notes }, warnings, warnings_parts: warningParts }) {
@@ -59,7 +63,7 @@ function reveal(input) {
 }
 
 async function send(isDryRun) {
-  const body = { ...readOptions(), data: await uploadFiles() };
+  const body = { ...readOptions(), ...await uploadFiles() };
   bar.hidden = true;
   showStatus(words.tune_checking);
   const result = await request(`/v1/finetune?dry_run=${isDryRun}`, { method: "POST", body, headers: idempotencyHeader() });

@@ -89,6 +89,8 @@ def test_a_dry_run_shows_the_mask_in_plain_text_and_downloads_no_weights(tmp_pat
         ("base chats.jsonl --set params.lr=1", "'lr'"),
         ("base chats.jsonl --objective dpo", "chats.jsonl, line 1: field chosen"),
         ("base chats.jsonl --objective dpo --pack", "params.pack is True"),
+        ("base chats.jsonl --validation-data bad.jsonl", "bad.jsonl, line 21"),
+        ("base chats.jsonl --validation-data chats.jsonl --validation 0.1", "params.validation is 0.1"),
         ("base chats.jsonl --beta 0.5", "params.objective is 'sft'"),
     ],
 )
@@ -113,6 +115,22 @@ def test_a_file_that_is_listed_twice_is_repeated(sdk):
     counts = sdk.finetune("base", ["chats.jsonl", "./chats.jsonl"], dry_run=True)["preview"]["counts"]
     assert (counts["records"], counts["validation_samples"]) == (40, 2)
     assert json.loads(run_dry("base chats.jsonl chats.jsonl --json").stdout)["preview"]["counts"] == counts
+
+
+def test_a_validation_file_replaces_the_split(sdk, tmp_path, monkeypatch):
+    monkeypatch.setattr(client, "LARGE_UPLOAD_BYTES", 100)  # the request is then first checked without the files
+    (tmp_path / "held").mkdir()
+    write_chats(tmp_path / "held" / "chats.jsonl", '{"text": "more"}')
+    done = sdk.finetune("base", "chats.jsonl", validation_data="held/chats.jsonl", keep_best=True, dry_run=True)
+    counts = done["preview"]["counts"]
+    assert (counts["train_samples"], counts["validation_samples"]) == (20, 21)
+    shown = json.loads(run_dry("base chats.jsonl --validation-data held/chats.jsonl --json").stdout)
+    assert (shown["spec"]["params"], shown["preview"]) == (done["spec"]["params"], done["preview"])
+
+
+def test_a_validation_file_must_be_uploaded_or_absolute():
+    with pytest.raises(ValueError, match=pattern("finetune_data_name")):
+        build_spec(FinetuneRequest(model="m", data={"a.txt": "0" * 64}, validation_data="b.txt"))
 
 
 def test_the_preview_escapes_what_the_locale_lacks(monkeypatch):
@@ -153,6 +171,7 @@ def test_the_service_submits_what_the_dry_run_shows(sdk):
         ({"learning_rate": 1, "warmup": 2, "lora_alpha": 1, "lora_targets": "v_proj,q_proj", "validation": 0.05}, []),
         ({"model": "/other", "revision": "v2"}, ["model", "revision"]),
         ({"lora": 0}, ["lora"]),
+        ({"validation_data": "/held.jsonl"}, ["validation", "validation_data"]),
         ({"lora_targets": "q_proj", "frozen_layers": 1}, ["lora_targets", "frozen_layers"]),
         ({"data": ["/new.jsonl"], "epochs": 1}, ["data"]),  # the old data's step count is not reported
         ({"parts": 2, "validation": 0}, ["validation", "parts"]),

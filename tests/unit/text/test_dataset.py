@@ -35,6 +35,18 @@ def test_a_packed_sample_has_no_label_across_documents(ctx, tmp_path):
     ]
 
 
+def test_validation_files_are_kept_apart_and_share_the_length(ctx, tmp_path):
+    held_out = write_records(tmp_path, {"input_ids": [7] * 9}).rename(tmp_path / "held.jsonl")
+    path = write_records(tmp_path, {"input_ids": [1, 2]}, {"input_ids": [3, 4]})
+    together = ctx.text_dataset([path, held_out], length=99, shrink=True)
+    data = ctx.text_dataset(path, length=99, shrink=True, validation_files=held_out)
+    assert [set(ids) for ids, _, _ in (*data.train, *data.validation)] == [{0, 1, 2, 3, 4}, {0, 7}]
+    assert (data.counts.length, together.validation) == (24, None)
+    held_out.write_text('{"input_ids": [7]}')
+    with pytest.raises(ProgramError, match=pattern("text_no_validation")):
+        ctx.text_dataset(path, length=99, validation_files=held_out)
+
+
 def test_every_document_is_in_exactly_one_split(ctx, tmp_path, monkeypatch):
     monkeypatch.setattr(packing, "PACKING_WINDOW", 100)
     sizes = np.random.default_rng(0).integers(2, 39, 333).tolist()

@@ -30,6 +30,8 @@ class Option:
     """A further condition on a given value, and the words that follow "expected" in its error."""
     aliases: Sequence[str] = ()
     """Further CLI flags."""
+    is_file: bool = False
+    """Whether the value names a data file, which the CLI, the SDK and the web form upload."""
     is_fixed: bool = False
     """Whether a job that resumes from a checkpoint must keep the value."""
     is_basic: bool = False

@@ -72,6 +72,11 @@ class Params:
         "Data", ("Validation split", "验证集比例"), ("fraction of the data held out", "留作验证的数据比例"),
         check=(lambda value: value < 1, "a fraction below 1"), is_fixed=True,
     )] = 0.05
+    validation_data: Annotated[str | None, Option(
+        "Data", ("Validation file", "验证数据文件"),
+        ("file to evaluate on, instead of a fraction of the data", "在该文件上评估，而不从训练数据中划分验证集"),
+        is_file=True, is_fixed=True,
+    )] = None
     objective: Annotated[str, Option(
         "Training", ("Objective", "训练目标"), ("training objective: {objectives}", "可选值：{objectives}"),
         is_fixed=True,
@@ -150,7 +155,16 @@ def read_params(given: Mapping[str, Any]) -> Params:
     require(isinstance(config, Mapping), "params.config", config, "a mapping of config.json fields")
     values["data"] = read_strings("params.data", values.get("data"))
     values |= {item.name: item.read(values[item.name]) for item in list_options(Params) if item.name in values}
-    return Params(**_apply_lora(_apply_objective(values)))
+    return Params(**_apply_lora(_apply_objective(_apply_validation(values))))
+
+
+def _apply_validation(values: dict[str, Any]) -> dict[str, Any]:
+    """Hold out nothing if there is a validation file."""
+    if not values.get("validation_data"):
+        return values
+    fraction = values.get("validation")
+    require(not fraction, "params.validation", fraction, "no value, because params.validation_data is set")
+    return values | {"validation": 0.0}
 
 
 def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:

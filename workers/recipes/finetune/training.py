@@ -23,7 +23,8 @@ def build(ctx: "Context") -> Any:
     folder = base.folder if base else None
     base_config = json.loads((folder / "config.json").read_bytes()) if folder else {}
     family, config = read_config(base_config, params)
-    data = ctx.text_dataset(params.data, folder, **objective.select_text_options(config.vocab_size, ctx.batch))
+    options = objective.select_text_options(config.vocab_size, ctx.batch)
+    data = ctx.text_dataset(params.data, folder, validation_files=params.validation_data or (), **options)
 
     export = None
     if base:
