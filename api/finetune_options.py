@@ -42,6 +42,10 @@ class JobOptions:
     evaluate_every: Annotated[int | None, Option(
         "Training", ("Evaluation interval", "评估间隔"), ("evaluation interval, in steps", "单位为步"),
     )] = None
+    eval_on_start: Annotated[bool | None, Option(
+        "Training", ("Evaluate before training", "训练前评估"),
+        ("report the validation loss of the initial model, as step 0", "将初始模型的验证损失记为第 0 步"),
+    )] = None
     early_stopping: Annotated[int | None, Option(
         "Training", ("Early stopping", "早停容忍次数"),
         ("stop after this number of evaluations without a lower validation loss", "验证损失连续未下降的评估次数"),

@@ -19,10 +19,10 @@ EXPECTED = json.loads((FOLDER / "dpo.json").read_bytes())
 
 
 def train_pairs(scratch, model, ranks=1, params=None, **spec):
-    """Train on one batch of pairs."""
+    """Train on one batch of pairs, and evaluate on the same pairs."""
     folder, data, rank = write_model(model, scratch), scratch / "pairs.jsonl", dict(CASES)[model]
     data.write_text("".join(f"{json.dumps(pair)}\n" for pair in list_pairs()))
-    common = PARAMS | {"model": str(folder), "data": str(data), "validation": 0, "parts": 2}
+    common = PARAMS | {"model": str(folder), "data": str(data), "validation_data": str(data), "parts": 2}
     common |= {"lora": rank, "lora_targets": "all-linear"} if rank else {}
     return train(PROGRAM, ranks, scratch, params=common | (params or {}), epochs=STEPS, shards=2, shard_batch=4, **spec)
 
@@ -35,7 +35,8 @@ def assert_matches_trl(run, model):
     losses = list_values(run, "loss")
     assert losses[0] == pytest.approx(math.log(2), abs=1e-6)
     np.testing.assert_allclose(losses, EXPECTED[model]["losses"], rtol=0, atol=1e-3)
-    assert losses[-1] < 0.5
+    assert list_values(run, "eval_loss")[0] == pytest.approx(math.log(2), abs=1e-6), "before training"
+    assert run.result.evaluation == pytest.approx(EXPECTED[model]["evaluation"], abs=1e-3)
 
 
 def test_lora_matches_trl_without_a_second_copy_in_any_layout(tmp_path):

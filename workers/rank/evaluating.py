@@ -23,7 +23,7 @@ def run_evaluation(generation: Generation) -> None:
     local.evaluation = aggregate_metrics(collect_records(headers), prefix=EVALUATION_PREFIX)
     local.record_metrics(generation.plan, local.evaluation)
     generation.commit(headers)
-    if local.work.monitor is not None:
+    if local.work.monitor is not None and local.state.step:
         _track_best(generation, local.work.monitor)
 
 

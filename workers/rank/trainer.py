@@ -150,7 +150,8 @@ class Trainer:
         """Evaluate and save if due. All members decide identically, and the call is safe to repeat."""
         local, step = self.local, self.local.state.step
         every = local.work.evaluate_every or (0 if local.work.monitor is None else local.step.sampling.steps_per_epoch)
-        if every > 0 and step % every == 0 and 0 < step < local.steps_total:
+        is_due = every > 0 and step % every == 0 if step else local.work.eval_on_start
+        if is_due and step < local.steps_total:
             run_evaluation(self.generation)
         # The last step's state is saved by _finish, together with its evaluation.
         if self._is_done() or not (is_save_requested or local.saving.is_due_after(step)):

@@ -64,7 +64,8 @@ function choiceField({ path, enum: choices, defaultValue, hint }, value) {
   const unset = defaultValue ?? "", options = [...new Set([...choices, unset, value ?? unset])];
   const input = el("select", {}, ...options.map((choice) => el("option", { value: String(choice) }, String(choice))));
   input.value = value ?? unset;
-  return new Field({ path, label: path.join("."), input, hint, read: async () => (input.value === unset ? undefined : input.value) });
+  const read = async () => (input.value === String(unset) ? undefined : options.find((choice) => String(choice) === input.value));
+  return new Field({ path, label: path.join("."), input, hint, read });
 }
 
 /** Create a checkbox group. Unknown values from a job file are kept so that the API can reject them. */
@@ -96,6 +97,7 @@ function namesField({ path, hint }, value) {
 /** Create the input for a schema leaf that is not a mapping. */
 export function createField(leaf, value) {
   if (leaf.enum) return choiceField(leaf, value);
+  if (leaf.type === "boolean") return choiceField({ ...leaf, enum: [false, true] }, value);
   if (!leaf.items) return textField(leaf, value);
   return leaf.items.enum ? listField(leaf, value) : namesField(leaf, value);
 }

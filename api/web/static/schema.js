@@ -11,7 +11,7 @@ const GROUPS = {
   ranks: ["ranks", "layout", "redundancy", "compress", "recompute", "precision"],
   resources: ["resources", "threads", "python", "environment", "secrets"],
   scheduling: ["priority", "max_runtime", "placement", "determinism"],
-  saving: ["checkpoint", "resume", "evaluate_every", "keep_best", "early_stopping"],
+  saving: ["checkpoint", "resume", "evaluate_every", "eval_on_start", "keep_best", "early_stopping"],
   growth: ["scaling", "balance"],
   failure: ["budgets", "backoff", "limits"],
   more: [],

@@ -24,6 +24,8 @@ def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
         yield Feature.EXECUTION, Reason.of("node_too_old")
     if spec.keeps_best:
         yield Feature.MONITOR, Reason.of("node_too_old")
+    if spec.eval_on_start:
+        yield Feature.INITIAL_EVALUATION, Reason.of("evaluation_node_too_old")
     if spec.data:
         yield Feature.DATA, Reason.of("node_too_old")
     if spec.secrets:

@@ -355,7 +355,7 @@ SCRIPT_ARGUMENT_FIELDS = ("params", "epochs", "steps", "seed", "evaluate_every")
 """Settings that a script takes from its own command line."""
 PROGRAM_ONLY_FIELDS = (
     "program", "layout", "redundancy", "precision", "compress", "recompute", "shards", "shard_batch", "balance",
-    "pace_ms", "execution", "keep_best", "early_stopping",
+    "pace_ms", "execution", "keep_best", "early_stopping", "eval_on_start",
 )  # fmt: skip
 """Features that require Muster to run the training loop."""
 
@@ -459,6 +459,8 @@ class JobFields(Section):
     otherwise it is rerun. muster: from the checkpoint, even if some state is lost. script: it is always rerun."""
     evaluate_every: Count = 0
     """Evaluation interval, in steps. 0: only at the end, or after each epoch with `keep_best` or `early_stopping`."""
+    eval_on_start: bool = False
+    """Also evaluate before training, as step 0. `keep_best` and `early_stopping` ignore that evaluation."""
     keep_best: KeepBest | None = None
     """Save a checkpoint whenever an evaluation is the best so far, and keep the best in addition to checkpoint.keep."""
     early_stopping: EarlyStopping | None = None

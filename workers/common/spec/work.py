@@ -20,7 +20,7 @@ def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: 
         checkpoint=Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds),
         evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000, patience=spec.limits.step,
         threads=spec.threads, npu=spec.resources.npu, environment=spec.environment, legacy_numerics=False,
-        gpu=spec.resources.gpu, is_relaxed=spec.determinism == "relaxed",
+        eval_on_start=spec.eval_on_start, gpu=spec.resources.gpu, is_relaxed=spec.determinism == "relaxed",
         layout=spec.layout.wire, execution=spec.execution, recompute=spec.recompute, conformance=spec.conformance,
         memory=MemoryBudget(spec.resources.memory), data=spec.data, monitor=_build_monitor(spec),
         precision=Precision(compute, spec.precision.loss_scale, compress.activations, gradients, is_one_bit),

@@ -30,6 +30,8 @@ class Feature(StrEnum):
     RELAXED = "relaxed"
     ONE_BIT = "one_bit"
     S3 = "s3"
+    INITIAL_EVALUATION = "initial_evaluation"
+    """`eval_on_start`. The fine-tuning recipe sets it, and needs the `ctx` of the same release."""
 
 
 LEGACY_FLAGS = {

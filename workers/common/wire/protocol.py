@@ -243,6 +243,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     threads: int
     checkpoint: Cadence
     evaluate_every: int
+    eval_on_start: bool = False
     monitor: Monitor | None = None
     pace_seconds: float
     storage: str

@@ -11,3 +11,4 @@ params:
 global_batch_size: 4
 micro_batch_size: 1
 epochs: 3
+eval_on_start: true
