@@ -23,8 +23,9 @@ CONJUNCTIONS = (", ", " or "), ("、", " 或 ")
 class JobOptions:
     """Options that set the job spec field or alias of their name. The recipe's job.yaml has further defaults."""
 
-    epochs: Annotated[int | None, Option(
-        "Training", ("Epochs", "训练轮数"), ("passes over the data", "遍历数据的次数"), minimum=1, is_basic=True,
+    epochs: Annotated[float | None, Option(
+        "Training", ("Epochs", "训练轮数"), ("passes over the data, such as 0.5", "遍历数据的次数，可以是小数"),
+        is_basic=True,
     )] = None
     steps: Annotated[int | None, Option(
         "Training", ("Steps", "训练步数"), ("optimizer steps, instead of epochs", "优化器步数，用于代替训练轮数"),

@@ -3,8 +3,10 @@
 This module also splits the micro-batches among ranks, evenly or by speed.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from fractions import Fraction
 from functools import lru_cache
 from itertools import pairwise
 
@@ -64,9 +66,10 @@ class Sampling:
         """The number of steps of an epoch; the last may have fewer samples."""
         return -(-self.used // self.global_batch)
 
-    def steps_total(self, steps: int | None, epochs: int | None) -> int:
+    def steps_total(self, steps: int | None, epochs: float | None) -> int:
         """Return a job's number of steps. Raise ProgramError if it exceeds MAX_STEPS, the database's limit."""
-        total = steps if steps is not None else (epochs or 1) * self.steps_per_epoch
+        passes = Fraction(str(epochs or 1))  # as a float, 0.1 × 30 would be rounded up to 4
+        total = steps if steps is not None else math.ceil(passes * self.steps_per_epoch)
         if total > MAX_STEPS:
             raise ProgramError(
                 Reason.of("refused_epochs", epochs=epochs, steps=total, samples=self.length, most=MAX_STEPS)

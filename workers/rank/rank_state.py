@@ -39,7 +39,7 @@ class RankState:
     ) -> None:
         self.work, self.channel, self.storage, self.page = work, channel, storage, page
         self.step, self.state, sampling = prepared.step, prepared.state, prepared.step.sampling
-        self.steps_total = sampling.steps_total(work.steps, work.epochs)
+        self.steps_total = sampling.steps_total(*work.duration)
         self.checkpointing = Checkpointing(work, sampling, channel, storage, page)
         self.checkpointing.numeric_class, self.checkpointing.origins = prepared.numeric_class, prepared.origins
         self.saving = self.checkpointing.saving

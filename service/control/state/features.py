@@ -20,14 +20,12 @@ def _list_required(job: Job, seen: Seen) -> Iterator[tuple[Feature, Reason]]:
     spec, device = job.spec, job.device
     if seen.is_storage_remote:
         yield Feature.S3, Reason.of("s3_node_too_old")
-    if spec.execution != "graph":
-        yield Feature.EXECUTION, Reason.of("node_too_old")
-    if spec.keeps_best:
-        yield Feature.MONITOR, Reason.of("node_too_old")
+    uses = {Feature.EXECUTION: spec.execution != "graph", Feature.MONITOR: spec.keeps_best, Feature.DATA: spec.data}
+    yield from ((feature, Reason.of("node_too_old")) for feature, is_used in uses.items() if is_used)
     if spec.eval_on_start:
         yield Feature.INITIAL_EVALUATION, Reason.of("evaluation_node_too_old")
-    if spec.data:
-        yield Feature.DATA, Reason.of("node_too_old")
+    if spec.epochs and spec.epochs % 1:
+        yield Feature.FRACTIONAL_EPOCHS, Reason.of("epochs_node_too_old")
     if spec.secrets:
         yield Feature.SECRETS, Reason.of("secrets_node_too_old")
     if spec.determinism == "relaxed":

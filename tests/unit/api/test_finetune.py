@@ -65,7 +65,7 @@ def test_a_dry_run_shows_the_mask_in_plain_text_and_downloads_no_weights(tmp_pat
     with serve_hub() as hub:
         commit = hub.push("acme/base", {path.name: path.read_bytes() for path in (tmp_path / "base").iterdir()})
         replace_hub_variables(monkeypatch, HF_ENDPOINT=hub.url, HF_HOME=tmp_path / "cache")
-        output = run_dry("acme/base chats.jsonl --validation 0 --no-pack --batch-size 5 --epochs 2 --warmup 9").output
+        output = run_dry("acme/base chats.jsonl --validation 0 --no-pack --batch-size 5 --epochs 1.8 --warmup 9").output
     assert f"masked | user:\\n\nmasked | Q0</s>assistant:\\n\ntrain  | {ANSWER}</s>\n" in output
     assert has_code(output, "finetune_steps", steps=8)
     assert has_code(output, "schedule_long_warmup", warmup=9, steps=8)

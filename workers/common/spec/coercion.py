@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
+from pydantic import AfterValidator, BeforeValidator, Field, PlainSerializer, WithJsonSchema
 
 from workers.common.jobfolder.aliases import DURATION
 from workers.common.jobfolder.command import apply_command, parse_command
@@ -185,6 +185,15 @@ CheckpointStep = Annotated[
     int | Literal["best"], BeforeValidator(to_checkpoint_step), _number_or_string("integer", "best", minimum=0)
 ]
 PositiveInt = Annotated[int, Field(gt=0, lt=MAX_NUMBER), BeforeValidator(to_int)]
+Epochs = Annotated[
+    Positive,
+    AfterValidator(to_int),
+    PlainSerializer(to_int),
+    WithJsonSchema(
+        {"type": "number", "exclusiveMinimum": 0, "exclusiveMaximum": MAX_NUMBER}
+    ),  # the same for requests and responses
+]
+"""An integral value stays an integer, which earlier releases require."""
 Shards = Annotated[int, Field(gt=0, le=1 << 16), BeforeValidator(to_int)]
 """A micro-batch count. The bound also applies to ranks, because each needs a micro-batch."""
 Text = Annotated[str, BeforeValidator(to_str)]

@@ -17,6 +17,7 @@ from workers.common.spec.coercion import (
     Bytes,
     CheckpointStep,
     Count,
+    Epochs,
     LossScale,
     Name,
     NonNegative,
@@ -432,8 +433,8 @@ class JobFields(Section):
     """
     shard_batch: PositiveInt
     """Micro-batch size, in samples. Alias: `micro_batch_size`."""
-    epochs: PositiveInt | None = None
-    """Training length, in passes over the dataset. Set either this or `steps`."""
+    epochs: Epochs | None = None
+    """Training length, in passes over the dataset. A fraction is rounded up to a step. Set either this or `steps`."""
     steps: PositiveInt | None = None
     """Training length, in optimizer steps. Set either this or `epochs`."""
     seed: Count = 0

@@ -1,5 +1,6 @@
 """Conversion of a job spec to the configuration (`Work`) that a rank process receives at startup."""
 
+import math
 from typing import Any, Literal
 
 import msgspec
@@ -16,7 +17,8 @@ def build_work(spec: JobFields, job: str, host: int, storage: str, **overrides: 
     work = Work(
         job=job, host=host, storage=storage, listen="", code=spec.bundle, entry=spec.program, params=spec.params,
         script=tuple(spec.script), resume=spec.resume, goal=spec.goal, python=spec.python or "",
-        seed=spec.seed, shards=spec.shard_count, shard_batch=spec.shard_batch, steps=spec.steps, epochs=spec.epochs,
+        seed=spec.seed, shards=spec.shard_count, shard_batch=spec.shard_batch, steps=spec.steps,
+        epochs=math.ceil(spec.epochs) if spec.epochs else None, exact_epochs=spec.epochs,
         checkpoint=Cadence(spec.checkpoint.every_steps, spec.checkpoint.every_seconds),
         evaluate_every=spec.evaluate_every, pace_seconds=spec.pace_ms / 1000, patience=spec.limits.step,
         threads=spec.threads, npu=spec.resources.npu, environment=spec.environment, legacy_numerics=False,

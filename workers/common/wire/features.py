@@ -32,6 +32,7 @@ class Feature(StrEnum):
     S3 = "s3"
     INITIAL_EVALUATION = "initial_evaluation"
     """`eval_on_start`. The fine-tuning recipe sets it, and needs the `ctx` of the same release."""
+    FRACTIONAL_EPOCHS = "fractional_epochs"
 
 
 LEGACY_FLAGS = {

@@ -240,6 +240,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     shard_batch: int
     steps: int | None
     epochs: int | None
+    """Rounded up, because hosts of earlier releases cannot decode a fraction."""
+    exact_epochs: float | None = None
     threads: int
     checkpoint: Cadence
     evaluate_every: int
@@ -288,6 +290,11 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """The rate limit of the rank's log (workers/host/output.py)."""
     profile_events: int = PROFILE_EVENTS
     """The most operator events, and activity events, that all ranks together record in a profile."""
+
+    @property
+    def duration(self) -> tuple[int | None, float | None]:
+        """The training length in steps and in epochs, of which one is set."""
+        return self.steps, self.exact_epochs or self.epochs
 
     @property
     def device(self) -> DeviceKind:

@@ -72,7 +72,7 @@ class PlainNetwork:
         self.sampling = MappedSampling(
             self.feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder
         )
-        hooks.steps = self.sampling.steps_total(work.steps, work.epochs)
+        hooks.steps = self.sampling.steps_total(*work.duration)
         self._initial = InitialWeights(program, work.seed)
         self.names = _name_parameters(self.cells, self.parameters)
         self._allocate()

@@ -133,7 +133,7 @@ def load_program(work: Work, tp_group: TensorParallelGroup) -> LoadedProgram:
         notes.append(Reason.of("device_simulated", kind=work.device.upper(), variable=SIMULATION_VARIABLE))
     feed = Feed(program.dataset, program, work.seed)
     sampling = MappedSampling(feed.length, work.shards, work.shard_batch, work.seed, program.drop_remainder)
-    hooks.steps = sampling.steps_total(work.steps, work.epochs)
+    hooks.steps = sampling.steps_total(*work.duration)
     export, loss_names = resolve_export(program, code), record_loss_names(program)
     return LoadedProgram(work, program, hooks, feed, sampling, device, loss_names, notes, export, inventory)
 
@@ -154,7 +154,7 @@ def assemble(
     step.loader = Loader(loaded.feed, loaded.sampling, hooks, safeguards)
     if tp_group.ranks > tp_group.most == 1:
         notes.append(Reason.of("heard_note_alike", ranks=tp_group.ranks))
-    notes += compare_schedule(model.optimizer, loaded.sampling.steps_total(work.steps, work.epochs))
+    notes += compare_schedule(model.optimizer, loaded.sampling.steps_total(*work.duration))
     notes += compare_rate(model.optimizer, work.shards * work.shard_batch)
     state = State(
         model.views,
