@@ -261,6 +261,7 @@ class Context:
         strict: bool = False,
         columns: Mapping[str, str] | None = None,
         pairs: bool = False,
+        mask_empty_think: bool = False,
         validation_files: Files = (),
     ) -> Any:
         """Tokenize conversations or text once per node, and return an object with `train` and `validation` datasets.
@@ -280,6 +281,7 @@ class Context:
             strict,
             dict(columns or {}),
             pairs,
+            mask_empty_think,
         )
         data = self._hooks.text_loader.load_for_program(self, files, tokenizer, options, validation_files)
         self._hooks.notes += data.notes

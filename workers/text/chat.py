@@ -19,6 +19,7 @@ ANSWER, PROMPT, REASONING = "\udc03", "\udc04", "\udc05"
 ANSWER_PLACEHOLDER = {"role": "assistant", "content": ANSWER}
 REASONING_PLACEHOLDER = ANSWER_PLACEHOLDER | {"reasoning_content": REASONING, "thinking": REASONING}
 REASONING_SECTION = re.compile(f"{REASONING}[^{ANSWER}]*")
+EMPTY_THINK_BLOCK = re.compile(r"<think>\s*</think>\s*")
 GENERATION_MARKER = re.compile(f"[{GENERATION_START}{GENERATION_END}]")
 
 
@@ -121,6 +122,18 @@ def list_omitted_reasoning(conversation: Conversation, text: str) -> list[bool]:
     return [is_trained and _read_reasoning(answer) not in text for answer, is_trained in answers]
 
 
+def subtract_empty_think_blocks(text: str, spans: list[Span]) -> list[Span]:
+    """Return what remains of the spans. A block may begin before its span, if the generation prompt opens it."""
+    blocks = [match.span() for match in EMPTY_THINK_BLOCK.finditer(text)]
+    return [piece for span in spans for piece in _subtract(span, blocks)]
+
+
+def _subtract(span: Span, ranges: list[Span]) -> list[Span]:
+    """Return the pieces of a span outside ascending ranges."""
+    edges = [span[0], *(min(max(edge, span[0]), span[1]) for each in ranges for edge in each), span[1]]
+    return [(first, last) for first, last in zip(edges[::2], edges[1::2], strict=True) if first < last]
+
+
 def _list_answers(conversation: Conversation) -> list[Message]:
     return [message for message in conversation.messages if message["role"] == "assistant"]
 
@@ -139,8 +152,8 @@ def _subtract_parts(text: str, span: Span, content: str, masked: list[Span]) -> 
     if found < 0 or found != text.rfind(shown, *span):
         raise ProgramError(Reason.of("text_template_parts"))
     start, end, shift = found, found + len(shown), found - content.index(shown)
-    edges = [span[0], *(min(max(edge + shift, start), end) for part in masked for edge in part), span[1]]
-    return [(first, last) for first, last in zip(edges[::2], edges[1::2], strict=True) if first < last]
+    edges = [min(max(edge + shift, start), end) for part in masked for edge in part]
+    return _subtract(span, list(zip(edges[::2], edges[1::2], strict=True)))
 
 
 def _strip_markers(text: str) -> str:

@@ -26,7 +26,7 @@ from workers.text.tokenizer import Tokenizer, Tokens, list_tokenizer_files, read
 
 CACHE_VERSION = 4
 """Increment when the same input would give different cache files."""
-TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns", "pairs")
+TOKENIZATION_OPTIONS = ("length", "template", "vocab_size", "strict", "columns", "pairs", "mask_empty_think")
 SHRINK_MULTIPLE = 8
 
 

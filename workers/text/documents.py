@@ -19,7 +19,7 @@ import numpy as np
 from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.common.wire.progress import STARTUP
-from workers.text.chat import ChatRenderer, list_omitted_reasoning
+from workers.text.chat import ChatRenderer, list_omitted_reasoning, subtract_empty_think_blocks
 from workers.text.loss_flags import collect_unused_fields
 from workers.text.preferences import PREFERENCE_FIELDS, parse_preference
 from workers.text.readers.decoding import read_chunks
@@ -60,6 +60,7 @@ class TextOptions:
     strict: bool = False
     columns: dict[str, str] = field(default_factory=dict)
     pairs: bool = False
+    mask_empty_think: bool = False
 
     @property
     def fields(self) -> frozenset[str]:
@@ -270,6 +271,8 @@ class DocumentEncoder(ExitStack):
         limit = MAX_TOKEN_CHARACTERS * (self._options.length + 2)
         if spans[-1][1] > limit:
             spans.append((limit - 1, limit))  # stands for the skipped answers, so that they count as truncated
+        if self._options.mask_empty_think:
+            spans = subtract_empty_think_blocks(text, spans)
         return len(text), map(self.tokenizer.encode_chat, [text[:limit]], [spans])
 
     def _check_messages(self, record: Record, conversation: Conversation, stop: str) -> None:

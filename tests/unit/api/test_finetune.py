@@ -111,6 +111,11 @@ def test_the_preference_sample_is_previewed_as_pairs():
     assert (shown["spec"]["params"]["dpo_beta"], shown["preview"]["counts"]["documents"]) == (0.5, 64)
 
 
+def test_an_empty_think_block_can_be_masked(tmp_path):
+    (tmp_path / "think.jsonl").write_text(json.dumps({"prompt": "Q", "completion": "<think></think>A"}))
+    assert "train  | A</s>" in run_dry("base think.jsonl --mask-empty-think").output
+
+
 def test_a_file_that_is_listed_twice_is_repeated(sdk):
     counts = sdk.finetune("base", ["chats.jsonl", "./chats.jsonl"], dry_run=True)["preview"]["counts"]
     assert (counts["records"], counts["validation_samples"]) == (40, 2)

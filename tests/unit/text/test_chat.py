@@ -284,6 +284,18 @@ def test_reasoning_is_trained_although_the_prompt_has_an_empty_think_block(model
     assert render(model, record, template) == "<s>" + "".join(f"<user>a<end>\n<assistant>{x}\n" for x in answers)
 
 
+@pytest.mark.parametrize("prefill", ["", "<think>"])
+def test_only_empty_think_blocks_are_masked_on_request(model, prefill):
+    block = "{{ '<think>' ~ m.get('reasoning_content', ' ') ~ '</think> ' if m.role == 'assistant' }}{{ m.content }}"
+    template = TEMPLATE.replace("{{ m.content }}", block) + GENERATION_PROMPT.replace(">'", f">{prefill}'")
+    record = chat("a", "b", "a", "c")
+    record["messages"][3]["reasoning_content"] = "r"
+    path, opening = write_records(model.parent, record), "<think>".removeprefix(prefill)
+    for is_masked, first in ((False, f"{opening} </think> b<end>"), (True, "b<end>")):
+        spans = preview([path], model, TextOptions(256, template=template, mask_empty_think=is_masked)).spans
+        assert [text for text, is_trained in spans if is_trained] == [first, f"{opening}r</think> c<end>"]
+
+
 def test_omitted_reasoning_of_an_earlier_trained_answer_becomes_a_note(model):
     first = MESSAGES[1] | {"reasoning_content": "why"}
     records = ({"messages": [MESSAGES[0], first | {"weight": weight}, *MESSAGES[2:]]} for weight in (0, 1))

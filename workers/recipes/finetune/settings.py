@@ -68,6 +68,11 @@ class Params:
         ("several records per sequence; by default only if 100 steps per epoch remain",
          "将多条记录放入一个序列；默认仅在打包后每轮仍有 100 步时启用"),
     )] = None
+    mask_empty_think: Annotated[bool, Option(
+        "Data", ("Mask empty think blocks", "屏蔽空的思考块"),
+        ("keep empty think blocks out of the loss, so that the model does not learn to skip reasoning",
+         "空的思考块不计入损失，避免模型学会跳过推理"),
+    )] = False
     validation: Annotated[float, Option(
         "Data", ("Validation split", "验证集比例"), ("fraction of the data held out", "留作验证的数据比例"),
         check=(lambda value: value < 1, "a fraction below 1"), is_fixed=True,
@@ -142,6 +147,7 @@ def create_loss(ctx: "Context", head: Sequence[Any], lengths: Sequence[int], red
 def select_data_options(params: Params, vocab_size: int) -> dict[str, Any]:
     """Return the options of `ctx.text_dataset` that all objectives share."""
     options = {"length": params.length, "validation": params.validation, "template": params.template}
+    options["mask_empty_think"] = params.mask_empty_think
     return {**options, "vocab_size": vocab_size, "shrink": True, "group_duplicates": True, "strict": True}
 
 
