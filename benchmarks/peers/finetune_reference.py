@@ -29,14 +29,14 @@ def save_random_model(folder: str | Path, model_type: str, config: Json, shard_s
     model.bfloat16().save_pretrained(folder, max_shard_size=shard_size)
 
 
-def load_model(folder: str | Path, rank: int = 0, targets: str | None = None) -> nn.Module:
+def load_model(folder: str | Path, rank: int = 0, targets: str | None = None, **options: Any) -> nn.Module:
     """Load a model with no missing or unexpected key. With a rank, add an adapter with Muster's random values."""
     model, problems = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32, output_loading_info=True)
     if any(problems.values()):
         raise RuntimeError(f"{folder} does not match its configuration: {problems}")
     if not rank:
         return model
-    adapted = get_peft_model(model, LoraConfig(r=rank, lora_alpha=2 * rank, target_modules=targets))
+    adapted = get_peft_model(model, LoraConfig(r=rank, lora_alpha=2 * rank, target_modules=targets, **options))
     for name, parameter in model.named_parameters():
         if ".lora_A." in name:
             rng = np.random.default_rng([SEED, zlib.crc32(name.partition(".lora_A.")[0].encode())])

@@ -51,6 +51,7 @@ def fine_tune(scratch, model, params, ranks=1, **spec):
     ("model", "params", "ranks", "spec"),
     [
         ("llama", LORA | {"parts": 2}, 2, {"layout": {"tensor": 2}}),
+        ("llama", LORA | {"lora_head": True}, 1, {"execution": "eager"}),
         ("qwen2", {"pack": False, "length": 1024}, 1, {"execution": "eager"}),
         ("qwen3", {"length": 1024}, 1, {}),  # long enough for blockwise attention and chunked logits
         slow("llama", {"parts": 3}, 3, {"layout": {"tensor": 3}}),
@@ -63,7 +64,7 @@ def test_export_matches_transformers(tmp_path, model, params, ranks, spec):
     fine_tune(tmp_path, model, params, ranks, **spec)
     write_files(tmp_path / "hf", encode_folder(*open_checkpoint(tmp_path), {}, "hf"))
     exported = load_file(tmp_path / "hf" / "model.safetensors")
-    with np.load(FIXTURES / f"{model}-{params.get('lora', 0)}.npz") as expected:
+    with np.load(FIXTURES / f"{model}-{params.get('lora', 0)}{'-head' * ('lora_head' in params)}.npz") as expected:
         assert sorted(exported) == sorted(expected)
         for name, values in exported.items():
             np.testing.assert_allclose(values, expected[name], atol=1e-4, err_msg=name)

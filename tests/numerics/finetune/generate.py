@@ -44,9 +44,9 @@ def save_model(name, config):
     (FOLDER / name / "generation_config.json").unlink()
 
 
-def train(name, rank, steps):
+def train(name, rank, steps, **options):
     """Return the final weights, and the losses and initial logits."""
-    model, losses = load_model(FOLDER / name, rank, "all-linear"), np.zeros(steps)
+    model, losses = load_model(FOLDER / name, rank, "all-linear", **options), np.zeros(steps)
     logits = model(documents[0][:, :LOGITS_LENGTH]).logits[0].detach().numpy()
     optimizer, schedule = create_optimizer(model, PARAMS, steps)
     for step in range(steps):
@@ -75,3 +75,4 @@ for name, ranks in {"mistral": (0, 3), "gemma3_text": (0, 3), "qwen2-sliding": (
     for rank in ranks:
         weights, outputs = train(name, rank, 20)
         np.savez_compressed(FOLDER / f"{name}-{rank}", **weights, **outputs)
+np.savez(FOLDER / "llama-3-head", **train("llama", 3, 4, modules_to_save=["lm_head"], ensure_weight_tying=True)[0])

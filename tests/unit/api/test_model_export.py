@@ -151,6 +151,17 @@ def test_an_adapter_lists_partial_targets_and_other_ranks():
     assert (config["target_modules"], config["r"], config["rank_pattern"]) == (["0.q", "2.q"], 2, {"2.q": 1})
 
 
+@pytest.mark.parametrize("modules", [["lm_head"], ["lm_head", "model.embed_tokens"]], ids=["untied", "tied"])
+def test_an_adapter_includes_a_trained_head(base, modules):
+    tensors = TENSORS | {"model.embed_tokens.weight": WEIGHT, (trained := f"{modules[-1]}.weight"): UP}
+    declared = HuggingFace(base, lora_alpha=3, modules_to_save=modules)
+    assert resolve_metadata(declared, tensors, [trained]).metadata.list_formats() == ["hf", "peft"]
+    adapter, config = extract_adapter({name: open_lazily(value) for name, value in tensors.items()}, 3.0, modules)
+    shapes = {name: tensor.spec.shape for name, tensor in adapter.items() if ".lora_" not in name}
+    assert shapes == {f"base_model.model.{module}.weight": UP.shape for module in modules}
+    assert (config["modules_to_save"], config["ensure_weight_tying"]) == (modules, len(modules) == 2)
+
+
 @pytest.mark.parametrize("change", [{"0.q.lora_A.weight": (5, 2)}, {"0.q.lora_B.bias": (3,)}, {"1.q.lora_a": (2, 5)}])
 def test_lora_weights_that_would_be_ignored_are_refused(change):
     shapes = {name: value.shape for name, value in TENSORS.items()}
@@ -167,6 +178,7 @@ def test_the_exported_tokenizer_follows_tokenizer_json(base):
 def test_an_invalid_declaration_is_refused(base, tmp_path):
     for declared, code in (
         (HuggingFace(base), "export_lora_alpha"),
+        (HuggingFace(base, lora_alpha=1, modules_to_save=["lm_head"]), "export_saved_module"),
         (HuggingFace(tmp_path, lora_alpha=1), "export_base_file"),
         (HuggingFace(base, {"labels": {"a"}}, 1), "export_config"),
     ):

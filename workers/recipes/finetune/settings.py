@@ -47,6 +47,12 @@ class Params:
         ("comma-separated projections, or all-linear", "以英文逗号分隔的投影层名称，或 all-linear"),
         choices=(*ATTENTION, *MLP, "all-linear"), is_fixed=True,
     )] = ("q_proj", "v_proj")
+    lora_head: Annotated[bool, Option(
+        "Model", ("Train the head with LoRA", "LoRA 训练输出层"),
+        ("with LoRA, also train the whole output head, and the embedding if they are tied",
+         "使用 LoRA 时同时训练整个输出层；若与词嵌入共享权重，则一并训练"),
+        is_fixed=True,
+    )] = False
     frozen_layers: Annotated[int, Option(
         "Model", ("Frozen layers", "冻结层数"),
         ("number of first layers to freeze, and with them the embedding and the output head",
@@ -184,7 +190,7 @@ def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
 def _apply_lora(values: dict[str, Any]) -> dict[str, Any]:
     """Add the defaults that depend on the LoRA rank."""
     if not (rank := values.get("lora")):
-        for name in sorted(name for name in values if name.startswith("lora_")):
+        for name in sorted(name for name in values if name.startswith("lora_") and values[name]):
             require(rank, "params.lora", rank, f"a LoRA rank, because params.{name} is set")
         return values | {"lora_targets": ()}
     if "all-linear" in values.get("lora_targets", ()):

@@ -5,7 +5,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from .models import read_config
-from .models.decoder import Scope
+from .models.decoder import Scope, list_saved_modules
 from .models.family import Family
 from .objectives import select_objective
 from .objectives.objective import Model
@@ -35,6 +35,7 @@ def build(ctx: "Context") -> Any:
             chat_template=data.chat_template,
             stop_tokens=data.stop_tokens,
             data_digest=data.digest,
+            modules_to_save=list_saved_modules(config, params),
         )
     return ctx.Program(
         **objective.create_training(ctx, data, create_model(family, Scope(ctx, config, params))),

@@ -17,6 +17,7 @@ class HuggingFace:
     - `chat_template` is Jinja source that replaces the base's template.
     - `stop_tokens` are token ids that end generation, in addition to the base's.
     - `data_digest` identifies the training data in the export's record.
+    - `modules_to_save` are modules that are trained in full beside LoRA, such as lm_head. An adapter includes them.
     """
 
     base: Any
@@ -25,6 +26,7 @@ class HuggingFace:
     chat_template: str | None = None
     stop_tokens: Sequence[int] = ()
     data_digest: str | None = None
+    modules_to_save: Sequence[str] = ()
 
     def locate_base(self) -> tuple[Path, str, str | None]:
         """Return the folder, name and revision of the base model."""

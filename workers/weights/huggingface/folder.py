@@ -65,6 +65,6 @@ def _build_adapter(tensors: Tensors, metadata: ModelMetadata) -> tuple[Tensors, 
         raise ExportError(Reason.of("export_no_adapter"))
     if metadata.changes:
         raise ExportError(Reason.of("export_incomplete_adapter", names=", ".join(metadata.changes[:MAX_NAMED])))
-    adapter, config = extract_adapter(tensors, metadata.lora_alpha)
+    adapter, config = extract_adapter(tensors, metadata.lora_alpha, metadata.modules_to_save)
     base = {"base_model_name_or_path": metadata.base, "revision": metadata.revision}
     return adapter, config | base | {"task_type": "CAUSAL_LM" if is_causal_lm(metadata.config) else None}

@@ -1,7 +1,7 @@
 """LoRA weights in an export: merged into the base weights while streaming, or split off as a peft adapter."""
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -16,6 +16,7 @@ from workers.weights.formats import LazyTensor
 Tensors = Mapping[str, LazyTensor]
 LORA_NAME = re.compile(r"(.+?)\.lora_.*")
 """Deliberately broad: transformers would only warn about a misnamed LoRA weight, and then run the base model."""
+HEAD, EMBEDDING = "lm_head.weight", "model.embed_tokens.weight"
 SUFFIXES = ("weight", "lora_A.weight", "lora_B.weight")
 
 
@@ -50,7 +51,7 @@ def merge_adapter(tensors: Tensors, alpha: float) -> Tensors:
     return merged
 
 
-def extract_adapter(tensors: Tensors, alpha: float) -> tuple[Tensors, Json]:
+def extract_adapter(tensors: Tensors, alpha: float, modules_to_save: Sequence[str] = ()) -> tuple[Tensors, Json]:
     """Return the adapter's tensors under peft's names, and the fields of its `LoraConfig`."""
     ranks = {module: tensors[f"{module}.lora_A.weight"].spec.shape[0] for module in find_modules(tensors)}
     largest, short_names = max(ranks.values()), {module.rpartition(".")[2] for module in ranks}
@@ -64,7 +65,17 @@ def extract_adapter(tensors: Tensors, alpha: float) -> tuple[Tensors, Json]:
         "target_modules": sorted(short_names if selected == ranks.keys() else ranks),
         "inference_mode": True,
     }
-    return {f"base_model.model.{name}": item for name, item in tensors.items() if LORA_NAME.fullmatch(name)}, config
+    if saved := map_saved_weights(tensors, modules_to_save):
+        config |= {"modules_to_save": list(modules_to_save), "ensure_weight_tying": saved.get(HEAD) == EMBEDDING}
+    sources = saved | {name: name for name in tensors if LORA_NAME.fullmatch(name)}
+    return {f"base_model.model.{name}": tensors[source] for name, source in sources.items()}, config
+
+
+def map_saved_weights(names: Iterable[str], modules: Sequence[str]) -> dict[str, str]:
+    """Return the stored name of each weight of fully trained modules. peft also needs a tied head under its own."""
+    prefixes = tuple(f"{module}." for module in modules)
+    saved = {name: name for name in names if name.startswith(prefixes)}
+    return {HEAD: EMBEDDING} | saved if EMBEDDING in saved and HEAD.startswith(prefixes) else saved
 
 
 def _add_update(weight: LazyTensor, down: LazyTensor, up: LazyTensor, alpha: float) -> Iterator[Chunk]:

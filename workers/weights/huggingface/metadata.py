@@ -17,7 +17,7 @@ from workers.common.storage import lineage
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json
 from workers.weights.huggingface.declaration import HuggingFace
-from workers.weights.huggingface.lora import find_modules
+from workers.weights.huggingface.lora import find_modules, map_saved_weights
 from workers.weights.pretrained.snapshots import LICENSE_PATTERNS
 from workers.weights.pretrained.tying import check_tied_head
 
@@ -59,6 +59,7 @@ class ModelMetadata:
     changes: tuple[str, ...]
     """The weights and settings that differ from the base and that an adapter cannot hold."""
     files: dict[str, bytes] = field(default_factory=dict)
+    modules_to_save: tuple[str, ...] = ()
 
     def list_formats(self) -> list[ModelFormat]:
         """Return the formats in which the model can be exported."""
@@ -95,12 +96,23 @@ def resolve_metadata(declared: HuggingFace, names: Collection[str], changed: Col
     config = _override_config(original, declared)
     check_tied_head(folder, original, declared.config)
     changes = [f"config.{key}" for key, value in config.items() if original.get(key) != value]
-    changes += sorted(name for name in changed if not find_modules([name]))
+    saved = _check_saved_modules(names, whole := tuple(declared.modules_to_save))
+    changes += sorted(name for name in changed if not find_modules([name]) and name not in saved)
     files = _build_generation_config(folder, config, declared.stop_tokens)
     files |= _build_tokenizer_files(folder, declared.chat_template)
     alpha = float(declared.lora_alpha or 0) if modules else None
     digest = None if declared.data_digest is None else str(declared.data_digest)
-    return PendingMetadata(ModelMetadata(str(base), revision, config, digest, alpha, tuple(changes), files), folder)
+    metadata = ModelMetadata(str(base), revision, config, digest, alpha, tuple(changes), files, whole)
+    return PendingMetadata(metadata, folder)
+
+
+def _check_saved_modules(names: Collection[str], modules: Sequence[str]) -> Collection[str]:
+    """Return the weights of the modules. Raise ProgramError for one that has none, which peft could not load."""
+    saved = map_saved_weights(names, modules)
+    for module in modules:
+        if not any(name.startswith(f"{module}.") for name in saved):
+            raise ProgramError(Reason.of("export_saved_module", module=repr(module)))
+    return saved
 
 
 def drop_unused_theta(declared: HuggingFace, code: Path) -> HuggingFace:

@@ -140,6 +140,11 @@ def initialize_norm(config: Config, width: int) -> Any:
     return initializer("zeros" if config.zero_centered_norms else "ones", width)
 
 
+def list_saved_modules(config: Config, params: Params) -> list[str]:
+    """Return the modules that a LoRA job trains in full."""
+    return ["lm_head", *["model.embed_tokens"] * config.tie_word_embeddings] if params.lora_head else []
+
+
 class Scope:
     """Creates the parameters whose names in the weight files start with `prefix`."""
 
@@ -189,8 +194,9 @@ class Scope:
         config, params = self.config, self.params
         init = Normal(config.initializer_range)
         table = self.ctx.vocab_table(config.vocab_size, config.hidden_size, params.parts, init)
+        is_trained = name in list_saved_modules(config, params) or not (params.lora or params.frozen_layers)
         for parameter in table:
-            parameter.requires_grad = not (self.is_frozen or params.lora or params.frozen_layers)
+            parameter.requires_grad = is_trained and not self.is_frozen
         return self.bind(f"{name}.weight", table)
 
     def create_norm(self, name: str) -> RMSNorm:
