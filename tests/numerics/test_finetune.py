@@ -70,6 +70,14 @@ def test_export_matches_transformers(tmp_path, model, params, ranks, spec):
             np.testing.assert_allclose(values, expected[name], atol=1e-4, err_msg=name)
 
 
+def test_lora_dropout_changes_the_training_but_not_the_evaluation(tmp_path):
+    params = LORA | {"lora_dropout": 0.5, "validation_data": str(FIXTURES / "tokens.jsonl"), "learning_rate": 0.03}
+    run = fine_tune(tmp_path, "qwen3", params, evaluate_every=3, execution="eager")
+    loss, evaluation = ({x.step: x.value for x in run.records if x.name == name} for name in ("loss", "eval_loss"))
+    assert loss[1] == pytest.approx(evaluation[0], abs=1e-5), "B is zero"
+    assert loss[4] > evaluation[3] + 0.01
+
+
 def test_trimmed_padding_does_not_change_the_losses(tmp_path):
     rng, data = np.random.default_rng(0), tmp_path / "tokens.jsonl"
     documents = [{"input_ids": rng.integers(1, 37, size).tolist()} for size in (9, 72, 73, 141, 30, 2)]
@@ -87,7 +95,7 @@ def test_trimmed_padding_does_not_change_the_losses(tmp_path):
 
 
 @pytest.mark.endurance
-@pytest.mark.parametrize("method", [{}, LORA], ids=["full", "lora"])
+@pytest.mark.parametrize("method", [{}, LORA | {"lora_dropout": 0.1, "lora_head": True}], ids=["full", "lora"])
 def test_shared_weights_are_bitwise_identical_across_layouts(tmp_path, method):
     params, layout = method | {"parts": 3, "validation": 0.25}, {"tensor": 2, "stages": 2}
     single = fine_tune(tmp_path / "single", "qwen3", params, shard_batch=1).result

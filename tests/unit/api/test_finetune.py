@@ -91,6 +91,8 @@ def test_a_dry_run_shows_the_mask_in_plain_text_and_downloads_no_weights(tmp_pat
         ("base chats.jsonl --objective dpo --pack", "params.pack is True"),
         ("base chats.jsonl --validation-data bad.jsonl", "bad.jsonl, line 21"),
         ("base chats.jsonl --validation-data chats.jsonl --validation 0.1", "params.validation is 0.1"),
+        ("base chats.jsonl --lora 4 --lora-dropout 1", "params.lora_dropout is 1.0"),
+        ("base chats.jsonl --lora-head", "params.lora is not set"),
         ("base chats.jsonl --beta 0.5", "params.objective is 'sft'"),
     ],
 )

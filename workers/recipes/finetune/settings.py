@@ -16,6 +16,7 @@ ATTENTION, MLP = ("q_proj", "k_proj", "v_proj", "o_proj"), ("gate_proj", "up_pro
 LEARNING_RATE, LORA_LEARNING_RATE = 2e-5, 1e-3
 MAX_SHORT_LENGTH, LOSS_CHUNK_SIZE = 256, 1024
 POSITIVE = (lambda value: value > 0, "a positive number")
+FRACTION = (lambda value: value < 1, "a fraction below 1")
 
 
 # fmt: off
@@ -47,6 +48,10 @@ class Params:
         ("comma-separated projections, or all-linear", "以英文逗号分隔的投影层名称，或 all-linear"),
         choices=(*ATTENTION, *MLP, "all-linear"), is_fixed=True,
     )] = ("q_proj", "v_proj")
+    lora_dropout: Annotated[float, Option(
+        "Model", ("LoRA dropout", "LoRA dropout"),
+        ("dropout probability of the adapters' inputs", "适配器输入的 dropout 概率"), check=FRACTION,
+    )] = 0.0
     lora_head: Annotated[bool, Option(
         "Model", ("Train the head with LoRA", "LoRA 训练输出层"),
         ("with LoRA, also train the whole output head, and the embedding if they are tied",
@@ -81,7 +86,7 @@ class Params:
     )] = False
     validation: Annotated[float, Option(
         "Data", ("Validation split", "验证集比例"), ("fraction of the data held out", "留作验证的数据比例"),
-        check=(lambda value: value < 1, "a fraction below 1"), is_fixed=True,
+        check=FRACTION, is_fixed=True,
     )] = 0.05
     validation_data: Annotated[str | None, Option(
         "Data", ("Validation file", "验证数据文件"),

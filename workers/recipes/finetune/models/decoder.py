@@ -228,4 +228,5 @@ class Scope:
         whole, (sliced, values) = (a, b) if shares_a else (b, a)
         slices = [each.copy() for each in np.split(values, np.cumsum(widths)[:-1], axis)]
         index, scale = self.share(*whole), self.params.lora_alpha / rank
-        return [LoRA(factor, index, shares_a, scale) for factor in self.create_weight(sliced, slices, axis)]
+        factors = self.create_weight(sliced, slices, axis)
+        return [LoRA(factor, index, shares_a, scale, self.params.lora_dropout) for factor in factors]

@@ -45,12 +45,15 @@ class Linear(nn.Cell):  # type: ignore[misc]
 class LoRA(nn.Cell):  # type: ignore[misc]
     """The low-rank update scale × B A x. A partition holds a slice of one factor; the other is `shared[index]`."""
 
-    def __init__(self, factor: Parameter, index: int, shares_a: bool, scale: float) -> None:
+    def __init__(self, factor: Parameter, index: int, shares_a: bool, scale: float, dropout: float) -> None:
         super().__init__()
         self.factor, self.index, self.shares_a, self.scale = factor, index, shares_a, scale
+        self.dropout = nn.Dropout(p=dropout) if dropout else None
 
     def construct(self, x: Tensor, shared: Shared) -> Tensor:
         a, b = (shared[self.index], self.factor) if self.shares_a else (self.factor, shared[self.index])
+        if self.dropout is not None:
+            x = self.dropout(x)
         return matmul_transposed(matmul_transposed(x, a) * self.scale, b)
 
 
