@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Any
 
 from ..options import require
-from ..settings import Params, select_data_options
+from ..settings import Params, create_loss, select_data_options
 from .objective import Model, Objective
 from .sft import describe_batches, list_padded_lengths
 
@@ -29,7 +29,7 @@ class Preference(Objective):
 
         lengths = list_padded_lengths(data.counts, sequences=2)
         network, reference = model.create_network(lengths), model.create_reference()
-        heads = [ctx.VocabCrossEntropy(each.head) for each in (model, reference)]
+        heads = [create_loss(ctx, each.head, lengths, "none") for each in (model, reference)]
         loss = PreferenceLoss(*heads, beta=self.params.dpo_beta)
         return describe_batches(data, lengths) | {
             "loss": loss,

@@ -34,8 +34,8 @@ class PreferenceLoss(nn.Cell):  # type: ignore[misc]
 
     def compute_margins(self, states: States, labels: Tensor) -> Tensor:
         """Return, for each pair, the reward of the chosen answer minus that of the rejected one."""
-        reference = sum_cross_entropy(self.reference_head, states[1], labels)
-        rewards = (reference - sum_cross_entropy(self.policy_head, states[0], labels)) * self.beta
+        log_ratios = self.reference_head(states[1], labels) - self.policy_head(states[0], labels)  # of each token
+        rewards = log_ratios.sum(2) * self.beta
         return rewards[:, 0] - rewards[:, 1]
 
 
@@ -50,10 +50,3 @@ class PreferenceMetrics(nn.Cell):  # type: ignore[misc]
         """Return the sums over the pairs."""
         margins = self.loss.compute_margins(states, labels)
         return ops.softplus(-margins).sum(), (margins > 0).astype(float32).sum(), margins.sum()
-
-
-def sum_cross_entropy(head: nn.Cell, hidden: Tensor, labels: Tensor) -> Tensor:
-    """Return the negative log-probability of each answer, in the shape (pairs, 2)."""
-    length = labels.shape[2]
-    sequences = zip(ops.split(hidden, length), ops.split(labels.reshape(-1), length), strict=True)
-    return ops.stack([head(*each)[0] for each in sequences]).reshape(-1, 2)
