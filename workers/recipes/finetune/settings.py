@@ -185,7 +185,7 @@ def _apply_validation(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _apply_objective(values: dict[str, Any]) -> dict[str, Any]:
-    """Add the defaults of DPO, whose answers degenerate at the learning rates of supervised fine-tuning."""
+    """Add the defaults of DPO, which usually runs at a lower learning rate than supervised fine-tuning."""
     if (objective := values.get("objective", Params.objective)) != "dpo":
         require("dpo_beta" not in values, "params.objective", objective, "'dpo', because params.dpo_beta is set")
         return values

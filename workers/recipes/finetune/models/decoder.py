@@ -11,7 +11,18 @@ from mindspore.common.initializer import Normal, initializer
 
 from ..settings import Params, is_long_context
 from .config import Config
-from .layers import MLP, Attention, DotProductAttention, Linear, LoRA, RMSNorm, RotaryHeads, RotaryTables, create_mask
+from .layers import (
+    MLP,
+    Attention,
+    DotProductAttention,
+    HeadNorm,
+    Linear,
+    LoRA,
+    RMSNorm,
+    RotaryHeads,
+    RotaryTables,
+    create_mask,
+)
 from .rope_tables import create_rotary_tables
 
 if TYPE_CHECKING:
@@ -111,13 +122,16 @@ def create_attention(scope: "Scope", rotary_tables: RotaryTables) -> TensorParal
         scope.create_linear("o_proj", queries, ROW_PARALLEL),
         strict=True,
     )
-    norms: list[int | None] = [None, None]
-    if config.qk_norm:
-        norms = [scope.share(f"{name}_norm.weight", initialize_norm(config, config.head_dim)) for name in "qk"]
+    names = "qk" if config.qk_norm else ""
+    norms = [scope.share(f"{name}_norm.weight", initialize_norm(config, config.head_dim)) for name in names]
     create_attend = scope.ctx.BlockwiseAttention if is_long_context(rotary_tables) else DotProductAttention
-    scale = config.attention_scale
     partitions = [
-        Attention(each, [RotaryHeads(config, norm, rotary_tables) for norm in norms], create_attend(scale=scale))
+        Attention(
+            each,
+            [HeadNorm(config, index) for index in norms],
+            RotaryHeads(config.head_dim, rotary_tables),
+            create_attend(scale=config.attention_scale),
+        )
         for each in projections
     ]
     return TensorParallel(scope, partitions)

@@ -160,37 +160,51 @@ def create_mask(positions: Tensor) -> Tensor:
     return from_numpy(np.where(is_visible, np.float32(0), np.float32(-1e9)))
 
 
-class RotaryHeads(nn.Cell):  # type: ignore[misc]
-    """Splits queries or keys into heads, and applies the norm `shared[norm]`, if there is one, and RoPE."""
+class HeadNorm(nn.Cell):  # type: ignore[misc]
+    """Normalizes each head of the queries or keys with the weight `shared[index]`."""
 
-    def __init__(self, config: Config, norm: int | None, rotary_tables: RotaryTables) -> None:
+    def __init__(self, config: Config, index: int) -> None:
         super().__init__()
-        self.norm, self.lengths = norm, tuple(rotary_tables)
-        self.size, self.eps, self.is_centered = config.head_dim, config.rms_norm_eps, config.zero_centered_norms
+        self.index, self.size = index, config.head_dim
+        self.eps, self.is_centered = config.rms_norm_eps, config.zero_centered_norms
+
+    def construct(self, x: Tensor, shared: Shared) -> Tensor:
+        return rms_norm(x.reshape(-1, self.size), shared[self.index], self.eps, self.is_centered).reshape(x.shape)
+
+
+class RotaryHeads(nn.Cell):  # type: ignore[misc]
+    """Splits queries or keys into heads, and applies RoPE."""
+
+    def __init__(self, size: int, rotary_tables: RotaryTables) -> None:
+        super().__init__()
+        self.size, self.lengths = size, tuple(rotary_tables)
         self.rotations, self.swap_axes = tuple(map(Rotary, rotary_tables.values())), SwapAxes()
 
-    def construct(self, x: Tensor, length: int, shared: Shared) -> Tensor:
-        shape = (-1, length, x.shape[1] // self.size, self.size)
-        if self.norm is not None:
-            x = rms_norm(x.reshape(-1, self.size), shared[self.norm], self.eps, self.is_centered)
-        heads = self.swap_axes(x.reshape(shape))
+    def construct(self, x: Tensor, length: int) -> Tensor:
+        heads = self.swap_axes(x.reshape(-1, length, x.shape[1] // self.size, self.size))
         return self.rotations[self.lengths.index(length)](heads.reshape(-1, length, self.size)).reshape(heads.shape)
 
 
 class Attention(nn.Cell):  # type: ignore[misc]
     """Grouped-query attention over some key-value heads. `mask` is the last argument of `attend`."""
 
-    def __init__(self, projections: Sequence[Linear], heads: Sequence[RotaryHeads], attend: nn.Cell) -> None:
+    def __init__(
+        self, projections: Sequence[Linear], norms: Sequence[HeadNorm], rotary: RotaryHeads, attend: nn.Cell
+    ) -> None:
         super().__init__()
         self.q_proj, self.k_proj, self.v_proj, self.o_proj = projections
-        self.q_heads, self.k_heads = heads
-        self.attend, self.swap_axes = attend, SwapAxes()
+        self.q_norm, self.k_norm = norms or (None, None)
+        self.rotary, self.attend, self.swap_axes = rotary, attend, SwapAxes()
+        self.size, self.groups = rotary.size, self.k_proj.weight.shape[0] // rotary.size
 
     def construct(self, x: Tensor, mask: Tensor, shared: Shared) -> Tensor:
+        # The structure of this method determines the order in which the three gradients of x are added.
         length = mask.shape[1]
-        queries = self.q_heads(self.q_proj(x, shared), length, shared)
-        keys = self.k_heads(self.k_proj(x, shared), length, shared)
-        values = self.swap_axes(self.v_proj(x, shared).reshape(-1, length, keys.shape[1], keys.shape[3]))
+        queries, keys = self.q_proj(x, shared), self.k_proj(x, shared)
+        if self.q_norm is not None:
+            queries, keys = self.q_norm(queries, shared), self.k_norm(keys, shared)
+        queries, keys = self.rotary(queries, length), self.rotary(keys, length)
+        values = self.swap_axes(self.v_proj(x, shared).reshape(-1, length, self.groups, self.size))
         heads = self.swap_axes(self.attend(queries, keys, values, mask))
         return self.o_proj(heads.reshape(x.shape[0], -1), shared)
 
