@@ -18,7 +18,15 @@ from typing import Any
 from service.settings import ROOT
 
 VENV = ROOT / ".venv-torch"
-WANTED = ("torch==2.13.0", "transformers==5.27.1", "peft==0.22.0", "numpy<2")
+WANTED = (
+    "torch==2.13.0",
+    "transformers==5.27.1",
+    "peft==0.22.0",
+    "trl==1.20.0",
+    "datasets==5.2.0",
+    "pyarrow==24.0.0",
+    "numpy<2",
+)
 WITHOUT_DEPENDENCIES = ("timm==1.0.32", "pillow==13.0.0")
 """timm would install torchvision, which does not import beside a CPU build of PyTorch."""
 

@@ -1,0 +1,141 @@
+"""LoRA on long sequences, compared with TRL's SFTTrainer.
+
+The model has Qwen3-0.6B's shapes, 4 of its 28 layers, and generated weights. Both frameworks train rank-8 adapters in
+fp32 on one thread, for three steps of one document in which every token has a label. A step time is the median, and
+the peak RSS includes startup. Each setting runs once, or three times with `--full`.
+
+Each framework runs with and without activation recomputation, and TRL also with its unchunked loss. The goals compare
+the lowest peak and the highest throughput of each, which may come from different settings. Only Muster runs 16,384
+tokens, for one step. The run needs 16 GB of memory.
+"""
+
+import json
+import sys
+import tempfile
+import time
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from benchmarks.finetuning.single_rank import LOSS_TOLERANCE, POLL_SECONDS, read_memory
+from benchmarks.finetuning.workload import LEARNING_RATE, PEERS, PLAIN_ADAMW, PROGRAM
+from benchmarks.peers.torch_run import run_torch
+from benchmarks.repeats import alternate
+from benchmarks.report import Json, Report, create_parser, median
+from workers.common.local_spec import read_spec
+from workers.local import LocalRun
+
+QWEN3 = {"vocab_size": 151936, "hidden_size": 1024, "intermediate_size": 3072, "num_hidden_layers": 4}
+QWEN3 |= {"num_attention_heads": 16, "num_key_value_heads": 8, "head_dim": 128, "tie_word_embeddings": True}
+SMALL = QWEN3 | {"vocab_size": 2000, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "head_dim": 8}
+LORA, STEPS, TIMEOUT = 8, 3, timedelta(minutes=30)
+MAX_MEMORY_RATIO, MIN_THROUGHPUT_RATIO, MAX_LONGEST_GB = 0.5, 1.1, 4
+MUSTER_SETTINGS = {"recomputation": {"recompute": "all"}, "no recomputation": {}}
+TRL_SETTINGS = {
+    "recomputation": {},
+    "no recomputation": {"gradient_checkpointing": False},
+    "no recomputation, unchunked loss": {"gradient_checkpointing": False, "loss_type": "nll"},
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """The measurements of one training run."""
+
+    peak_gb: float
+    step_seconds: float
+    first_loss: float
+
+
+def call_peer(*arguments: str) -> Json:
+    """Run peers/trl_step.py."""
+    return run_torch(str(PEERS / "trl_step.py"), 1, arguments, TIMEOUT)
+
+
+def write_tokens(model: Path, length: int) -> Path:
+    """Write one document of `length` inputs beside the model, and return its path."""
+    vocab_size, path = json.loads((model / "config.json").read_bytes())["vocab_size"], model.parent / f"{length}.npy"
+    np.save(path, np.random.default_rng(0).integers(0, vocab_size, length + 1, np.int32))
+    return path
+
+
+def train_trl(model: Path, length: int, settings: Json) -> Run:
+    """Train with TRL."""
+    settings = {"max_steps": STEPS, "learning_rate": LEARNING_RATE} | settings
+    data = f"--model={model}", f"--tokens={write_tokens(model, length)}"
+    found = call_peer(*data, f"--lora={LORA}", f"--settings={json.dumps(settings)}")
+    return Run(found["peak"] / 1e9, median(found["seconds"]), found["losses"][0])
+
+
+def train_muster(model: Path, length: int, settings: Json) -> Run:
+    """Train with the recipe on one local rank."""
+    params = {"model": str(model), "data": str(write_tokens(model, length)), "length": length, "lora": LORA}
+    spec = {"params": PLAIN_ADAMW | params, "shards": 1, "shard_batch": 1, "epochs": STEPS, "conformance": "off"}
+    with tempfile.TemporaryDirectory(dir=model.parent) as scratch:
+        run = LocalRun(read_spec(PROGRAM) | spec | settings, PROGRAM, 1, Path(scratch))
+        try:
+            [rank], peak = run.ranks, 0
+            run.wait_all(("ready",))
+            run.send_plan(1)
+            while rank.report.state != "finished" and (current := read_memory(rank.process.pid, "VmHWM")):
+                peak = current
+                time.sleep(POLL_SECONDS)
+            run.wait_all(("finished",), 1)
+        finally:
+            run.end()
+    first_loss = next(record.value for record in rank.records if record.name == "loss")
+    return Run(peak / 1e9, rank.report.seconds["step_whole"], first_loss)
+
+
+def compare_frameworks(report: Report, model: Path, length: int, rounds: int) -> None:
+    """Run all settings of both frameworks in turns, and compare the best of each."""
+    sides = {("Muster", name): partial(train_muster, model, length, each) for name, each in MUSTER_SETTINGS.items()}
+    sides |= {("TRL", name): partial(train_trl, model, length, each) for name, each in TRL_SETTINGS.items()}
+    runs = alternate(sides, rounds)
+    peaks = {key: [run.peak_gb for run in each] for key, each in runs.items()}
+    seconds = {key: [run.step_seconds for run in each] for key, each in runs.items()}
+    for key in runs:
+        report.row(", ".join(key), length, median(peaks[key]), length / median(seconds[key]))
+    memory = compare_best(report, f"LoRA on {length:,} tokens, peak memory", "GB", peaks)
+    speed = 1 / compare_best(report, f"LoRA on {length:,} tokens, step", "s", seconds)
+    error = float(np.ptp([run.first_loss for each in runs.values() for run in each]))
+    report.goal(f"peak memory at most {MAX_MEMORY_RATIO} × TRL's", memory, memory <= MAX_MEMORY_RATIO)
+    report.goal(f"throughput at least {MIN_THROUGHPUT_RATIO} × TRL's", speed, speed >= MIN_THROUGHPUT_RATIO)
+    report.goal(f"first losses within {LOSS_TOLERANCE:g} of each other", error, error <= LOSS_TOLERANCE)
+
+
+def compare_best(report: Report, name: str, unit: str, costs: dict[tuple[str, str], list[float]]) -> float:
+    """Report each framework's lowest cost, and return the ratio of Muster's to TRL's."""
+    ours, theirs = (min((costs[key] for key in costs if key[0] == side), key=median) for side in ("Muster", "TRL"))
+    report.compare(name, unit, ours, {"TRL": theirs})
+    return median(ours) / median(theirs)
+
+
+def measure_longest(report: Report, model: Path, length: int) -> None:
+    """Run one step with recomputation."""
+    run = train_muster(model, length, MUSTER_SETTINGS["recomputation"] | {"epochs": 1})
+    report.row("Muster, recomputation", length, run.peak_gb, length / run.step_seconds)
+    goal = f"peak memory at {length:,} tokens at most {MAX_LONGEST_GB} GB"
+    report.goal(goal, run.peak_gb, run.peak_gb <= MAX_LONGEST_GB)
+
+
+def main() -> int:
+    """Run the benchmark and report its goals."""
+    parser = create_parser(__doc__)
+    parser.add_argument("--small", action="store_true", help="try a tiny model; the result is not published")
+    options = parser.parse_args()
+    columns = ("setting", "tokens", "peak RSS, GB", "tokens/s")
+    report = Report("long_context" + "_small" * options.small, columns)
+    config, length = (SMALL, 300) if options.small else (QWEN3, 4096)
+    with tempfile.TemporaryDirectory(prefix="muster-long-context-") as scratch:
+        call_peer(f"--model={(model := Path(scratch, 'model'))}", f"--config={json.dumps(config)}")
+        compare_frameworks(report, model, length, 3 if options.full else 1)
+        measure_longest(report, model, 4 * length)
+    return report.end(options.check)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
