@@ -193,7 +193,8 @@ class Attention(nn.Cell):  # type: ignore[misc]
     ) -> None:
         super().__init__()
         self.q_proj, self.k_proj, self.v_proj, self.o_proj = projections
-        self.q_norm, self.k_norm = norms or (None, None)
+        self.q_norm: nn.Cell = norms[0] if norms else None
+        self.k_norm: nn.Cell = norms[1] if norms else None
         self.rotary, self.attend, self.swap_axes = rotary, attend, SwapAxes()
         self.size, self.groups = rotary.size, self.k_proj.weight.shape[0] // rotary.size
 
