@@ -55,10 +55,10 @@ def test_the_form_previews_and_submits_an_uploaded_file(site, tmp_path):
 def test_a_bad_record_is_reported_in_chinese(site, tmp_path):
     page = site[1]("zh", "/finetune")
     page.get_by_label("模型", exact=True).fill(str(write_model(tmp_path / "base")))
-    page.get_by_label("数据文件").set_input_files(write_chats(tmp_path / "bad.jsonl", '{"messages": 3}'))
+    page.get_by_label("数据文件", exact=True).set_input_files(write_chats(tmp_path / "bad.jsonl", '{"messages": 3}'))
     page.get_by_role("button", name="开始微调").click()
     expect(page.locator("#answer")).to_contain_text("第 21 行", timeout=TIMEOUT_MS)
-    expect(page.get_by_label("数据文件")).to_have_attribute("aria-invalid", "true")
+    expect(page.get_by_label("数据文件", exact=True)).to_have_attribute("aria-invalid", "true")
     page.close()
 
 
