@@ -31,7 +31,7 @@ TOKEN_MULTIPLE = 32
 """Skipped tokens fill the last chunk to a multiple of this, because MindSpore caches kernels for each shape."""
 Wanted = tuple[bool, bool]
 """Whether the hidden states and the table need gradients."""
-_row_max = ops.ArgMaxWithValue(1, keep_dims=True)
+_row_max, _sum_segments = ops.ArgMaxWithValue(1, keep_dims=True), ops.UnsortedSegmentSum()
 
 
 class ChunkedLogits(TiledOperator):
@@ -100,7 +100,7 @@ class ChunkedLogits(TiledOperator):
         for begin, part in self._split_table(table, hidden):
             size = part.shape[0]
             segments = np.where((labels >= begin) & (labels < begin + size), labels - begin, size)
-            total = ops.unsorted_segment_sum(by_target, make_tensor(segments.astype(np.int32)), size + 1)[:size]
+            total = _sum_segments(by_target, make_tensor(segments.astype(np.int32)), size + 1)[:size]
             for inputs, shift, scaled in chunks:
                 logits = multiply(ABT, inputs, part)
                 total = total + multiply(ATB, ops.exp(logits - expand_column(shift, logits)), scaled)

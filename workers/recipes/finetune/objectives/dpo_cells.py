@@ -2,6 +2,7 @@
 
 from mindspore import Tensor, float32, nn, ops
 
+cast = ops.Cast()
 METRICS = ("loss", "accuracy", "margin")
 States = tuple[Tensor, Tensor]
 """The final hidden states of the policy and of the reference."""
@@ -49,4 +50,4 @@ class PreferenceMetrics(nn.Cell):  # type: ignore[misc]
     def construct(self, states: States, labels: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return the sums over the pairs."""
         margins = self.loss.compute_margins(states, labels)
-        return ops.softplus(-margins).sum(), (margins > 0).astype(float32).sum(), margins.sum()
+        return ops.softplus(-margins).sum(), cast(margins > 0, float32).sum(), margins.sum()
