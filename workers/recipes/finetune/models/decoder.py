@@ -16,13 +16,12 @@ from .layers import (
     Attention,
     DotProductAttention,
     HeadNorm,
-    Linear,
-    LoRA,
     RMSNorm,
     RotaryHeads,
     RotaryTables,
     create_mask,
 )
+from .linear import Linear, LoRA
 from .rope_tables import create_rotary_tables
 
 if TYPE_CHECKING:

@@ -1,0 +1,42 @@
+"""Projections and their LoRA adapters."""
+
+from collections.abc import Sequence
+
+from mindspore import Parameter, Tensor, nn, ops
+
+matmul_transposed, add_bias = ops.MatMul(transpose_b=True), ops.BiasAdd()
+Shared = Sequence[Parameter]
+"""The weights that all tensor-parallel partitions use."""
+
+
+class Linear(nn.Cell):  # type: ignore[misc]
+    """A projection with an optional bias and LoRA adapter."""
+
+    def __init__(self, weight: Parameter, bias: Parameter | None, lora: "LoRA | None") -> None:
+        super().__init__()
+        self.weight, self.bias, self.lora = weight, bias, lora
+        self.is_trained = weight.requires_grad
+
+    def construct(self, x: Tensor, shared: Shared) -> Tensor:
+        # Without stop_gradient, MindSpore would save x for the gradient of a frozen weight.
+        y = matmul_transposed(x, self.weight if self.is_trained else ops.stop_gradient(self.weight))
+        if self.bias is not None:
+            y = add_bias(y, self.bias)
+        if self.lora is not None:
+            y = y + self.lora(x, shared)
+        return y
+
+
+class LoRA(nn.Cell):  # type: ignore[misc]
+    """The low-rank update scale × B A x. A partition holds a slice of one factor; the other is `shared[index]`."""
+
+    def __init__(self, factor: Parameter, index: int, shares_a: bool, scale: float, dropout: float) -> None:
+        super().__init__()
+        self.factor, self.index, self.shares_a, self.scale = factor, index, shares_a, scale
+        self.dropout = nn.Dropout(p=dropout) if dropout else None
+
+    def construct(self, x: Tensor, shared: Shared) -> Tensor:
+        a, b = (shared[self.index], self.factor) if self.shares_a else (self.factor, shared[self.index])
+        if self.dropout is not None:
+            x = self.dropout(x)
+        return matmul_transposed(matmul_transposed(x, a) * self.scale, b)
