@@ -93,6 +93,12 @@ class Params:
         ("file to evaluate on, instead of a fraction of the data", "在该文件上评估，而不从训练数据中划分验证集"),
         is_file=True, is_fixed=True,
     )] = None
+    eval_prompts: Annotated[str | None, Option(
+        "Data", ("Evaluation prompts", "评估提示词"),
+        ("file of prompts that the model answers at each evaluation, for the job page",
+         "每次评估时模型回答该文件中的提示词，结果显示在作业页面"),
+        is_file=True,
+    )] = None
     objective: Annotated[str, Option(
         "Training", ("Objective", "训练目标"), ("training objective: {objectives}", "可选值：{objectives}"),
         is_fixed=True,
@@ -170,6 +176,7 @@ def read_params(given: Mapping[str, Any]) -> Params:
     model, config = values.get("model"), values.get("config", {})
     require(isinstance(model, str) if model else config, "params.model", model, "a model id or folder")
     require(isinstance(config, Mapping), "params.config", config, "a mapping of config.json fields")
+    require(model or "eval_prompts" not in values, "params.model", model, "a model, because params.eval_prompts is set")
     values["data"] = read_strings("params.data", values.get("data"))
     values |= {item.name: item.read(values[item.name]) for item in list_options(Params) if item.name in values}
     return Params(**_apply_lora(_apply_objective(_apply_validation(values))))
