@@ -11,17 +11,9 @@ from mindspore.common.initializer import Normal, initializer
 
 from ..settings import Params, is_long_context
 from .config import Config
-from .layers import (
-    MLP,
-    Attention,
-    DotProductAttention,
-    HeadNorm,
-    RMSNorm,
-    RotaryHeads,
-    RotaryTables,
-    create_mask,
-)
+from .layers import MLP, Attention, DotProductAttention, HeadNorm, RMSNorm, RotaryHeads, RotaryTables
 from .linear import Linear, LoRA
+from .operators import create_mask
 from .rope_tables import create_rotary_tables
 
 if TYPE_CHECKING:
