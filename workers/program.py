@@ -225,14 +225,23 @@ class Context:
         is_data = any(Path(model).is_relative_to(name) for name in self._hooks.data_paths)
         return self._hooks.fetch_model(self.asset(str(model)) if is_data else model, revision)
 
-    def bind_weight(self, name: str, parameters: Any, axis: int = 0, *, is_reference: bool = False) -> None:
+    def bind_weight(
+        self,
+        name: str,
+        parameters: Any,
+        axis: int = 0,
+        *,
+        shape: Sequence[int] | None = None,
+        is_reference: bool = False,
+    ) -> None:
         """Declare that tensor `name` is a parameter, or the concatenation of a list of parameters along `axis`.
 
         `Program.weights` is read, and exports are written, under that name and with the whole shape. With
         `is_reference`, they are a second copy, as in a frozen teacher, and are exported with the loss's weights.
+        `shape` is the stored shape if it splits the first axis, as (experts, out, in) does for a list of matrices.
         """
         slices = parameters if isinstance(parameters, list | tuple) else [parameters]
-        self._hooks.bind_weight(name, slices, axis, is_reference=is_reference)
+        self._hooks.bind_weight(name, slices, axis, shape=shape, is_reference=is_reference)
 
     def asset(self, name: str) -> Asset:
         """Return the path of a file or folder in the job's code or `data`. Raise ProgramError if there is none."""

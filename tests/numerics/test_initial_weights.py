@@ -126,6 +126,20 @@ def test_slices_of_mindspore_files(tmp_path, monkeypatch, kind, dtype):
     assert (read(network[1].bias) == 7).all()
 
 
+def test_matrices_load_from_a_stacked_tensor(tmp_path):
+    network, stacked = build_chain(4), np.arange(60, dtype=np.float32).reshape(2, 6, 5)
+    weights = [layer.weight for layer in network]
+    for shape in ((2, 5, 6), (3, 6, 5), (60,), (-2, -6, 5), 60):
+        with pytest.raises(ProgramError, match=pattern("weights_bind_reshape")):
+            bind_weight("experts", weights, 0, shape=shape)
+    bind_weight("experts", weights, 0, shape=stacked.shape)
+    save_file({"experts": stacked}, tmp_path / "a.safetensors")
+    assert (capture(network, weights=tmp_path, new_parameters="*bias")(weights[2]) == stacked[1, :3]).all()
+    save_file({"experts": stacked.reshape(4, 3, 5)}, tmp_path / "a.safetensors")
+    with pytest.raises(ProgramError, match=pattern("weights_shape")):
+        capture(network, weights=tmp_path, new_parameters="*bias")
+
+
 @pytest.mark.parametrize("name", ["0.weight", "1.weight"])
 def test_tied_weight_loads_under_either_name(tmp_path, name):
     network = build_chain()

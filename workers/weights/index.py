@@ -14,6 +14,8 @@ class Origin:
     name: str
     cell: Literal["network", "loss"] = "network"
     slice: SliceInfo | None = None
+    shape: tuple[int, ...] | None = None
+    """The shape in weight files, if they split the first axis into several, as for stacked experts."""
 
 
 Origins = Mapping[str, Origin]

@@ -64,7 +64,8 @@ class Weights:
             if copies[-1].spec.shape != slices[keys[0]].shape:
                 raise ExportError(Reason.of("export_missing_slices", name=name))
         check_equal(name, copies)
-        return copies[0]
+        shape = next(iter(parts.values())).shape
+        return LazyTensor(TensorSpec(copies[0].spec.dtype, shape), copies[0].read_chunks) if shape else copies[0]
 
 
 def read_weights(storage: Storage, checkpoint: Checkpoint, *, raw: bool = False) -> Weights:

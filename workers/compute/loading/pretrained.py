@@ -3,7 +3,7 @@
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -122,10 +122,11 @@ def _format_names(names: Sequence[str]) -> str:
 def _match_tensor(parameter: Parameter, name: str, tensor: StoredTensor) -> FileSource:
     info = bound.slice if (bound := get_binding(parameter)) else None
     shape, dtype = info.shape if info else tuple(parameter.shape), str(parameter.dtype).lower()
-    if tensor.shape != shape:
-        found, expected = str(tensor.shape), str(shape)
+    if tensor.shape != (stored_shape := (bound and bound.shape) or shape):
+        found, expected = str(tensor.shape), str(stored_shape)
         raise ProgramError(Reason.of("weights_shape", name=name, path=tensor.path, found=found, expected=expected))
     # Integers in place of floats are quantized weights, which mean nothing without their scales.
     if tensor.dtype not in STORAGE_TYPES or ("float" in tensor.dtype) != ("float" in dtype):
         raise ProgramError(Reason.of("weights_dtype", name=name, path=tensor.path, found=tensor.dtype, expected=dtype))
+    tensor = replace(tensor, shape=shape)
     return FileSource(tensor, info.axis, info.offset) if info else FileSource(tensor)

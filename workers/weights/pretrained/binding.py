@@ -5,6 +5,7 @@ Both the loading of pretrained weights and the export use this mapping.
 
 from collections.abc import Sequence
 from dataclasses import replace
+from math import prod
 from typing import Any
 
 from workers.common.errors import ProgramError
@@ -13,18 +14,22 @@ from workers.numerics.slices import SliceInfo
 from workers.weights.index import Origin
 
 
-def bind_weight(name: str, parameters: Sequence[Any], axis: int, *, is_reference: bool = False) -> None:
-    """Record that tensor `name` is the concatenation of the parameters along `axis`."""
+def bind_weight(
+    name: str, parameters: Sequence[Any], axis: int, *, shape: Sequence[int] | None = None, is_reference: bool = False
+) -> None:
+    """Record that tensor `name` is the concatenation of the parameters along `axis`, reshaped to `shape`."""
     if not parameters or not all(hasattr(item, "param_info") for item in parameters):
         types = ", ".join(type(item).__name__ for item in parameters)
         raise ProgramError(Reason.of("weights_bind_type", name=name, types=types))
-    whole = Origin(name, "loss" if is_reference else "network")
+    shapes, offset = [tuple(item.shape) for item in parameters], 0
+    joined = _concatenate_shapes(name, shapes, axis) if len(shapes) > 1 else shapes[0]
+    stored = None if shape is None else _check_stored_shape(name, shape, joined)
+    whole = Origin(name, "loss" if is_reference else "network", shape=stored)
     if len(parameters) == 1:
         _set_binding(parameters[0], whole)
         return
-    shape, offset = _concatenate_shapes(name, [tuple(item.shape) for item in parameters], axis), 0
     for item in parameters:
-        _set_binding(item, replace(whole, slice=SliceInfo(name, shape, axis % len(shape), offset)))
+        _set_binding(item, replace(whole, slice=SliceInfo(name, joined, axis % len(joined), offset)))
         offset += item.shape[axis]
 
 
@@ -46,6 +51,15 @@ def _set_binding(parameter: Any, origin: Origin) -> None:
     if (earlier := get_binding(parameter)) and earlier != origin:
         raise ProgramError(Reason.of("weights_bind_twice", name=origin.name, earlier=earlier.name))
     parameter.muster_binding = origin
+
+
+def _check_stored_shape(name: str, shape: object, joined: tuple[int, ...]) -> tuple[int, ...]:
+    """Return `shape` if it only splits the first axis. Any other reshape is more likely a missing transpose."""
+    if isinstance(shape, Sequence) and all(isinstance(size, int) and size > 0 for size in shape):
+        leading = len(shape) - len(joined) + 1
+        if leading > 0 and (prod(shape[:leading]), *shape[leading:]) == joined:
+            return tuple(shape)
+    raise ProgramError(Reason.of("weights_bind_reshape", name=name, shape=str(shape), joined=str(joined)))
 
 
 def _concatenate_shapes(name: str, shapes: Sequence[tuple[int, ...]], axis: int) -> tuple[int, ...]:
