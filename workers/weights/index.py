@@ -16,6 +16,8 @@ class Origin:
     slice: SliceInfo | None = None
     shape: tuple[int, ...] | None = None
     """The shape in weight files, if they split the first axis into several, as for stacked experts."""
+    is_compact: bool = False
+    """Whether this is a frozen float32 parameter that is stored in 16 bits, without loss."""
 
 
 Origins = Mapping[str, Origin]

@@ -2,7 +2,7 @@
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import prod
@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import xxhash
+from numpy.typing import NDArray
 
 from workers.common.errors import ExportError, StorageError
 from workers.common.messages.reason import Reason
@@ -18,6 +19,8 @@ from workers.common.storage.index import StoredTensor, TensorReader, TensorSpec,
 from workers.common.storage.interface import CHUNK_BYTES, Chunk, Storage
 from workers.common.storage.lineage import Checkpoint, Json
 from workers.numerics.state import encode_hash_prefix
+from workers.numerics.widening import HALF_TYPES, widen
+from workers.weights.dtypes import ExportDtype, cast_tensor, cast_weights
 from workers.weights.formats import LazyTensor, encode_ckpt, encode_safetensors
 from workers.weights.index import Origin, Origins, WeightIndex
 from workers.weights.legacy import infer_program_index, infer_script_index
@@ -31,12 +34,19 @@ class Weights:
     index: WeightIndex
     tensors: Mapping[str, StoredTensor]
     metadata: Mapping[str, str]
+    compact: Collection[StoredTensor] = ()
+    """The tensors that are stored in 16 bits, and read as float32."""
 
     def list_files(self) -> dict[str, Origins]:
         """Return the cell behind each file of an export, by file name without suffix."""
         index = self.index
         files = {"weights": index.networks[index.main]} | ({"loss": index.loss} if index.loss else {})
         return files | {f"networks/{at}": network for at, network in enumerate(index.networks) if at != index.main}
+
+    def open_key(self, key: str) -> LazyTensor:
+        """Return a tensor of the checkpoint in its parameter's dtype."""
+        stored = open_tensor(self.storage, self.tensors[key])
+        return cast_tensor(stored, "float32") if self.tensors[key] in self.compact else stored
 
     def open_cell(self, origins: Origins) -> dict[str, LazyTensor]:
         """Return one cell's whole parameters by name."""
@@ -45,9 +55,9 @@ class Weights:
             parameters[origin.name][key] = origin
         return {name: self._merge(name, parts) for name, parts in parameters.items()}
 
-    def encode(self, origins: Origins, *, ckpt: bool = False) -> Iterator[Chunk]:
+    def encode(self, origins: Origins, *, ckpt: bool = False, dtype: ExportDtype | None = None) -> Iterator[Chunk]:
         """Return the chunks of one cell's safetensors or .ckpt file. Each is valid until the next is requested."""
-        tensors = self.open_cell(origins)
+        tensors = cast_weights(self.open_cell(origins), dtype)
         return explain_errors(encode_ckpt(tensors) if ckpt else encode_safetensors(tensors, self.metadata))
 
     def save(self, folder: Path, *, ckpt: bool = False) -> None:
@@ -57,10 +67,11 @@ class Weights:
 
     def _merge(self, name: str, parts: Origins) -> LazyTensor:
         """Return a whole parameter. A tied one may be stored both whole and in slices."""
-        copies = [open_tensor(self.storage, self.tensors[key]) for key, origin in parts.items() if origin.slice is None]
+        copies = [self.open_key(key) for key, origin in parts.items() if origin.slice is None]
         if slices := {key: origin.slice for key, origin in parts.items() if origin.slice is not None}:
             keys = sorted(slices, key=lambda key: slices[key].offset)
-            copies.append(concatenate(self.storage, [self.tensors[key] for key in keys], slices[keys[0]].axis))
+            stored = [self.tensors[key] for key in keys]
+            copies.append(concatenate(self.storage, stored, slices[keys[0]].axis, self.compact))
             if copies[-1].spec.shape != slices[keys[0]].shape:
                 raise ExportError(Reason.of("export_missing_slices", name=name))
         check_equal(name, copies)
@@ -82,22 +93,27 @@ def read_weights(storage: Storage, checkpoint: Checkpoint, *, raw: bool = False)
             # Earlier releases stored a replicated tensor once per rank.
             if key in wanted and tensors.setdefault(key, tensor) is not tensor and not raw:
                 check_equal(key, [open_tensor(storage, tensors[key]), open_tensor(storage, tensor)])
-    return Weights(storage, index, tensors, {"job": manifest["job"], "step": str(checkpoint.step)})
+    marked = {key for key, origin in _read_origins(manifest).items() if origin.is_compact}
+    compact = {tensor for key, tensor in tensors.items() if key in marked and tensor.spec.dtype in HALF_TYPES}
+    return Weights(storage, index, tensors, {"job": manifest["job"], "step": str(checkpoint.step)}, compact)
 
 
 def measure_weights(checkpoint: Checkpoint) -> int:
     """Return an upper bound on the bytes of tensor data in any weight file of a checkpoint."""
     tensors = {key: entry for shard in checkpoint.manifest["pieces"] for key, entry in shard["tensors"].items()}
-    kept = {key for key in tensors if not key.startswith("optimizer/")} | _read_origins(checkpoint.manifest).keys()
-    return sum(TensorSpec(tensors[key]["dtype"], tuple(tensors[key]["shape"])).nbytes for key in kept)
+    origins = _read_origins(checkpoint.manifest)
+    dtypes = {key: item["dtype"] for key, item in tensors.items() if key in origins or not key.startswith("optimizer/")}
+    dtypes |= {key: "float32" for key, origin in origins.items() if origin.is_compact}
+    return sum(TensorSpec(dtype, tuple(tensors[key]["shape"])).nbytes for key, dtype in dtypes.items())
 
 
 def hash_weights(storage: Storage, checkpoint: Checkpoint) -> str:
     """Return the `weights_sha256` of a program's checkpoint."""
-    total = hashlib.sha256()
-    for key, tensor in sorted(read_weights(storage, checkpoint, raw=True).tensors.items()):
+    total, weights = hashlib.sha256(), read_weights(storage, checkpoint, raw=True)
+    for key in sorted(weights.tensors):
+        tensor = weights.open_key(key)
         total.update(encode_hash_prefix(key, tensor.spec.dtype, tensor.spec.shape))
-        for chunk in explain_errors(open_tensor(storage, tensor).read_chunks()):
+        for chunk in explain_errors(tensor.read_chunks()):
             total.update(chunk)
     return total.hexdigest()
 
@@ -153,11 +169,14 @@ def open_tensor(storage: Storage, tensor: StoredTensor) -> LazyTensor:
     return LazyTensor(tensor.spec, lambda: TensorReader(storage, tensor).read_chunks(tensor.spec.nbytes))
 
 
-def concatenate(storage: Storage, slices: Sequence[StoredTensor], axis: int) -> LazyTensor:
-    """Return the concatenation of tensors of one dtype along an axis."""
+def concatenate(
+    storage: Storage, slices: Sequence[StoredTensor], axis: int, compact: Collection[StoredTensor] = ()
+) -> LazyTensor:
+    """Return the concatenation of tensors along an axis. They have one dtype once those in `compact` are widened."""
     first = slices[0].spec
     shape = (*first.shape[:axis], sum(item.spec.shape[axis] for item in slices), *first.shape[axis + 1 :])
-    return LazyTensor(TensorSpec(first.dtype, shape), partial(_interleave_rows, storage, slices, prod(shape[:axis])))
+    spec = TensorSpec("float32" if slices[0] in compact else first.dtype, shape)
+    return LazyTensor(spec, partial(_interleave_rows, storage, slices, prod(shape[:axis]), spec.dtype))
 
 
 def check_equal(name: str, copies: Sequence[LazyTensor]) -> None:
@@ -166,21 +185,29 @@ def check_equal(name: str, copies: Sequence[LazyTensor]) -> None:
         raise ExportError(Reason.of("export_diverged_copies", name=name))
 
 
-def _interleave_rows(storage: Storage, slices: Sequence[StoredTensor], rows: int) -> Iterator[Chunk]:
+def _interleave_rows(storage: Storage, slices: Sequence[StoredTensor], rows: int, dtype: str) -> Iterator[Chunk]:
     """Yield the first row of every slice, then the second, and so on."""
-    sources = [(TensorReader(storage, item), item.spec.nbytes // rows) for item in slices if item.spec.nbytes]
+    sources = [(TensorReader(storage, item), item.spec) for item in slices if item.spec.nbytes]
     if not sources:
         return
-    batch = max(1, CHUNK_BYTES // sum(width for _, width in sources))
+    batch = max(1, CHUNK_BYTES // sum(spec.nbytes // rows for _, spec in sources))
     for begin in range(0, rows, batch):
         if batch == 1:  # a row may be larger than a chunk
-            for reader, width in sources:
-                yield from reader.read_chunks(width)
+            for reader, spec in sources:
+                for chunk in reader.read_chunks(spec.nbytes // rows):
+                    yield _widen_bytes(np.frombuffer(chunk, np.uint8), spec.dtype, dtype).data
             continue
-        blocks = [np.empty((min(batch, rows - begin), width), np.uint8) for _, width in sources]
-        for (reader, _), block in zip(sources, blocks, strict=True):
+        blocks = []
+        for reader, spec in sources:
+            block = np.empty((min(batch, rows - begin), spec.nbytes // rows), np.uint8)
             reader.read_into(block.ravel().data)
+            blocks.append(_widen_bytes(block, spec.dtype, dtype))
         yield np.concatenate(blocks, 1).ravel().data
+
+
+def _widen_bytes(data: NDArray[np.uint8], stored: str, dtype: str) -> NDArray[np.uint8]:
+    is_widened = stored in HALF_TYPES and dtype == "float32"
+    return widen(data.view(np.uint16), stored).view(np.uint8) if is_widened else data
 
 
 def _hash_values(tensor: LazyTensor) -> bytes:

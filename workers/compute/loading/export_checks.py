@@ -39,7 +39,9 @@ def _get_name(parameter: Parameter) -> str:
 
 
 def _get_whole_shape(parameter: Parameter) -> tuple[int, ...]:
-    return bound.slice.shape if (bound := get_binding(parameter)) and bound.slice else tuple(parameter.shape)
+    if (bound := get_binding(parameter)) and bound.shape:
+        return bound.shape
+    return bound.slice.shape if bound and bound.slice else tuple(parameter.shape)
 
 
 def _loads_from(program: Program, folder: Path) -> bool:

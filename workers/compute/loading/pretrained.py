@@ -14,6 +14,8 @@ from workers.common.errors import ProgramError
 from workers.common.messages.reason import Reason
 from workers.numerics.state import Array
 from workers.program import Program
+from workers.weights.huggingface.declaration import HuggingFace
+from workers.weights.huggingface.multimodal import COPIED_PREFIXES, find_copied_tensors
 from workers.weights.pretrained.binding import get_binding
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.tensors import STORAGE_TYPES, StoredTensor
@@ -62,13 +64,20 @@ def find_file_sources(program: Program) -> dict[int, FileSource]:
 
 
 def describe_unused_tensors(program: Program) -> tuple[Reason, ...]:
-    """Return a note if the files have weights that no parameter names, as when the model has too few layers."""
+    """Return notes if the files have weights that no parameter names, as when the model has too few layers."""
     if program.weights is None:
         return ()
     known = {name for names in _list_candidate_names(program).values() for name in names}
     stored = [name for name, tensor in index_weights(list_weight_paths(program)).items() if "float" in tensor.dtype]
     unused = [name for name in stored if name not in known and not name.endswith(DERIVED_SUFFIXES)]
-    return (Reason.of("weights_unused", names=_format_names(unused)),) if unused else ()
+    copied = (
+        find_copied_tensors(program.export.locate_base()[0], known) if isinstance(program.export, HuggingFace) else {}
+    )
+    dropped = [name for name in unused if name not in copied]
+    notes = [Reason.of("weights_unused", names=_format_names(dropped))] if dropped else []
+    if prefixes := [f"{prefix}*" for prefix in COPIED_PREFIXES if any(name.startswith(prefix) for name in copied)]:
+        notes.append(Reason.of("weights_copied", names=", ".join(prefixes)))
+    return tuple(notes)
 
 
 def load_parameters(program: Program, sources: Mapping[int, FileSource]) -> None:

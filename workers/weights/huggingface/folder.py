@@ -8,10 +8,12 @@ from workers.common.redaction import redact_spec
 from workers.common.storage.index import TensorSpec
 from workers.common.storage.interface import Chunk, Storage
 from workers.common.storage.lineage import Checkpoint, Json
+from workers.weights.dtypes import ExportDtype, cast_weights
 from workers.weights.formats import LazyTensor, encode_safetensors
 from workers.weights.huggingface.lora import Tensors, extract_adapter, merge_adapter
 from workers.weights.huggingface.metadata import ModelFormat, ModelMetadata, encode_json, is_causal_lm, load_metadata
-from workers.weights.reading import explain_errors, hash_weights, read_weights
+from workers.weights.huggingface.multimodal import is_multimodal, open_copies
+from workers.weights.reading import explain_errors, hash_weights, measure_weights, read_weights
 
 FILE_NAMES = {"hf": ("config.json", "model.safetensors"), "peft": ("adapter_config.json", "adapter_model.safetensors")}
 """An adapter folder has no config.json, so that transformers fails without peft instead of ignoring the adapter."""
@@ -19,7 +21,7 @@ MAX_NAMED = 3
 
 
 def encode_folder(
-    storage: Storage, checkpoint: Checkpoint, spec: Json, format: ModelFormat
+    storage: Storage, checkpoint: Checkpoint, spec: Json, format: ModelFormat, dtype: ExportDtype | None = None
 ) -> dict[str, Iterable[Chunk]]:
     """Return the chunks of each file by name. Raises ExportError if the job does not support the format."""
     job = checkpoint.manifest["job"]
@@ -28,11 +30,20 @@ def encode_folder(
     weights = read_weights(storage, checkpoint)
     convert = _build_adapter if format == "peft" else _build_model
     tensors, config = convert(weights.open_cell(weights.index.networks[weights.index.main]), metadata)
+    if format == "hf":
+        config = _set_dtype(config, cast_weights(tensors, dtype))
+        tensors = {**open_copies(storage, job, metadata.copied), **tensors}
     config_name, weights_name = FILE_NAMES[format]
     small = metadata.files | {config_name: encode_json(config)}
     files: dict[str, Iterable[Chunk]] = {name: [data] for name, data in small.items()}
-    files[weights_name] = explain_errors(encode_safetensors(tensors, {"format": "pt"}))
+    files[weights_name] = explain_errors(encode_safetensors(cast_weights(tensors, dtype), {"format": "pt"}))
     return files | {"muster.json": _encode_record(storage, checkpoint, spec, metadata)}
+
+
+def measure_folder(storage: Storage, checkpoint: Checkpoint) -> int:
+    """Return an upper bound on the bytes of tensor data in a folder."""
+    metadata = load_metadata(storage, checkpoint.manifest["job"])
+    return measure_weights(checkpoint) + (sum(spec.nbytes for spec in metadata.copied.values()) if metadata else 0)
 
 
 def _encode_record(storage: Storage, checkpoint: Checkpoint, spec: Json, metadata: ModelMetadata) -> Iterator[Chunk]:
@@ -55,9 +66,15 @@ def _build_model(tensors: Tensors, metadata: ModelMetadata) -> tuple[Tensors, Js
     zero = LazyTensor(TensorSpec("int64", ()), lambda: iter([bytes(8)]))
     norms = [name.removesuffix(".running_var") for name in tensors if name.endswith(".running_var")]
     counters = {f"{name}.num_batches_tracked": zero for name in norms}
-    # transformers casts to the configured dtype. The base's bfloat16 would round away small updates.
+    return {**counters, **tensors}, metadata.config
+
+
+def _set_dtype(config: Json, tensors: Tensors) -> Json:
+    """Declare the weights' dtype, to which transformers casts. The base's bfloat16 would round away small updates."""
     dtype = max((item.spec.dtype for item in tensors.values() if "float" in item.spec.dtype), default="float32")
-    return {**counters, **tensors}, metadata.config | {"dtype": dtype, "torch_dtype": dtype}
+    fields = {"dtype": dtype, "torch_dtype": dtype}
+    nested = [key for key in ("text_config", "vision_config") if config.get(key) and is_multimodal(tensors)]
+    return config | fields | {key: config[key] | fields for key in nested}
 
 
 def _build_adapter(tensors: Tensors, metadata: ModelMetadata) -> tuple[Tensors, Json]:
@@ -67,4 +84,7 @@ def _build_adapter(tensors: Tensors, metadata: ModelMetadata) -> tuple[Tensors, 
         raise ExportError(Reason.of("export_incomplete_adapter", names=", ".join(metadata.changes[:MAX_NAMED])))
     adapter, config = extract_adapter(tensors, metadata.lora_alpha, metadata.modules_to_save)
     base = {"base_model_name_or_path": metadata.base, "revision": metadata.revision}
+    if is_multimodal(tensors) and (classes := metadata.config.get("architectures")):
+        # Without this, peft's auto classes load the language model alone, whose weights have other names.
+        config["auto_mapping"] = {"base_model_class": classes[0], "parent_library": "transformers"}
     return adapter, config | base | {"task_type": "CAUSAL_LM" if is_causal_lm(metadata.config) else None}

@@ -14,26 +14,31 @@ import msgspec
 from workers.common.errors import ProgramError, StorageError
 from workers.common.messages.reason import Reason
 from workers.common.storage import lineage
+from workers.common.storage.index import TensorSpec
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import Json
 from workers.weights.huggingface.declaration import HuggingFace
 from workers.weights.huggingface.lora import find_modules, map_saved_weights
+from workers.weights.huggingface.multimodal import find_copied_tensors, is_multimodal, store_copies
 from workers.weights.pretrained.snapshots import LICENSE_PATTERNS
-from workers.weights.pretrained.tying import check_tied_head
+from workers.weights.pretrained.tying import HEAD, check_tied_head
 
 ModelFormat = Literal["hf", "peft"]
+TEXT, TIED = "text_config", "tie_word_embeddings"
 COPIED_FILES = (
     "added_tokens.json",
     "chat_template.jinja",
     "generation_config.json",
     "merges.txt",
     "preprocessor_config.json",
+    "processor_config.json",
     "sentencepiece.bpe.model",
     "special_tokens_map.json",
     "spiece.model",
     "tokenizer.json",
     "tokenizer.model",
     "tokenizer_config.json",
+    "video_preprocessor_config.json",
     "vocab.json",
     "vocab.txt",
     "additional_chat_templates/*.jinja",
@@ -60,6 +65,8 @@ class ModelMetadata:
     """The weights and settings that differ from the base and that an adapter cannot hold."""
     files: dict[str, bytes] = field(default_factory=dict)
     modules_to_save: tuple[str, ...] = ()
+    copied: dict[str, TensorSpec] = field(default_factory=dict)
+    """The base's tensors that a model export includes unchanged, such as a vision encoder."""
 
     def list_formats(self) -> list[ModelFormat]:
         """Return the formats in which the model can be exported."""
@@ -80,6 +87,7 @@ class PendingMetadata:
         if self.is_correction and (stored := load_metadata(storage, job)) and stored.config != self.metadata.config:
             storage.delete(_get_key(job))
         if storage.size(_get_key(job)) is None:
+            store_copies(storage, job, self.folder, self.metadata.copied)
             paths = [path for pattern in COPIED_FILES for path in self.folder.glob(pattern) if path.is_file()]
             files = {path.relative_to(self.folder).as_posix(): path.read_bytes() for path in paths}
             complete = replace(self.metadata, files=files | self.metadata.files)
@@ -93,8 +101,12 @@ def resolve_metadata(declared: HuggingFace, names: Collection[str], changed: Col
     if modules and declared.lora_alpha is None:
         raise ProgramError(Reason.of("export_lora_alpha", module=modules[0]))
     original = _read_json(folder / "config.json")
-    config = _override_config(original, declared)
-    check_tied_head(folder, original, declared.config)
+    config = _override_config(original, _convert_overrides(declared))
+    if TEXT in original and is_multimodal(names):
+        config = _align_text_config(original, config, is_tied=HEAD not in names)
+        check_tied_head(folder, config, declared.config)
+    else:
+        check_tied_head(folder, original, declared.config)
     changes = [f"config.{key}" for key, value in config.items() if original.get(key) != value]
     saved = _check_saved_modules(names, whole := tuple(declared.modules_to_save))
     changes += sorted(name for name in changed if not find_modules([name]) and name not in saved)
@@ -102,7 +114,8 @@ def resolve_metadata(declared: HuggingFace, names: Collection[str], changed: Col
     files |= _build_tokenizer_files(folder, declared.chat_template)
     alpha = float(declared.lora_alpha or 0) if modules else None
     digest = None if declared.data_digest is None else str(declared.data_digest)
-    metadata = ModelMetadata(str(base), revision, config, digest, alpha, tuple(changes), files, whole)
+    copied = find_copied_tensors(folder, names)
+    metadata = ModelMetadata(str(base), revision, config, digest, alpha, tuple(changes), files, whole, copied)
     return PendingMetadata(metadata, folder)
 
 
@@ -158,11 +171,23 @@ def _read_json(path: Path, default: Json | None = None) -> Json:
         raise ProgramError(Reason.of("export_base_file", path=path, why=error)) from error
 
 
-def _override_config(original: Json, declared: HuggingFace) -> Json:
+def _convert_overrides(declared: HuggingFace) -> Json:
     try:
         overrides: Json = json.loads(encode_json(dict(declared.config)))
     except (TypeError, ValueError) as error:
         raise ProgramError(Reason.of("export_config", why=error)) from error
+    return overrides
+
+
+def _align_text_config(original: Json, config: Json, *, is_tied: bool) -> Json:
+    """Make a multimodal configuration consistent. Each class of transformers reads the tying at its own level."""
+    changed = {key: value for key, value in config[TEXT].items() if original[TEXT].get(key) != value}
+    levels = config, _override_config(config[TEXT], changed)
+    outer, text = (level if bool(level.get(TIED)) == is_tied else level | {TIED: is_tied} for level in levels)
+    return outer | {TEXT: text}
+
+
+def _override_config(original: Json, overrides: Json) -> Json:
     config = original | overrides
     # transformers repeats these settings in other fields, which must agree.
     if "num_hidden_layers" in overrides and config.get("layer_types"):
@@ -189,7 +214,11 @@ def _build_generation_config(folder: Path, config: Json, stop_tokens: Sequence[i
     added = [int(token) for token in stop_tokens]
     if not (added or is_causal_lm(config)):
         return {}
-    derived = {key: config.get(key) for key in ("bos_token_id", "eos_token_id", "pad_token_id")}
+    text = config.get(TEXT) or {}
+    derived = {
+        key: text.get(key) if config.get(key) is None else config[key]
+        for key in ("bos_token_id", "eos_token_id", "pad_token_id")
+    }
     generation = _read_json(folder / "generation_config.json", derived)
     eos = generation.get("eos_token_id", derived["eos_token_id"])
     known = [eos] if isinstance(eos, int) else list(eos or ())

@@ -3,6 +3,7 @@
 import hashlib
 import os
 import re
+from collections.abc import Collection
 from dataclasses import dataclass
 from difflib import get_close_matches
 from pathlib import Path
@@ -14,6 +15,7 @@ from workers.common.messages.reason import Reason
 from workers.common.storage.interface import Storage
 from workers.common.storage.lineage import revisions_folder
 from workers.common.wire.hub_access import HubAccess
+from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.snapshots import Repository, Snapshot, check_model_files
 
 HUB_ID = re.compile(r"(?!.*(--|\.\.))(\w[\w.-]{0,95}/)?\w([\w.-]{0,94}\w)?", re.ASCII)
@@ -29,6 +31,10 @@ class PretrainedModel:
     """The hub id, or the folder as the program named it."""
     revision: str | None
     """The hub commit. None for a folder."""
+
+    def list_tensors(self) -> Collection[str]:
+        """Return the names of the tensors in the weight files."""
+        return index_weights([self.folder]).keys()
 
 
 @dataclass(frozen=True, slots=True)

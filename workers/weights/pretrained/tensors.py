@@ -3,6 +3,7 @@
 Files are read instead of mapped, because mapped pages count toward a rank's resident memory.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from io import FileIO
 from math import prod
@@ -34,6 +35,14 @@ class StoredTensor:
     shape: tuple[int, ...]
     extents: tuple[tuple[int, int], ...]
     """File offsets and lengths in bytes. A .ckpt file splits a large tensor into several records."""
+
+    def read_chunks(self) -> Iterator[memoryview]:
+        """Yield the stored bytes. Each chunk is valid until the next is requested."""
+        size, buffer = sum(length for _, length in self.extents), memoryview(bytearray(BUFFER_BYTES))
+        with FileIO(self.path) as file:
+            for position in range(0, size, BUFFER_BYTES):
+                self._read_range(file, position, chunk := buffer[: size - position])
+                yield chunk
 
     def read_into(self, out: NDArray[Any], axis: int = 0, offset: int = 0) -> None:
         """Fill a contiguous array with the slice that starts at `offset` along `axis`, converting the dtype."""

@@ -14,6 +14,8 @@ from workers.common.messages.reason import Reason
 from workers.weights.pretrained.files import index_weights
 from workers.weights.pretrained.tensors import STORAGE_TYPES, StoredTensor
 
+HEAD = "lm_head.weight"
+EMBEDDINGS = ("model.embed_tokens.weight", "model.language_model.embed_tokens.weight")
 CHUNK_ROWS = 256
 TIED_BY_DEFAULT = ("gemma3_text",)
 """Model types whose published config.json omits `tie_word_embeddings`."""
@@ -25,7 +27,7 @@ def check_tied_head(folder: Path, config: Mapping[str, Any], overrides: Mapping[
     if not is_tied or "tie_word_embeddings" in overrides:
         return
     tensors = index_weights([folder]) if any(folder.glob("[!.]*.safetensors")) else {}
-    head, embedding = tensors.get("lm_head.weight"), tensors.get("model.embed_tokens.weight")
+    head, embedding = tensors.get(HEAD), next(filter(None, map(tensors.get, EMBEDDINGS)), None)
     if head and embedding and not _are_equal(head, embedding):
         raise ProgramError(Reason.of("weights_tied_head", path=folder))
 
